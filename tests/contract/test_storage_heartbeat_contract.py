@@ -1,6 +1,7 @@
 """The contract of `HeartbeatStore`, for files in a shared directory, a volume and memory."""
 
 import os
+import threading
 import tracemalloc
 from collections.abc import Callable
 from functools import partial
@@ -8,10 +9,12 @@ from pathlib import Path
 from random import Random
 from uuid import uuid4
 
+import anyio
 import pytest
 
 from host_agent.core.control.storage_heartbeat import HeartbeatRecord
 from host_agent.shell.lease.storage_heartbeat import (
+    EXCHANGE_TIMEOUT_S,
     RECORD_BYTES_MAX,
     DirectoryHeartbeatStore,
     HeartbeatStore,
@@ -139,3 +142,47 @@ async def test_an_inspection_reads_a_peers_heartbeat_and_writes_nothing(
             == {}
         )
         assert await inspect() == HeartbeatRead(heartbeat_id=question)
+
+
+async def test_a_host_whose_writes_are_fenced_still_reads_the_volume_of_the_lowest_sr(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> int:
+        raise OSError("reservation conflict")
+
+    create_volume(tmp_path, "1")
+    await VolumeHeartbeatStore(tmp_path, "b").exchange(b"of b", [])
+    create_volume(tmp_path, "2")
+    monkeypatch.setattr(os, "pwrite", refuse)
+    assert await VolumeHeartbeatStore(tmp_path, "a").exchange(b"of a", ["a", "b"]) == {"b": b"of b"}
+
+
+async def test_hosts_find_a_slot_on_a_volume_that_former_hosts_have_filled(tmp_path: Path) -> None:
+    volume = create_volume(tmp_path)
+    await VolumeHeartbeatStore(tmp_path, "former").exchange(b"old", [])
+    volume.write_bytes(
+        volume.read_bytes()[:RECORD_BYTES_MAX] * (HEARTBEAT_VOLUME_SIZE // RECORD_BYTES_MAX)
+    )
+    for host in ("a", "b", "former"):
+        await VolumeHeartbeatStore(tmp_path, host).exchange(b"new", [])
+    found = await VolumeHeartbeatStore(tmp_path, "a").exchange(b"new", ["a", "b", "former"])
+    assert found == dict.fromkeys(("a", "b", "former"), b"new")
+
+
+async def test_hung_storage_blocks_one_exchange_and_no_inspection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer, store, resumed = str(uuid4()), DirectoryHeartbeatStore(tmp_path, "a"), threading.Event()
+    for host in (peer, "no-uuid"):
+        await DirectoryHeartbeatStore(tmp_path, host).exchange(
+            encode(HeartbeatRecord(question="1")), []
+        )
+    monkeypatch.setattr(os, "fsync", lambda _: resumed.wait(20.0))
+    try:
+        assert await store.exchange(b"hangs", [peer]) == {}
+        with anyio.fail_after(EXCHANGE_TIMEOUT_S / 2):
+            assert await store.exchange(b"is skipped", [peer]) == {}
+        assert await store.inspect(ReadHeartbeat(host_uuid=peer)) == HeartbeatRead(heartbeat_id="1")
+        assert await store.inspect(ReadHeartbeat(host_uuid="no-uuid")) == HeartbeatRead()
+    finally:
+        resumed.set()

@@ -125,6 +125,8 @@ GROUPS: Final = (
         tests=(
             *_tests(_HOSTS, "power_fencing fence_agents"),
             "tests/contract/test_fence_device_contract.py",
+            f"{_CORE}/storage/test_sr_access.py::test_(a_key_is_preempted_only|without_reserv)",
+            f"{_CORE}/jobs/test_temporary_vms.py::test_no_host_is_powered_off",
             _SCENARIOS + "(fence-device|only-master-regains|stuck-host-(boots|is))",
         ),
     ),
@@ -171,6 +173,7 @@ GROUPS: Final = (
         ),
         tests=(
             *_tests(f"{_CORE}/storage", "coalescing"),
+            f"{_CORE}/test_decision_limits.py::test_merges_are",
             *_tests(f"{_CORE}/vm", "live_snapshots"),
             *_tests(f"{_CORE}/protection/host_replication", "failover"),
             *_tests(f"{_CORE}/protection/site_replication", "primary_site"),

@@ -1,6 +1,8 @@
 """Offline merges with QEMU's tools: every disk reads the same, also after an interrupted merge."""
 
 import asyncio
+import json
+import signal
 import subprocess
 import time
 import uuid
@@ -157,6 +159,58 @@ async def test_the_recorded_chain_survives_a_wrong_a_cancelled_and_an_unrecorded
         assert read_header(folder / merge.above).below == merge.top
 
 
+def own_ranges_kib(image: Path) -> list[tuple[int, int, bool]]:
+    """Return the start, the length and whether it has data, for each range in the image itself."""
+    extents = json.loads(subprocess.check_output(["qemu-img", "map", "--output=json", str(image)]))
+    own = (x for x in extents if x["depth"] == 0 and x["present"])
+    return [(x["start"] >> 10, x["length"] >> 10, x["data"]) for x in own]
+
+
+@needs_qemu
+@pytest.mark.parametrize("has_base", [False, True])
+async def test_a_pull_copies_in_pieces_only_the_ranges_that_the_disk_would_lose(
+    has_base: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(offline_merges, "PIECE_BYTES", 48 << 10)
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        pull = replace(await a_chain(storage, sr), is_pull=True)
+        disk = tmp_path / "sr" / pull.above
+        if not has_base:
+            set_backing_file(disk.with_name(pull.top), None)
+            pull = replace(pull, base="")
+        await offline_merges.merge_offline(disk.parent, pull, calm())
+        await offline_merges.finish_live_merge(disk.parent, pull)
+        zeros = [(128, 64, False)] if has_base else []
+        assert own_ranges_kib(disk) == [(64, 64, True), *zeros, (512, 64, True), (576, 64, True)]
+        qemu_io(disk, *READS[1:3], *READS[4:])
+
+
+@needs_qemu
+async def test_a_commit_releases_trimmed_space_and_leaves_its_source_unchanged(
+    tmp_path: Path,
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge, directory = await a_chain(storage, sr), tmp_path / "sr"
+        before = (directory / merge.top).read_bytes()
+        await offline_merges.merge_offline(directory, merge, calm())
+        assert (directory / merge.top).read_bytes() == before
+        argv = ["qemu-img", "check", "--output=json", str(directory / merge.base)]
+        report = json.loads((await anyio.run_process(argv)).stdout)
+        assert report["allocated-clusters"] == 5, "four clusters, one trimmed and two new"
+
+
+@needs_qemu
+def test_a_rollback_skips_a_deleted_image_and_does_not_parse_a_raw_base(tmp_path: Path) -> None:
+    above, top, deleted = (tmp_path / f"{uuid.uuid4()}.qcow2" for _ in range(3))
+    (base := tmp_path / f"{uuid.uuid4()}.raw").write_bytes(bytes(512))
+    for image in (above, top):
+        subprocess.run(["qemu-img", "create", "-q", "-f", "qcow2", str(image), "1M"], check=True)
+        set_backing_file(image, base)
+    layers = (top.name, deleted.name, base.name)
+    roll_back_unrecorded_merges([DiskConfig(device="vda", source=str(above), layers=layers)])
+    assert [read_header(x).below for x in (above, top)] == [top.name, base.name]
+
+
 @needs_qemu
 async def test_a_cancelled_pull_leaves_the_disk_usable(tmp_path: Path) -> None:
     async with an_sr(FILES, tmp_path) as (storage, sr):
@@ -191,6 +245,20 @@ async def test_a_tool_is_killed_when_the_lease_ends_although_the_agent_hangs(
                 tool.kill()
         await run_merge(storage, merge)
         qemu_io(tmp_path / "sr" / merge.above, *READS)
+
+
+@needs_qemu
+async def test_no_tool_is_killed_after_the_merge_has_ended(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr)
+        argv = ["qemu-img", "commit", "-q", "-d", "-r", "1", str(tmp_path / "sr" / merge.top)]
+        async with await anyio.open_process(argv) as tool:
+            try:
+                async with kill_tools_on_lease_expiry(merge, lambda: 3_600.0):
+                    await asyncio.sleep(0)
+            finally:
+                tool.terminate()
+            assert await tool.wait() == -signal.SIGTERM
 
 
 @needs_qemu

@@ -13,6 +13,7 @@ import pytest
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.peers import FRAME_BYTES_MAX, TcpPeers
 from shared.network.listener import ClientConnection
+from shared.protocol.codec import encode
 from shared.protocol.messages import CommandSucceeded, DestroyDomain, ShutdownDomain, StartDomain
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.agent.agent_process import ENDED_S_MAX, Program, ended, leading
@@ -304,3 +305,12 @@ async def test_a_peer_that_cannot_store_its_promise_gives_no_answer() -> None:
 
     async with (server := tcp_peers()).serve(fail):
         assert await server.ask(server.address, QUESTION, timeout_s=20.0) is None
+
+
+@pytest.mark.parametrize("size", [FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1])
+async def test_a_peer_reads_no_request_beyond_the_size_limit(size: int) -> None:
+    overhead = len(encode(PeerRequest(asker="a" * 1_000, promise_s=1.0))) - 1_000
+    request = PeerRequest(asker="a" * (size - overhead), promise_s=1.0)
+    async with (server := tcp_peers()).serve(answer_no):
+        answer = await server.ask(server.address, request, timeout_s=20.0)
+    assert bool(answer) is (size == FRAME_BYTES_MAX)

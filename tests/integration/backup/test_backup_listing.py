@@ -4,6 +4,7 @@ the clock.
 
 import os
 import shutil
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
@@ -12,7 +13,7 @@ import pytest
 
 from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store.description import DESCRIPTION, Backup
-from vmpool.backup.store.directory import IDENTITY_FILE, IncompletePrune, Store
+from vmpool.backup.store.directory import IDENTITY_COPY_FILE, IDENTITY_FILE, IncompletePrune, Store
 from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX
 from vmpool.client.errors import OperationError
 
@@ -130,10 +131,23 @@ def test_a_store_with_a_damaged_identity_stays_usable_and_is_repaired(
     damage = DAMAGE.get(kind, lambda path: path.write_text('{"id": "garbled"}'))
     damage(store.directory / IDENTITY_FILE)
     assert (store.backups(), store.identity) == ([backup], identity)
-    assert IDENTITY_FILE in store.listing().problems[0].text
+    (problem,) = store.listing().problems
+    assert IDENTITY_FILE in problem.text
+    assert problem.may_hide_backup is False
+    assert store.listing(WEB).problems == []
     store.initialize()
     add(store, WEB, DAYS[1], 2)
     assert (store.listing().problems, store.identity) == ([], identity)
+
+
+def test_a_store_without_identity_files_is_identified_by_its_path(store: Store) -> None:
+    add(store, WEB, DAYS[0], 1)
+    for name in (IDENTITY_FILE, IDENTITY_COPY_FILE):
+        (store.directory / name).unlink()
+    (store.directory / IDENTITY_FILE / "prevents the repair").mkdir(parents=True)
+    derived = str(uuid.uuid5(uuid.NAMESPACE_URL, str(store.directory)))
+    add(store, WEB, DAYS[1], 2)
+    assert Store(store.directory.rename(store.directory.with_name("moved"))).identity == derived
 
 
 def test_a_vm_whose_directory_is_unreadable_is_named(store: Store) -> None:
@@ -147,9 +161,11 @@ def test_a_vm_whose_directory_is_unreadable_is_named(store: Store) -> None:
 def test_a_pinned_backup_cannot_be_deleted(store: Store) -> None:
     backup = add(store, WEB, DAYS[0], 1)
     (item,) = store.listing().items
-    store.pin(item, is_pinned=True)
-    with pytest.raises(IncompletePrune, match="pinned"):
+    for is_pinned in (False, True, True):
+        store.pin(item, is_pinned=is_pinned)
+    with pytest.raises(IncompletePrune, match="pinned") as raised:
         store.remove([backup])
+    assert [(x.vm, x.is_postponed) for x in raised.value.problems] == [(WEB, False)]
     store.pin(item, is_pinned=False)
     store.remove([backup])
     assert names(store) == []

@@ -14,9 +14,12 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.images import nbd
+from tests.support.backup_store import BackedUpVm, drop_block
+from vmpool.backup.errors import BackupError
 from vmpool.backup.file_restore.files import export_disks
 from vmpool.backup.jobs.pool_records import _boot_state
 from vmpool.backup.store import prune
+from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.description import DESCRIPTION, Backup, Disk, PassedBootTest
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.image_content import open_content
@@ -267,3 +270,36 @@ def test_an_images_declared_size_cannot_exhaust_memory(tmp_path: Path) -> None:
         open_content(chain_options(image)),
     ):
         pass
+
+
+def test_a_leaked_cluster_is_damage_unless_a_merge_can_explain_it(store: Store) -> None:
+    vm = BackedUpVm(store)
+    first, second = vm.back_up({0: 1}), vm.back_up({0: 2})
+    drop_block(vm.image(first), 0)
+    assert_chain_consistent(vm.image(second))
+    with pytest.raises(DamagedFile, match="qemu-img check"):
+        assert_chain_consistent(vm.image(first))
+    store.remove([first])
+    with pytest.raises(DamagedFile, match="qemu-img check"):
+        assert_chain_consistent(vm.image(second))
+
+
+def test_a_missing_tool_is_not_reported_as_damage(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    image = store.image(add(store, 0), DISK)
+    monkeypatch.setenv("PATH", "")
+    with pytest.raises(BackupError, match="qemu-img is not installed") as raised:
+        assert_chain_consistent(image)
+    assert not isinstance(raised.value, DamagedFile)
+
+
+def test_qemu_opens_only_the_checked_images_even_if_a_header_changes(store: Store) -> None:
+    first, second = (store.image(add(store, number), DISK) for number in range(2))
+    assert chain_options(second).options == {
+        "driver": "qcow2",
+        "file.filename": str(second),
+        "backing.driver": "qcow2",
+        "backing.file.filename": str(first),
+        "backing.backing": "",
+    }

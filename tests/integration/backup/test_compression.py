@@ -14,10 +14,10 @@ from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.qcow2 import Qcow2Layout
 from host_agent.shell.images import space_claims
 from shared.xenapi.enums import BackupCompression
-from tests.support.backup_store import NOISE, SIZE, BackedUpVm, flip_guest_byte
+from tests.support.backup_store import NOISE, SIZE, BackedUpVm, export_qcow2, flip_guest_byte
 from vmpool.backup.store import compaction, prune
-from vmpool.backup.store.checksums import DiskChecksums
-from vmpool.backup.store.compression import CompressingSink
+from vmpool.backup.store.checksums import DamagedFile, DiskChecksums
+from vmpool.backup.store.compression import CompressingSink, compressed_output
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.images import assert_consistent
@@ -203,3 +203,41 @@ def test_a_rewrite_that_is_killed_or_lacks_space_leaves_the_backup_intact(
         assert (tables.is_compressed, tables.backing_name) == (True, "")
     assert [path.name for path in (vm.store.directory / vm.uuid).iterdir()] == [last.made]
     assert vm.restored_blocks(last) == vm.expected_blocks(last)
+
+
+@pytest.mark.parametrize(
+    ("compression", "value"),
+    [(ZSTD, NOISE + 10), (ZSTD, NOISE + 64), (BackupCompression.NONE, NOISE + 10)],
+)
+def test_the_size_of_a_rewritten_image_is_predicted(
+    vm: BackedUpVm, monkeypatch: pytest.MonkeyPatch, compression: BackupCompression, value: int
+) -> None:
+    """The prediction selects the kind of merge, and is the amount of space to claim."""
+    monkeypatch.setattr(compaction, "_SAMPLES_MAX", 8)
+    vm.compression = compression
+    below = vm.image(vm.back_up(dict.fromkeys(range(40), value)))
+    vm.compression = ZSTD
+    above = vm.image(vm.back_up({0: 0, 1: 0, 2: value, 40: value}))
+    with open_tables(above) as upper, open_tables(below) as lower:
+        plan = compaction._plan(upper, lower, 0)
+    actual = vm.image(vm.back_up({}, full=True)).stat().st_size
+    assert plan.rewritten_bytes == pytest.approx(actual, abs=BLOCK_BYTES)
+    # A commit writes two clusters. It reuses or frees three, unless they are compressed.
+    is_packed = compression is ZSTD and value < NOISE + 64
+    assert plan.committed_bytes == (2 if is_packed else -1) * BLOCK_BYTES
+
+
+@pytest.mark.parametrize("reason", ["whole clusters", "not in order"])
+def test_an_export_with_another_layout_is_refused(tmp_path: Path, reason: str) -> None:
+    data = export_qcow2({0: 1, 1: 2}, SIZE)
+    first, second = ((1 << 63 | len(data) - x * BLOCK_BYTES).to_bytes(8) for x in (2, 1))
+    data = data.replace(first + second, second + first) if reason == "not in order" else data[:-1]
+
+    def write() -> None:
+        with compressed_output(tmp_path / "image") as sink:
+            for start in range(0, len(data), BLOCK_BYTES):
+                sink.write(data[start : start + BLOCK_BYTES])
+            sink.truncate(len(data))
+
+    with pytest.raises(DamagedFile, match=reason):
+        write()

@@ -15,6 +15,7 @@ from types import SimpleNamespace
 from typing import Any, Final, cast
 
 import pytest
+from msgspec.structs import replace
 
 from host_agent.core.images.blocks import BLOCK_BYTES
 from shared.backup.managed_state import WorkingSnapshot
@@ -22,15 +23,23 @@ from shared.backup.restore_points import SEQUENCE_MAX
 from shared.process.files import temporary_path, write_atomically
 from shared.xenapi.enums import BackupCompression, SnapshotPurpose
 from tests.contract.storage.srs import needs_qemu
-from tests.support.backup_store import NOISE, SIZE, BackedUpVm, Pattern, export_qcow2
+from tests.support.backup_store import (
+    NOISE,
+    SIZE,
+    BackedUpVm,
+    Pattern,
+    export_qcow2,
+    flip_guest_byte,
+)
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store import directory
 from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
-from vmpool.backup.store.directory import Store
-from vmpool.backup.store.file_io import read_file
-from vmpool.backup.store.images import assert_self_contained, backing_image
+from vmpool.backup.store.directory import IncompletePrune, Store
+from vmpool.backup.store.file_io import read_file, spool_file
+from vmpool.backup.store.images import assert_self_contained, backing_image, commit_to_backing
 from vmpool.backup.store.qcow2_tables import open_tables
+from vmpool.backup.store.recording import find_bases
 from vmpool.backup.store.space import NoSpace
 from vmpool.client.progress import Notice
 from vmpool.client.transfers import EXPORT_PATH, Sink
@@ -171,29 +180,29 @@ class Flushes:
     """Records the inodes that are flushed, and the renames, in their order."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
-        self._steps: list[int | Path] = []
-        patch.setattr(os, "fsync", lambda file: self._steps.append(os.fstat(file).st_ino))
+        self.steps: list[int | Path] = []
+        patch.setattr(os, "fsync", lambda file: self.steps.append(os.fstat(file).st_ino))
         for name in ("rename", "replace"):
             patch.setattr(os, name, self._recording(getattr(os, name)))
 
     def _recording(self, rename: Callable[[Path, Path], None]) -> Callable[[Path, Path], None]:
         def record(source: Path, target: Path) -> None:
-            self._steps.append(Path(target))
+            self.steps.append(Path(target))
             rename(source, target)
 
         return record
 
     def around(self, target: Path) -> tuple[set[int | Path], set[int | Path]]:
         """Return the flushes directly before and after the rename to `target`."""
-        at = self._steps.index(target)
+        at = self.steps.index(target)
         before, after = (
             set(takewhile(lambda step: isinstance(step, int), steps))
-            for steps in (reversed(self._steps[:at]), self._steps[at + 1 :])
+            for steps in (reversed(self.steps[:at]), self.steps[at + 1 :])
         )
         return before, after
 
     def since(self, target: Path) -> set[int | Path]:
-        return set(self._steps[self._steps.index(target) :])
+        return set(self.steps[self.steps.index(target) :])
 
 
 def inodes(*paths: Path) -> set[int]:
@@ -209,6 +218,10 @@ def test_a_backup_is_flushed_before_it_is_published(
     assert before >= inodes(path, *path.iterdir())
     assert after >= inodes(path.parent)
     assert (path / "sequence-1").exists()
+
+    flushes = Flushes(monkeypatch)
+    vm.store.pin(vm.store.listing().items[0], is_pinned=True)
+    assert flushes.steps == [*inodes(path)]
 
 
 @pytest.mark.parametrize("compression", list(BackupCompression))
@@ -251,6 +264,14 @@ def test_only_a_regular_file_of_a_limited_size_is_read(tmp_path: Path) -> None:
             read_file(tmp_path / name, 3)
 
 
+def test_a_spool_file_is_in_its_directory_and_a_failed_close_is_ignored(tmp_path: Path) -> None:
+    with spool_file(tmp_path) as file, Path("/dev/full").open("wb") as full:
+        assert Path(f"/proc/self/fd/{file.fileno()}").readlink().parent == tmp_path
+        file.write(b"buffered")
+        os.dup2(full.fileno(), file.fileno())
+    assert file.closed
+
+
 def header(backing: str = "", *, version: int = 3, features: int = 0) -> bytes:
     fields = struct.pack(
         ">4sIQI52xQ", b"QFI\xfb", version, 80 * bool(backing), len(backing), features
@@ -286,6 +307,9 @@ def test_a_chain_may_refer_only_to_images_in_its_vms_directory(
     (tmp_path / "vm/elsewhere").symlink_to(tmp_path)
     with ExitStack() if is_accepted else pytest.raises(DamagedFile, match="was modified"):
         assert_self_contained(tmp_path / "vm/last/disk")
+    if not is_accepted:
+        with pytest.raises(DamagedFile, match="was modified"):
+            commit_to_backing(tmp_path / "vm/last/disk")
 
 
 def test_a_new_store_is_private_and_explains_itself_and_a_deleted_backup_is_not_pinned(
@@ -304,3 +328,70 @@ def test_a_new_store_is_private_and_explains_itself_and_a_deleted_backup_is_not_
     (path / "backup.json").rename(path / "deleted.json")
     with pytest.raises(BackupError, match="is not a backup"):
         store.pin(item, is_pinned=True)
+
+
+def test_each_old_disk_gets_a_base_unless_its_chain_would_fork(vm: BackedUpVm) -> None:
+    vm.back_up({0: 1})
+    last = vm.back_up({1: 2})
+    path, (older, newer) = vm.store.directory / vm.uuid, vm.store.listing().items
+    disks = [replace(last.disks[0], vdi=vdi, snapshot=f"next {vdi}") for vdi in ("new", "disk")]
+    bases, _ = find_bases(path, newer, disks)
+    assert {key: x.image for key, x in bases.items()} == {"next disk": vm.image(last)}
+    assert bases["next disk"].entry.position == 1
+    assert find_bases(path, older, disks) == ({}, [])
+
+    table = vm.image(last).with_suffix(".sums")
+    table.write_bytes(table.read_bytes()[::-1])
+    bases, (damage,) = find_bases(path, newer, disks)
+    assert (bases, damage.file, bool(damage.reason)) == ({}, table.name, True)
+
+
+def test_the_base_of_two_backups_is_not_merged(vm: BackedUpVm, tmp_path: Path) -> None:
+    base, branch = vm.back_up({0: 1}), vm.back_up({0: 2})
+    hidden = vm.store.path(branch).rename(tmp_path / "hidden")
+    vm.back_up({0: 3})
+    hidden.rename(vm.store.path(branch))
+    with pytest.raises(IncompletePrune, match=f"{base.made} .* several backups") as raised:
+        vm.store.remove([base])
+    assert [problem.vm for problem in raised.value.problems] == [vm.uuid]
+    assert len(vm.store.backups()) == 3
+
+
+def test_an_interrupted_prune_does_not_merge_data_that_was_damaged_since(vm: BackedUpVm) -> None:
+    first, second = vm.back_up({0: 1}), vm.back_up({0: 2})
+    (vm.store.path(first) / "backup.json").rename(vm.store.path(first) / "deleted.json")
+    flip_guest_byte(vm.image(second), 0)
+    content = vm.image(first).read_bytes()
+    with pytest.raises(IncompletePrune, match=r"nothing was merged .* checksum mismatch"):
+        vm.store.remove([])
+    assert vm.image(first).read_bytes() == content
+
+
+@pytest.mark.parametrize("damaged", [1, 2])
+def test_a_prune_reads_the_remaining_backups_from_the_newest_until_one_is_intact(
+    vm: BackedUpVm, damaged: int
+) -> None:
+    backups = [vm.back_up({0: 1}, full=True) for _ in range(3)]
+    flip_guest_byte(vm.image(backups[damaged]), 0)
+    vm.store.remove(backups[:1])
+    assert vm.store.backups() == backups[1:]
+    found = [damage.backup for damage in vm.store.damage(vm.uuid)]
+    assert found == ([backups[2].made] if damaged == 2 else [])
+
+
+@pytest.mark.parametrize("lost", ["header", "directory"])
+def test_a_prune_retains_only_the_backups_that_a_damaged_one_may_need(
+    vm: BackedUpVm, tmp_path: Path, lost: str
+) -> None:
+    unrelated, base, damaged, newer, last = (
+        vm.back_up({0: 1}, full=number != 2) for number in range(5)
+    )
+    if lost == "header":
+        vm.image(damaged).write_bytes(b"")
+    else:
+        vm.store.path(damaged).rename(tmp_path / "lost")
+        vm.store.path(damaged).touch()
+    with pytest.raises(IncompletePrune, match="may depend on them"):
+        vm.store.remove([unrelated, base, newer])
+    expected = [base, damaged, last] if lost == "header" else [unrelated, base, last]
+    assert vm.store.backups() == expected

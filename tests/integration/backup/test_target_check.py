@@ -1,5 +1,6 @@
 """The check of a directory before it becomes the target of a backup schedule."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -30,3 +31,23 @@ def test_each_kind_of_unusable_directory_is_refused(tmp_path: Path) -> None:
         check(Store(tmp_path))
     with pytest.raises(BackupError, match="Not a directory"):
         check(Store(tmp_path / "letter.txt", home=tmp_path))
+
+
+def test_only_a_new_store_needs_space_and_only_an_existing_one_may_be_read_only(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (store := Store(tmp_path / "store", home=tmp_path)).initialize()
+    flushed: list[tuple[Path, bool]] = []
+
+    def fsync(file: int) -> None:
+        flushed.append(
+            (Path(f"/proc/self/fd/{file}").readlink().parent, os.fstat(file).st_size > 0)
+        )
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    store.assert_usable(must_exist=True, allow_read_only=True)
+    check(store, must_exist=True)
+    # A directory that contains only other stores can become a store.
+    Store(tmp_path).assert_usable(must_exist=False, allow_read_only=True)
+    check(Store(tmp_path / "new", home=tmp_path))
+    assert flushed == [(store.directory, False), (tmp_path, True), (tmp_path, True)]

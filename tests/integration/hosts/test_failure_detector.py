@@ -1,30 +1,38 @@
 """A host is declared dead only on proof: its timeout has expired, or an operator has confirmed it."""
 
 import asyncio
+import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 import pytest
 
+from pool_master.core.ha.restart_throttle import SIMULTANEOUS_WINDOW_S
 from pool_master.core.hosts.membership import destroy as destroy_host
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind
-from pool_master.core.log.ha_events import HaEnabled, HostWatchdogChanged
+from pool_master.core.log.ha_events import (
+    HaEnabled,
+    HostAdmitted,
+    HostBecameUnreachable,
+    HostWatchdogChanged,
+)
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.recovery.reset import power_state_reset
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.failure_detector import POLL_INTERVAL_S, FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING
-from pool_master.shell.log.writer import Commit, Proposal, Writer
+from pool_master.shell.log.writer import Commit, Proposal, ProposalDropped, Writer
+from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import HostIsLive
-from tests.support.facts import HOST, HOST_2, MASTER, POOL, VM, a_pool, host_uuid, running
+from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, POOL, VM, a_pool, host_uuid, running
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 from vmpool.simulator.world.virtual_time import virtual
@@ -48,6 +56,8 @@ class Stage:
     detector: FailureDetector
     lost: list[tuple[float, str]] = field(default_factory=list)
     is_second_alive: bool = True
+    may_grant: bool = True
+    verdicts: list[ev.HostDeclaredDead | HostBecameUnreachable] = field(default_factory=list)
     discarded: list[str] = field(default_factory=list)
     # For each commit that declares a host dead, whether the host was refused leases meanwhile.
     was_refused: list[bool] = field(default_factory=list)
@@ -55,10 +65,15 @@ class Stage:
     def told(self, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
         for recorded in commit.events:
+            if isinstance(recorded.event, ev.HostDeclaredDead | HostBecameUnreachable):
+                self.verdicts.append(recorded.event)
             if isinstance(recorded.event, ev.HostDeclaredDead):
                 self.lost.append((now, recorded.event.evidence))
                 uuid = self.writer.pool.hosts[recorded.event.host].uuid
                 self.was_refused.append(self.detector.refuses_lease(uuid))
+
+    async def record(self, *facts: ev.Event) -> None:
+        await self.writer.submit(Proposal(lambda _: list(facts), MASTER, "more facts", "facts"))
 
     async def renew(self) -> None:
         while True:
@@ -79,10 +94,10 @@ async def stage(*, hosts: int = 2) -> AsyncIterator[Stage]:
         writer,
         leases,
         NO_FENCING,
-        may_grant=lambda: True,
+        may_grant=lambda: made.may_grant,
         discard_inventory=discarded.append,
     )
-    made = Stage(writer, leases, detector, discarded=discarded)
+    made: Stage = Stage(writer, leases, detector, discarded=discarded)
     writer.listeners.append(made.told)
     work = [asyncio.create_task(each) for each in (writer.run(), made.renew())]
     facts = [*a_pool(hosts), *running(ha_restart_priority="restart"), HaEnabled(pool=POOL)]
@@ -247,3 +262,80 @@ async def test_an_operators_confirmation_counts_once_the_lease_expires_and_is_re
         assert not pool.writer.pool.hosts[HOST].enabled
         await pool.detector.declare_dead(HOST, "again", OPERATOR)
         assert len(pool.lost) == 1
+
+
+@pytest.mark.parametrize(
+    ("facts", "reason"),
+    [
+        ([], ""),
+        ([HostWatchdogChanged(host=HOST, has_watchdog=False)], ", and it has no watchdog"),
+        ([HostAdmitted(host=HOST_2, is_provisional=True)], ", and it may not know about a new"),
+    ],
+)
+@virtual
+async def test_a_timeout_is_recorded_with_its_evidence_and_only_by_a_leader_with_authority(
+    facts: list[ev.Event], reason: str
+) -> None:
+    async with stage() as pool:
+        await pool.record(*facts)
+        pool.may_grant = False
+        await asyncio.sleep(29.9)
+        assert (pool.writer.pool.is_reachable(HOST), pool.discarded) == (True, [])
+        pool.may_grant = True
+        await asyncio.sleep(30.0)
+        (event,) = pool.verdicts
+        assert isinstance(event, HostBecameUnreachable if reason else ev.HostDeclaredDead)
+        assert event.evidence.startswith(f"no lease for 30.0 s{reason}")
+        assert (event.host, event.silence_us) == (HOST, 30_000_000)
+
+
+@pytest.mark.parametrize("has_watchdog", [True, False])
+@pytest.mark.parametrize("is_drained", [True, False])
+@virtual
+async def test_only_a_drained_host_gets_no_grace_period(
+    has_watchdog: bool, is_drained: bool
+) -> None:
+    async with stage(hosts=3) as pool:
+        await pool.record(HostWatchdogChanged(host=HOST_3, has_watchdog=has_watchdog))
+        if is_drained:
+            await pool.record(ev.HostDisabled(host=HOST_3))
+            pool.leases.postponed_until = math.inf
+        pool.leases.grant(host_uuid(3), loop_time(), 60.0)
+        await asyncio.sleep(TIMES.dead_after_s() + 1.0)
+        assert pool.writer.pool.is_reachable(HOST_3) is not is_drained
+        assert pool.writer.pool.is_lost(HOST_3) is (is_drained and has_watchdog)
+
+
+@pytest.mark.parametrize(
+    ("later_s", "has_watchdog", "delay_s"),
+    [(4.0, True, 4.0), (SIMULTANEOUS_WINDOW_S + 0.5, True, 0.0), (4.0, False, 0.0)],
+)
+@virtual
+async def test_a_death_waits_only_for_hosts_that_will_soon_be_proven_dead_too(
+    later_s: float, has_watchdog: bool, delay_s: float
+) -> None:
+    async with stage(hosts=3) as pool:
+        await pool.record(HostWatchdogChanged(host=HOST_3, has_watchdog=has_watchdog))
+        pool.leases.dead_at[host_uuid(3)] += later_s
+        due_at = pool.leases.surely_dead_at(host_uuid(1))
+        await asyncio.sleep(30.0)
+        assert pool.lost[0][0] == pytest.approx(due_at + delay_s, abs=0.01)
+
+
+@virtual
+async def test_a_failed_write_is_repeated_and_leases_are_refused_until_the_last_write_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def drop_slowly(_: Proposal) -> None:
+        await asyncio.sleep(4.0)
+        raise ProposalDropped
+
+    async with stage() as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr(pool.writer, "submit", drop_slowly)
+            await asyncio.sleep(TIMES.dead_after_s() - 2.0)
+            with pytest.raises(ProposalDropped):
+                await pool.detector.declare_dead(HOST, "the rack burns", OPERATOR)
+        assert (pool.detector.refuses_lease(host_uuid(1)), pool.lost) == (True, [])
+        await asyncio.sleep(3.0)
+        assert (pool.detector.refuses_lease(host_uuid(1)), len(pool.lost)) == (False, 1)

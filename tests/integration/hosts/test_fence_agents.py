@@ -60,6 +60,9 @@ async def test_an_agent_switches_a_host_on_too(tmp_path: Path) -> None:
 
 async def test_an_agent_that_fails_proves_nothing(tmp_path: Path) -> None:
     assert await fencing(tmp_path, "echo no such plug; exit 1").power_off(HOST) == ""
+    devices = fencing(tmp_path, "exit 0")
+    (tmp_path / "fence_fake").unlink()
+    assert (await devices.power_off(HOST), await devices.status(HOST)) == ("", PowerStatus.UNKNOWN)
 
 
 @pytest.mark.parametrize(
@@ -100,6 +103,10 @@ async def test_a_fingerprint_depends_on_the_configuration_and_on_the_secret_of_t
     assert first != await fingerprint('plug = 4\npassword = "a"')
     assert first != await fingerprint('plug = 3\npassword = "a"\nrevision = 2')
     assert first != await fingerprint('plug = 3\npassword = "a"', secret="of another pool")
+    # The event log stores fingerprints, so a new formula would forget every miswired device.
+    known = MemoryKeyValue(MemoryBus(broker, "master"), topics.leader_bucket, "known")
+    await known.put(b"key", revision=0, timeout_s=60.0)
+    assert await fingerprint("plug = 3", secret="known") == "cd99bf6838ade121ba59c3456412fd97"
 
 
 async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:
@@ -120,7 +127,9 @@ async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) ->
     [
         ("[host]\nagent = 'fence_that_is_nowhere'", 0o600, "is not installed"),
         ("[host]\nip = '192.0.2.1'", 0o600, "agent = NAME"),
+        ("host = 1", 0o600, "agent = NAME"),
         ("[host", 0o600, "invalid TOML"),
+        ("\udc80", 0o600, "cannot be read"),
         ("[host]\nagent = 'sh'", 0o644, "chmod 600"),
         ('[host]\nagent = "sh"\nx = "a\\nb"', 0o600, "must not contain a line break"),
     ],
@@ -129,7 +138,7 @@ def test_an_unusable_configuration_is_reported_at_the_start(
     tmp_path: Path, text: str, mode: int, wrong: str
 ) -> None:
     file = tmp_path / "fence.toml"
-    file.write_text(text)
+    file.write_text(text, errors="surrogateescape")
     file.chmod(mode)
     with pytest.raises(ConfigError, match=wrong):
         read_devices(file)

@@ -44,7 +44,17 @@ from shared.process.background import in_background
 from shared.process.event_loop import loop_time
 from shared.xenapi.enums import FenceStatus
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
-from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, POOL, a_pool, host_uuid, running
+from tests.support.facts import (
+    HOST,
+    HOST_2,
+    HOST_3,
+    MASTER,
+    OTHER_VM,
+    POOL,
+    a_pool,
+    host_uuid,
+    running,
+)
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 from vmpool.simulator.memory.fence_device import MemoryFenceDevice
@@ -239,6 +249,37 @@ async def test_a_miswired_device_stays_untrusted_until_its_configuration_changes
 
 
 @virtual
+async def test_a_failed_device_can_turn_out_miswired_and_each_return_to_it_is_reported() -> None:
+    async with leaderless_rack() as rack:
+        for configuration, is_failing, is_on in (
+            ("plug 1", True, True),
+            ("plug 1", False, False),
+            ("plug 2", False, True),
+            ("plug 1", False, True),
+        ):
+            rack.first.configuration, rack.first.device.is_failing = configuration, is_failing
+            rack.first.device.is_on = partial(bool, is_on)
+            async with rack.leader():
+                await asyncio.sleep(FAILED_CHECKS_MAX * CHECK_RETRY_DELAY_S)
+            assert bool(rack.writer.pool.hosts[HOST].trusted_fence_device) is (
+                configuration == "plug 2"
+            )
+        failures = [x for x in rack.events if isinstance(x, FenceDeviceFailed)]
+        assert [x.is_miswired for x in failures] == [False, True, True]
+
+
+@virtual
+async def test_a_single_off_is_forgotten_when_the_device_reports_on_again() -> None:
+    async with leaderless_rack() as rack, rack.leader():
+        reports = [False, True, False, True]
+        rack.first.device.is_on = lambda: reports.pop(0) if reports else rack.first.is_on
+        await asyncio.sleep(CHECK_INTERVAL_S + 15.0)
+        rack.first.is_on = False
+        await asyncio.sleep(TIMES.lease_s + 0.5)
+        assert (rack.lost, rack.count(FenceDeviceFailed)) == ([REPORTS_OFF], 0)
+
+
+@virtual
 async def test_a_single_off_for_a_responding_host_suspends_trust() -> None:
     async with verified_rack() as rack:
         rack.first.device.is_on = lambda: False
@@ -342,11 +383,14 @@ async def test_a_host_that_stays_unreachable_is_polled_rarely() -> None:
 @virtual
 async def test_a_host_that_is_off_is_lost_when_its_lease_expires_and_polling_ends() -> None:
     async with verified_rack() as rack:
-        rack.first.is_on = False
+        rack.first.is_on, is_refused = False, list[bool]()
+        refuses_lease = partial(rack.detector.refuses_lease, rack.first.uuid)
+        rack.writer.listeners.append(lambda _commit: is_refused.append(refuses_lease()))
         await asyncio.sleep(TIMES.lease_s - 0.3)
         assert (rack.lost, rack.first.actions) == ([], ["status"] * 2)
         await asyncio.sleep(0.5)
         assert (rack.lost, rack.discarded) == ([REPORTS_OFF], [rack.first.uuid])
+        assert (is_refused, refuses_lease()) == ([True], False), "refused only during the write"
         await asyncio.sleep(2 * DEAD_AFTER_S)
         assert rack.first.actions == ["status"] * 2
         assert rack.writer.pool.hosts[HOST].enabled
@@ -432,10 +476,33 @@ async def test_the_power_is_cut_once_after_the_timeout(has_watchdog: bool) -> No
         assert rack.first.is_on
         await asyncio.sleep(DEAD_AFTER_S - SELF_FENCES_AFTER_S - 0.5)
         assert not rack.first.is_on
-        assert len(rack.lost) == 1
+        assert rack.lost == ["fence_simulated has switched its power off in 0.5 s"]
         assert rack.discarded == [rack.first.uuid]
         await asyncio.sleep(60.0)
         assert rack.first.actions.count("off") == len(rack.lost) == 1
+
+
+@virtual
+@pytest.mark.parametrize(
+    "cause", ["outage", "cut", "cut that seems to fail", "cut by an old leader"]
+)
+async def test_unprotected_vms_are_restarted_only_after_a_power_cut_by_the_current_leader(
+    cause: str,
+) -> None:
+    async with verified_rack() as rack:
+
+        def switch(is_on: bool) -> None:
+            rack.first.is_on, rack.may_grant = is_on, cause != "cut by an old leader"
+            if cause == "cut that seems to fail":
+                raise OSError("connection lost")
+
+        await rack.write(*running(OTHER_VM), HostWatchdogChanged(host=HOST, has_watchdog=False))
+        rack.first.device.switch = switch
+        rack.first.is_connected, rack.first.is_on = False, cause != "outage"
+        await asyncio.sleep(DEAD_AFTER_S + SLOW_POLL_INTERVAL_S + 1.0)
+        assert (rack.first.is_on, len(rack.lost)) == (False, int(rack.may_grant))
+        restarted = [x.vm for x in rack.events if isinstance(x, ev.VmRestartScheduled)]
+        assert restarted == ([OTHER_VM] if cause in ("cut", "cut that seems to fail") else [])
 
 
 @virtual

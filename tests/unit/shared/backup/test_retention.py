@@ -28,6 +28,7 @@ def test_days_without_a_backup_do_not_count() -> None:
 
 def test_the_last_backup_is_never_deleted() -> None:
     assert Retention().retained_times(NIGHTS) == [NOW]
+    assert Retention(last=0).retained_times(NIGHTS) == [NOW]
     assert Retention(daily=3).retained_times([]) == []
 
 
@@ -49,6 +50,7 @@ def test_a_wrongly_dated_backup_displaces_no_other() -> None:
     for wrong in (now + timedelta(days=30), now - timedelta(days=3000)):
         assert retention.retained_indexes([wrong, *days], now) == [0, 1, 2, 3]
         assert retention.retained_indexes([days[0], wrong, *days[1:]], now) == [0, 1, 2, 3]
+        assert retention.retained_indexes([wrong, now, *days], now) == [0, 1, 3, 4]
         assert retention.retained_indexes([*days[:3], wrong, *days[3:]], now) == [0, 1, 2]
 
 
@@ -57,3 +59,9 @@ def test_days_and_hours_are_counted_in_the_offset_of_each_moment() -> None:
     moments = [datetime.fromisoformat(f"2026-10-{each}") for each in times]
     assert Retention(daily=2).retained_indexes(moments) == [0, 3]
     assert Retention(hourly=2).retained_indexes(moments) == [0, 1]
+
+
+def test_the_same_period_of_another_year_counts_separately() -> None:
+    years = [datetime(year, 1, 15, tzinfo=UTC) for year in (2026, 2025)]
+    for period in ("hourly", "daily", "weekly", "monthly"):
+        assert Retention(**{period: 2}).retained_times(years) == years

@@ -363,3 +363,53 @@ def test_a_peer_is_known_until_a_grant_omits_it_and_a_mere_query_gets_no_promise
         return response.knows_asker
 
     assert [knows(FRESH, "x"), knows(leased(), "b"), knows(leased(), "x")] == [True, True, False]
+
+
+@pytest.mark.parametrize(
+    ("asked_at", "leased_s", "asker_epoch", "must_kill"),
+    [(17.0, 16.0, 0, True), (16.9, 16.0, 0, False), (17.0, 15.9, 0, False), (8.0, 0.0, 1, True)],
+)
+def test_one_peers_report_of_a_failover_forbids_freezing_until_the_next_grant(
+    asked_at: float, leased_s: float, asker_epoch: int, *, must_kill: bool
+) -> None:
+    guard = FRESH.with_grant(replace(GRANT, extra_s=10.0), sent_at=0.0)
+    peer = PeerResponse(host="b", has_lease=True)
+    answers = {"b": peer, "c": replace(peer, host="c", leased_s=leased_s, asker_epoch=asker_epoch)}
+    after = guard.with_peer_responses(answers, PROMISE_S, asked_at=asked_at)
+    assert after.may_freeze is not must_kill
+    assert after.run_until == after.without_promises().run_until == min(16.0, asked_at)
+    assert (after.with_promises(100.0, asked_at=7.0) == after) is must_kill
+    assert after.with_grant(GRANT, sent_at=0.0) == after, "a duplicate grant proves nothing"
+    assert after.with_grant(GRANT, sent_at=20.0).may_freeze
+    assert not FRESH.with_peer_report(0.0, asker_epoch, now=asked_at).must_kill
+
+
+def test_no_guest_is_exempt_on_a_host_that_the_pool_does_not_know() -> None:
+    unbound = UnboundGuests(version=(1, 1), vms=("vm",))
+    guard = FRESH.with_grant(replace(GRANT, unbound=unbound, extra_s=60.0), sent_at=0.0)
+    answers = {"b": PeerResponse(host="b", has_lease=True, knows_asker=False)}
+    removed = guard.with_removal(8.0)
+    for after in (removed, guard.with_peer_responses(answers, 0.0, asked_at=8.0)):
+        assert (after.unbound, after.may_freeze) == (replace(unbound, vms=()), False)
+        assert after.without_promises().status(9.0) == MustFence()
+    assert (removed.needs_peers(8.0), removed.peer_request(8.0).promise_s) == (True, 0.0)
+
+
+@pytest.mark.parametrize(("may_thaw", "losses"), [(True, 0), (False, 1)])
+def test_a_long_gap_is_a_loss_unless_the_grant_allows_thawing(may_thaw: bool, losses: int) -> None:
+    after = leased().with_grant(replace(GRANT, may_thaw=may_thaw), sent_at=leased().loss_at)
+    assert after.losses == leased().losses + losses
+
+
+def test_a_promise_is_limited_is_never_shortened_and_is_dropped_when_it_expires() -> None:
+    guard = leased().with_promise_to("b", 2 * PROMISE_S_MAX, 10.0).with_promise_to("c", 0.5, 10.0)
+    assert guard.promises == {"b": 10.0 + PROMISE_S_MAX, "c": 10.5}
+    assert guard.with_promise_to("b", 1.0, 10.5).promises == {"b": 10.0 + PROMISE_S_MAX}
+
+
+def test_a_host_reports_dead_peers_even_if_no_guest_needs_a_lease() -> None:
+    unbound = UnboundGuests(version=(1, 1), vms=(ALL_VMS,))
+    guard = FRESH.with_grant(replace(GRANT, unbound=unbound, dead_hosts={"b": 3}), sent_at=10.0)
+    responses = [guard.answer_peer(PeerRequest(asker=x, promise_s=0.0), 12.0)[0] for x in OTHERS]
+    assert [(x.leased_s, x.asker_epoch) for x in responses] == [(2.0, 3), (2.0, 0)]
+    assert guard.may_peers_freeze

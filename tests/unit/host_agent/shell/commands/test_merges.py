@@ -16,9 +16,11 @@ from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.protocol.messages import CommandFailed
-from shared.protocol.storage import MergeImages, StorageConfig, StorageObservation
-from shared.xenapi.errors import SrFull
+from shared.protocol.storage import DiskSpec, MergeImages, StorageConfig, StorageObservation
+from shared.storage.disk_names import boot_image
+from shared.xenapi.errors import SrBackendFailure, SrFull
 from tests.contract.storage.chains import a_chain, overlay
+from tests.contract.storage.srs import calm
 from tests.support.commands import host_on, pending_for, runner_for
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -53,6 +55,7 @@ class WatchedStorage(SimulatedStorage):
     ) -> StorageObservation:
         self.on_merge()
         self.leases_s.append(lease_left_s())
+        control.on_progress(0.25)
         return await super().merge(storage, merge, control, lease_left_s)
 
 
@@ -74,6 +77,7 @@ class Host:
     lease_left_s: float = 0.5
     lease_losses: int = 0
     hypervisor: Guests = field(default_factory=Guests)
+    shares: list[object] = field(default_factory=list)
 
     async def create_chain(self) -> MergeImages:
         await self.storage.attach(SR, is_new=True)
@@ -87,6 +91,7 @@ class Host:
             host_on(self.hypervisor, self.storage),
             lease_left_s=lambda: self.lease_left_s,
             lease_losses=lambda: self.lease_losses,
+            on_progress=lambda _command, share: self.shares.append(share),
         )
         pending = replace(pending_for(merge), is_resumed=is_resumed)
         if is_cancelled:
@@ -111,6 +116,7 @@ async def test_a_merge_claims_its_images_and_is_given_the_rest_of_the_lease(is_p
 
     assert await host.is_merged(merge)
     assert host.storage.leases_s == [host.lease_left_s]
+    assert host.shares == [0.25]
     exclusive = (merge.above, merge.target, sibling)
     assert host.storage.claims == [
         MergeWrite(above=merge.above, source=merge.top, target=merge.target, exclusive=exclusive)
@@ -132,6 +138,42 @@ async def test_a_merge_stops_when_the_lease_is_lost_even_if_a_new_one_has_come(
 
     assert not await host.is_merged(merge)
     assert host.storage.leases_s == ([0.0] if has_begun else [])
+
+
+@pytest.mark.parametrize("error", [SrBackendFailure("-9", "", ""), OSError()], ids=repr)
+@virtual
+async def test_the_error_of_a_killed_tool_is_reported_as_a_lost_lease(error: Exception) -> None:
+    merge = await (host := Host()).create_chain()
+
+    def fail() -> None:
+        host.lease_left_s = 0.0
+        raise error
+
+    host.storage.on_merge = fail
+    assert await host.run(merge) == "HOST_NOT_LIVE"
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@virtual
+async def test_a_cancelled_merge_does_not_wait_for_its_delay(has_begun: bool) -> None:
+    merge, loop = await (host := Host()).create_chain(), asyncio.get_running_loop()
+    pending, began = pending_for(structs.replace(merge, delay_s=DELAY_S_MAX)), loop.time()
+    if has_begun:
+        loop.call_later(0.5, pending.cancel)
+    else:
+        pending.cancel()
+    await runner_for(host_on(host.hypervisor, host.storage)).run(pending)
+    assert loop.time() - began < 1.0
+    assert not await host.is_merged(merge)
+
+
+@virtual
+async def test_a_leftover_boot_overlay_does_not_prevent_a_merge() -> None:
+    merge = await (host := Host()).create_chain()
+    name, top = boot_image(merge.top), merge.top
+    spec = DiskSpec(storage=SR, name=name, size=1 << 20, source=top, source_storage=SR, base=top)
+    await host.storage.create_disks((spec,), calm())
+    assert await host.run(merge) == ""
 
 
 @virtual

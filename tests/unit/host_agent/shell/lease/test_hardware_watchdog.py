@@ -82,6 +82,7 @@ def test_the_device_timeout_is_set_explicitly() -> None:
     [
         (FakeDevice(fails=True), "its timeout cannot be set to 6 s: "),
         (FakeDevice(least_s=30), "its timeout is 30 s, but must be at most 6 s"),
+        (FakeDevice(least_s=7), "its timeout is 7 s, but must be at most 6 s"),
     ],
 )
 def test_a_device_whose_timeout_is_too_long_is_released(device: FakeDevice, reason: str) -> None:
@@ -184,6 +185,17 @@ def test_it_does_not_reset_a_machine_whose_peers_give_short_promises(
     assert not is_fed(watchdog, device, left_s=9.0 - LAST_S, timeout_s=69)
     assert is_fed(watchdog, device, left_s=55.0, timeout_s=69)
     assert device.timeout_s <= 55.0 + LAST_S
+
+
+@pytest.mark.parametrize(("left_s", "expected_s"), [(6.9, 69), (7.0, 6), (68.9, 67), (69.0, 69)])
+def test_a_shortened_timeout_leaves_time_to_feed_and_is_never_below_the_first_one(
+    left_s: float, expected_s: int
+) -> None:
+    watchdog = armed(device := FakeDevice())
+    watchdog.feed(69)
+    watchdog.resets_at = -math.inf
+    assert is_fed(watchdog, device, left_s=left_s - LAST_S, timeout_s=69) is (left_s >= 7.0)
+    assert device.timeout_s == expected_s
 
 
 @pytest.mark.parametrize("moved_s", [0.5, 1.0, 1.9])

@@ -2,8 +2,9 @@
 
 import os
 import signal
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Final
@@ -14,6 +15,8 @@ from host_agent import __main__ as entry_point
 from host_agent.config import AgentConfig
 from host_agent.shell.lease import kernel_watchdog
 from host_agent.shell.lease.kernel_watchdog import (
+    RETRY_DELAY_S,
+    SEARCH_INTERVAL_S,
     UNIT,
     DeviceSearch,
     DeviceSelector,
@@ -25,6 +28,7 @@ from host_agent.shell.lease.kernel_watchdog import (
 from host_agent.shell.lease.watchdog_guests import GuestTracker
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from tests.support.pool import until
+from tests.unit.host_agent.shell.lease.manual_watchdog import Clock
 
 INSTALLED: Final = AgentConfig(pool="p", nats_urls=("nats://n",))
 
@@ -120,6 +124,34 @@ def test_the_ipmi_watchdog_is_used_if_it_resets_and_disarms(
     assert kernel.search().device == device
 
 
+@pytest.mark.parametrize(
+    ("files", "is_used"),
+    [
+        (("class/watchdog/watchdog0/dev", "module/softdog/refcnt"), True),
+        (("class/watchdog/watchdog0/device", "module/softdog/refcnt"), False),
+        (("class/watchdog/watchdog0/identity",), False),
+        (("class/misc/watchdog/dev",), False),
+    ],
+)
+def test_a_device_that_the_kernel_does_not_describe_is_used_only_if_it_must_be_softdog(
+    files: tuple[str, ...], is_used: bool, tmp_path: Path
+) -> None:
+    write(tmp_path, dict.fromkeys(files, ""))
+    (device,) = list_devices(tmp_path)
+    assert (device.is_softdog, not device.objection, device.driver) == (is_used, is_used, "")
+
+
+@pytest.mark.parametrize(
+    ("action", "state"), [("reset", WatchdogState.SYSTEMD), ("none", WatchdogState.UNAVAILABLE)]
+)
+def test_the_device_of_systemd_is_reported_only_if_it_resets_the_machine(
+    action: str, state: WatchdogState, tmp_path: Path
+) -> None:
+    (kernel := Kernel(tmp_path, has_softdog=False)).load_ipmi(action=action)
+    detail = "/dev/watchdog: systemd uses it; Module softdog not found"
+    assert kernel.search("/dev/watchdog") == KernelWatchdog(state=state, detail=detail)
+
+
 @pytest.mark.parametrize("name", ["/dev/watchdog", "/dev/watchdog0"])
 def test_softdog_is_used_beside_the_hardware_that_systemd_uses(name: str, tmp_path: Path) -> None:
     kernel = Kernel(tmp_path)
@@ -157,13 +189,54 @@ def test_a_host_without_a_device_retries_one_that_was_refused(
     until(lambda: selects(WatchdogState.SOFTDOG), what="softdog is selected again")
 
 
+def test_a_search_changes_the_choice_only_if_it_succeeds_and_is_still_valid(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    clock, searches, errors = Clock(), list[Mapping[str, str]](), [OSError("no response")]
+    softdog = KernelWatchdog(state=WatchdogState.SOFTDOG, device="/dev/soft")
+
+    def search(refused: Mapping[str, str]) -> KernelWatchdog:
+        searches.append(refused)
+        if errors:
+            raise errors.pop()
+        return replace(softdog, device="/dev/other") if refused else softdog
+
+    def finished_thread(target: Callable[..., None], args: tuple[object], **_: object) -> object:
+        return SimpleNamespace(start=partial(target, *args), is_alive=lambda: False)
+
+    def poll(after_s: float = 0.0) -> tuple[str | None, str, int]:
+        clock.now += after_s
+        selector.poll()
+        return selector.choice.device if selector.choice else None, selector.error, len(searches)
+
+    monkeypatch.setattr(kernel_watchdog, "time", clock)
+    monkeypatch.setattr(kernel_watchdog, "threading", SimpleNamespace(Thread=finished_thread))
+    selector = DeviceSelector(search)
+    assert poll() == (None, "", 1)
+    assert poll(SEARCH_INTERVAL_S - 1.0) == (None, "no response", 1)
+    assert poll(1.0) == (None, "no response", 2)
+    errors.append(OSError("timed out"))
+    assert poll(SEARCH_INTERVAL_S) == ("/dev/soft", "", 3)
+    assert poll(SEARCH_INTERVAL_S) == ("/dev/soft", "timed out", 4)
+    selector.refuse("/dev/soft", "busy")
+    assert poll() == (None, "timed out", 5), "the last search began before the refusal"
+    assert poll(RETRY_DELAY_S) == ("/dev/other", "", 6)
+    selector.reset()
+    assert poll() == (None, "", 7)
+    assert searches[4:] == [{"/dev/soft": "busy"}, {"/dev/soft": "busy"}, {}]
+
+
 @pytest.mark.parametrize(("identity", "is_armed"), [("iTCO_wdt", True), ("iamt_wdt", False)])
 def test_a_configured_device_counts_only_if_it_resets_the_machine(
     identity: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_armed: bool
 ) -> None:
     Kernel(tmp_path).register(identity, nowayout="1")
     monkeypatch.setattr(kernel_watchdog, "list_devices", lambda: list_devices(tmp_path))
-    assert describe_configured("/dev/watchdog").is_armed is is_armed
+    armed = KernelWatchdog(state=WatchdogState.HARDWARE, device="/dev/watchdog", driver=identity)
+    detail = "/dev/watchdog: it does not reset the machine"
+    unusable = KernelWatchdog(state=WatchdogState.UNAVAILABLE, detail=detail)
+    assert describe_configured("/dev/watchdog") == (armed if is_armed else unusable)
+    assert describe_configured("/dev/x") == replace(armed, device="/dev/x", driver="")
 
 
 @pytest.mark.parametrize(
@@ -173,6 +246,8 @@ def test_a_configured_device_counts_only_if_it_resets_the_machine(
         ("echo RuntimeWatchdogUSec=30s; echo WatchdogDevice=", "/dev/watchdog"),
         ("echo RuntimeWatchdogUSec=infinity; echo WatchdogDevice=/dev/watchdog1", "/dev/watchdog1"),
         ("echo 'Connection timed out' >&2; exit 1", None),
+        ("echo RuntimeWatchdogUSec=0; echo 'timed out' >&2; exit 1", None),
+        ("echo 'timed out' >&2", None),
     ],
 )
 def test_only_an_answer_of_systemd_shows_that_it_uses_no_device(
@@ -186,6 +261,22 @@ def test_only_an_answer_of_systemd_shows_that_it_uses_no_device(
             query_systemd_device()
     else:
         assert query_systemd_device() == expected
+
+
+def test_softdog_is_loaded_after_the_drivers_with_options_that_let_it_reset_and_disarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = f'#!/bin/sh\necho "${{0##*/}} $*" >> {tmp_path}/calls; echo RuntimeWatchdogUSec=0'
+    for name in ("systemctl", "udevadm", "modprobe"):
+        write(tmp_path, {name: script})
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    DeviceSearch(list_devices=list).run({})
+    assert (tmp_path / "calls").read_text().splitlines() == [
+        "systemctl show --property=RuntimeWatchdogUSec,WatchdogDevice",
+        "udevadm settle",
+        "modprobe softdog nowayout=0 soft_noboot=0",
+    ]
 
 
 @pytest.fixture

@@ -19,6 +19,7 @@ from host_agent.shell.lease.loop import (
     LeaseKeeper,
 )
 from host_agent.shell.lease.self_fencing import AGENT_TIMEOUT_S, SelfFencing
+from host_agent.shell.lease.storage_heartbeat import HOSTS_MAX
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import FencingOptions
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -453,3 +454,26 @@ async def test_an_arrival_is_queried_often_and_for_a_limited_time() -> None:
         assert await keeper.query_arrivals(VM) is None
         assert loop_time() - began == pytest.approx(ARRIVAL_QUERY_TIMEOUT_S, abs=0.6)
         assert sum(x.arriving == VM for x in host.requests) > ARRIVAL_QUERY_TIMEOUT_S
+
+
+@virtual
+async def test_an_expired_promise_does_not_return_after_a_reboot() -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.wait(7.0, reply=None)
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=5.0))
+        await host.wait(4.9, reply=GRANT)
+        assert "b" in keeper.guard.promises
+        await host.wait(0.2)
+    async with host.agent("next boot") as keeper:
+        assert keeper.guard.promises == {}
+
+
+@pytest.mark.parametrize(("peers", "exchanges"), [(HOSTS_MAX - 1, 20), (HOSTS_MAX, 2)])
+@virtual
+async def test_a_large_pool_reads_the_storage_less_often(peers: int, exchanges: int) -> None:
+    host = Host()
+    host.reply = replace(GRANT, lease_s=30.0, peers={str(x): "peer" for x in range(peers)})
+    async with host.agent():
+        await host.wait(10.1, reply=None)
+        await host.wait(4.0, written=[])
+        assert len(host.written) == exchanges

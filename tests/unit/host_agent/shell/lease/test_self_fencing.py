@@ -26,6 +26,7 @@ class Case:
     is_killed: bool
     heartbeat_worked_at: float = -math.inf
     no_peer_had_lease_at: float = -math.inf
+    share_with_heartbeat: str = ""
 
 
 CASES = {
@@ -35,6 +36,11 @@ CASES = {
     "other storage responds": Case({"/other": LONG_AGO}, is_killed=True, heartbeat_worked_at=NOW),
     "other storage has just returned": Case({"/other": RECENTLY}, is_killed=False),
     "no peer has a lease": Case({"/other": LONG_AGO}, is_killed=False, no_peer_had_lease_at=NOW),
+    "the timeout has just ended": Case({"/other": NOW - GUARD.tolerated_outage_s}, is_killed=True),
+    "the share has a heartbeat": Case({"/a": LONG_AGO}, is_killed=False, share_with_heartbeat="/a"),
+    "only one share has a heartbeat": Case(
+        {"/a": LONG_AGO, "/b": LONG_AGO}, is_killed=True, share_with_heartbeat="/a"
+    ),
 }
 
 
@@ -51,6 +57,7 @@ async def test_a_frozen_guest_is_killed_only_if_its_storage_responds_without_a_h
     )
     fencing.heartbeat_worked_at = case.heartbeat_worked_at
     fencing.no_peer_had_lease_at = case.no_peer_had_lease_at
+    fencing.share_heartbeats.worked_at[case.share_with_heartbeat] = NOW
 
     await fencing.fence(GUARD, NOW)
 

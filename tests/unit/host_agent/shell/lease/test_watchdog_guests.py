@@ -114,6 +114,29 @@ def test_the_id_of_a_thread_is_not_taken_for_a_guest(host: Host) -> None:
         thread.join()
 
 
+def test_a_pid_that_is_reused_just_before_its_pidfd_is_opened_is_no_target(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = iter((SLEEPER, "another"))
+    monkeypatch.setattr(watchdog_guests, "_is_running", lambda _pid, name: next(names) == name)
+    host.write("guest.pid", os.getpid())
+    assert host.scan() == []
+
+
+def test_a_pci_device_is_found_until_just_after_the_freeze_and_never_forgotten(
+    host: Host, guest: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def observe(*, is_stopped: bool, has_device: bool) -> bool:
+        monkeypatch.setattr(watchdog_guests, "is_frozen", lambda _pid: is_stopped)
+        monkeypatch.setattr(watchdog_guests, "has_pci_devices", {guest.pid: has_device}.get)
+        host.refresh(1.0, is_urgent=True)
+        return host.tracker.targets()[0].has_devices
+
+    assert not observe(is_stopped=False, has_device=False)
+    assert observe(is_stopped=True, has_device=True)
+    assert observe(is_stopped=False, has_device=False)
+
+
 def test_a_target_follows_its_pid_file(host: Host, guest: Process) -> None:
     host.select(process_name="")
     host.scan()

@@ -230,6 +230,28 @@ async def test_a_watchdog_that_cannot_be_started_is_tried_again_after_an_interva
         assert agent.has_failed() is has_failed
 
 
+async def test_a_watchdog_gets_no_successor_that_could_not_terminate_it(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts: list[Callable[[], None]] = []
+    monkeypatch.setattr(watchdog_pipe, "_run_in_thread", lambda call, **_: starts.append(call))
+    agent = machine.agent()
+    for _ in range(2):
+        await agent.set_deadline(1.0)
+        machine.clock.now += START_TIMEOUT_S + 1.0
+    assert (len(starts), agent.has_failed()) == (1, True)
+
+
+async def test_an_order_is_sent_even_if_it_cannot_be_remembered(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    agent = await machine.started_agent(devices=SOFTDOG)
+    monkeypatch.setattr(os, "pwrite", lambda *_: os.close(-1))
+    await agent.set_deadline(1.0)
+    assert [x["deadline"] for x in machine.children[0].acknowledge()] == [1.0]
+    assert (agent.is_up_to_date(), agent.kernel_watchdog()) == (True, SOFTDOG)
+
+
 @pytest.mark.parametrize(("reported", "deadline"), [("none", None), (None, math.inf), (5, 5.0)])
 async def test_a_start_passes_on_the_saved_order_and_terminates_each_predecessor_safely(
     machine: Machine, reported: object, deadline: float | None
@@ -330,6 +352,16 @@ async def test_a_refused_device_is_abandoned_only_if_it_cannot_be_armed_already(
     machine.ready = ("none", "busy")
     await renew(HA_ON, ARM_DELAY_S)
     assert await renew(HA_ON) == (WatchdogState.UNAVAILABLE, ARMED[1] if was_armed else [])
+
+
+async def test_a_device_that_was_in_use_is_not_abandoned_if_a_replacement_cannot_open_it(
+    machine: Machine,
+) -> None:
+    renew = renewer(machine, await machine.started_agent(devices=Selector()))
+    await renew(HA_ON)
+    assert await renew(HA_ON, ARM_DELAY_S) == ARMED
+    machine.children[-1].has_exited, machine.ready = True, ("none", "busy")
+    assert await renew(HA_ON) == await renew(HA_ON) == (WatchdogState.UNAVAILABLE, ARMED[1])
 
 
 async def test_a_disabled_watchdog_makes_its_predecessors_stand_down(machine: Machine) -> None:

@@ -254,3 +254,20 @@ async def test_a_fenced_host_preempts_no_other_host(
     with pytest.raises(KeyNotRegistered, match=SCSI_ID):
         await lun.preempt(OWN, OTHER)
     assert array.keys == {"other": OTHER}
+
+
+@pytest.mark.parametrize("action", ["--reserve", "--register-ignore"])
+async def test_a_new_path_that_has_failed_once_is_registered_at_the_next_check(
+    array: MemoryArray, lun: LunReservations, tmp_path: Path, action: str
+) -> None:
+    array.paths.append("sdc")
+    failures = {action, "--register"} if action == "--reserve" else {action}
+    array.intercept = lambda path, sent: TIMEOUT if path == "sdc" and sent in failures else None
+    assert await lun.register_paths(OWN)
+    assert (array.keys, array.can_write()) == (REGISTERED, True)
+    array.intercept = lambda _path, _action: None
+
+    assert await lun.register_paths(OWN)
+
+    assert (array.keys, array.disabled) == (REGISTERED | {"sdc": OWN}, set())
+    assert not has_unconfirmed_paths(tmp_path)

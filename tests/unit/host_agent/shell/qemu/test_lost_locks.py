@@ -7,6 +7,7 @@ import fcntl
 import os
 import struct
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -17,13 +18,14 @@ EIO = errno.EIO
 
 
 @pytest.mark.parametrize(
-    ("name", "results", "is_lost"),
+    ("names", "results", "is_lost"),
     [
         pytest.param("a.qcow2", (EIO, 0, EIO), True, id="revoked"),
         pytest.param("a.qcow2", (0,), False, id="healthy or full"),
         pytest.param("a.qcow2", (EIO, EIO), False, id="failing storage"),
         pytest.param("a.qcow2", (EIO, 0, 0), False, id="storage recovers during the probe"),
         pytest.param("a.qcow2", (errno.ESTALE,), False, id="deleted"),
+        pytest.param("a.qcow2 b.qcow2", (0, EIO, 0, EIO), True, id="only the second is revoked"),
         pytest.param("a.iso", (EIO, 0, EIO), False, id="ISO image"),
     ],
 )
@@ -31,7 +33,7 @@ def test_only_an_error_that_is_specific_to_the_locked_descriptor_means_lost_lock
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     *,
-    name: str,
+    names: str,
     results: tuple[int, ...],
     is_lost: bool,
 ) -> None:
@@ -40,9 +42,11 @@ def test_only_an_error_that_is_specific_to_the_locked_descriptor_means_lost_lock
     monkeypatch.setattr(lost_locks, "_is_readable", lambda _: next(reads) == 0)
     # Containers may forbid pidfd_getfd.
     monkeypatch.setattr(lost_locks, "_duplicate", lambda _pid, number: os.dup(number))
-    with (tmp_path / name).open("w+b") as image:
-        lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0)
-        fcntl.fcntl(image, fcntl.F_OFD_SETLK, lock)
+    lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0)
+    with ExitStack() as files:
+        for name in names.split():
+            image = files.enter_context((tmp_path / name).open("w+b"))
+            fcntl.fcntl(image, fcntl.F_OFD_SETLK, lock)
         assert lost_locks.has_lost_locks(os.getpid()) is is_lost
 
 
@@ -64,9 +68,14 @@ def test_a_first_block_is_read_without_the_cache_and_without_moving_the_offset(
         assert lost_locks._read_errno(unreadable.fileno()) == errno.EBADF
 
 
-def test_a_descriptor_that_cannot_be_duplicated_is_an_error() -> None:
-    with pytest.raises(OSError, match="pidfd_getfd"):
+def test_a_descriptor_that_cannot_be_duplicated_is_an_error_and_leaks_no_pidfd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pidfd = os.pidfd_open(os.getpid())
+    monkeypatch.setattr(os, "pidfd_open", {os.getpid(): pidfd}.get)
+    with pytest.raises(OSError, match="pidfd_getfd") as raised:
         lost_locks._duplicate(os.getpid(), 1 << 30)
+    assert (bool(raised.value.errno), Path(f"/proc/self/fdinfo/{pidfd}").exists()) == (True, False)
 
 
 async def test_a_guest_is_named_only_by_a_probe_that_has_found_lost_locks_in_time(

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from host_agent.shell.ports.blocklist import Watchers
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from host_agent.shell.storage.ceph.clients import CephClients, assert_may_blocklist
+from host_agent.shell.storage.ceph.clients import CephClients, _interface_ips, assert_may_blocklist
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError
 from host_agent.shell.storage.ceph.session import (
     ENTRY_LIFETIME_S,
+    LOOKUP_INTERVAL_S,
     RENEWAL_INTERVAL_S,
     CephHost,
     CephSession,
@@ -30,6 +31,7 @@ from shared.protocol.sr_access import (
 )
 from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import DiskLocked, ReportedError, SrBackendFailure, SrBusy
+from tests.support.fake_programs import fake_program
 from vmpool.simulator.memory.ceph import MemoryCeph, MemoryRbdClients
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.processes import run_world
@@ -357,3 +359,38 @@ def test_a_new_leader_gets_the_state_and_an_orders_result_immediately() -> None:
         assert [result.order for result in stage.requests[-1].blocklisted] == list(orders)
 
     run(body)
+
+
+def test_a_cause_of_failure_is_forgotten_once_the_order_has_worked() -> None:
+    async def body(stage: Stage) -> None:
+        stage.ceph.may_blocklist = False
+        await stage.answer(blocklist=(BlocklistOrder(volume=DISK, serial=1, clients=(OLD,)),))
+        stage.ceph.may_blocklist = True
+        with pytest.raises(ReportedError, match="not blocklisted yet"):
+            await stage.session.record([stage.ceph.open("host", DISK).image])
+
+    run(body)
+
+
+def test_an_unlisted_client_of_an_earlier_agents_guest_is_looked_up_again_at_intervals() -> None:
+    async def body(stage: Stage) -> None:
+        stage.sources = [f"{SR.location}/{DISK}"]
+        await asyncio.sleep(1.0)
+        address = stage.ceph.open("host", DISK).address
+        await asyncio.sleep(LOOKUP_INTERVAL_S - 2.0)
+        assert stage.requests[-1].clients == {}
+        await asyncio.sleep(KEY_CHECK_INTERVAL_S + 2.0)
+        assert stage.requests[-1].clients == {DISK: (address,)}
+
+    run(body)
+
+
+async def test_a_local_ipv6_client_is_found_and_a_failure_of_ip_is_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    links = '[{}, {"addr_info": [{}, {"local": "fd00::1"}, {"local": "192.0.2.1"}]}]'
+    fake_program(tmp_path / "ip", f"echo '{links}'", monkeypatch)
+    assert await _interface_ips() == {"[fd00::1]", "192.0.2.1"}
+    fake_program(tmp_path / "ip", "echo '[]'; echo denied >&2; exit 1", monkeypatch)
+    with pytest.raises(RbdError, match="were not read: denied"):
+        await _interface_ips()

@@ -424,3 +424,22 @@ async def test_each_sr_in_ceph_has_one_running_session_until_it_is_closed() -> N
                 assert coordinator.ceph_session(ceph) is session
                 sessions.append(session)
                 session.is_detached = True
+
+
+@virtual
+async def test_a_preemption_that_changes_nothing_is_repeated_only_with_backoff() -> None:
+    async with running() as host:
+        await host.answer(revoked=(DEAD,))
+        assert host.last.preempted == (DEAD,), "the first proof is sent immediately"
+        await asyncio.sleep(9.0)
+        assert 5 <= host.calls.count(("preempt", KEY, DEAD)) <= 15
+
+
+@virtual
+async def test_a_lock_that_is_granted_after_its_caller_has_gone_is_released_immediately() -> None:
+    async with running() as host:
+        host.delay_s = 1.0
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(change(host, "old"), 0.5)
+        await asyncio.sleep(0.5 + SOON_S)
+        assert (host.last.wants_lock, host.last.holds_lock, host.last.frees) == (False, False, ())

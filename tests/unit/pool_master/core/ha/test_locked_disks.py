@@ -1,5 +1,6 @@
 """A restart that finds a disk locked is postponed, and does not count as an attempt."""
 
+from datetime import timedelta
 from typing import Any, Final
 
 import pytest
@@ -14,14 +15,16 @@ from pool_master.core.recovery.locked_disks import (
     LATE_RETRY_DELAY_S,
     LOCK_TIMEOUT_S,
     RETRY_DELAY_S,
+    postpone_if_locked,
 )
 from pool_master.core.recovery.restarts import STORM_STARTS_MAX
-from shared.protocol.codec import datetime_from_us
+from pool_master.core.state.with_changes import with_changes
+from shared.protocol.codec import datetime_from_us, datetime_to_us
 from shared.protocol.messages import CommandFailed, DomainChange, DomainChanged, DomainState
 from shared.storage.disk_locks import lock_error
 from shared.xenapi.errors import DiskLocked, InternalError, XenApiError
 from shared.xenapi.refs import VmRef
-from tests.support.facts import HOST_2, VM, a_pool, domain_observation, running
+from tests.support.facts import HOST_2, VM, a_pool, domain_observation, running, task
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.ha.restarts import (
     BEST_EFFORT,
@@ -71,7 +74,7 @@ def fail_start(example: Example, vm: VmRef = VM, error: XenApiError = LOCKED) ->
 )
 def test_only_conflicting_image_locks_are_recognised(text: str, image: str | None) -> None:
     error = lock_error(text)
-    assert (error and error.parameters[1]) == image
+    assert (error and error.parameters[1:]) == (None if image is None else (image, text))
 
 
 @pytest.mark.parametrize("priority", [PROTECTED, BEST_EFFORT])
@@ -165,3 +168,18 @@ def test_a_guest_that_was_killed_for_revoked_locks_is_started_again_without_ha()
     reason = describe_halt(HaltCause.LOCKS_REVOKED)
     assert any(reason in alert.body for alert in example.pool.alerts.values())
     assert VM in begun(look(example))
+
+
+def test_only_the_restarts_own_attempt_is_postponed() -> None:
+    example = a_loss(*running(**PROTECTED))
+    look(example)
+    (attempt,) = example.pool.operations_of(example.vm())
+    failure = ev.TaskFailed(task=attempt.task, error_info=tuple(LOCKED.description))
+    context = example.next_context("report")
+    postponed, _ = postpone_if_locked(example.pool, attempt, failure, context)
+    due_us = datetime_to_us(context.now + timedelta(seconds=RETRY_DELAY_S))
+    assert postponed == ev.VmRestartPostponed(
+        vm=VM, host=attempt.host, image=IMAGE, not_before_us=due_us
+    )
+    for other in (with_changes(attempt, task=task(9)), with_changes(attempt, vm=vm_ref("other"))):
+        assert postpone_if_locked(example.pool, other, failure, context) == []

@@ -215,3 +215,18 @@ def test_a_leader_with_witnesses_notices_its_isolation_sooner_and_can_give_every
 def test_a_witness_counts_the_leader_as_active_for_a_time_after_each_request() -> None:
     (witness := Witness(started_at=0.0)).respond(question(1), 100.0)
     assert witness.leader_active_until == 100.0 + LEADER_SILENCE_TIMEOUT_S
+
+
+def test_a_witness_refuses_older_terms_after_a_promise_and_keeps_the_last_renewal() -> None:
+    witness = Witness(0.0)
+    witness.respond(WitnessQuestion(term=5, authority_s=AUTHORITY_S, process="p", beat=1), 20.0)
+    assert not witness.respond(question(4), 21.0).is_promised
+    assert witness.leader_active_until == witness.sent_before("p", 1) + LEADER_SILENCE_TIMEOUT_S
+
+
+def test_a_successor_waits_for_earlier_leaders_but_not_for_promises_beyond_the_authority() -> None:
+    limits = PredecessorLimits(
+        witnesses=BOTH, unwitnessed_until=101.2, authority_until=112.0, earlier_dead_at=150.0
+    )
+    promises = {"a": 100.0, "b": 120.0}
+    assert (limits.stopped_at(promises), limits.dead_at(promises)) == (112.0, 150.0)

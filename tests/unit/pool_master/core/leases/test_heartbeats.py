@@ -108,3 +108,10 @@ def test_flapping_is_forgotten() -> None:
         leader.run(3, HOST).run(RECOVERY_PERIOD_S_MAX + 1)
     assert leader.run(3, HOST).run(60).marked == {HOST}
     assert leader.run(RECOVERY_PERIOD_S_MAX + FLAP_WINDOW_S).run(3, HOST).run(3).marked == set()
+
+
+def test_the_recovery_period_grows_with_each_flap_up_to_its_limit() -> None:
+    leader = Leader().run(10)
+    for period_s in (2, 8, 32, 128, RECOVERY_PERIOD_S_MAX):
+        assert leader.run(3, HOST).run(period_s).marked == {HOST}
+        assert leader.run(HEARTBEAT_S).marked == set()

@@ -7,6 +7,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log.ha_events import HostBootAccepted
+from pool_master.core.log.storage_events import SrForgotten
 from pool_master.core.rules.storage.sr_access import lacks_reservations, unpreemptible_accesses
 from pool_master.core.storage import ceph_access
 from pool_master.core.storage.reservation_keys import connected_hosts
@@ -22,7 +23,7 @@ from shared.protocol.sr_access import (
 )
 from tests.support.facts import VM, a_pool, condition_began, host_ref, vm_created, vm_started
 from tests.support.spec import given
-from tests.support.storage import SR_UUID, an_sr, vbd_created, vdi_created
+from tests.support.storage import SR, SR_UUID, an_sr, vbd_created, vdi_created
 
 DISK: Final = vdi_created().location
 GRANTED: Final = Verdict()
@@ -215,3 +216,39 @@ def test_the_clients_of_the_other_end_of_a_migration_are_spared(is_running: bool
     (order,) = ceph.ask(1).blocklist
     response = ceph.ask(1, blocklisted=(BlocklistResult(order=order, owners=(other, TOOL)),))
     assert ordered(response) == ([] if is_running else [GUEST, TOOL])
+
+
+def test_an_order_is_sent_only_to_a_host_that_waits_and_has_a_new_serial_each_time() -> None:
+    ceph = Ceph()
+    ceph.given(lost())
+    first = ceph.claim(2)
+    assert first.claims[0].error[2:] == (
+        DISK,
+        "the RBD clients of host-1 have not been blocklisted yet",
+    )
+    other = ceph.ask(3, claims=({"other": True},))
+    assert (other.term, other.claims, other.blocklist) == (ceph.pool.term, (GRANTED,), ())
+    assert ceph.obey(2, first, owners=(TOOL,)).blocklist[0].serial > first.blocklist[0].serial
+
+
+def test_a_host_adds_to_its_own_clients_but_not_those_of_another_host_or_a_closed_image() -> None:
+    ceph = Ceph()
+    ceph.ask(2, active={DISK: True}, clients={DISK: (GUEST,), "closed": ("192.0.2.2:0/21",)})
+    ceph.claim(1, clients={DISK: (TOOL,)})
+    assert [x.clients for x in ceph.pool.sr_access[SR_UUID]] == [{DISK: (GUEST, TOOL)}]
+
+
+def test_an_open_order_or_another_hosts_report_does_not_decide_an_entrys_retirement() -> None:
+    ceph = Ceph()
+    ceph.ask(1, active={DISK: True, "second": True}, clients={"second": (TOOL,)})
+    ceph.given(booted(1, "second"))
+    _, second = ceph.ask(1).blocklist
+    response = ceph.ask(1, blocklisted=(BlocklistResult(order=second),))
+    assert response.retire == {TOOL: ceph_access.ENDED_BOOT_LIFETIME_S}
+    assert ceph.ask(2, retired=(TOOL,)).renew == (GUEST, TOOL)
+
+
+def test_the_records_of_a_forgotten_sr_are_still_decided_as_ceph_records() -> None:
+    ceph = Ceph()
+    ceph.given(SrForgotten(sr=SR), lost())
+    assert ordered(ceph.claim(2)) == [GUEST]

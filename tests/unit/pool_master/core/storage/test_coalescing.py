@@ -10,11 +10,12 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.evacuation_events import EvacuationAccepted
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.storage.disks import backing_locations
+from pool_master.core.rules.storage.disks import LAYERS_MAX, backing_locations
 from pool_master.core.rules.storage.merges import (
     FAILURES_TOLERATED,
     INTERRUPTIONS_TOLERATED,
     OVERLAY_BYTES_MIN,
+    RETRY_DELAY_MAX,
     SMALL_IMAGE_BYTES,
     cancel_blocking_merges,
     cancel_merge,
@@ -25,23 +26,27 @@ from pool_master.core.rules.storage.merges import (
     updated_retry_state,
 )
 from pool_master.core.schema.restart_causes import RestartCause
+from pool_master.core.state.protection.host_replication import IdleReplication
 from pool_master.core.state.storage import MergeRetry, StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import coalescing
 from pool_master.core.storage.coalescing import (
     ALERT_DEPTH,
     OFFLINE_DELAY_S,
+    REPLICA_ALERT_DEPTH,
     URGENT_IMAGES,
     decide_deep_chains,
     has_pending_merges,
+    prepare_deep_chains,
 )
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from shared.backup.managed_state import HeldReplica
 from shared.hardware.host_conditions import Dependency
-from shared.protocol.codec import EPOCH
+from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DeleteDisk, DiskObservation
-from shared.xenapi.enums import VbdMode, VmOperation
-from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef
+from shared.xenapi.enums import HostOperation, OnBoot, VbdMode, VmOperation
+from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef
 from tests.support.controllers import active_alerts
 from tests.support.facts import (
     GIB,
@@ -291,7 +296,8 @@ def test_a_merge_that_is_always_interrupted_raises_an_alert() -> None:
     for _ in range(INTERRUPTIONS_TOLERATED + 1):
         assert not alerts(example, "DISK_MERGE_FAILED")
         report_result(coalesce(example.after(1)), "TASK_CANCELLED")
-    assert alerts(example, "DISK_MERGE_FAILED")
+    (alert,) = alerts(example, "DISK_MERGE_FAILED")
+    assert f"interrupted {INTERRUPTIONS_TOLERATED + 1} times" in alert
 
 
 def test_a_merge_waits_for_space_while_smaller_ones_go_ahead() -> None:
@@ -301,7 +307,7 @@ def test_a_merge_waits_for_space_while_smaller_ones_go_ahead() -> None:
     example = coalesce(chain(500 * MIB, 120 * MIB, MIB).and_given(used(956)))
     report_result(example, "SR_FULL", str(120 * MIB), str(60 * MIB))
     (alert,) = alerts(example, "DISK_MERGE_FAILED")
-    assert all(part in alert for part in ("merge", "120", "60"))
+    assert "needs 120 MiB, but only 60 MiB are available" in alert
     assert next_action(coalesce(example)).top == "2"
     report_result(report_result(example))
     assert is_idle(example)
@@ -356,6 +362,11 @@ def test_a_deep_chain_raises_one_alert_until_it_is_short_again() -> None:
 def edit(example: Example, image: str, **changes: Any) -> Example:
     """Change an image's record directly, for states that take many steps to reach."""
     example.pool.put(with_changes(example.pool.vdis[VdiRef(image)], **changes))
+    return example
+
+
+def edit_vm(example: Example, vm: VmRef, **changes: Any) -> Example:
+    example.pool.put(with_changes(example.pool.vms[vm], **changes))
     return example
 
 
@@ -512,17 +523,20 @@ def test_the_lowest_merge_is_first_and_the_next_follows_without_a_delay() -> Non
     assert (action.top, action.delay_s) == ("2", 0.0)
 
 
-@pytest.mark.parametrize("restart", ["done", "under way", "none"])
+@pytest.mark.parametrize("restart", ["done", "under way", "destroyed", "none"])
 def test_a_live_merge_is_not_recorded_after_its_guest_was_restarted(restart: str) -> None:
     """The new guest's host has restored the old chain, and the guest may have written to it."""
     example = coalesce(chain(0, 0).and_given(vm_started()))
     if restart == "done":
         example.and_given(ev.VmHalted(vm=VM, reason="shutdown"), vm_started(incarnation=2))
+    elif restart == "destroyed":
+        example.and_given(ev.VmHalted(vm=VM, reason="shutdown"), ev.VmDestroyed(vm=VM))
     else:
         incarnation = 2 if restart == "under way" else 1
         example.and_given(operation_accepted(VmOperation.HARD_REBOOT, 9, incarnation=incarnation))
     report_result(example)
     assert example.pool.vdis[VDI].parent == ("0" if restart == "none" else "1")
+    assert bool(example.pool.vdis[VdiRef("1")].merge_retry) is (restart != "none")
 
 
 @pytest.mark.parametrize(("sizes", "target"), [((0, 0), "0"), ((MIB, 3 * MIB), "1")])
@@ -557,6 +571,7 @@ def test_a_merge_whose_host_dies_is_repeated_elsewhere(step: int, parent: str) -
     example = report_result(example) if step else example
     example.when_lost(running_merge(example).host).then_apply()
     assert example.pool.vdis[VDI].parent == parent
+    assert len(merges_of(example)) == step, "only the deletion moves to another host"
     assert settle(example.after(1)) == ("0",)
     assert "1" not in example.pool.vdis
 
@@ -633,6 +648,7 @@ def test_live_pulls_and_commits_alternate_only_after_both_were_tried(
         ((MIB,), OVERLAY_BYTES_MIN, True, True),
         ((GIB,), GIB // 11, True, False),
         ((MIB, MIB), GIB, False, False),
+        ((GIB,), GIB // 9, True, True),
     ],
 )
 def test_an_overlay_is_added_only_if_its_commit_can_free_space(
@@ -719,7 +735,7 @@ def test_a_merge_that_has_failed_less_often_goes_first() -> None:
         assert next_action(coalesce(edit(chain(0, 0, 0), "1", merge_retry=retry))).top == "2"
 
 
-@pytest.mark.parametrize("obstacle", ["cancelled", "scan"])
+@pytest.mark.parametrize("obstacle", ["cancelled", "scan", "unconfirmed host"])
 def test_no_merge_follows_if_other_work_is_waiting(obstacle: str) -> None:
     example = coalesce(chain(0, 0, 0))
     if obstacle == "cancelled":
@@ -727,9 +743,123 @@ def test_no_merge_follows_if_other_work_is_waiting(obstacle: str) -> None:
     report_result(example)
     if obstacle == "scan":
         example.pool.put(with_changes(example.pool.pbds[pbd_ref(1)], scan_due=LATER))
+    if obstacle == "unconfirmed host":
+        example.pool.put(with_changes(example.pool.record, unconfirmed_hosts=(host_ref(2),)))
     assert not merges_of(report_result(example))
 
 
 def test_only_a_disk_is_checked_for_its_depth() -> None:
     example = edit(chain(*[0] * (ALERT_DEPTH + 1)), VDI, is_a_snapshot=True)
     assert decide_deep_chains(example.pool, example.next_context("depth")) == []
+
+
+@pytest.mark.parametrize("depth", [REPLICA_ALERT_DEPTH - 1, REPLICA_ALERT_DEPTH])
+def test_the_disk_of_a_replica_may_have_a_deeper_chain_than_others(depth: int) -> None:
+    example = edit_vm(chain(*[0] * (depth - 1)), VM, held_replica=HeldReplica(source="home"))
+    pool = example.and_given(an_image(CLONE, str(ALERT_DEPTH - 2), managed=True)).pool
+    assert len(list(prepare_deep_chains(pool))) == len(
+        {pool.vdis[x].uuid[-2] for x in (VDI, CLONE)}
+    )
+    deep = [(CLONE, ALERT_DEPTH), *[(VDI, depth)] * (depth == REPLICA_ALERT_DEPTH)]
+    events = decide_deep_chains(pool, example.next_context("depth"))
+    assert len(events) == len(deep)
+    assert all(sev.VdiChainMeasured(vdi=x, depth=n, is_deep=True) in events for x, n in deep)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"held_replica": HeldReplica(source="home")},
+        {"replication": IdleReplication(sr=SR)},
+    ],
+    ids=["replica", "replicated"],
+)
+def test_nothing_is_pulled_into_a_disk_that_replication_compares(changes: dict[str, Any]) -> None:
+    assert settle(edit_vm(chain(0, 0, is_written=True), VM, **changes)) == ("0",)
+
+
+def test_the_guests_own_snapshot_does_not_prevent_a_live_commit() -> None:
+    example = chain(0, 0).and_given(
+        an_image(CLONE, "1", managed=True), vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=CLONE)
+    )
+    edit_vm(example, OTHER_VM, is_a_snapshot=True, snapshot_of=VM).and_given(vm_started())
+    merge = running_merge(coalesce(coalesce(example)))
+    assert (merge.vm, merge.is_cancelling) == (VM, False)
+
+
+def test_a_guest_pulls_into_a_disk_that_a_halted_vm_also_has() -> None:
+    example = chain(0, is_written=True).and_given(vm_started(), vbd_created(OTHER_VBD, vm=OTHER_VM))
+    merge = running_merge(coalesce(coalesce(example)))
+    assert (merge.vm, merge.is_cancelling) == (VM, False)
+
+
+@pytest.mark.parametrize("obstacle", ["reset", "unplug", "scan"])
+def test_no_live_merge_starts_on_a_boot_overlay_or_during_an_unplug_or_scan(obstacle: str) -> None:
+    example = chain(0, 0).and_given(vm_started())
+    if obstacle == "reset":
+        edit(example, VDI, on_boot=OnBoot.RESET)
+    else:
+        call = ("VBD.unplug", VBD) if obstacle == "unplug" else ("SR.scan", SR)
+        example.when_called(*call).then_apply()
+    before = merges_of(example)
+    assert merges_of(coalesce(example)) == before
+
+
+@pytest.mark.parametrize(
+    ("due_in_us", "has_access", "waits"), [(0, True, True), (1, True, False), (0, False, False)]
+)
+def test_a_merge_waits_only_for_a_scan_that_can_start(
+    due_in_us: int, has_access: bool, waits: bool
+) -> None:
+    pool = (example := chain(0, 0)).pool
+    due = datetime_from_us(pool.time_us + due_in_us)
+    pool.put(with_changes(pool.pbds[pbd_ref(2)], scan_due=due, currently_attached=has_access))
+    assert is_idle(example) is waits
+
+
+def test_an_abandoned_restart_does_not_block_merges() -> None:
+    example = chain(0, 0).and_given(ev.VmRestartScheduled(vm=VM, cause=RestartCause.SCHEDULE))
+    assert is_idle(example)
+    example.pool.restarts[VM] = with_changes(example.pool.restarts[VM], is_abandoned=True)
+    assert not is_idle(example)
+
+
+def test_a_host_that_is_about_to_reboot_gets_no_merge() -> None:
+    pool = (example := more_chains(chain(0), 2)).pool
+    pool.put(with_changes(pool.hosts[HOST], pending_power_action=HostOperation.REBOOT))
+    assert merge_hosts(example) == [2, 2]
+
+
+def test_a_call_cancels_only_the_merge_that_blocks_it() -> None:
+    example = coalesce(more_chains(chain(0, 0), 1))
+    refusal = example.when_called("VDI.destroy", VDI).refusal
+    assert refusal is not None
+    example.record(cancel_blocking_merges(example.pool, refusal), MASTER)
+    assert {x.vdi: x.is_cancelling for x in merges_of(example)} == {"1": True, "disk0.1": False}
+
+
+@pytest.mark.parametrize("is_temporary", [False, True])
+def test_a_failed_deletion_of_a_disk_is_retried_only_if_it_is_temporary(is_temporary: bool) -> None:
+    example = chain(0).and_given(an_image(CLONE, managed=True))
+    example.when_called("VDI.destroy", CLONE).then_apply()
+    report_result(edit(example, CLONE, is_temporary=is_temporary), "SR_BACKEND_FAILURE")
+    assert bool(example.pool.vdis[CLONE].merge_retry) is is_temporary
+
+
+def test_the_retry_delay_is_limited() -> None:
+    pool = edit(chain(0), "0", merge_retry=MergeRetry(failures=99)).pool
+    assert is_retry_due(pool, pool.vdis[VdiRef("0")], EPOCH + RETRY_DELAY_MAX)
+
+
+@pytest.mark.parametrize(
+    ("depth", "state", "is_added"),
+    [(LAYERS_MAX - 1, (), True), (LAYERS_MAX, (), False), (2, suspended(), False)],
+)
+def test_no_overlay_is_added_if_the_snapshot_would_be_a_full_copy(
+    depth: int, state: tuple[ev.Event, ...], is_added: bool
+) -> None:
+    example = chain(*[0] * (depth - 1), is_written=True).and_given(
+        *(an_image(f"disk{n}", str(n), managed=True) for n in range(depth - 2)), *state
+    )
+    report_result(coalesce(example), "SR_FULL", str(GIB), "0")
+    assert is_idle(example) is not is_added

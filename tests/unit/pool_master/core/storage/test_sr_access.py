@@ -17,13 +17,15 @@ from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.deletion import collect_unused_images
-from pool_master.core.storage.sr_access import decide_sr_request
+from pool_master.core.storage.reservation_keys import new_key
+from pool_master.core.storage.sr_access import decide_fenced_without_key, decide_sr_request
+from shared.hardware.host_conditions import Failure
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
 from shared.storage.disk_names import boot_image
 from shared.storage.luns import CLEAR_KEYS, Reservation
 from shared.xenapi.enums import VmOperation
-from shared.xenapi.refs import VdiRef, derive, derive_ref
+from shared.xenapi.refs import VbdRef, VdiRef, derive, derive_ref
 from tests.support.controllers import active_alerts
 from tests.support.facts import (
     OTHER_VM,
@@ -236,8 +238,10 @@ def test_a_host_that_has_not_released_a_migrated_disk_cannot_reuse_its_old_claim
 def test_hosts_share_an_image_that_a_guest_reads_a_sharable_disk_and_the_heartbeat() -> None:
     san = San(sharable=True)
     san.given(vm_started(), vm_started(OTHER_VM))
+    san.given(vbd_created(VbdRef("second"), vdi=OTHER_VDI, userdevice="1"))
     for name, writes in ((DISK, True), (OTHER_DISK, False), (HEARTBEAT_VOLUME, True)):
         assert [san.claim(1, name), san.claim(2, name, writes=writes)] == [GRANTED, GRANTED]
+    assert san.claim(2, OTHER_DISK).error, "only the guest's other disk is sharable"
 
 
 def test_a_group_of_claims_is_granted_as_a_whole_or_not_at_all() -> None:
@@ -615,7 +619,7 @@ def test_a_host_that_was_fenced_after_the_backup_must_remove_its_stale_mappings(
     san.restore()
     san.confirm(1, 2, 3)
     del san.keys[1]
-    san.active[1] = {DISK: True, OTHER_DISK: True, "removed": True}
+    san.active[1] = {DISK: True, OTHER_DISK: True, f"tpm-{OTHER_VM_UUID}": True, "removed": True}
     refused = san.ask(1)
     assert (refused.key, refused.stale) == (0, (DISK, "removed"))
 
@@ -665,6 +669,12 @@ def test_a_live_host_without_paths_is_fenced_for_the_volume_of_its_stopped_guest
     [
         [path(1, is_up=False), STOPPED_FOR_LOSS],
         [path(1, is_up=True), inaccessible(1), STOPPED_FOR_LOSS],
+        [path(1, is_up=False), with_changes(inaccessible(1), subject="other"), STOPPED_FOR_LOSS],
+        [
+            path(1, is_up=False),
+            with_changes(inaccessible(1), failure=Failure.FULL),
+            STOPPED_FOR_LOSS,
+        ],
         loses(1),
         [*loses(1), with_changes(STOPPED_FOR_LOSS, cause=RestartCause.STOPPED)],
         [*loses(1), with_changes(STOPPED_FOR_LOSS, vm=OTHER_VM)],
@@ -806,7 +816,7 @@ def test_only_the_current_boot_of_the_host_that_does_the_work_needs_a_volume(
     san, names = San(), [DISK]
     if operation == "guest":
         san.given(vm_started())
-        names.append(boot_image(DISK))
+        names += [boot_image(DISK), f"tpm-{san.pool.vms[VM].uuid}"]
     elif operation == "copy":
         san.example.when_called("VDI.copy", VDI, SR).then_apply()
     else:
@@ -832,3 +842,89 @@ def test_without_reservations_a_live_host_is_not_fenced_for_its_lost_paths() -> 
     assert (san.claim(2).is_final, san.state(1)) == (False, KeyState.VALID)
     san.given(lost(1))
     assert "no persistent reservations" in san.claim(2).error[3]
+
+
+@pytest.mark.parametrize("case", ["other VM", "dead source"])
+def test_a_migration_allows_no_second_writer_for_another_vm_or_a_dead_source(case: str) -> None:
+    san = San()
+    san.given(vm_started(), vm_started(OTHER_VM))
+    assert san.claim(1, OTHER_DISK) == GRANTED
+    vm = VM if case == "other VM" else OTHER_VM
+    san.given(operation_accepted(VmOperation.POOL_MIGRATE, vm=vm, destination=host_ref(2)))
+    if case == "dead source":
+        san.given(lost(1, OTHER_VM))
+    refused = san.claim(2, OTHER_DISK)
+    assert ("on host-1 uses the volume" in refused.error[3], refused.is_final) == (True, False)
+
+
+def test_only_the_dead_one_of_two_holders_is_fenced_and_loses_only_the_wanted_volume() -> None:
+    san = San()
+    for number, name in ((1, DISK), (1, "unwanted"), (3, OTHER_DISK)):
+        san.claim(number, name)
+    san.given(lost(1))
+    both = ({DISK: True, OTHER_DISK: True},)
+    response, old = san.ask(2, claims=both), san.pool.sr_access[SR_UUID][0]
+    reason = "host-2 waits for its volumes or its lock"
+    assert san.events == [old.event(aev.SrKeyRevoked, key=old.key, reason=reason)]
+    assert (response.term, response.revoked) == (san.pool.term, (old.key,))
+    assert san.ask(2, preempted=(old.key,)).revoked == (old.key,), "the key is still on the LUN"
+    san.obey(2)
+    evidence = "host-2 confirms that its key was preempted"
+    assert san.events == [old.event(aev.SrHostFenced, evidence=evidence)]
+    assert ("host-3 has not" in san.ask(2, claims=both).claims[0].error[3], san.events) == (
+        True,
+        [],
+    )
+    san.release(3, OTHER_DISK)
+    assert san.ask(2, claims=both).claims == (GRANTED,)
+    assert san.pool.sr_access[SR_UUID][0].volumes == {"unwanted": True}
+
+
+def test_a_confirmation_fences_only_its_own_host_and_only_once() -> None:
+    san = San(has_keys=False)
+    san.lock(1)
+    san.given(lost(1))
+    assert san.lock(2).is_final
+    events = decide_fenced_without_key(san.pool, host_ref(1), "it is off")
+    assert events == [san.pool.sr_access[SR_UUID][0].event(aev.SrHostFenced, evidence="it is off")]
+    san.given(*events)
+    assert decide_fenced_without_key(san.pool, host_ref(1), "it is off") == []
+
+
+def test_a_key_is_positive_and_specific_to_its_sr_its_host_and_its_event() -> None:
+    san = San()
+    keys = [new_key(san.pool, sr, host) for sr in (SR_UUID, "other") for host in san.pool.hosts]
+    assert len({key >> 32 for key in keys}) == len(keys)
+    assert all(0 < key < 2**63 and key % 2**32 == san.pool.sequence + 1 for key in keys)
+
+
+def test_the_key_of_a_removed_host_is_preempted_and_not_taken_for_another_pools() -> None:
+    san = San(joins=False)
+    san.obey(1)
+    san.given(lost(1))
+    san.example.when_called("host.destroy", host_ref(1)).then_apply()
+    assert (san.obey(2).access, list(san.keys)) == (GRANTED, [2])
+
+
+def test_a_restored_pool_adopts_the_newest_key_and_protects_the_volumes_being_freed() -> None:
+    san = San()
+    san.keys[9] = san.keys[1] - 1
+    san.restore()
+    san.confirm(1, 2, 3)
+    response = san.ask(1, holds_lock=True, frees=(DISK,))
+    assert (response.key, response.preempt) == (san.keys[1], (san.keys.pop(9),))
+    san.ask(3)
+    assert "host-1 has not finished" in san.claim(2, writes=False).error[3]
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_without_reservations_a_restored_pool_awaits_a_dead_host_until_it_is_confirmed_off(
+    is_confirmed: bool,
+) -> None:
+    san = San(has_keys=False)
+    san.restore()
+    san.confirm(1, 2, 3)
+    san.given(lost(1))
+    san.given(*decide_host_dead(san.pool, host_ref(1), "it is off") * is_confirmed)
+    san.ask(3)
+    assert (san.claim(2) == GRANTED) is is_confirmed

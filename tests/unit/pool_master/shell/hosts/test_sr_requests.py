@@ -108,3 +108,23 @@ async def test_the_lock_goes_to_the_host_that_has_waited_longest_for_it_alone(fi
         await leader.ask(1, active={"disk": False})
         assert await leader.locks(3) is (first != "waits")
         assert await leader.locks(2) is (first == "waits")
+
+
+@virtual
+async def test_a_request_for_another_sr_does_not_cost_a_host_its_position_in_the_queue() -> None:
+    async with a_leader() as leader:
+        assert [await leader.locks(x) for x in (1, 2, 3)] == [True, False, False]
+        await leader.ask(2, sr_uuid="other")
+        await leader.ask(1)
+        assert [await leader.locks(x) for x in (3, 1, 2)] == [False, False, True]
+
+
+@virtual
+async def test_a_request_whose_decision_fails_gets_no_response(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with a_leader() as leader:
+        with monkeypatch.context() as patch:
+            patch.setattr(sr_requests, "decide_sr_request", None)
+            assert (await leader.ask(1), leader.volumes()) == (None, ["disk"])
+        assert await leader.locks(1)
