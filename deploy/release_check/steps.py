@@ -80,8 +80,8 @@ ENVIRONMENT: Final = ("VMPOOL_LENGTH_PERCENT=25", "VMPOOL_PACKAGE=")
 # The estimated minutes of the longest files, until the record has their durations.
 LONG_FILES: Final = {
     "tests/contract/storage/test_machine_luns.py": 20,
-    "tests/contract/storage/test_other_kernel.py": 30,
-    "tests/contract/storage/test_other_kernel_lvm.py": 40,
+    "tests/contract/storage/test_other_kernel.py": 37,
+    "tests/contract/storage/test_other_kernel_lvm.py": 60,
     "tests/e2e/cluster/test_load_balancing.py": 25,
     "tests/e2e/lab/test_debian_upgrade.py": 40,
     "tests/e2e/lab/test_fault_matrix.py": 45,
@@ -166,7 +166,7 @@ STEPS: Final = (
     Step(
         "lab-shared",
         "real hosts in namespaces",
-        minutes=85,
+        minutes=130,
         minutes_max=110,
         paths=("tests/e2e/lab",),
         ignored=ALONE,
@@ -219,7 +219,7 @@ STEPS: Final = (
     Step(
         "storage",
         "ageing, and drivers under User Mode Linux",
-        minutes=50,
+        minutes=70,
         minutes_max=110,
         paths=STORAGE,
         workers=3,
