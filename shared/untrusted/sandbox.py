@@ -155,9 +155,10 @@ def _apply_limits(pid: int, limits: Mapping[int, tuple[int, int]]) -> None:
     with suppress(OSError):  # The process may have exited already.
         for kind, limit in limits.items():
             resource.prlimit(pid, kind, limit)
-        Path(f"/proc/{pid}/oom_score_adj").write_text(_OOM_SCORE_ADJ)
-        # Without privileges, this fails if the priority is already lower.
+    with suppress(OSError):  # Without privileges, this fails if the priority is already lower.
         os.setpriority(os.PRIO_PROCESS, pid, _NICENESS)
+    with suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_text(_OOM_SCORE_ADJ)
 
 
 @contextmanager
