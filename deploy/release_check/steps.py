@@ -219,7 +219,7 @@ STEPS: Final = (
     Step(
         "storage",
         "ageing, and drivers under User Mode Linux",
-        minutes=70,
+        minutes=80,
         minutes_max=110,
         paths=STORAGE,
         workers=3,

@@ -70,7 +70,7 @@ def test_a_mutant_reaches_no_other_process_and_no_network(inside: dict[str, Any]
 
 
 def test_a_mutant_can_write_only_to_its_limited_scratch_space(inside: dict[str, Any]) -> None:
-    # An ordinary user owns /dev/pts, but nobody can create a file there.
+    # For an ordinary user, os.access reports /dev/pts as writable, but devpts rejects new files.
     assert [x for x in inside["writable"] if x != "/dev/pts"] == ["/dev/shm", "/tmp"]
     assert inside["switches"] == []
     assert inside["scratch"] == [LIMITS.scratch_bytes] * 2

@@ -467,7 +467,7 @@ def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
 
 
 def _may_swap(pool: Pool, vm: Vm, disk: VdiRef, copy: VdiRef) -> bool:
-    """Return whether no other VM has either disk, and `copy` is not known to be of another."""
+    """Return whether neither disk is shared, and `copy` is not known to have another source."""
     equal = vm.replication.equal if isinstance(vm.replication, ActiveReplication) else {}
     # Either the copy or its counterpart in the base snapshot is a snapshot of the source disk.
     pair = (pool.vdis.get(ref) for ref in (copy, *(x for x in equal if equal[x] == copy)))
