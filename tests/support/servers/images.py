@@ -36,6 +36,14 @@ SERVICE_PACKAGES: Final = (
     *("nfs-ganesha", "nfs-ganesha-vfs", "tgt"),
     *("openipmi", "ipmitool", "fence-agents-ipmilan"),
 )
+EMULATOR: Final = "qemu-system-x86_64"
+EMULATOR_INPUTS: Final = tuple(
+    Path(__file__).with_name(name) for name in ("build-emulator.sh", "emulator.patch")
+)
+EMULATOR_BUILD_PACKAGES: Final = (
+    *("gcc", "libc6-dev", "dpkg-dev", "meson", "ninja-build", "pkgconf", "python3-venv"),
+    *("libglib2.0-dev", "zlib1g-dev"),
+)
 CEPH_PACKAGE: Final = "ceph-common"
 # The related packages that are not requested for the image. Other packages depend on fuse3, and only
 # the test of Ceph adds Ceph's tools.
@@ -82,7 +90,22 @@ def server_layers(release: str) -> list[Path]:
 
 def service_layers() -> list[Path]:
     """Return the layers of the machine that runs natively, uppermost first."""
-    return _layers(NATIVE_RELEASE, SERVICE_PACKAGES)
+    return [_emulator_layer(), *_layers(NATIVE_RELEASE, SERVICE_PACKAGES)]
+
+
+def _emulator_layer() -> Path:
+    """Return a layer with the patched emulator, which precedes Debian's in the search path."""
+    recipe = _digest(b"".join(file.read_bytes() for file in EMULATOR_INPUTS))
+    with _cached("emulator", recipe) as (layer, draft):
+        if draft:
+            tools = package_layer(NATIVE_RELEASE, EMULATOR_BUILD_PACKAGES)
+            with temporary_overlay([tools, minimal_root(NATIVE_RELEASE)]) as root:
+                for file in EMULATOR_INPUTS:
+                    shutil.copy(file, root / "root")
+                run_in(root, "env", "--chdir=/root", "./build-emulator.sh")
+                program = draft / "usr/local/bin" / EMULATOR
+                run("install", "-D", str(root / "root" / EMULATOR), str(program))
+    return layer
 
 
 def _layers(release: str, additional: Sequence[str]) -> list[Path]:

@@ -17,7 +17,7 @@ from typing import Any, Final
 from deploy.lab.preflight import LabFailed
 from deploy.package.rootfs import run
 from tests.support.pool import until
-from tests.support.servers.images import mounted_disk, write_files
+from tests.support.servers.images import EMULATOR, mounted_disk, write_files
 from tests.support.servers.native import (
     COMMAND_TIMEOUT_S,
     IMAGE,
@@ -168,7 +168,7 @@ class Server:
     def _qemu(self) -> list[str]:
         name, inside = self.name, self._inside
         argv = [
-            *("qemu-system-x86_64", "-name", name, "-nodefaults", "-display", "none"),
+            *(EMULATOR, "-name", name, "-nodefaults", "-display", "none"),
             *("-uuid", f"5e57e500-0000-4000-8000-00000000000{self._number}"),
             *("-machine", "q35", "-accel", "tcg,tb-size=1024", "-m", "3G", "-smp", "2,cores=2"),
             *("-cpu", "EPYC,+svm,+npt,+vgif,check=off", "-append", KERNEL_ARGUMENTS),
