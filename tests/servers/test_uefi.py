@@ -6,13 +6,25 @@ from tests.support.servers.guests import temporary_guest
 from tests.support.servers.pool import ServerPool
 
 
-def test_a_uefi_guest_boots_and_its_variables_are_stored(pool: ServerPool) -> None:
+def linux_files(pool: ServerPool) -> tuple[str, str]:
+    """Return the options of `vmpool vm create` for the kernel and the ramdisk of Linux."""
     linux = build_linux(default_cache())
-    files = (
-        f"--kernel={pool.add_kernel(linux.kernel)}",
-        f"--ramdisk={pool.add_kernel(linux.initrd)}",
-    )
-    with temporary_guest(pool, "--firmware=uefi", *files, f"--args={COMMAND_LINE}") as guest:
+    return f"--kernel={pool.add_kernel(linux.kernel)}", f"--ramdisk={pool.add_kernel(linux.initrd)}"
+
+
+def test_a_uefi_guest_boots_and_its_variables_are_stored(pool: ServerPool) -> None:
+    options = ("--firmware=uefi", *linux_files(pool), f"--args={COMMAND_LINE}")
+    with temporary_guest(pool, *options) as guest:
         guest.start("s2")
         guest.command("stop")
+        assert guest.call("get_NVRAM")["EFI-variables"]
+
+
+def test_secure_boot_is_enabled_for_a_guest(pool: ServerPool) -> None:
+    options = ("--secure-boot", *linux_files(pool), f"--args={COMMAND_LINE} loglevel=7")
+    with temporary_guest(pool, *options) as guest:
+        guest.command("start", "--on=s2")
+        # Debian 13's firmware refuses a kernel that it cannot verify. Debian 12's starts it.
+        guest.wait_for_output("Secure boot enabled|Secure boot image verification failed")
+        guest.call("hard_shutdown")
         assert guest.call("get_NVRAM")["EFI-variables"]
