@@ -451,6 +451,21 @@ def names_in(source: str) -> set[str]:
     return attributes | {node.name for node in nodes if isinstance(node, ast.alias)}
 
 
+def test_a_query_that_can_crash_qemu_follows_the_abort_of_merges() -> None:
+    """libvirt sends `query-named-block-nodes` for these names (ADR 140)."""
+    query = re.compile(
+        r"_STATS_BLOCK|_ABORT_PIVOT|\.(getAllDomainStats|blockInfo|blockCopy|backupBegin"
+        r"|snapshotCreateXML|checkpointCreateXML|migrateToURI3)\("
+    )
+    unsafe = [
+        (name_of(path), found[0])
+        for path in python_files(*PRODUCT)
+        for function in re.split(r"\bdef ", path.read_text(encoding="utf-8"))
+        if (found := query.search(function.partition("abort_merges(")[0]))
+    ]
+    assert unsafe == []
+
+
 def test_the_backup_engine_calls_the_api_only_through_typed_functions() -> None:
     """Use `api` or `task_api`, and pass records on with their types (ADR 105)."""
     names = {name_of(x): names_in(x.read_text("utf-8")) for x in python_files("vmpool/backup")}

@@ -75,6 +75,7 @@ from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE
 
 METADATA_NAMESPACE: Final = "urn:vmpool:domain:1"
 METADATA_KEY: Final = "vmpool"
+_METADATA_PATH: Final = f"metadata/{{{METADATA_NAMESPACE}}}domain"
 NAME_PREFIX: Final = "vmpool-"
 
 register_namespace(METADATA_KEY, METADATA_NAMESPACE)
@@ -224,7 +225,7 @@ def read_metadata(xml: str) -> DomainMetadata | None:
         domain = defusedxml.ElementTree.fromstring(xml)
     except ParseError:
         return None
-    found = domain.find(f"metadata/{{{METADATA_NAMESPACE}}}domain")
+    found = domain.find(_METADATA_PATH)
     if found is None:
         return None
     try:
@@ -309,6 +310,15 @@ def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
         name = device.removeprefix("x") if device.startswith("xvd") else device
         found.append(AttachedDisk(device=name, source=disk_source(source)))
     return tuple(found)
+
+
+def read_disk_aliases(xml: str) -> dict[str, str]:
+    """Return the target name of each drive by its ID in QEMU, or {} for an unmanaged domain."""
+    domain = defusedxml.ElementTree.fromstring(xml)
+    if domain.find(_METADATA_PATH) is None:
+        return {}
+    disks = domain.iterfind("devices/disk[alias]")
+    return {disk.find("alias").get("name"): disk.find("target").get("dev") for disk in disks}
 
 
 def disk_source(source: Element | None) -> str:

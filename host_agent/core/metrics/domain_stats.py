@@ -1,7 +1,8 @@
-"""Converts libvirt's domain statistics into a guest's counters and gauges."""
+"""Converts the statistics of libvirt and QEMU into a guest's counters and gauges."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 
 _VCPU_TIME: Final = re.compile(r"vcpu\.(\d+)\.time")
@@ -10,7 +11,40 @@ _KIB: Final = 1024
 BALLOON_STATS_AGE_S_MAX: Final = 30
 
 
-def guest_counts(stats: Mapping[str, Any]) -> dict[str, float]:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class DiskStats:
+    """The counters of a guest's drive.
+
+    Attributes:
+        write_end: the byte offset in the active image's file or volume at which QEMU's furthest
+            write has ended, even if that write has failed.
+    """
+
+    read_bytes: int
+    written_bytes: int
+    write_end: int
+
+
+def disk_stats(
+    devices: Iterable[Mapping[str, Any]], aliases: Mapping[str, str]
+) -> dict[str, DiskStats]:
+    """Convert the result of QMP's `query-blockstats`. `aliases` has the name for each device ID."""
+    found = {}
+    for device in devices:
+        alias = device.get("qdev", "").removeprefix("/machine/peripheral/").partition("/")[0]
+        file = device
+        while "parent" in file:  # QMP's name for the node that stores a node's data
+            file = file["parent"]
+        if alias in aliases:
+            found[aliases[alias]] = DiskStats(
+                read_bytes=device["stats"]["rd_bytes"],
+                written_bytes=device["stats"]["wr_bytes"],
+                write_end=file["stats"]["wr_highest_offset"],
+            )
+    return found
+
+
+def guest_counts(stats: Mapping[str, Any], disks: Mapping[str, DiskStats]) -> dict[str, float]:
     """Return a guest's counters: CPU time in seconds per VCPU, and bytes per disk and NIC.
 
     The keys have XenServer's form: `cpu0`, `vif_0_rx`, `vif_0_tx`, `vbd_xvda_read` and
@@ -24,12 +58,9 @@ def guest_counts(stats: Mapping[str, Any]) -> dict[str, float]:
         for direction in ("rx", "tx"):
             if (moved := stats.get(f"net.{number}.{direction}.bytes")) is not None:
                 counts[f"vif_{number}_{direction}"] = moved
-    for number in range(stats.get("block.count", 0)):
-        device = stats.get(f"block.{number}.name", "")
-        device = f"x{device}" if device.startswith("vd") else device
-        for direction, word in (("rd", "read"), ("wr", "write")):
-            if (moved := stats.get(f"block.{number}.{direction}.bytes")) is not None:
-                counts[f"vbd_{device}_{word}"] = moved
+    for device, disk in disks.items():
+        name = f"x{device}" if device.startswith("vd") else device
+        counts |= {f"vbd_{name}_read": disk.read_bytes, f"vbd_{name}_write": disk.written_bytes}
     return counts
 
 

@@ -4,12 +4,10 @@ The functions block. `LibvirtConnection` calls them with a libvirt domain object
 libvirt's errors. The numeric constants are part of libvirt's ABI.
 """
 
-import json
 import time
 from typing import Any, Final
 
 import libvirt
-import libvirt_qemu
 
 from host_agent.core.domains.device_limits import changed_limits, drive_parameters, nic_parameters
 from host_agent.core.domains.scheduling import (
@@ -21,6 +19,7 @@ from host_agent.core.domains.scheduling import (
 )
 from host_agent.core.domains.xml import DomainEmulation
 from host_agent.shell.libvirt.hotplug import grow
+from host_agent.shell.libvirt.process import run_qmp
 from shared.protocol.devices import DeviceLimits
 from shared.protocol.hotplug import GrowDomain
 from shared.protocol.messages import (
@@ -174,16 +173,10 @@ def wake_and_resync(domain: Any) -> None:
     # libvirt cannot pause a sleeping guest, so only an interrupted call leaves this combination.
     was_interrupted = (shown, actual) == (libvirt.VIR_DOMAIN_PMSUSPENDED, "paused")
     if actual == "running" or was_interrupted:
-        _monitor(domain, "stop")
-        _monitor(domain, "cont")
+        run_qmp(domain, "stop")
+        run_qmp(domain, "cont")
 
 
 def _run_state(domain: Any) -> str:
     """Return QEMU's RunState, such as "running", "suspended" or "postmigrate"."""
-    return str(_monitor(domain, "query-status")["status"])
-
-
-def _monitor(domain: Any, command: str) -> Any:
-    """Return the result of a QMP command without arguments."""
-    response = libvirt_qemu.qemuMonitorCommand(domain, json.dumps({"execute": command}), 0)
-    return json.loads(response).get("return")
+    return str(run_qmp(domain, "query-status")["status"])

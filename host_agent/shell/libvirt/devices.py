@@ -3,13 +3,11 @@
 The conventions of actions.py apply. Each change inspects the domain first, so it can be repeated.
 """
 
-import json
 from typing import Any, Final
 from xml.etree.ElementTree import Element
 
 import defusedxml.ElementTree
 import libvirt
-import libvirt_qemu
 from msgspec.structs import replace
 
 from host_agent.core.domains.addresses import has_free_slot, with_hotplug_address
@@ -32,6 +30,7 @@ from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.libvirt.apparmor import allow_new_nic, protect_new_disk
 from host_agent.shell.libvirt.image_chains import record_disk_in_metadata, use_mirror, use_overlays
 from host_agent.shell.libvirt.merge_jobs import abort_merges
+from host_agent.shell.libvirt.process import run_qmp
 from host_agent.shell.libvirt.settings import add_backing_chains, assert_disk_exists
 from host_agent.shell.networks.bridges import create_internal_bridges
 from host_agent.shell.networks.enforcement import prepare_tap_move
@@ -208,6 +207,5 @@ def _open_tray(domain: Any, device: str) -> None:
 
     A guest reset closes the tray without an event, so libvirt's state can be outdated.
     """
-    arguments = {"id": _drive(domain, device).find("alias").get("name"), "force": True}
-    command = {"execute": "blockdev-open-tray", "arguments": arguments}
-    libvirt_qemu.qemuMonitorCommand(domain, json.dumps(command), 0)
+    alias = _drive(domain, device).find("alias").get("name")
+    run_qmp(domain, "blockdev-open-tray", id=alias, force=True)

@@ -21,6 +21,7 @@ import structlog
 from host_agent.core.domains.migration_xml import pool_disks
 from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
+from host_agent.shell.libvirt.merge_jobs import read_disk_stats
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
 from host_agent.shell.qemu.pid_files import (
@@ -167,13 +168,8 @@ def _full_disks(domain: Any) -> tuple[DiskConfig, ...]:
         x for x in pool_disks(xml) if x.storage is not None and (x.device, x.source) in in_use
     ]
     if not volumes:
-        return ()  # The statistics of a file wait for its NFS server, which may be down.
-    stats = domain.connect().domainListGetStats([domain], libvirt.VIR_DOMAIN_STATS_BLOCK)[0][1]
-    # For a block device, the allocation is the end of the furthest write, even of a failed one.
-    ends = {
-        stats.get(f"block.{number}.name"): stats.get(f"block.{number}.allocation", 0)
-        for number in range(stats.get("block.count", 0))
-    }
+        return ()  # QEMU's monitor may be waiting for an NFS server that is down.
+    ends = {device: stats.write_end for device, stats in read_disk_stats(domain).items()}
     return tuple(x for x in volumes if ends.get(x.device, 0) > _volume_size(x.source))
 
 

@@ -153,10 +153,12 @@ def _uses_all_overlays(xml: str, overlays: tuple[DiskConfig, ...]) -> bool:
 def use_mirror(domain: Any, disk: DiskConfig) -> None:
     """Switch a paused domain to the mirror `disk` (pivot). A failure aborts the mirror job.
 
-    The new disk is recorded in the domain's metadata, also if the domain already uses it.
+    Running merges are aborted first. The new disk is recorded in the domain's metadata, also if the
+    domain already uses it.
     """
     sources = {seen.device: seen.source for seen in read_disks(domain.XMLDesc(0))}
     if sources[disk.device] != disk.source:
+        abort_merges(domain)
         try:
             domain.blockJobAbort(disk.device, libvirt.VIR_DOMAIN_BLOCK_JOB_ABORT_PIVOT)
         except libvirt.libvirtError:
@@ -225,8 +227,8 @@ def _grow(domain: Any, job: GrowDisk) -> None:
     """
     if job.device not in {disk.device for disk in read_disks(domain.XMLDesc(0))}:
         raise OperationNotAllowed(f"the guest has no disk {job.device}")
+    abort_merges(domain)
     if domain.blockInfo(job.device)[0] < job.size:
-        abort_merges(domain)
         domain.blockResize(job.device, job.size, libvirt.VIR_DOMAIN_BLOCK_RESIZE_BYTES)
 
 

@@ -4,19 +4,28 @@ libvirt refuses to migrate, save, copy, resize or detach a disk that has a block
 commit, it also cannot give a confined guest access to a new file or device (apparmor.py). All of
 these operations therefore abort merges first. That is safe, because an aborted merge leaves every
 image valid, and the pool retries it.
+
+QEMU before 10.0.10 crashes on `query-named-block-nodes` between the end of a block pull and
+libvirt's dismissal of that job (ADR 140). libvirt sends this query for its bulk disk statistics,
+for a disk's size, and for snapshots, copies, pivots and migrations of any of the domain's disks.
+Use `read_disk_stats` for statistics, and call `abort_merges` before the other operations.
 """
 
-import contextlib
+import time
 from typing import Any, Final
 
 import libvirt
 
 from host_agent.core.domains.apparmor_rules import job_targets
-from host_agent.core.domains.xml import read_disks
+from host_agent.core.domains.xml import read_disk_aliases, read_disks
+from host_agent.core.metrics.domain_stats import DiskStats, disk_stats
 from host_agent.shell.libvirt.apparmor import has_job_rules, revoke_job_rules
-from host_agent.shell.libvirt.process import ignoring
+from host_agent.shell.libvirt.process import ignoring, run_qmp
+from shared.xenapi.errors import SrBackendFailure
 
 _MERGES: Final = (libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_PULL, libvirt.VIR_DOMAIN_BLOCK_JOB_TYPE_COMMIT)
+_ABORT_POLL_INTERVAL_S: Final = 0.1
+_ABORT_TIMEOUT_S: Final = 30.0
 
 
 def merge_job(domain: Any, device: str) -> dict[str, int]:
@@ -25,18 +34,41 @@ def merge_job(domain: Any, device: str) -> dict[str, int]:
     return info if info and info.get("type") in _MERGES else {}
 
 
+def read_disk_stats(domain: Any) -> dict[str, DiskStats]:
+    """Return the statistics of a managed QEMU domain's drives by device name, even during a pull."""
+    aliases = read_disk_aliases(domain.XMLDesc(0))
+    return disk_stats(run_qmp(domain, "query-blockstats") or (), aliases) if aliases else {}
+
+
 def abort_merges(domain: Any) -> None:
-    """Abort the domain's block pull and block commit jobs, ignoring libvirt's errors.
+    """Abort the domain's block pull and block commit jobs, and wait until they are dismissed.
 
     Every image remains valid. Mirror jobs continue. The guest loses the write access that only
     ended jobs needed.
+
+    Raises:
+        SrBackendFailure: a merge has not stopped within 30 s.
     """
     for disk in read_disks(domain.XMLDesc(0)):
-        # The job may have just finished, or the device may be a CD drive.
-        with contextlib.suppress(libvirt.libvirtError):
-            if merge_job(domain, disk.device):
-                domain.blockJobAbort(disk.device, 0)
+        # The domain may have stopped, the disk may be gone, or the driver may have no block jobs.
+        with ignoring(
+            libvirt.VIR_ERR_OPERATION_INVALID,
+            libvirt.VIR_ERR_INVALID_ARG,
+            libvirt.VIR_ERR_NO_SUPPORT,
+        ):
+            _abort_merge(domain, disk.device)
     revoke_ended_jobs(domain)
+
+
+def _abort_merge(domain: Any, device: str) -> None:
+    deadline = time.monotonic() + _ABORT_TIMEOUT_S
+    while merge_job(domain, device):
+        if time.monotonic() > deadline:
+            raise SrBackendFailure("", "", f"the merge of disk {device} has not stopped; try again")
+        try:
+            domain.blockJobAbort(device, 0)
+        except libvirt.libvirtError:  # A job that has just ended remains until it is dismissed.
+            time.sleep(_ABORT_POLL_INTERVAL_S)
 
 
 def revoke_ended_jobs(domain: Any) -> None:

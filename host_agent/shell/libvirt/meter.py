@@ -1,19 +1,21 @@
 """Reads the statistics of the host and of its domains.
 
-A domain's statistics wait for its storage. There is therefore one libvirt call for each set of SRs.
+A domain's statistics wait for its storage. There is therefore one thread for each set of SRs.
 """
 
 import asyncio
 import time
 from collections import ChainMap, defaultdict
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 import libvirt
 import structlog
 
-from host_agent.core.metrics.domain_stats import guest_counts, guest_levels
+from host_agent.core.metrics.domain_stats import DiskStats, guest_counts, guest_levels
 from host_agent.core.metrics.rates import Reading
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
+from host_agent.shell.libvirt.merge_jobs import read_disk_stats
 from host_agent.shell.libvirt.process import free_memory
 from host_agent.shell.machine import machine_counters, machine_gauges
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -28,7 +30,6 @@ _STATS_GROUPS: Final = (
     libvirt.VIR_DOMAIN_STATS_BALLOON
     | libvirt.VIR_DOMAIN_STATS_VCPU
     | libvirt.VIR_DOMAIN_STATS_INTERFACE
-    | libvirt.VIR_DOMAIN_STATS_BLOCK
 )
 # With NOWAIT, a domain that is busy with another call returns fewer values instead of delaying the
 # others.
@@ -38,6 +39,11 @@ _STATS_FLAGS: Final = (
 )
 
 log = structlog.get_logger(__name__)
+
+
+class _GuestStats(NamedTuple):
+    domain: dict[str, Any]
+    disks: dict[str, DiskStats]
 
 
 class LibvirtMeter:
@@ -73,16 +79,16 @@ class LibvirtMeter:
         counts = await asyncio.to_thread(machine_counters)
         return Reading(
             at_s=at_s,
-            counts={HOST: counts, **{uuid: guest_counts(stats) for uuid, stats in guests.items()}},
+            counts={HOST: counts, **{uuid: guest_counts(*stats) for uuid, stats in guests.items()}},
             levels={
                 HOST: {**memory, **machine_gauges()},
-                **{uuid: guest_levels(stats, now_s) for uuid, stats in guests.items()},
+                **{uuid: guest_levels(stats.domain, now_s) for uuid, stats in guests.items()},
             },
         )
 
     async def _read_group(
         self, connection: Any, srs: frozenset[str], vm_uuids: list[str]
-    ) -> dict[str, dict[str, Any]]:
+    ) -> dict[str, _GuestStats]:
         """Return the statistics of domains by UUID, or {} if the call fails or is stalled.
 
         A problem is logged unless the previous reading of these SRs had the same one.
@@ -105,10 +111,22 @@ class LibvirtMeter:
         return {}
 
 
-def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, dict[str, Any]]:
-    domains = [x for x in connection.listAllDomains(_ACTIVE) if x.UUIDString() in vm_uuids]
-    found = domains and connection.domainListGetStats(domains, _STATS_GROUPS, _STATS_FLAGS)
-    return {domain.UUIDString(): stats for domain, stats in found}
+def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, _GuestStats]:
+    # With one call for all domains, a domain could become busy before its disks are read.
+    return {
+        domain.UUIDString(): _GuestStats(stats, _read_disks(domain, stats))
+        for domain in connection.listAllDomains(_ACTIVE)
+        if domain.UUIDString() in vm_uuids
+        for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS)
+    }
+
+
+def _read_disks(domain: Any, stats: dict[str, Any]) -> dict[str, DiskStats]:
+    """Return the statistics of a domain's drives, or {} if it is busy or has just stopped."""
+    if "balloon.rss" in stats:  # NOWAIT omits this value for a busy domain.
+        with suppress(libvirt.libvirtError):
+            return read_disk_stats(domain)
+    return {}
 
 
 def _read(

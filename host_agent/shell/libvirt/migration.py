@@ -3,14 +3,12 @@
 commands/migration.py describes the hand-over (ADR 22). The conventions of actions.py apply.
 """
 
-import json
 import time
 from contextlib import suppress
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
 import libvirt
-import libvirt_qemu
 
 from host_agent.core.control.migration_progress import (
     MigrationStatistics,
@@ -28,7 +26,7 @@ from host_agent.core.domains.xml import domain_name
 from host_agent.shell.libvirt.image_chains import backing_indexes
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges
-from host_agent.shell.libvirt.process import KIB
+from host_agent.shell.libvirt.process import KIB, run_qmp
 from host_agent.shell.libvirt.settings import MigrationTarget
 
 # PAUSED prevents split brain. libvirt resumes the guest on the source if the destination's
@@ -146,16 +144,11 @@ def disconnect_mirrors(domain: Any) -> None:
         return
     mirrors = [
         each
-        for each in _monitor(domain, "query-yank") or ()
+        for each in run_qmp(domain, "query-yank") or ()
         if each.get("node-name", "").startswith("migration-")
     ]
     if mirrors:
-        _monitor(domain, "yank", instances=mirrors)
-
-
-def _monitor(domain: Any, command: str, **arguments: object) -> Any:
-    request = json.dumps({"execute": command, "arguments": arguments})
-    return json.loads(libvirt_qemu.qemuMonitorCommand(domain, request, 0)).get("return")
+        run_qmp(domain, "yank", instances=mirrors)
 
 
 def _disk_copy_flag(xml: str, target: MigrationTarget) -> int:

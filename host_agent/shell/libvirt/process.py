@@ -6,6 +6,7 @@ libvirtd hung.
 """
 
 import contextlib
+import json
 import threading
 from collections.abc import Iterator
 from typing import Any, Final
@@ -188,3 +189,9 @@ def ignoring(*codes: int) -> Iterator[None]:
     except libvirt.libvirtError as error:
         if error.get_error_code() not in codes:
             raise
+
+
+def run_qmp(domain: Any, command: str, **arguments: object) -> Any:
+    """Return the result of a QMP command, or None if QEMU refuses the command."""
+    request = json.dumps({"execute": command, "arguments": arguments})
+    return json.loads(libvirt_qemu.qemuMonitorCommand(domain, request, 0)).get("return")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from host_agent.core.metrics.domain_stats import guest_counts, guest_levels
+from host_agent.core.metrics.domain_stats import DiskStats, disk_stats, guest_counts, guest_levels
 from host_agent.core.metrics.proc import cpu_counts, disk_counts, interface_counts
 from host_agent.core.metrics.rates import Reading, metrics_between
 from host_agent.core.metrics.simulated import load_of
@@ -38,13 +38,9 @@ def test_libvirts_statistics_have_xenservers_names_and_units() -> None:
         "net.count": 1,
         "net.0.rx.bytes": 10,
         "net.0.tx.bytes": 20,
-        "block.count": 2,
-        "block.0.name": "vda",
-        "block.0.rd.bytes": 30,
-        "block.0.wr.bytes": 40,
-        "block.1.name": "hdc",
     }
-    assert guest_counts(stats) == {
+    disks = {"vda": DiskStats(read_bytes=30, written_bytes=40, write_end=50)}
+    assert guest_counts(stats, disks) == {
         "cpu0": 2.5,
         "vif_0_rx": 10,
         "vif_0_tx": 20,
@@ -53,6 +49,20 @@ def test_libvirts_statistics_have_xenservers_names_and_units() -> None:
     }
     stats |= {"balloon.maximum": 64 << 10, "balloon.last-update": 100}
     assert guest_levels(stats, 105) == {"memory": 64 << 20, "memory_internal_free": 200}
+
+
+def test_a_drives_furthest_write_is_that_of_the_file_below_its_filters() -> None:
+    node = {"stats": {"rd_bytes": 1, "wr_bytes": 2, "wr_highest_offset": 3}}
+    image = {**node, "parent": {"stats": {"wr_highest_offset": 4}}, "backing": node}
+    devices = [
+        {**node, "qdev": "/machine/peripheral/virtio-disk0/virtio-backend", "parent": image},
+        {**node, "qdev": "sata0-0-2"},
+        {**node, "qdev": "/machine/system.flash0"},
+    ]
+    assert disk_stats(devices, {"virtio-disk0": "vda", "sata0-0-2": "sdc"}) == {
+        "vda": DiskStats(read_bytes=1, written_bytes=2, write_end=4),
+        "sdc": DiskStats(read_bytes=1, written_bytes=2, write_end=3),
+    }
 
 
 def test_a_machines_counters_are_those_of_its_hardware() -> None:
