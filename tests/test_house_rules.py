@@ -455,13 +455,13 @@ def test_a_query_that_can_crash_qemu_follows_the_abort_of_merges() -> None:
     """libvirt sends `query-named-block-nodes` for these names (ADR 140)."""
     query = re.compile(
         r"_STATS_BLOCK|_ABORT_PIVOT|\.(getAllDomainStats|blockInfo|blockCopy|backupBegin"
-        r"|snapshotCreateXML|checkpointCreateXML|migrateToURI3)\("
+        r"|blockRebase|blockCommit|snapshotCreateXML|checkpointCreateXML|migrateToURI3)\("
     )
     unsafe = [
         (name_of(path), found[0])
         for path in python_files(*PRODUCT)
         for function in re.split(r"\bdef ", path.read_text(encoding="utf-8"))
-        if (found := query.search(function.partition("abort_merges(")[0]))
+        if (found := query.search(function.partition("abort_merge")[0]))
     ]
     assert unsafe == []
 

@@ -47,7 +47,7 @@ from host_agent.shell.libvirt.disk_copy_jobs import (
     network_copy_progress,
 )
 from host_agent.shell.libvirt.jobs import CHECKPOINT, OPERATION, current_job
-from host_agent.shell.libvirt.merge_jobs import abort_merges, merge_job
+from host_agent.shell.libvirt.merge_jobs import abort_merge_jobs, abort_merges, merge_job
 from host_agent.shell.libvirt.saved_domains import is_image_of
 from host_agent.shell.ports.hypervisor import (
     AbortJob,
@@ -158,7 +158,7 @@ def use_mirror(domain: Any, disk: DiskConfig) -> None:
     """
     sources = {seen.device: seen.source for seen in read_disks(domain.XMLDesc(0))}
     if sources[disk.device] != disk.source:
-        abort_merges(domain)
+        abort_merge_jobs(domain)
         try:
             domain.blockJobAbort(disk.device, libvirt.VIR_DOMAIN_BLOCK_JOB_ABORT_PIVOT)
         except libvirt.libvirtError:
@@ -272,6 +272,7 @@ def _begin_merge(domain: Any, job: MergeDisk) -> None:
             f"the position of {job.top} in the guest's disk chain differs from the event log; "
             "restart the VM"
         )
+    abort_merges(domain)  # The merge of another disk can outlive its failed command.
     top = f"{job.device}[{chain[job.top]}]"
     base = f"{job.device}[{chain[job.base]}]" if job.base else None
     if job.is_pull:

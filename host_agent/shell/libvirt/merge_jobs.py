@@ -7,8 +7,8 @@ image valid, and the pool retries it.
 
 QEMU before 10.0.10 crashes on `query-named-block-nodes` between the end of a block pull and
 libvirt's dismissal of that job (ADR 140). libvirt sends this query for its bulk disk statistics,
-for a disk's size, and for snapshots, copies, pivots and migrations of any of the domain's disks.
-Use `read_disk_stats` for statistics, and call `abort_merges` before the other operations.
+for a disk's size, and for snapshots, copies, pivots, migrations and merges of any disk.
+Use `read_disk_stats` for statistics, and abort all merges before the other operations.
 """
 
 import time
@@ -41,13 +41,18 @@ def read_disk_stats(domain: Any) -> dict[str, DiskStats]:
 
 
 def abort_merges(domain: Any) -> None:
+    """Abort the domain's merges, and revoke the write access that only ended jobs needed."""
+    abort_merge_jobs(domain)
+    revoke_ended_jobs(domain)
+
+
+def abort_merge_jobs(domain: Any) -> None:
     """Abort the domain's block pull and block commit jobs, and wait until they are dismissed.
 
-    Every image remains valid. Mirror jobs continue. The guest loses the write access that only
-    ended jobs needed.
+    Every image remains valid. Mirror jobs continue, and the AppArmor profile is not changed.
 
     Raises:
-        SrBackendFailure: a merge has not stopped within 30 s.
+        SrBackendFailure: libvirt has refused an abort for 30 s.
     """
     for disk in read_disks(domain.XMLDesc(0)):
         # The domain may have stopped, the disk may be gone, or the driver may have no block jobs.
@@ -57,7 +62,6 @@ def abort_merges(domain: Any) -> None:
             libvirt.VIR_ERR_NO_SUPPORT,
         ):
             _abort_merge(domain, disk.device)
-    revoke_ended_jobs(domain)
 
 
 def _abort_merge(domain: Any, device: str) -> None:

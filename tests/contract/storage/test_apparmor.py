@@ -154,11 +154,10 @@ async def confined_guest() -> AsyncIterator[Guest]:
             yield guest
 
 
-async def test_a_commit_writes_only_its_own_images_and_survives_a_job_on_another_disk() -> None:
+async def test_a_commit_writes_only_its_own_images() -> None:
     async with confined_guest() as guest:
         original = guest.profile.read_text()
         await guest.begin_slow_commit()
-        await guest.run(PULL)
         assert guest.writable_images() == {"a1", "a3", "a4", "b2"}
 
         await guest.finish_slow_commit()
@@ -169,12 +168,14 @@ async def test_a_commit_writes_only_its_own_images_and_survives_a_job_on_another
         assert_has_data(guest.config.disks[0], 5)
 
 
-async def test_two_disks_are_committed_concurrently() -> None:
+async def test_a_merge_aborts_the_abandoned_commit_of_another_disk() -> None:
     async with confined_guest() as guest:
         await guest.begin_slow_commit()
-        await guest.run(MergeDisk(device="vdb", top=PULL.top, base=PULL.base))
-        await guest.finish_slow_commit()
+        await guest.run(PULL)
         assert guest.writable_images() == {"a4", "b2"}
+
+        await guest.run(COMMIT)
+        assert_has_data(guest.config.disks[0], 5)
 
 
 async def test_write_access_ends_with_a_cancelled_job_or_with_the_guest() -> None:
