@@ -80,7 +80,6 @@ URGENT_IMAGES: Final = 8
 # The chain depth that raises an alert. At LAYERS_MAX, snapshots become full copies.
 ALERT_DEPTH: Final = 20
 # The alert depth for the replica of another pool's VM, which has one image per restore point.
-# libvirt opens at most 200 images.
 REPLICA_ALERT_DEPTH: Final = 100
 
 

@@ -52,9 +52,10 @@ from shared.xenapi.refs import (
 _BOOTING: Final = operations_with(Trait.BOOTS)
 # XenAPI reference 1.1: "0" to "254".
 DISKS_MAX: Final = 255
-# Each image in a disk chain slows down access. A clone or snapshot of a disk with this many images
-# is a full copy.
-LAYERS_MAX: Final = 30
+# A clone or snapshot of a disk with this many images is a full copy. Debian 13's libvirt cannot
+# parse QEMU's description of a chain with more than 25 nodes. One node is reserved for the filter
+# of a copy job, or for the overlay of a disk that is reset at boot.
+LAYERS_MAX: Final = 24
 _INTERRUPTED_PBDS: Final = Index[Pbd]("pbds", lambda pbd: bool(pbd.maybe_built_on) and pbd.SR)
 
 
