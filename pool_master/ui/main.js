@@ -1,1 +1,1 @@
-import"./chunk-KR57NKNZ.js";
+import"./chunk-YZVUIGF5.js";

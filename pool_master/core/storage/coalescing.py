@@ -33,6 +33,7 @@ from pool_master.core.rules.host_conditions import is_stalled, storage_usage
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.replica_queries import is_disk_of_replica
 from pool_master.core.rules.storage.disks import (
+    LAYERS_MAX,
     children_of,
     hosts_with_access,
     is_reset_for,
@@ -80,7 +81,7 @@ URGENT_IMAGES: Final = 8
 # The chain depth that raises an alert. At LAYERS_MAX, snapshots become full copies.
 ALERT_DEPTH: Final = 20
 # The alert depth for the replica of another pool's VM, which has one image per restore point.
-REPLICA_ALERT_DEPTH: Final = 100
+REPLICA_ALERT_DEPTH: Final = LAYERS_MAX
 
 
 def has_pending_merges(pool: Pool) -> bool:

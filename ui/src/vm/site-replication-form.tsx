@@ -15,7 +15,7 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
   // The policy when the form was opened, so that status updates do not reset the user's input.
   const { value: original } = useSignal(vm.site_replication);
   const site = original.pool ?? "";
-  const [last = 1, daily = 0, weekly = 0, monthly = 0] = (original.keep ?? "24,7")
+  const [last = 1, daily = 0, weekly = 0, monthly = 0] = (original.keep ?? "12,7")
     .split(",")
     .map(Number);
   const destinations = [...new Set([...(site ? [site] : []), ...remotePools()])];

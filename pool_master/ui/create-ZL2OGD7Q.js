@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-K6SH6TX6.js";import"./chunk-JF5DVPH3.js";import"./chunk-44JFTBK2.js";import"./chunk-RFGQN43B.js";import"./chunk-ZJPACZOT.js";import"./chunk-KR57NKNZ.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-KEHCCCZS.js";import"./chunk-GZAIZGXC.js";import"./chunk-VKVUGNHV.js";import"./chunk-AHV2QOJ4.js";import"./chunk-XO6VQA5I.js";import"./chunk-KR57NKNZ.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-PBHL7X42.js";import"./chunk-WXRRNLMO.js";import"./chunk-BFPV5F5E.js";import"./chunk-BSAFT4PS.js";import"./chunk-O7GF4CND.js";import"./chunk-AOBUJPHE.js";import"./chunk-7WLWYU2S.js";import"./chunk-XO6VQA5I.js";import"./chunk-KR57NKNZ.js";export{o as UsersView,m as issueToken,r as userActions};
