@@ -7,6 +7,7 @@ from tests.support.pool import until
 
 TABS_MAX: Final = 400
 HAS_FOCUS: Final = "element => element === document.activeElement"
+FULL_LABEL: Final = "(list, start) => [...list.options].find((x) => x.text.startsWith(start))?.text"
 IS_IN_CONSOLE: Final = "element => document.activeElement.closest('.console') !== null"
 
 
@@ -83,11 +84,14 @@ class Keyboard:
         self._keys.type(text)
 
     def choose(self, element: Any, option: str) -> None:
-        """Open the list, type the option's label, and press Enter."""
+        """Open the list, type the start of the option's label, and press Enter."""
+        label = until(
+            lambda: element.evaluate(FULL_LABEL, option), what=f"{element} offers {option}"
+        )
         self._focus(element)
         if BROWSER == "webkit":
             # WebDriver's keys bypass WebKit's open list, so each letter would select an option.
-            element.select_option(option)
+            element.select_option(label)
             return
         self._keys.press("Space")
         self._keys.type(option)

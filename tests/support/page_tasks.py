@@ -354,7 +354,6 @@ def add_interface(ui: UiSession) -> Steps:
     ui.call_api(lambda x: x.network.create(network))
     ui.open("Devices")
     choices = ui.open_form("Add interface").get_by_label("Network")
-    choices.get_by_text(ui.directory.name).wait_for(state="attached")
     ui.device.choose(choices, ui.directory.name)
     yield
     ui.device.press(ui.button("Add"))

@@ -11,7 +11,7 @@ import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, Protocol
@@ -34,9 +34,10 @@ RESIZE: Final = """
     gBrowser.selectedBrowser.style = `flex: none; width: ${width}px; height: ${height}px`;
 """
 IS_LIST_OPEN: Final = """
-    const state = document.getElementById("ContentSelectDropdownPopup")?.state;
-    return state === "open" || state === "showing";
+    return document.getElementById("ContentSelectDropdownPopup")?.state === "open";
 """
+HAS_OPEN_LIST: Final = "return document.querySelector('select:open') !== null"
+ENTER: Final = "\ue007"
 SETTINGS: Final = {
     "marionette.port": 0,
     "browser.shell.checkDefaultBrowser": False,
@@ -123,8 +124,8 @@ class HttpDriver:
 
     def end(self) -> None:
         """End the session, which also closes the browser."""
-        self._request("DELETE", f"/session/{self._session}", {})
-        self._connection.close()
+        with closing(self._connection):
+            self._request("DELETE", f"/session/{self._session}", {})
 
     def _request(self, method: str, path: str, parameters: dict[str, Any]) -> Any:
         body = json.dumps(parameters) if method == "POST" else None
@@ -166,12 +167,21 @@ class MarionetteDriver:
         """Perform the actions of one input source.
 
         An open drop-down list belongs to the browser's window, and keys sent to the page bypass it.
+        The window opens and closes the list some time after the key.
         """
-        is_key = source["type"] == "key"
-        if is_key and self._call_in_window("ExecuteScript", script=IS_LIST_OPEN, args=[]):
-            self._call_in_window("PerformActions", actions=[source])
-        else:
+        if source["type"] != "key" or not self._has_open_list():
             self.call("PerformActions", actions=[source])
+            return
+        until(
+            lambda: self._call_in_window("ExecuteScript", script=IS_LIST_OPEN, args=[]),
+            what="the window shows the list",
+        )
+        self._call_in_window("PerformActions", actions=[source])
+        if source["actions"][-1]["value"] == ENTER:
+            until(lambda: not self._has_open_list(), what="the list is closed")
+
+    def _has_open_list(self) -> bool:
+        return bool(self.call("ExecuteScript", script=HAS_OPEN_LIST, args=[]))
 
     def _call_in_window(self, command: str, **parameters: Any) -> Any:
         """Execute a command in the browser's own user interface instead of the page."""
@@ -229,8 +239,10 @@ def running_firefox() -> Iterator[Driver]:
         with running_process(FIREFOX, *options, env={**os.environ, "HOME": directory}):
             until(lambda: port.exists() and port.read_text(), what="Firefox accepts commands")
             driver = MarionetteDriver(int(port.read_text()))
-            yield driver
-            driver.end()
+            try:
+                yield driver
+            finally:
+                driver.end()
 
 
 @contextmanager
@@ -261,8 +273,8 @@ def running_webkit() -> Iterator[Driver]:
         (browser, *_) = Path("/usr/lib").glob(MINI_BROWSERS)
         options = {"binary": str(browser), "args": ["--automation"]}
         driver = HttpDriver(port, {**INSECURE, "webkitgtk:browserOptions": options})
+        stack.callback(driver.end)
         yield driver
-        driver.end()
 
 
 def _listens(port: int) -> bool:

@@ -17,7 +17,7 @@ from typing import Any, Final, NoReturn
 import pytest
 
 from tests.support.pool import until
-from tests.support.webdriver.drivers import Driver
+from tests.support.webdriver.drivers import ENTER, Driver
 from tests.support.webdriver.locators import SearchScope
 
 # WebDriver's code for each key.
@@ -28,7 +28,7 @@ KEYS: Final = {
     "Control": "\ue009",
     "Delete": "\ue017",
     "End": "\ue010",
-    "Enter": "\ue007",
+    "Enter": ENTER,
     "Escape": "\ue00c",
     "Shift": "\ue008",
     "Space": " ",
