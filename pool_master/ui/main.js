@@ -1,1 +1,1 @@
-import"./chunk-YZVUIGF5.js";
+import"./chunk-N4SWQZFX.js";

@@ -20,6 +20,7 @@ import { showDialog } from "./dialog";
 import { Icon, IconButton } from "./icon";
 import { matchesSearch, query } from "./model/search";
 import { compareNames, formatCount, formatNames, route, updateRoute } from "./model/view";
+import { observeSize } from "./observe-size";
 import { Notices } from "./toasts";
 import { Boundary } from "./boundary";
 import { clip } from "./untrusted";
@@ -302,10 +303,8 @@ function useViewport(width?: Signal<number>) {
       width.value = frame.current!.clientWidth;
       height.value = frame.current!.clientHeight;
     };
-    const observer = new ResizeObserver(measure);
     measure();
-    observer.observe(frame.current!);
-    return () => observer.disconnect();
+    return observeSize(frame.current!, measure);
   }, []);
   return { frame, top, height };
 }

@@ -1,6 +1,7 @@
 // Draws one chart with uPlot, in the colours of the web UI.
 
 import uPlot from "uplot";
+import { observeSize } from "../observe-size";
 import { formatAxis } from "../time";
 
 const HEIGHT_PX = 110;
@@ -87,17 +88,16 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
     dataOf(chart, times),
     frame,
   );
-  const observer = new ResizeObserver(() =>
+  const stopObserving = observeSize(frame, () =>
     plot.setSize({ width: frame.clientWidth, height: HEIGHT_PX }),
   );
-  observer.observe(frame);
   return {
     update(chart, times) {
       seconds = chart.seconds ?? 0;
       plot.setData(dataOf(chart, times));
     },
     destroy() {
-      observer.disconnect();
+      stopObserving();
       plot.destroy();
     },
   };

@@ -2,6 +2,7 @@
 
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
+import { observeSize } from "../observe-size";
 import type { OpenViewer } from "./viewer";
 
 const SCROLLBACK_LINES = 5_000;
@@ -17,8 +18,7 @@ export const open: OpenViewer = (frame, url, onState) => {
   const fit = new FitAddon();
   terminal.loadAddon(fit);
   terminal.open(frame);
-  const observer = new ResizeObserver(() => fit.fit());
-  observer.observe(frame);
+  const stopObserving = observeSize(frame, () => fit.fit());
 
   const socket = new WebSocket(url, "binary");
   socket.binaryType = "arraybuffer";
@@ -33,7 +33,7 @@ export const open: OpenViewer = (frame, url, onState) => {
     close() {
       socket.onclose = null;
       socket.close();
-      observer.disconnect();
+      stopObserving();
       terminal.dispose();
     },
     focus: () => terminal.focus(),

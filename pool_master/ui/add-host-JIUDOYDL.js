@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-S5U53C2B.js";import"./chunk-YZVUIGF5.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-2OYL47RF.js";import"./chunk-LXYX7OBH.js";import"./chunk-HAYVP67B.js";import"./chunk-DSDHWADO.js";import"./chunk-UNDOWA4W.js";import"./chunk-YZVUIGF5.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-S5FG4JWT.js";import"./chunk-BLOUAW7V.js";import"./chunk-I2IV2INF.js";import"./chunk-GE7Z2LB5.js";import"./chunk-RTZUTGG7.js";import"./chunk-YZVUIGF5.js";export{o as HostTable};

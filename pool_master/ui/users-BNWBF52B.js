@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-DLLOK4FP.js";import"./chunk-ENLEF5QI.js";import"./chunk-REBDKZS6.js";import"./chunk-HONNKSDY.js";import"./chunk-JZYOGYML.js";import"./chunk-5WZI723D.js";import"./chunk-VSLOUJGA.js";import"./chunk-RTZUTGG7.js";import"./chunk-YZVUIGF5.js";export{o as UsersView,m as issueToken,r as userActions};
