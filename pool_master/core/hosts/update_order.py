@@ -99,11 +99,13 @@ def next_batch(machines: Sequence[Machine], version: str, size_max: int) -> list
 
     `machines` are in update order. Updated hosts that are still evacuated come first, because their
     return frees capacity. A machine with a master is always updated alone, so that the event log
-    keeps its quorum.
+    keeps its quorum. A change of the leader changes the order, so hosts that are already evacuated
+    precede the other machines.
     """
     if updated := [x for x in machines if x.is_evacuated and x.is_at_version(version)]:
         return updated
     pending = [x for x in machines if not x.is_at_version(version)]
+    pending.sort(key=lambda x: not x.is_evacuated)
     return list(takewhile(lambda x: not x.has_master, pending[:size_max])) or pending[:1]
 
 

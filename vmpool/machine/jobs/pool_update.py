@@ -3,23 +3,26 @@
 The job runs on the leader's machine, and connects `RollingUpdate` to the plan, through which the
 machines receive their installation requests. The target version is in the event log, and the
 progress follows from the machines' versions. If the job is interrupted, for example by the update
-of its own machine, the next leader's machine therefore continues it.
+of its own machine, the next leader's machine therefore continues it. That machine first waits for
+the installation in progress, because two masters that restart together would cost the quorum.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 from pool_master.core.hosts.update_order import Machine
 from shared.xenapi.jobs import UpdateJob
 from vmpool.client.errors import ClientError, Interrupted, OperationError
-from vmpool.client.pool_client import open_client
+from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Notice
+from vmpool.client.retry import retry_until_success
 from vmpool.client.settings import Target
 from vmpool.machine.config.plan import Installation, with_installation
 from vmpool.machine.jobs.rolling_update import (
     INSTALL_TIMEOUT_S,
+    READY_TIMEOUT_S,
     RollingUpdate,
     fetch_machines,
     names_of,
@@ -32,7 +35,8 @@ POLL_INTERVAL_S: Final = 2.0
 def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
     """Run the remaining steps of the pool's rolling update.
 
-    The job's last installation request is withdrawn from the plan at the end, even after a failure.
+    The last installation request is withdrawn from the plan at the end, even after a failure, unless
+    this machine is no longer the leader.
 
     Raises:
         ClientError: the update has stopped before all machines were updated.
@@ -49,6 +53,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
         parallel=job.parallel,
     )
     try:
+        installer.await_previous_request()
         rolling.run()
     finally:
         installer.withdraw_request()
@@ -89,7 +94,6 @@ class _Installer:
         self._target = target
         self._report = report
         self._version = version
-        self._request_number = 0
 
     def install(self, machines: Sequence[Machine]) -> None:
         """Request the installation, and wait until each machine runs the new version or has failed.
@@ -101,23 +105,46 @@ class _Installer:
             Interrupted: a KeyboardInterrupt has stopped the wait.
         """
         try:
-            self._await_version(self._request(machines))
+            self._await_version(self._request(machines), {x.address: x.name for x in machines})
         except KeyboardInterrupt:
             raise Interrupted(f"stopped during the update of {names_of(machines)}") from None
 
-    def withdraw_request(self) -> None:
-        """Withdraw the last installation request, unless another leader has replaced it."""
-        none = Installation()
-        self._store.change(
-            lambda plan: (
-                with_installation(plan, none)
-                if plan.installation.number == self._request_number
-                else plan
-            )
-        )
+    def await_previous_request(self) -> None:
+        """Wait until the machines in an earlier job's request are updated, and their masters run.
 
-    def _request(self, machines: Sequence[Machine]) -> dict[str, Machine]:
-        """Put the installation request into the plan, and return its machines by UUID."""
+        Raises:
+            OperationError: a machine reports a failure, or does not finish in time.
+        """
+        plan = self._store.read()
+        request = plan.installation
+        if not request.machines or time.time() > request.until_s:
+            return
+        self._report.notify("Waiting for the installation in progress")
+        self._await_version(request, {x.address: x.name for x in plan.members})
+        masters = [x for x in plan.master_machines if x.uuid in request.machines]
+
+        def assert_masters_run(client: PoolClient) -> None:
+            running = {x.address for x in fetch_machines(client) if x.state}
+            if down := [x.name for x in masters if x.address not in running]:
+                raise OperationError(f"{down[0]} has not resumed its previous roles")
+
+        retry_until_success(self._target, assert_masters_run, timeout_s=READY_TIMEOUT_S)
+
+    def withdraw_request(self) -> None:
+        """Withdraw the plan's installation request, if this machine's master is the leader.
+
+        Otherwise the request remains, and shows the next leader which machines may be installing.
+        """
+        try:
+            with open_client(self._target) as client:
+                client.call("pool.get_all")
+        except ClientError:
+            return
+        none = Installation()
+        self._store.change(lambda x: with_installation(x, none) if x.installation.machines else x)
+
+    def _request(self, machines: Sequence[Machine]) -> Installation:
+        """Put the installation request into the plan, and return it with its number."""
         self._report.send_status()
         uuids = {each.address: each.uuid for each in self._store.read().members}
         for machine in machines:
@@ -126,35 +153,37 @@ class _Installer:
                     f"{machine.name} was not added with `vmpool pool join`, so the pool cannot "
                     "update it"
                 )
-        requested = {uuids[machine.address]: machine for machine in machines}
         wanted = Installation(
-            machines=tuple(requested),
+            machines=tuple(uuids[machine.address] for machine in machines),
             version=self._version,
             packages=self._report.packages,
             until_s=time.time() + INSTALL_TIMEOUT_S,
         )
-        plan = self._store.change(lambda plan: with_installation(plan, wanted))
-        self._request_number = plan.installation.number
-        return requested
+        return self._store.change(lambda plan: with_installation(plan, wanted)).installation
 
-    def _await_version(self, pending: dict[str, Machine]) -> None:
+    def _await_version(self, request: Installation, names: Mapping[str, str]) -> None:
+        """Wait for the machines of a request. `names` has their names for errors, by address."""
+        pending = {x.uuid: x for x in self._store.read().members if x.uuid in request.machines}
         # One failure does not end the wait, because VMs must not return to the other hosts while
         # their agents are about to restart.
         deadline, errors = time.monotonic() + INSTALL_TIMEOUT_S, dict[str, str]()
         while True:
             # There may be no leader at the moment.
             with suppress(ClientError), open_client(self._target) as client:
-                done = {x.address for x in fetch_machines(client) if x.is_at_version(self._version)}
+                done = {
+                    x.address for x in fetch_machines(client) if x.is_at_version(request.version)
+                }
                 pending = {uuid: x for uuid, x in pending.items() if x.address not in done}
-            if (current := self._store.read().installation).number == self._request_number:
+            if (current := self._store.read().installation).number == request.number:
                 errors = current.errors
             if pending.keys() <= errors.keys() or time.monotonic() >= deadline:
                 break
             time.sleep(POLL_INTERVAL_S)
+        failed = {uuid: names.get(x.address, x.name) for uuid, x in pending.items()}
         if problems := [
-            f"{x.name}: {errors[uuid]}"
+            f"{name}: {errors[uuid]}"
             if uuid in errors
-            else f"{x.name} did not install the update in time: run `vmpool doctor` on that machine"
-            for uuid, x in pending.items()
+            else f"{name} did not install the update in time: run `vmpool doctor` on that machine"
+            for uuid, name in failed.items()
         ]:
             raise OperationError("; ".join(problems))

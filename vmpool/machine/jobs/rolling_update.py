@@ -241,7 +241,7 @@ class RollingUpdate:
         current = next(
             (x for x in _fetch_machines_if_replicated(client) if x.address == before.address), None
         )
-        if current is None or bool(current.state) != bool(before.state):
+        if current is None or (before.state and not current.state):
             raise OperationError(f"{before.name} has not resumed its previous roles")
         if not current.is_at_version(self._version):
             raise OperationError(

@@ -59,6 +59,13 @@ def test_an_interrupted_update_is_recognized_by_the_evacuated_machine() -> None:
     assert [each.is_evacuated for each in machines_in_update_order(hosts, {})] == [True, False]
 
 
+def test_an_evacuated_machine_is_completed_first_even_if_it_has_become_the_leader() -> None:
+    hosts = {"ref1": host(1, other_config={EVACUATED_FOR_UPDATE.key: "true"}), "ref2": host(2)}
+    masters = {"n1": master(1, "leader"), "n2": master(2, "standby")}
+    (first,) = next_batch(machines_in_update_order(hosts, masters), "0.2.0", 3)
+    assert first.name == "n1"
+
+
 def test_a_master_that_is_long_gone_is_not_waited_for() -> None:
     masters = {"n1": master(1, "leader"), "n9": master(9, "unreachable")}
     assert [each.name for each in machines_in_update_order({"ref1": host(1)}, masters)] == ["n1"]

@@ -1,0 +1,140 @@
+"""An update job that takes over from another leader, or that loses the leadership."""
+
+import time
+from collections import Counter
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from shared.settings.ha_timeout import PLANNED_RESTART_S
+from shared.xenapi.jobs import UpdateJob
+from tests.e2e.maintenance import plan_of
+from vmpool.client import retry
+from vmpool.client.errors import ApiError, Interrupted, OperationError
+from vmpool.client.settings import Target
+from vmpool.machine.config.plan import Installation, with_installation
+from vmpool.machine.jobs import pool_update, rolling_update
+from vmpool.machine.joining.plan_store import PlanStore
+
+TARGET: Final = Target(servers=("https://m1",), user="", password="", ca_file="", is_insecure=False)
+ADDRESSES: Final = {f"m{number}": f"10.0.0.{number}" for number in (1, 2, 3)}
+CALLS_PER_INSTALLATION: Final = 30
+JOB: Final = UpdateJob(
+    id="job", name="", lane="", version="2", packages="", in_place=True, allow_overcommit=False
+)
+
+
+@dataclass
+class ThreeMachines:
+    """The API of a pool whose leader is m1. An installation takes several API calls.
+
+    Attributes:
+        restarting: the machine whose master is unreachable until it has been updated.
+        crashing: the machine whose master is unreachable after its update.
+    """
+
+    store: PlanStore
+    updated: list[str] = field(default_factory=list)
+    restarting: str = ""
+    crashing: str = ""
+    calls: Counter[str] = field(default_factory=Counter)
+    is_leader: bool = True
+
+    def request_as_previous_leader(self, name: str, *, valid_s: float = 3_600) -> None:
+        uuids = tuple(x.uuid for x in self.store.read().members if x.name == name)
+        request = Installation(machines=uuids, version=JOB.version, until_s=time.time() + valid_s)
+        self.store.change(lambda plan: with_installation(plan, request))
+
+    def requested(self) -> list[str]:
+        plan = self.store.read()
+        return [x.name for x in plan.members if x.uuid in plan.installation.machines]
+
+    def set_other_config_key(self, *_arguments: str) -> None:
+        pass
+
+    def call(self, method: str, *_arguments: object) -> Any:
+        if not self.is_leader:
+            raise ApiError(["HOST_IS_SLAVE", ADDRESSES["m2"]])
+        if self.store.read().installation.until_s > time.time():
+            self.calls.update(self.requested())
+        self.updated = [
+            name for name, count in self.calls.items() if count > CALLS_PER_INSTALLATION
+        ]
+        assert len(self.calls) - len(self.updated) <= 1, "two machines are installing"
+        if method in {"host.get_all_records", "pool.get_masters"}:
+            return {name: self._host_and_master(name) for name in ADDRESSES}
+        return ["reference"]
+
+    def _host_and_master(self, name: str) -> dict[str, object]:
+        version = JOB.version if name in self.updated else "1"
+        is_down = name == (self.crashing if name in self.updated else self.restarting)
+        return {
+            "name_label": name,
+            "address": ADDRESSES[name],
+            "software_version": {"vmpool": version},
+            "enabled": True,
+            "other_config": {},
+            "state": "unreachable" if is_down else "leader" if name == "m1" else "standby",
+            "extra_s": PLANNED_RESTART_S,
+            "transfers": "",
+        }
+
+
+@pytest.fixture
+def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ThreeMachines:
+    pool = ThreeMachines(plan_of(tmp_path, list(ADDRESSES.values())))
+    pool.store.change(lambda plan: replace(plan, leading=[x.master_id for x in plan.members]))
+    for module in (pool_update, rolling_update, retry):
+        monkeypatch.setattr(module, "open_client", lambda _target: nullcontext(pool))
+    monkeypatch.setattr(rolling_update, "storage_tasks_on", lambda *_: "")
+    monkeypatch.setattr(rolling_update, "READY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(pool_update, "READY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(pool_update, "POLL_INTERVAL_S", 0.0)
+    return pool
+
+
+@pytest.mark.parametrize("installing", ADDRESSES)
+def test_no_other_machine_is_updated_while_one_is_still_installing(
+    pool: ThreeMachines, installing: str
+) -> None:
+    pool.request_as_previous_leader(installing)
+    pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.updated[0] == installing
+    assert not pool.requested()
+
+
+def test_an_expired_request_is_not_awaited(pool: ThreeMachines) -> None:
+    pool.request_as_previous_leader("m1", valid_s=-1)
+    pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.updated == ["m2", "m3", "m1"]
+
+
+def test_the_update_stops_if_the_master_in_progress_does_not_return(pool: ThreeMachines) -> None:
+    pool.request_as_previous_leader("m3")
+    pool.crashing = "m3"
+    with pytest.raises(OperationError, match="m3 has not resumed"):
+        pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.updated == ["m3"]
+
+
+def test_a_former_leader_leaves_the_request_to_its_successor(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def lose_leadership(_seconds: float) -> None:
+        pool.is_leader = False
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(time, "sleep", lose_leadership)
+    with pytest.raises(Interrupted):
+        pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.requested() == ["m2"]
+
+
+def test_a_master_that_was_restarting_at_the_takeover_may_return(pool: ThreeMachines) -> None:
+    pool.restarting = "m3"
+    pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.updated == ["m3", "m2", "m1"]
