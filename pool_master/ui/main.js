@@ -1,1 +1,1 @@
-import"./chunk-N4SWQZFX.js";
+import"./chunk-KSLOKXSY.js";

@@ -20,7 +20,7 @@ import { showDialog } from "./dialog";
 import { Icon, IconButton } from "./icon";
 import { matchesSearch, query } from "./model/search";
 import { compareNames, formatCount, formatNames, route, updateRoute } from "./model/view";
-import { observeSize } from "./observe-size";
+import { observeSize } from "./styles/observe-size";
 import { Notices } from "./toasts";
 import { Boundary } from "./boundary";
 import { clip } from "./untrusted";

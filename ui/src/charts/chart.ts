@@ -1,7 +1,7 @@
 // Draws one chart with uPlot, in the colours of the web UI.
 
 import uPlot from "uplot";
-import { observeSize } from "../observe-size";
+import { observeSize } from "../styles/observe-size";
 import { formatAxis } from "../time";
 
 const HEIGHT_PX = 110;

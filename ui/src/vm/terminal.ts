@@ -2,7 +2,7 @@
 
 import { FitAddon } from "@xterm/addon-fit";
 import { Terminal } from "@xterm/xterm";
-import { observeSize } from "../observe-size";
+import { observeSize } from "../styles/observe-size";
 import type { OpenViewer } from "./viewer";
 
 const SCROLLBACK_LINES = 5_000;

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-AWYKZDIZ.js";import"./chunk-N4SWQZFX.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-SYKQJ7DU.js";import"./chunk-PVFUQFTO.js";import"./chunk-33H2WIXR.js";import"./chunk-NM2PXC5V.js";import"./chunk-YKKBC6UC.js";import"./chunk-N4SWQZFX.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-RFVH43TU.js";import"./chunk-V4V6QLFS.js";import"./chunk-MCEGRGZ3.js";import"./chunk-J45EMYX7.js";import"./chunk-TRO2HYWN.js";import"./chunk-3LWQT5RL.js";import"./chunk-N4SWQZFX.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-CZR27LYL.js";import"./chunk-RPBCFMZA.js";import"./chunk-KQDMV35E.js";import"./chunk-M3GQFFWS.js";import"./chunk-O6MAKRAM.js";import"./chunk-7QZ25BSH.js";import"./chunk-CZCZ2IFS.js";import"./chunk-TRO2HYWN.js";import"./chunk-3LWQT5RL.js";import"./chunk-N4SWQZFX.js";export{o as UsersView,m as issueToken,r as userActions};
