@@ -6,7 +6,7 @@ A domain's statistics wait for its storage. There is therefore one thread for ea
 import asyncio
 import time
 from collections import ChainMap, defaultdict
-from contextlib import suppress
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
 import libvirt
@@ -16,7 +16,7 @@ from host_agent.core.metrics.domain_stats import DiskStats, guest_counts, guest_
 from host_agent.core.metrics.rates import Reading
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.merge_jobs import read_disk_stats
-from host_agent.shell.libvirt.process import free_memory
+from host_agent.shell.libvirt.process import free_memory, ignoring
 from host_agent.shell.machine import machine_counters, machine_gauges
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.event_loop import loop_time
@@ -44,6 +44,7 @@ log = structlog.get_logger(__name__)
 class _GuestStats(NamedTuple):
     domain: dict[str, Any]
     disks: dict[str, DiskStats]
+    disk_problem: str = ""
 
 
 class LibvirtMeter:
@@ -54,6 +55,7 @@ class LibvirtMeter:
         self._threads = PartitionedThreads(1, "libvirt-metrics")
         # Why the last reading has omitted the guests of a set of SRs.
         self._problems: dict[frozenset[str], str] = {}
+        self._without_disks: set[str] = set()  # The guests whose last disk query has failed.
 
     async def read(self) -> Reading:
         """Return the current counters and gauges of the host and of all active domains.
@@ -75,16 +77,26 @@ class LibvirtMeter:
         self._problems = {srs: why for srs, why in self._problems.items() if srs in groups}
         readings = (self._read_group(connection, *group) for group in groups.items())
         guests = ChainMap(*await asyncio.gather(*readings))
+        self._log_disk_problems(guests)
         at_s, now_s = loop_time(), time.time()
         counts = await asyncio.to_thread(machine_counters)
         return Reading(
             at_s=at_s,
-            counts={HOST: counts, **{uuid: guest_counts(*stats) for uuid, stats in guests.items()}},
+            counts={
+                HOST: counts,
+                **{uuid: guest_counts(x.domain, x.disks) for uuid, x in guests.items()},
+            },
             levels={
                 HOST: {**memory, **machine_gauges()},
                 **{uuid: guest_levels(stats.domain, now_s) for uuid, stats in guests.items()},
             },
         )
+
+    def _log_disk_problems(self, guests: Mapping[str, _GuestStats]) -> None:
+        failed = {uuid for uuid, stats in guests.items() if stats.disk_problem}
+        for uuid in failed - self._without_disks:
+            log.warning("metrics.disks_omitted", vm_uuid=uuid, why=guests[uuid].disk_problem)
+        self._without_disks = failed
 
     async def _read_group(
         self, connection: Any, srs: frozenset[str], vm_uuids: list[str]
@@ -114,19 +126,22 @@ class LibvirtMeter:
 def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, _GuestStats]:
     # With one call for all domains, a domain could become busy before its disks are read.
     return {
-        domain.UUIDString(): _GuestStats(stats, _read_disks(domain, stats))
+        domain.UUIDString(): _with_disks(domain, stats)
         for domain in connection.listAllDomains(_ACTIVE)
         if domain.UUIDString() in vm_uuids
         for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS)
     }
 
 
-def _read_disks(domain: Any, stats: dict[str, Any]) -> dict[str, DiskStats]:
-    """Return the statistics of a domain's drives, or {} if it is busy or has just stopped."""
+def _with_disks(domain: Any, stats: dict[str, Any]) -> _GuestStats:
+    """Add the statistics of a domain's drives, unless it is busy or has just stopped."""
     if "balloon.rss" in stats:  # NOWAIT omits this value for a busy domain.
-        with suppress(libvirt.libvirtError):
-            return read_disk_stats(domain)
-    return {}
+        try:
+            with ignoring(libvirt.VIR_ERR_OPERATION_INVALID, libvirt.VIR_ERR_NO_DOMAIN):
+                return _GuestStats(stats, read_disk_stats(domain))
+        except libvirt.libvirtError as error:
+            return _GuestStats(stats, {}, str(error))
+    return _GuestStats(stats, {})
 
 
 def _read(

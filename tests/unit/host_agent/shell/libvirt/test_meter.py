@@ -30,7 +30,7 @@ class FaultyConnection:
 
     def domainListGetStats(self, domains: list[Any], *_flags: int) -> list[Any]:
         self._fault()
-        return [(domain, {}) for domain in domains]
+        return [(domain, {"balloon.rss": 1}) for domain in domains]
 
 
 class FaultyHypervisor(LibvirtHypervisor):
@@ -79,3 +79,20 @@ async def test_a_stalled_call_is_logged_once_and_not_waited_for_again(
         finally:
             recovered.set()
     assert [line["event"] for line in lines] == ["metrics.guests_omitted"]
+
+
+async def test_a_failure_of_the_disk_statistics_is_logged_once_and_keeps_the_other_metrics(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def fail(_domain: object) -> None:
+        raise libvirt.libvirtError("the response is too large")
+
+    monkeypatch.setattr(meter, "read_disk_stats", fail)
+    hypervisor = FaultyHypervisor(lambda: None)
+    async with opened(hypervisor):
+        metrics = meter.LibvirtMeter(hypervisor)
+        with capture_logs() as lines:
+            assert [await has_guests(metrics) for _ in range(3)] == 3 * [True]
+    assert [(x["event"], x["why"]) for x in lines] == [
+        ("metrics.disks_omitted", "the response is too large")
+    ]
