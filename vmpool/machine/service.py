@@ -182,10 +182,8 @@ async def _run() -> None:
             else:
                 # This includes a host that has learned of its promotion, and must still fetch the
                 # secrets.
-                if (
-                    plan.member_by_host_key(identity.host.public) in plan.master_machines
-                    or plan.installation.machines
-                ):
+                is_master = plan.member_by_host_key(identity.host.public) in plan.master_machines
+                if is_master or plan.installation.is_active(time.time()):
                     interval_s = MASTER_POLL_INTERVAL_S
                 installing = partial(member.install_pending_update, plan)
                 group.create_task(internal_errors.run_with_restarts("installation", installing))

@@ -151,6 +151,10 @@ class Installation(Struct, frozen=True, kw_only=True):
     until_s: float = 0.0
     errors: dict[str, str] = {}
 
+    def is_active(self, now_s: float) -> bool:
+        """Return whether the request is neither withdrawn nor expired at a Unix time."""
+        return bool(self.machines) and now_s <= self.until_s
+
 
 class Plan(Struct, kw_only=True):
     """The machines and secrets of one pool. The field names are part of the stored format.

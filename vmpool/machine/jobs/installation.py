@@ -49,7 +49,7 @@ def pending_installation(plan: Plan, machine: Machine) -> Installation | None:
     """
     request = plan.installation
     is_requested = machine.uuid in request.machines and machine.uuid not in request.errors
-    is_ignored = not is_requested or time.time() > request.until_s
+    is_ignored = not is_requested or not request.is_active(time.time())
     return None if is_ignored or request.version == PRODUCT["vmpool"] else request
 
 

@@ -12,12 +12,14 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
+from msgspec.structs import replace
+
 from pool_master.core.hosts.update_order import Machine
 from shared.xenapi.jobs import UpdateJob
 from vmpool.client.errors import ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Notice
-from vmpool.client.retry import retry_until_success
+from vmpool.client.retry import assert_log_replicated, retry_until_success
 from vmpool.client.settings import Target
 from vmpool.machine.config.plan import Installation, with_installation
 from vmpool.machine.jobs.rolling_update import (
@@ -36,7 +38,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
     """Run the remaining steps of the pool's rolling update.
 
     The last installation request is withdrawn from the plan at the end, even after a failure, unless
-    this machine is no longer the leader.
+    another job must wait for it.
 
     Raises:
         ClientError: the update has stopped before all machines were updated.
@@ -53,8 +55,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
         parallel=job.parallel,
     )
     try:
-        installer.await_previous_request()
-        rolling.run()
+        rolling.run(installer.await_previous_request)
     finally:
         installer.withdraw_request()
 
@@ -94,6 +95,7 @@ class _Installer:
         self._target = target
         self._report = report
         self._version = version
+        self._awaited = Installation()  # The last request whose outcome this job has seen.
 
     def install(self, machines: Sequence[Machine]) -> None:
         """Request the installation, and wait until each machine runs the new version or has failed.
@@ -105,6 +107,8 @@ class _Installer:
             Interrupted: a KeyboardInterrupt has stopped the wait.
         """
         try:
+            # A request can arrive late, if the previous leader's machine has failed and returned.
+            self.await_previous_request()
             self._await_version(self._request(machines), {x.address: x.name for x in machines})
         except KeyboardInterrupt:
             raise Interrupted(f"stopped during the update of {names_of(machines)}") from None
@@ -117,7 +121,7 @@ class _Installer:
         """
         plan = self._store.read()
         request = plan.installation
-        if not request.machines or time.time() > request.until_s:
+        if not self._may_be_in_progress(request):
             return
         self._report.notify("Waiting for the installation in progress")
         self._await_version(request, {x.address: x.name for x in plan.members})
@@ -127,21 +131,29 @@ class _Installer:
             running = {x.address for x in fetch_machines(client) if x.state}
             if down := [x.name for x in masters if x.address not in running]:
                 raise OperationError(f"{down[0]} has not resumed its previous roles")
+            assert_log_replicated(client.call("pool.get_masters"))
 
         retry_until_success(self._target, assert_masters_run, timeout_s=READY_TIMEOUT_S)
 
     def withdraw_request(self) -> None:
-        """Withdraw the plan's installation request, if this machine's master is the leader.
+        """Withdraw the plan's installation request, unless another job must wait for it.
 
-        Otherwise the request remains, and shows the next leader which machines may be installing.
+        The request remains if this machine's master is no longer the leader. It also remains if
+        this job was stopped during an installation, and the pool still has an update to run.
         """
         try:
             with open_client(self._target) as client:
-                client.call("pool.get_all")
+                (pool,) = client.call("pool.get_all")
+                update = client.call("pool.get_software_update", pool)
         except ClientError:
+            return
+        if update and self._may_be_in_progress(self._store.read().installation):
             return
         none = Installation()
         self._store.change(lambda x: with_installation(x, none) if x.installation.machines else x)
+
+    def _may_be_in_progress(self, request: Installation) -> bool:
+        return request.is_active(time.time()) and replace(request, errors={}) != self._awaited
 
     def _request(self, machines: Sequence[Machine]) -> Installation:
         """Put the installation request into the plan, and return it with its number."""
@@ -179,6 +191,7 @@ class _Installer:
             if pending.keys() <= errors.keys() or time.monotonic() >= deadline:
                 break
             time.sleep(POLL_INTERVAL_S)
+        self._awaited = replace(request, errors={})
         failed = {uuid: names.get(x.address, x.name) for uuid, x in pending.items()}
         if problems := [
             f"{name}: {errors[uuid]}"

@@ -90,21 +90,32 @@ class RollingUpdate:
         self._allow_overcommit = allow_overcommit
         self._parallel = parallel
 
-    def run(self) -> None:
+    def run(self, await_previous: Callable[[], None] = lambda: None) -> None:
         """Update all machines that run another version.
 
         Hosts that an interrupted update left evacuated are returned to service. With `in_place`,
         the extended grace period is ended afterwards, even after a failure.
 
+        Args:
+            await_previous: waits for the installation that an interrupted update has begun.
+
         Raises:
             ClientError: a machine could not be updated. The remaining machines are unchanged.
         """
         try:
+            self._take_over(await_previous)
             self._update_all()
         finally:
             if self._in_place:
                 with suppress(ClientError):  # The extension also expires automatically.
                     extend_grace_period(self._target, 0)
+
+    def _take_over(self, await_previous: Callable[[], None]) -> None:
+        try:
+            await_previous()
+        except OperationError:
+            self._recover_after_failure([x for x in self._retry(fetch_machines) if x.is_evacuated])
+            raise
 
     def _update_all(self) -> None:
         while batch := self._retry(self._next_batch):

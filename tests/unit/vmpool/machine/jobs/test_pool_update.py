@@ -10,6 +10,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.jobs import UpdateJob
 from tests.e2e.maintenance import plan_of
@@ -43,6 +44,9 @@ class ThreeMachines:
     crashing: str = ""
     calls: Counter[str] = field(default_factory=Counter)
     is_leader: bool = True
+    software_update: dict[str, str] = field(default_factory=dict)
+    evacuated: set[str] = field(default_factory=set)
+    other_config: dict[str, str] = field(default_factory=dict)
 
     def request_as_previous_leader(self, name: str, *, valid_s: float = 3_600) -> None:
         uuids = tuple(x.uuid for x in self.store.read().members if x.name == name)
@@ -53,10 +57,10 @@ class ThreeMachines:
         plan = self.store.read()
         return [x.name for x in plan.members if x.uuid in plan.installation.machines]
 
-    def set_other_config_key(self, *_arguments: str) -> None:
-        pass
+    def set_other_config_key(self, _class: str, _ref: str, key: str, value: str) -> None:
+        self.other_config[key] = value
 
-    def call(self, method: str, *_arguments: object) -> Any:
+    def call(self, method: str, *arguments: object) -> Any:
         if not self.is_leader:
             raise ApiError(["HOST_IS_SLAVE", ADDRESSES["m2"]])
         if self.store.read().installation.until_s > time.time():
@@ -67,7 +71,9 @@ class ThreeMachines:
         assert len(self.calls) - len(self.updated) <= 1, "two machines are installing"
         if method in {"host.get_all_records", "pool.get_masters"}:
             return {name: self._host_and_master(name) for name in ADDRESSES}
-        return ["reference"]
+        if method == "host.enable":
+            self.evacuated.remove(str(arguments[0]))
+        return self.software_update if method == "pool.get_software_update" else ["reference"]
 
     def _host_and_master(self, name: str) -> dict[str, object]:
         version = JOB.version if name in self.updated else "1"
@@ -76,8 +82,8 @@ class ThreeMachines:
             "name_label": name,
             "address": ADDRESSES[name],
             "software_version": {"vmpool": version},
-            "enabled": True,
-            "other_config": {},
+            "enabled": name not in self.evacuated,
+            "other_config": {EVACUATED_FOR_UPDATE.key: "true"} if name in self.evacuated else {},
             "state": "unreachable" if is_down else "leader" if name == "m1" else "standby",
             "extra_s": PLANNED_RESTART_S,
             "transfers": "",
@@ -91,6 +97,7 @@ def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ThreeMachines:
     for module in (pool_update, rolling_update, retry):
         monkeypatch.setattr(module, "open_client", lambda _target: nullcontext(pool))
     monkeypatch.setattr(rolling_update, "storage_tasks_on", lambda *_: "")
+    monkeypatch.setattr(rolling_update, "assert_in_service", lambda *_: None)
     monkeypatch.setattr(rolling_update, "READY_TIMEOUT_S", 0.0)
     monkeypatch.setattr(pool_update, "READY_TIMEOUT_S", 0.0)
     monkeypatch.setattr(pool_update, "POLL_INTERVAL_S", 0.0)
@@ -138,3 +145,50 @@ def test_a_master_that_was_restarting_at_the_takeover_may_return(pool: ThreeMach
     pool.restarting = "m3"
     pool_update.run_update(TARGET, JOB, pool.store)
     assert pool.updated == ["m3", "m2", "m1"]
+
+
+def test_a_request_that_arrives_after_the_takeover_is_awaited(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def receive_request(*_arguments: object) -> None:
+        if not pool.calls:
+            pool.request_as_previous_leader("m3")
+
+    monkeypatch.setattr(rolling_update, "await_transfers", receive_request)
+    pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.updated == ["m3", "m2", "m1"]
+
+
+@pytest.mark.parametrize("is_takeover", [False, True])
+@pytest.mark.parametrize("is_ended", [False, True])
+def test_a_stopped_job_leaves_the_request_unless_the_update_was_ended(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch, *, is_ended: bool, is_takeover: bool
+) -> None:
+    def stop(_seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    if is_takeover:
+        pool.request_as_previous_leader("m2")
+    pool.software_update = {} if is_ended else {"version": JOB.version}
+    monkeypatch.setattr(time, "sleep", stop)
+    with pytest.raises((Interrupted, KeyboardInterrupt)):
+        pool_update.run_update(TARGET, JOB, pool.store)
+    assert pool.requested() == ([] if is_ended else ["m2"])
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_a_failure_of_the_installation_in_progress_undoes_its_preparation(
+    pool: ThreeMachines, *, in_place: bool
+) -> None:
+    pool.software_update = {"version": JOB.version}
+    pool.request_as_previous_leader("m3")
+    pool.crashing = "m3"
+    if in_place:
+        pool.other_config[RESTARTS_UNTIL.key] = "1"
+    else:
+        pool.evacuated.add("m3")
+    with pytest.raises(OperationError, match="m3 has not resumed"):
+        pool_update.run_update(TARGET, replace(JOB, in_place=in_place), pool.store)
+    assert not pool.evacuated
+    assert not any(pool.other_config.values())
+    assert not pool.requested()
