@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import errno
 import json
 import os
 import signal
@@ -11,14 +12,16 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from datetime import UTC, datetime
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 import pytest
 
 from deploy.lab.ceph import POOL, USER, Ceph
 from host_agent.shell.ports.blocklist import RbdClients
+from host_agent.shell.storage.ceph import commands, rados_script
 from host_agent.shell.storage.ceph.clients import CephClients, assert_may_blocklist
-from host_agent.shell.storage.ceph.commands import Rbd
+from host_agent.shell.storage.ceph.commands import Rbd, RbdError
 from host_agent.shell.storage.ceph.rados_script import names_in_all_groups, object_hash
 from host_agent.shell.storage.ceph.session import CephHost, CephSession
 from host_agent.shell.storage.sr_session import LeaderLink
@@ -27,6 +30,7 @@ from pool_master.core.storage.sr_access import decide_sr_request
 from shared.protocol.messages import DomainObservation
 from shared.protocol.sr_access import BlocklistOrder, SrRequest, SrResponse
 from shared.protocol.storage import StorageConfig
+from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.facts import a_pool, host_ref
 from tests.support.lab.ceph import needs_ceph, running_ceph
@@ -45,6 +49,13 @@ READ_ONLY: Final = "allow r"
 MAY_REMOVE: Final = 'profile rbd, allow command "osd blocklist"'
 DAY_S: Final = 86_400
 DECADE_S: Final = 3_650 * DAY_S
+# This exit handler runs after those of the libraries, and lasts until Ceph sends another message.
+SLOW_EXIT: Final = f"""
+import ctypes, runpy
+libc = ctypes.CDLL(None)
+libc.__cxa_atexit(libc.sleep, 15, None)
+runpy.run_path({rados_script.__file__!r}, run_name="__main__")
+"""
 
 
 class RealClient:
@@ -290,3 +301,19 @@ async def test_the_capability_is_checked_without_a_change_of_the_cluster(ceph: C
     await assert_may_blocklist(cluster.rbd)
     with cluster.capabilities(READ_ONLY), pytest.raises(SrBackendFailure, match="profile rbd"):
         await assert_may_blocklist(cluster.rbd)
+
+
+@needs_ceph
+@pytest.mark.nightly
+async def test_a_message_from_ceph_during_the_scripts_exit_does_not_change_its_result(
+    ceph: Ceph, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, script = RealCluster(ceph), tmp_path / "slow_exit.py"
+    script.write_text(SLOW_EXIT)
+    monkeypatch.setattr(commands, "start_sandboxed", partial(start_sandboxed, read_only=[script]))
+    name = await cluster.create()
+    find = partial(cluster.rbd.run_script, script, "images")
+    assert await find({"pool": POOL, "arguments": [[name]]}) == [name]
+    with pytest.raises(RbdError, match="missing") as caught:
+        await find({"pool": "missing", "arguments": [[name]]})
+    assert caught.value.errno == errno.ENOENT

@@ -11,6 +11,7 @@ from each placement group, by a client that has the new map, therefore proves th
 
 import errno
 import json
+import os
 import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -188,8 +189,8 @@ def _concurrently(function: Any, items: Iterable[Any]) -> list[Any]:
         return list(threads.map(function, items))
 
 
-def main() -> None:
-    """Execute the request, which has the keys `pool` and `arguments`."""
+def main() -> int:
+    """Execute the request, which has the keys `pool` and `arguments`, and return the exit code."""
     *options, method, path = sys.argv[1:]
     request = json.loads(Path(path).read_bytes())
     try:
@@ -198,9 +199,15 @@ def main() -> None:
         if not (number := getattr(error, "errno", None)):
             raise
         sys.stderr.write(str(error))
-        sys.exit(abs(number))
+        return abs(int(number))
     sys.stdout.write(json.dumps(result))
+    return 0
 
 
 if __name__ == "__main__":
-    main()
+    exit_code = main()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    # A normal exit deinitializes OpenSSL while librados's threads still use it, so that the next
+    # message from a monitor crashes the process. Disconnecting could wait for a hung cluster.
+    os._exit(exit_code)
