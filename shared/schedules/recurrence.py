@@ -132,7 +132,14 @@ def parse_recurrence(text: str) -> Recurrence:
     days = parse_days(found["days"]) if found["days"] else EVERY_DAY
     zone = found["zone"] or UTC_NAME
     load_zone(zone)
-    return Recurrence(time.fromisoformat(found["at"]), days=days, time_zone=zone)
+    return Recurrence(parse_time_of_day(found["at"]), days=days, time_zone=zone)
+
+
+def parse_time_of_day(text: str) -> time:
+    """Parse an ISO 8601 time before 24:00, or raise ValueError."""
+    if text.removeprefix("T").startswith("24"):  # Python 3.14 returns the beginning of the day.
+        raise ValueError(text)
+    return time.fromisoformat(text)
 
 
 def split_zone(text: str) -> tuple[str, str]:

@@ -8,12 +8,12 @@ treated as unset.
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, time
+from datetime import UTC, datetime
 from difflib import get_close_matches
 from typing import Final, Generic, TypeVar
 
 from shared.limits.ranges import Range, clamp_time
-from shared.schedules.recurrence import Recurrence, parse_recurrence, split_zone
+from shared.schedules.recurrence import Recurrence, parse_recurrence, parse_time_of_day, split_zone
 from shared.schedules.time_zones import UTC_NAME, UnknownTimeZone, load_zone
 
 COUNT_MAX: Final = 999_999
@@ -195,7 +195,7 @@ def _parse_window(text: str) -> tuple[datetime, datetime]:
 
 def _parse_daily_time(text: str) -> Recurrence:
     times, zone = split_zone(text)
-    at = time.fromisoformat(times)
+    at = parse_time_of_day(times)
     if at.tzinfo not in {None, UTC}:
         raise ValueError(text)
     load_zone(zone or UTC_NAME)
