@@ -518,3 +518,9 @@ def test_untrusted_files_are_read_within_limits() -> None:
 )
 def test_a_reader_without_limits_is_found(source: str) -> None:
     assert is_unsandboxed("vmpool/cli/new.py", source)
+
+
+def test_timeouts_cannot_discard_a_cancellation() -> None:
+    """In Python 3.11, `wait_for` discards one that coincides with the result. Use `timeout`."""
+    texts = {name_of(path): path.read_text(encoding="utf-8") for path in python_files(*PRODUCT)}
+    assert [name for name, text in texts.items() if "asyncio.wait_for(" in text] == []

@@ -33,14 +33,22 @@ async def in_background(
     block.
     """
     handler = internal_errors or InternalErrorHandler()
+    has_exited = False
+
+    async def run(function: Callable[[], Awaitable[None]]) -> None:
+        # An error in a task's cleanup replaces its cancellation, and must not restart the task.
+        if not has_exited:
+            await function()
+
     # A task group would wrap exceptions from the block in an ExceptionGroup.
     tasks = [
-        asyncio.create_task(handler.run_with_restarts(function_name(function), function))
-        for function in functions
+        asyncio.create_task(handler.run_with_restarts(function_name(each), partial(run, each)))
+        for each in functions
     ]
     try:
         yield
     finally:
+        has_exited = True
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

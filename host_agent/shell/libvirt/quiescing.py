@@ -155,7 +155,8 @@ class Quiescer:
     async def _thaw_after(self, switched: asyncio.Event, vm_uuid: str) -> bool:
         """Thaw after the switch or FROZEN_S_MAX; return whether the freeze outlasted the switch."""
         with suppress(TimeoutError):
-            await asyncio.wait_for(switched.wait(), FROZEN_S_MAX)
+            async with asyncio.timeout(FROZEN_S_MAX):
+                await switched.wait()
         is_in_time = switched.is_set()
         with self._cleanups.attempt(Cleanup(kind=CleanupKind.THAW, vm_uuid=vm_uuid)):
             return await self._thaw(vm_uuid) and is_in_time

@@ -282,7 +282,8 @@ async def _running_reader(command: Sequence[str]) -> AsyncIterator[_Reader]:
         finally:
             ours.close()
             with suppress(TimeoutError):
-                await asyncio.wait_for(reader.wait(), SHUTDOWN_TIMEOUT_S)
+                async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
+                    await reader.wait()
             with suppress(ProcessLookupError):
                 os.killpg(reader.pid, signal.SIGKILL)
             await reader.wait()

@@ -96,3 +96,21 @@ async def test_a_process_is_killed_when_its_caller_is_cancelled(tmp_path: Path) 
         waiting.cancel()
         await asyncio.wait((waiting,))
         assert select.select([opened], [], [], 30.0)[0]
+
+
+def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block() -> None:
+    began = []
+
+    async def work() -> None:
+        began.append(True)
+        try:
+            await asyncio.sleep(60)
+        except asyncio.CancelledError:
+            raise OSError("the disk is full") from None
+
+    async def run() -> None:
+        async with in_background(work):
+            await asyncio.sleep(1)
+
+    run_virtual(run())
+    assert len(began) == 1

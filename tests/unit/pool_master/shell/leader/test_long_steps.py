@@ -274,3 +274,18 @@ async def test_only_repeated_stalls_raise_an_alert(pause_s: float, alerts: int) 
     assert (
         5 <= (metrics.registry.get_sample_value("vmpool_loop_lag_duration_seconds_sum") or 0) <= 6
     )
+
+
+@pytest.mark.parametrize("iterations", range(4))
+@virtual
+async def test_the_reconciler_stops_if_it_is_cancelled_just_after_a_commit(iterations: int) -> None:
+    async with a_writer() as writer:
+        loop = ReconcileLoop(writer)
+        running = asyncio.create_task(loop.run())
+        await asyncio.sleep(0.75)
+        loop._is_changed.set()
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        running.cancel()
+        await asyncio.wait({running}, timeout=60)
+        assert running.cancelled()
