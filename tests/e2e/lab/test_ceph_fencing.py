@@ -17,6 +17,7 @@ from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.hosts import Lab
 from deploy.lab.network import LabNetwork
 from deploy.lab.preflight import LabUnavailable
+from deploy.lab.processes import signal_all
 from tests.e2e.lab.guest_disks import HELD
 from tests.e2e.lab.power_cuts import MISSED_S_MAX
 from tests.e2e.sdk.devices import a_disk, plugged
@@ -109,7 +110,8 @@ def test_after_a_failover_ceph_rejects_the_old_guests_whether_or_not_they_had_th
     writer.wait_for_output(rf"tick {writer.ticks()[-1] + 2} ")
     old = [recorded_clients(api, vdi) for vdi in disks]
 
-    stage.pool.kill("host1", signal.SIGSTOP)
+    agent = stage.pool.pids["host1"]
+    assert agent in stage.lab.processes_on(stage.lab.hosts[0])
     stage.lab.freeze_host(stage.lab.hosts[0])
     try:
         declare_dead(api, first)
@@ -119,12 +121,12 @@ def test_after_a_failover_ceph_rejects_the_old_guests_whether_or_not_they_had_th
         assert writer.wait_for_output(HELD, after=before)[1] == "writer"
         assert [len(clients & blocklist(ceph)) for clients in old] == [1, 1]
         assert len(blocklist(ceph)) == 2
-        stage.lab.thaw_host(stage.lab.hosts[0])
+        # The agent stays frozen, because it would destroy the old guests before they write.
+        signal_all(lambda: stage.lab.processes_on(stage.lab.hosts[0]) - {agent}, signal.SIGCONT)
         for guest in (writer, idle):
             assert_rejected(stage, guest)
     finally:
         stage.lab.thaw_host(stage.lab.hosts[0])
-        stage.pool.kill("host1", signal.SIGCONT)
 
     until(
         lambda: api.event.get_log({"type": "RbdClientsRetired"}), what="the old guests have ended"
