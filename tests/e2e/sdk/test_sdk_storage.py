@@ -15,6 +15,13 @@ from tests.support.pool import RunningPool, refusal, until
 from tests.support.vms import vm_record
 
 
+def assert_empty(xenapi: Any, sr: str) -> None:
+    """Assert that no image remains, except one that a running merge is about to delete."""
+    assert not any(x["managed"] for x in xenapi.VDI.get_all_records().values() if x["SR"] == sr)
+    until(lambda: not xenapi.SR.get_current_operations(sr), what="the SR's merges have ended")
+    assert xenapi.SR.get_VDIs(sr) == []
+
+
 def the_life_of_disks(xenapi: Any, sr: str) -> None:
     """A VM with a disk is started, cloned and copied; all of it is destroyed again."""
     vm, other = (xenapi.VM.create(vm_record(name)) for name in ("with-a-disk", "other"))
@@ -45,7 +52,7 @@ def the_life_of_disks(xenapi: Any, sr: str) -> None:
     assert not {ref for ref, vbd in xenapi.VBD.get_all_records().items() if vbd["VDI"] in disks}
     for each in disks:
         xenapi.VDI.destroy(each)
-    assert xenapi.SR.get_VDIs(sr) == []
+    assert_empty(xenapi, sr)
     pbds = xenapi.SR.get_PBDs(sr)
     for pbd in pbds:
         xenapi.PBD.unplug(pbd)
@@ -196,7 +203,7 @@ def test_a_vm_is_snapshotted_while_it_runs_and_halted_and_reverted(
             xenapi.VM.destroy(each)
         for disk in disks():
             xenapi.VDI.destroy(disk)
-        assert xenapi.SR.get_VDIs(sr) == []
+        assert_empty(xenapi, sr)
 
 
 @pytest.mark.skipif(shutil.which("qemu-img") is None, reason="there is no qemu-img")
@@ -280,7 +287,7 @@ def test_an_sr_is_forgotten_and_comes_back_with_all_its_disks(
         assert [xenapi.VDI.get_parent(disk) for disk in own] == [base, base]
         for disk in own:
             xenapi.VDI.destroy(disk)
-        assert xenapi.SR.get_VDIs(back) == []
+        assert_empty(xenapi, back)
     assert [path.name for path in folder.iterdir()] == [".vmpool-sr"]
 
 
