@@ -194,7 +194,8 @@ class NatsBus:
         The number of concurrent handlers is limited. If `hosts` is set and the subject has a host
         wildcard, each host's requests are also rate-limited.
 
-        The call returns once the server has the subscription.
+        The call returns once the server has the subscription. If it fails or is cancelled, it
+        unsubscribes again.
 
         Raises:
             BusUnavailable: The bus is not connected, or the server did not confirm in time.
@@ -203,13 +204,19 @@ class NatsBus:
             # nats-py drops all existing subscriptions if the first connection attempt breaks.
             await self._wait_until_connected(asyncio.get_running_loop().time() + PONG_TIMEOUT_S)
         service = Service(handler, self.send)
-        if self.hosts is not None and HOST_WILDCARD in subject:
-            limited = LimitedSubscription(self._client, subject, service.on_request, self.hosts)
-            await limited.subscribe()
-            service.subscription = limited
-        else:
-            service.subscription = await self.listen(subject, service.on_request)
-        await self._flush()
+        try:
+            if self.hosts is not None and HOST_WILDCARD in subject:
+                limited = LimitedSubscription(self._client, subject, service.on_request, self.hosts)
+                service.subscription = limited
+                with _cancellable():
+                    await limited.subscribe()
+            else:
+                service.subscription = await self.listen(subject, service.on_request)
+            await self._flush()
+        except BaseException:
+            with _cancellable():
+                await service.close()
+            raise
         return service
 
     async def _flush(self) -> None:

@@ -34,6 +34,7 @@ from shared.messaging.nats_bus import (
     connect_in_background,
 )
 from shared.messaging.nkeys import Nkey
+from shared.messaging.rate_limit import PoolHosts
 from shared.messaging.streams import WrongStream
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
@@ -519,3 +520,19 @@ async def test_closing_a_lost_connection_does_not_cancel_the_caller(tmp_path: Pa
         await asyncio.sleep(0)
         ended.cancel()
         await bus.close()
+
+
+@pytest.mark.parametrize("hosts", [None, PoolHosts(lambda: [HOST])], ids=["plain", "limited"])
+async def test_a_service_whose_start_was_cancelled_never_responds(
+    tmp_path: Path, hosts: PoolHosts | None
+) -> None:
+    """Otherwise a master would handle lease requests with the state of an earlier term."""
+    async with running_nats(tmp_path) as server, connected(server) as bus:
+        bus.hosts = hosts
+        starting = asyncio.create_task(bus.serve(TOPICS.all_leases, lambda _, data: data))
+        await asyncio.sleep(0)  # It now waits for the server's confirmation.
+        starting.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await starting
+        with pytest.raises(BusUnavailable, match="no responders"):
+            await bus.request(TOPICS.all_leases.replace("*", HOST), b"lease", timeout_s=WAIT_S)
