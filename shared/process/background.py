@@ -9,7 +9,7 @@ from subprocess import DEVNULL, CompletedProcess, Popen
 from threading import Thread
 from typing import IO, Any, Final, TypeVar
 
-from shared.process.internal_errors import InternalErrorHandler, function_name
+from shared.process.internal_errors import STOPPING, InternalErrorHandler, function_name
 from shared.process.launcher_client import spawn
 from shared.process.threads import in_sr_thread
 
@@ -33,22 +33,17 @@ async def in_background(
     block.
     """
     handler = internal_errors or InternalErrorHandler()
-    has_exited = False
-
-    async def run(function: Callable[[], Awaitable[None]]) -> None:
-        # An error in a task's cleanup replaces its cancellation, and must not restart the task.
-        if not has_exited:
-            await function()
-
+    token = STOPPING.set(stopping := asyncio.Event())
     # A task group would wrap exceptions from the block in an ExceptionGroup.
     tasks = [
-        asyncio.create_task(handler.run_with_restarts(function_name(each), partial(run, each)))
-        for each in functions
+        asyncio.create_task(handler.run_with_restarts(function_name(function), function))
+        for function in functions
     ]
+    STOPPING.reset(token)
     try:
         yield
     finally:
-        has_exited = True
+        stopping.set()
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)

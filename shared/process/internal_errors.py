@@ -12,6 +12,7 @@ exit.
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import partial
 from typing import Final
 
@@ -23,6 +24,9 @@ RESTART_DELAY_S: Final = 10.0
 REPORT_INTERVAL_S: Final = 600.0
 # The number of different subjects that are reported within that interval.
 REPORTS_MAX: Final = 50
+# The owner of a task sets this event when it cancels the task. Child tasks inherit the event.
+# Task.cancelling() is no substitute: before Python 3.13, a failed TaskGroup can leave it nonzero.
+STOPPING: Final = ContextVar[asyncio.Event | None]("stopping", default=None)
 
 
 def _ignore(_subject: str, _error: Exception) -> None:
@@ -100,11 +104,13 @@ class InternalErrorHandler:
         """Run `function` until it returns, restarting it after each exception.
 
         Each exception is reported under `subject`, and the restart follows after `RESTART_DELAY_S`.
-        Fatal exceptions are raised instead.
+        Fatal exceptions are raised instead. There is no restart once `STOPPING` is set.
         """
         while True:
             try:
                 return await function()
             except Exception as error:  # noqa: BLE001 - that is the purpose
                 self.report(subject, error)
+            if (stopping := STOPPING.get()) and stopping.is_set():
+                raise asyncio.CancelledError  # An error in the cleanup has replaced this one.
             await asyncio.sleep(RESTART_DELAY_S)

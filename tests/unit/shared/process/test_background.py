@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shared.process.background import in_background, run_program_async, shield
-from shared.process.internal_errors import RESTART_DELAY_S
+from shared.process.internal_errors import RESTART_DELAY_S, InternalErrorHandler
 from vmpool.simulator.world.virtual_time import run_virtual
 
 
@@ -98,7 +98,8 @@ async def test_a_process_is_killed_when_its_caller_is_cancelled(tmp_path: Path) 
         assert select.select([opened], [], [], 30.0)[0]
 
 
-def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block() -> None:
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block(*, is_nested: bool) -> None:
     began = []
 
     async def work() -> None:
@@ -108,8 +109,12 @@ def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block() -> None:
         except asyncio.CancelledError:
             raise OSError("the disk is full") from None
 
+    async def nested() -> None:
+        async with asyncio.TaskGroup() as group:
+            group.create_task(InternalErrorHandler().run_with_restarts("work", work))
+
     async def run() -> None:
-        async with in_background(work):
+        async with asyncio.timeout(2), in_background(nested if is_nested else work):
             await asyncio.sleep(1)
 
     run_virtual(run())
