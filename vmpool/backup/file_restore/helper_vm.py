@@ -281,12 +281,12 @@ async def _running_reader(command: Sequence[str]) -> AsyncIterator[_Reader]:
             yield _Reader(ours, errors)
         finally:
             ours.close()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(SHUTDOWN_TIMEOUT_S):
-                    await reader.wait()
+            # In a cancelled task, asyncio.timeout of Python 3.11.2 would raise CancelledError.
+            exited = asyncio.ensure_future(reader.wait())
+            await asyncio.wait({exited}, timeout=SHUTDOWN_TIMEOUT_S)
             with suppress(ProcessLookupError):
                 os.killpg(reader.pid, signal.SIGKILL)
-            await reader.wait()
+            await exited
 
 
 async def _is_readable(connection: socket.socket) -> bool:
