@@ -152,10 +152,21 @@ class Child:
             return
         with contextlib.suppress(ProcessLookupError):
             process.terminate()
-            try:
-                async with asyncio.timeout(self._stop_timeout_s):
-                    await process.wait()
-            except TimeoutError:
+            if not await exits_within(process, self._stop_timeout_s):
                 log.warning("child.killed", name=self.name)
                 process.kill()
                 await process.wait()
+
+
+async def exits_within(process: asyncio.subprocess.Process, timeout_s: float) -> bool:
+    """Wait for a process, and return whether it has exited in time.
+
+    This also works in the cleanup of a cancelled task, where `asyncio.timeout` of Python 3.11.2
+    raises CancelledError instead of TimeoutError.
+    """
+    waiting = asyncio.create_task(process.wait())
+    try:
+        await asyncio.wait({waiting}, timeout=timeout_s)
+        return waiting.done()
+    finally:
+        waiting.cancel()

@@ -34,6 +34,7 @@ from typing import IO, Final
 import msgspec
 from msgspec.structs import replace
 
+from shared.process.supervision import exits_within
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.file_restore import file_reader
 from vmpool.backup.file_restore.files import run_with_nbd_disks
@@ -281,12 +282,10 @@ async def _running_reader(command: Sequence[str]) -> AsyncIterator[_Reader]:
             yield _Reader(ours, errors)
         finally:
             ours.close()
-            # In a cancelled task, asyncio.timeout of Python 3.11.2 would raise CancelledError.
-            exited = asyncio.ensure_future(reader.wait())
-            await asyncio.wait({exited}, timeout=SHUTDOWN_TIMEOUT_S)
+            await exits_within(reader, SHUTDOWN_TIMEOUT_S)
             with suppress(ProcessLookupError):
                 os.killpg(reader.pid, signal.SIGKILL)
-            await exited
+            await reader.wait()
 
 
 async def _is_readable(connection: socket.socket) -> bool:

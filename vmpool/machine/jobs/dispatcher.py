@@ -27,6 +27,7 @@ from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, mount
 from shared.process.own_python import PYTHON_COMMAND
 from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.process.programs import die_with_parent
+from shared.process.supervision import exits_within
 from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.storage.drivers.directory import mount_point_of
@@ -287,10 +288,7 @@ async def stop_worker(process: asyncio.subprocess.Process) -> None:
         return
     with suppress(ProcessLookupError):
         process.terminate()
-        try:
-            async with asyncio.timeout(STOP_TIMEOUT_S):
-                await process.wait()
-        except TimeoutError:
+        if not await exits_within(process, STOP_TIMEOUT_S):
             process.kill()
             await process.wait()
 

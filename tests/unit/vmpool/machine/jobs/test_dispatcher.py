@@ -1,6 +1,7 @@
 """The processes that execute the pool's job queue."""
 
 import asyncio
+import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator, Callable
@@ -15,7 +16,7 @@ from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob, Validation
 from vmpool.client.errors import Unreachable
 from vmpool.client.settings import Target
 from vmpool.machine.jobs import dispatcher
-from vmpool.machine.jobs.dispatcher import ATTEMPTS_MAX, JobDispatcher
+from vmpool.machine.jobs.dispatcher import ATTEMPTS_MAX, JobDispatcher, stop_worker
 
 TARGET = Target(servers=("http://127.0.0.1",), user="", password="", ca_file="", is_insecure=False)
 # Ends as the real one does that is stopped, but only when it is let.
@@ -196,3 +197,26 @@ async def test_a_full_temporary_directory_fails_a_validation_but_not_its_cleanup
         await pool.until(lambda: "cleanup" in pool.ended or pool.has("cleanup begun"))
         assert [*pool.ended] == ["run"]
     assert "unusable" in pool.ended["run"][0]
+
+
+async def test_a_cancelled_task_kills_a_worker_that_ignores_sigterm(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("vmpool.machine.jobs.dispatcher.STOP_TIMEOUT_S", 0.01)
+    process = await asyncio.create_subprocess_shell(
+        "trap '' TERM; echo; exec sleep 60", stdout=asyncio.subprocess.PIPE
+    )
+    assert process.stdout is not None
+    await process.stdout.readline()
+
+    async def supervise() -> None:
+        try:
+            await process.wait()
+        finally:
+            await stop_worker(process)
+
+    task = asyncio.create_task(supervise())
+    await asyncio.sleep(0)
+    task.cancel()
+    await asyncio.wait({task})
+    assert process.returncode == -signal.SIGKILL
