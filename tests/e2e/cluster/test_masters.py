@@ -245,6 +245,10 @@ def test_consoles_and_consumers_work_and_a_foreign_record_in_the_log_is_reported
     until(lambda: cluster.call_with_retry(alerts), what="an alert reports the foreign record")
     cluster.call_with_retry(lambda x: x.VM.pause(vm))
     assert_one_history(cluster)
+    with cluster.session() as xenapi:  # Other tests of this cluster expect no such alert.
+        for ref, alert in xenapi.message.get_all_records().items():
+            if alert["name"] == "LOG_FOREIGN_RECORD":
+                xenapi.message.destroy(ref)
 
 
 def assert_console_speaks(cluster: RunningCluster, vm: str) -> None:
