@@ -28,17 +28,22 @@ class Service:
         self._send = send
         self._tasks: set[asyncio.Task[None]] = set()
         self._slots = asyncio.Semaphore(CONCURRENT_HANDLERS_MAX)
+        self._is_closed = False
         self.subscription: Unsubscribable | None = None
 
     async def on_request(self, request: Message) -> None:
         """Start a task that handles a request, first waiting for a slot if the limit is reached."""
         await self._slots.acquire()
+        if self._is_closed:
+            self._slots.release()
+            return
         task = asyncio.create_task(self._respond(request), name=f"respond to {request.subject}")
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
 
     async def close(self) -> None:
-        """Unsubscribe, and cancel the handlers that are still running."""
+        """Unsubscribe, and cancel the handlers that are still running. No other handler starts."""
+        self._is_closed = True
         if self.subscription is not None:
             with contextlib.suppress(Exception):  # a closed connection has no subscriptions left
                 await self.subscription.unsubscribe()
