@@ -10,8 +10,8 @@ exit.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Final
@@ -27,6 +27,18 @@ REPORTS_MAX: Final = 50
 # The owner of a task sets this event when it cancels the task. Child tasks inherit the event.
 # Task.cancelling() is no substitute: before Python 3.13, a failed TaskGroup can leave it nonzero.
 STOPPING: Final = ContextVar[asyncio.Event | None]("stopping", default=None)
+
+
+@asynccontextmanager
+async def restarting_task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """Open a task group in which `run_with_restarts` restarts nothing once the block has exited."""
+    async with asyncio.TaskGroup() as group:
+        token = STOPPING.set(stopping := asyncio.Event())
+        try:
+            yield group
+        finally:
+            stopping.set()
+            STOPPING.reset(token)
 
 
 def _ignore(_subject: str, _error: Exception) -> None:

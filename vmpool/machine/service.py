@@ -32,7 +32,7 @@ from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.transfers.updates import PACKAGES
-from shared.process.internal_errors import InternalErrorHandler
+from shared.process.internal_errors import InternalErrorHandler, restarting_task_group
 from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.tls.certificates import CertificateFiles
 from shared.tls.contexts import TlsSettings
@@ -147,7 +147,7 @@ async def _run() -> None:
         await asyncio.sleep(MASTER_POLL_INTERVAL_S)
     store, identity = PlanStore(), Identity.load(ROOT)
     plan = store.read()
-    async with asyncio.TaskGroup() as group:
+    async with restarting_task_group() as group:
         services: ServiceManager = SystemdServices() if has_systemd() else ChildServices(group)
         member, jobs = Member(store, identity, services), PeriodicJobs()
         with contextlib.suppress(OSError):  # `synchronize` retries, and logs the error.

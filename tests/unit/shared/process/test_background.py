@@ -4,12 +4,17 @@ import asyncio
 import gc
 import os
 import select
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from shared.process.background import in_background, run_program_async, shield
-from shared.process.internal_errors import RESTART_DELAY_S, InternalErrorHandler
+from shared.process.internal_errors import (
+    RESTART_DELAY_S,
+    InternalErrorHandler,
+    restarting_task_group,
+)
 from vmpool.simulator.world.virtual_time import run_virtual
 
 
@@ -98,16 +103,18 @@ async def test_a_process_is_killed_when_its_caller_is_cancelled(tmp_path: Path) 
         assert select.select([opened], [], [], 30.0)[0]
 
 
+async def fail_in_cleanup(began: list[bool]) -> None:
+    began.append(True)
+    try:
+        await asyncio.sleep(60)
+    except asyncio.CancelledError:
+        raise OSError("the disk is full") from None
+
+
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block(*, is_nested: bool) -> None:
-    began = []
-
-    async def work() -> None:
-        began.append(True)
-        try:
-            await asyncio.sleep(60)
-        except asyncio.CancelledError:
-            raise OSError("the disk is full") from None
+    began = list[bool]()
+    work = partial(fail_in_cleanup, began)
 
     async def nested() -> None:
         async with asyncio.TaskGroup() as group:
@@ -118,4 +125,18 @@ def test_a_task_whose_cleanup_fails_is_not_restarted_after_the_block(*, is_neste
             await asyncio.sleep(1)
 
     run_virtual(run())
+    assert len(began) == 1
+
+
+def test_a_cancelled_task_group_ends_although_a_cleanup_fails() -> None:
+    began = list[bool]()
+    work = partial(fail_in_cleanup, began)
+
+    async def run() -> None:
+        async with asyncio.timeout(1), restarting_task_group() as group:
+            group.create_task(InternalErrorHandler().run_with_restarts("work", work))
+            await asyncio.sleep(60)
+
+    with pytest.raises(TimeoutError):
+        run_virtual(run())
     assert len(began) == 1
