@@ -9,8 +9,15 @@ import time
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
-from pool_master.shell.hosts.fencing import Fencing, PowerStatus, read_devices
+from pool_master.shell.hosts.fencing import (
+    NO_FENCING,
+    OUTPUT_CHARACTERS_SHOWN,
+    Fencing,
+    PowerStatus,
+    read_devices,
+)
 from shared.messaging.topics import Topics
 from shared.process.config import ConfigError
 from tests.support.nats import state_of
@@ -95,6 +102,7 @@ async def test_a_fingerprint_depends_on_the_configuration_and_on_the_secret_of_t
         key = MemoryKeyValue(MemoryBus(broker, "master"), topics.leader_bucket, secret)
         return (await Fencing(read_devices(file), key, wait_s_max=1.0).fetch_fingerprints())[HOST]
 
+    assert await NO_FENCING.fetch_fingerprints() == {}
     # Two masters that find no key agree on one.
     first, second = await asyncio.gather(
         fingerprint('plug = 3\npassword = "a"'), fingerprint('password = "a"\nplug = "3"')
@@ -125,7 +133,7 @@ async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("text", "mode", "wrong"),
     [
-        ("[host]\nagent = 'fence_that_is_nowhere'", 0o600, "is not installed"),
+        ("[host]\nagent = 'fence_that_is_nowhere'", 0o600, "fence.toml: host: .* not installed"),
         ("[host]\nip = '192.0.2.1'", 0o600, "agent = NAME"),
         ("host = 1", 0o600, "agent = NAME"),
         ("[host", 0o600, "invalid TOML"),
@@ -142,3 +150,18 @@ def test_an_unusable_configuration_is_reported_at_the_start(
     file.chmod(mode)
     with pytest.raises(ConfigError, match=wrong):
         read_devices(file)
+
+
+async def test_the_service_log_has_the_end_of_a_failed_agents_output(tmp_path: Path) -> None:
+    devices = fencing(tmp_path, r"printf '%999s\377' 'no such plug'; exit 3")
+    with capture_logs() as lines:
+        await devices.status(HOST)
+        await devices.power_off(HOST)
+    output = "no such plug\N{REPLACEMENT CHARACTER}".rjust(OUTPUT_CHARACTERS_SHOWN)
+    common: dict[str, object] = {"log_level": "warning", "host": HOST}
+    failed = common | {"event": "fencing.failed", "code": 3, "output": output}
+    assert [dict(line) for line in lines] == [
+        failed | {"action": "status"},
+        common | {"event": "fencing.started", "agent": "fence_fake", "action": "off"},
+        failed | {"action": "off"},
+    ]

@@ -11,6 +11,11 @@ import pytest
 
 from pool_master.core.alerts.resolution import decide_resolved_alerts
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.fence_devices import (
+    decide_device_failed,
+    decide_device_removed,
+    decide_device_verified,
+)
 from pool_master.core.ha.restart_throttle import decide_awaited_hosts
 from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
@@ -42,6 +47,7 @@ from pool_master.shell.log.writer import Commit, Proposal, Writer
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
 from shared.process.event_loop import loop_time
+from shared.process.internal_errors import InternalErrorHandler
 from shared.xenapi.enums import FenceStatus
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
 from tests.support.facts import (
@@ -106,6 +112,7 @@ class Rack:
             MemoryLog(MemoryRecords()), Pool(), Tail(), term=1, wall_clock_us=lambda: NOW_US
         )
         self.events: list[ev.Event] = []
+        self.log: list[ev.RecordedEvent] = []
         self.writer.listeners.append(self._record)
         self.refusals, self.may_grant, self.discarded = 0, True, list[str]()
         topics, broker = Topics("fencing"), MemoryBroker(random.Random(1))
@@ -116,6 +123,7 @@ class Rack:
 
     def _record(self, commit: Commit) -> None:
         self.events += [recorded.event for recorded in commit.events]
+        self.log += commit.events
 
     async def write(self, *events: ev.Event) -> None:
         identity = f"test/{len(self.events)}"
@@ -201,6 +209,10 @@ async def test_a_device_is_checked_regularly_but_only_its_first_success_is_logge
         await asyncio.sleep(3 * CHECK_INTERVAL_S + 5.0)
         assert rack.first.actions == ["status"] * 4
         assert rack.count(FenceDeviceVerified) == 1
+        checks = [x for x in rack.log if isinstance(x.event, FenceDeviceVerified)]
+        origin = f"master:{rack.writer.pool.master}", "fence agent"
+        assert [(x.actor.label, x.cause) for x in checks] == [origin] * 2
+        assert len({x.command_id for x in checks}) == 2
 
 
 @virtual
@@ -266,6 +278,7 @@ async def test_a_failed_device_can_turn_out_miswired_and_each_return_to_it_is_re
             )
         failures = [x for x in rack.events if isinstance(x, FenceDeviceFailed)]
         assert [x.is_miswired for x in failures] == [False, True, True]
+        assert len({x.fingerprint for x in failures}) == 1
 
 
 @virtual
@@ -349,6 +362,35 @@ async def test_a_device_that_answers_after_its_host_has_gone_silent_is_not_verif
         rack.first.is_connected = False
         await asyncio.sleep(15.0)
         assert rack.count(FenceDeviceVerified) == 0
+
+
+@virtual
+async def test_a_check_that_has_waited_for_a_slot_skips_a_silent_or_removed_host() -> None:
+    async with leaderless_rack(CONCURRENT_CHECKS_MAX + 2) as rack, rack.leader():
+        for machine in rack.machines:
+            machine.device.delay_s = 10.0
+        await asyncio.sleep(1.0)
+        pool, (*_, silent, removed) = rack.writer.pool, rack.machines
+        silent.is_connected, ref = False, list(pool.hosts)[-1]
+        await rack.write(ev.HostForgotten(host=ref))
+        await asyncio.sleep(15.0)
+        assert silent.actions == removed.actions == []
+        assert decide_device_failed(pool, ref, "a", is_miswired=True) == []
+        assert decide_device_verified(pool, ref, "a") == decide_device_removed(pool, ref) == []
+        assert decide_device_removed(pool, HOST) == []
+
+
+@virtual
+async def test_an_internal_error_in_a_check_is_reported_and_the_check_is_retried() -> None:
+    async with leaderless_rack() as rack, rack.leader():
+        subjects, reports = list[str](), list[bool]()
+        rack.writer.internal_errors = InternalErrorHandler(lambda x, _: subjects.append(x))
+        rack.first.device.is_on = reports.pop  # This raises IndexError at the first check.
+        await asyncio.sleep(CHECK_RETRY_DELAY_S - 1.0)
+        assert (subjects, rack.first.actions) == (["fencing of host-1"], ["status"])
+        reports.append(True)
+        await asyncio.sleep(2.0)
+        assert rack.count(FenceDeviceVerified) == 1
 
 
 # --- polling
@@ -463,6 +505,16 @@ async def test_a_failing_or_hanging_agent_delays_neither_leases_nor_the_timeout(
         assert rack.lost[0].startswith("no lease")
 
 
+@virtual
+async def test_a_silent_host_is_polled_often_enough_to_notice_a_later_power_loss() -> None:
+    async with verified_rack() as rack:
+        rack.first.is_connected = False
+        await asyncio.sleep(TIMES.lease_s + 1.0)
+        rack.first.is_on = False
+        await asyncio.sleep(2.5)
+        assert rack.lost == [REPORTS_OFF]
+
+
 # --- cutting the power
 
 
@@ -501,6 +553,7 @@ async def test_unprotected_vms_are_restarted_only_after_a_power_cut_by_the_curre
         rack.first.is_connected, rack.first.is_on = False, cause != "outage"
         await asyncio.sleep(DEAD_AFTER_S + SLOW_POLL_INTERVAL_S + 1.0)
         assert (rack.first.is_on, len(rack.lost)) == (False, int(rack.may_grant))
+        assert all(evidence.startswith("fence_simulated") for evidence in rack.lost)
         restarted = [x.vm for x in rack.events if isinstance(x, ev.VmRestartScheduled)]
         assert restarted == ([OTHER_VM] if cause in ("cut", "cut that seems to fail") else [])
 

@@ -74,6 +74,7 @@ class MemoryArray:
         start = argv.index("sg_persist")
         _, *common, direction, action = argv[start : start + 5]
         assert (common, timeout_s > 0) == (["--no-inquiry", "--readonly"], True)
+        assert (timeout_s > programs.SAN_TIMEOUT_S) is action.startswith("--preempt")
         assert direction == ("--in" if action.startswith(("--read", "--report")) else "--out")
         lock = ("flock", "--shared", "--no-fork", f"{self._directory}/{SCSI_ID}.lock")
         assert argv[:start] == (lock if action == "--register-ignore" else ())

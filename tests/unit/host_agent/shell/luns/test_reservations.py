@@ -8,6 +8,7 @@ from typing import Final
 
 import pytest
 
+from host_agent.shell.luns import reservations
 from host_agent.shell.luns.reservations import LunReservations
 from host_agent.shell.ports.luns import KeyNotRegistered
 from shared.storage.luns import Reservation
@@ -271,3 +272,60 @@ async def test_a_new_path_that_has_failed_once_is_registered_at_the_next_check(
 
     assert (array.keys, array.disabled) == (REGISTERED | {"sdc": OWN}, set())
     assert not has_unconfirmed_paths(tmp_path)
+
+
+@pytest.mark.parametrize("paths", [["sda"], ["sdc", "sdd", "sda"]], ids=len)
+async def test_the_last_path_that_was_tried_decides_a_preemption(
+    array: MemoryArray, lun: LunReservations, paths: list[str]
+) -> None:
+    array.paths, array.intercept = paths, lambda _path, _action: TIMEOUT
+    with pytest.raises(SrBackendFailure) as raised:
+        await lun.preempt(OWN, OTHER)
+    why = f"cannot read the reservation of the LUN {SCSI_ID}: --read-keys failed on sda"
+    assert raised.value.parameters == ("", "", why)
+    array.intercept = lambda path, sent: TIMEOUT if path != "sda" and "abort" in sent else None
+
+    await lun.preempt(OWN, OTHER)
+
+    assert await lun.read() == Reservation(is_supported=True, keys=(OWN,), is_held=True)
+
+
+async def test_no_path_is_registered_outside_the_multipath_device(
+    array: MemoryArray, lun: LunReservations, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    array.paths.append("sdc")
+    monkeypatch.setattr(reservations, "multipath_device", lambda _scsi_id: None)
+    assert (await lun.register_paths(OWN), array.keys) == (True, REGISTERED)
+
+
+async def test_an_unconfirmed_path_that_returns_is_registered_again_and_enabled(
+    array: MemoryArray, lun: LunReservations, tmp_path: Path
+) -> None:
+    array.paths, array.keys = ["sda"], {"sda": OWN}
+    await leave_unconfirmed_path(array, lun)
+    await lun.register_paths(OWN)
+    array.down = set()
+
+    assert await lun.register_paths(OWN)
+
+    assert (array.keys, array.disabled) == ({"sda": OWN, "sdc": OWN}, set())
+    assert not has_unconfirmed_paths(tmp_path)
+
+
+async def test_an_interrupted_registration_after_a_successful_one_does_not_block_writes(
+    array: MemoryArray, lun: LunReservations
+) -> None:
+    array.paths.append("sdd")
+    await lun.register_paths(OWN)
+    await leave_unconfirmed_path(array, lun)
+    await lun.register_paths(OWN)
+    assert array.disabled == {"sdc"}
+
+
+async def test_an_unconfirmed_registration_does_not_justify_another_one(
+    array: MemoryArray, lun: LunReservations
+) -> None:
+    await leave_unconfirmed_path(array, lun)
+    array.keys, array.commands = {"other": OTHER, "sdc": OWN}, []
+    await lun.register_paths(OWN)
+    assert "--register-ignore" not in [action for _, action in array.commands]

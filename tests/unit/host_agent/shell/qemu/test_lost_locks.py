@@ -2,6 +2,7 @@
 new one.
 """
 
+import ctypes
 import errno
 import fcntl
 import os
@@ -9,12 +10,14 @@ import struct
 import threading
 from contextlib import ExitStack
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from host_agent.shell.qemu import lost_locks
 
 EIO = errno.EIO
+SYS_PIDFD_GETFD = 438
 
 
 @pytest.mark.parametrize(
@@ -38,10 +41,20 @@ def test_only_an_error_that_is_specific_to_the_locked_descriptor_means_lost_lock
     is_lost: bool,
 ) -> None:
     reads = iter(results)
-    monkeypatch.setattr(lost_locks, "_read_errno", lambda _: next(reads))
-    monkeypatch.setattr(lost_locks, "_is_readable", lambda _: next(reads) == 0)
+
+    def read(file: int | str) -> int:
+        assert any(os.path.samestat(os.stat(file), (tmp_path / x).stat()) for x in names.split())
+        return next(reads)
+
+    def syscall(number: int, pidfd: int, descriptor: int, flags: int) -> int:
+        assert (number, flags) == (SYS_PIDFD_GETFD, 0)
+        assert f"Pid:\t{os.getpid()}\n" in Path(f"/proc/self/fdinfo/{pidfd}").read_text()
+        return os.dup(descriptor)
+
+    monkeypatch.setattr(lost_locks, "_read_errno", read)
+    monkeypatch.setattr(lost_locks, "_is_readable", lambda path: read(path) == 0)
     # Containers may forbid pidfd_getfd.
-    monkeypatch.setattr(lost_locks, "_duplicate", lambda _pid, number: os.dup(number))
+    monkeypatch.setattr(ctypes, "CDLL", lambda *_, **__: SimpleNamespace(syscall=syscall))
     lock = struct.pack("hhqqi4x", fcntl.F_RDLCK, os.SEEK_SET, 100, 1, 0)
     with ExitStack() as files:
         for name in names.split():

@@ -2,8 +2,9 @@
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pytest
 from msgspec.structs import replace
@@ -16,10 +17,13 @@ from host_agent.shell.storage.ceph.session import (
     ENTRY_LIFETIME_S,
     LOOKUP_INTERVAL_S,
     RENEWAL_INTERVAL_S,
+    RETRY_DELAY_S_MAX,
     CephHost,
     CephSession,
 )
 from host_agent.shell.storage.sr_session import KEY_CHECK_INTERVAL_S, LeaderLink
+from shared.process.event_loop import loop_time
+from shared.protocol.codec import decode, encode
 from shared.protocol.messages import AttachedDisk, DomainObservation, DomainState
 from shared.protocol.sr_access import (
     CLIENTS_PER_VOLUME_MAX,
@@ -41,6 +45,24 @@ DISK: Final = "disk.raw"
 OLD: Final = "192.0.2.9:0/7"
 
 
+class Clients:
+    """Passes the calls for SR to `target`, or raises `error`. `calls` has their names and times."""
+
+    def __init__(self, target: MemoryRbdClients) -> None:
+        self._target, self.calls = target, list[tuple[str, float]]()
+        self.error: OSError | None = None
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[object]]:
+        async def call(storage: StorageConfig, *arguments: object, **options: object) -> object:
+            assert storage == SR
+            self.calls.append((name, loop_time()))
+            if self.error is not None:
+                raise self.error
+            return await getattr(self._target, name)(storage, *arguments, **options)
+
+        return call
+
+
 class Stage:
     """A session whose leader sends `response`, and grants every claim that has no order."""
 
@@ -48,8 +70,8 @@ class Stage:
         self.ceph, self.stall = MemoryCeph(asyncio.get_running_loop().time), StorageStall()
         self.response, self.requests = SrResponse(term=1, access=Verdict()), list[SrRequest]()
         self.has_hypervisor, self.has_leader, self.sources = True, True, list[str]()
-        clients = MemoryRbdClients(self.ceph, "host", self.stall)
-        self.session = CephSession(SR, CephHost(clients, self._inventory))
+        self.clients = Clients(MemoryRbdClients(self.ceph, "host", self.stall))
+        self.session = CephSession(SR, CephHost(cast("Any", self.clients), self._inventory))
 
     async def _inventory(self) -> tuple[DomainObservation, ...]:
         if not self.has_hypervisor:
@@ -65,7 +87,7 @@ class Stage:
         await asyncio.sleep(5.0)
 
     async def send(self, request: SrRequest) -> SrResponse | None:
-        self.requests.append(request)
+        self.requests.append(decode(encode(request), SrRequest))
         assert len(self.requests) < 2_000, "the session spins"
         refusal = Verdict(error=tuple(DiskLocked(DISK, "not blocklisted yet").description))
         ordered = {order.volume for order in self.response.blocklist}
@@ -221,6 +243,9 @@ def test_concurrent_recordings_each_get_their_own_result_and_a_claim_for_writing
         calls = (stage.session.record([name]) for name in names)
         results = await asyncio.gather(*calls, return_exceptions=True)
         assert [type(x) for x in results] == [type(None), type(None), SrBackendFailure]
+        assert isinstance(results[2], SrBackendFailure)
+        assert results[2].parameters[:-1] == ("", "")
+        assert len(stage.clients.calls) == 2, "the calls that have waited share one query"
         for name, addresses in clients.items():
             request = next(x for x in stage.requests if {name: True} in x.claims)
             assert (request.clients[name], request.active[name]) == (addresses, True)
@@ -323,6 +348,10 @@ async def test_the_script_gets_only_single_clients_and_its_results_are_checked(
         *(("watchers", [DISK]), ("blocklist", [(DISK, (OLD,))], 9), ("renew", (OLD,), 9)),
         *(("retire", {OLD: 5}), ("check_capability",)),
     ]
+    with pytest.raises(ValueError, match="shorter"):
+        await clients.blocklist(SR, [order, order], lifetime_s=9)
+    with pytest.raises(ValueError, match="shorter"):
+        await clients.watchers(SR, [DISK, "unanswered"])
     found["owners"] = ["192.0.2.9"]
     with pytest.raises(RbdError, match="single RBD client"):
         await clients.blocklist(SR, [order], lifetime_s=9)
@@ -394,3 +423,58 @@ async def test_a_local_ipv6_client_is_found_and_a_failure_of_ip_is_an_error(
     fake_program(tmp_path / "ip", "echo '[]'; echo denied >&2; exit 1", monkeypatch)
     with pytest.raises(RbdError, match="were not read: denied"):
         await _interface_ips()
+
+
+def test_an_order_whose_script_cannot_start_is_retried_with_backoff() -> None:
+    async def body(stage: Stage) -> None:
+        stage.clients.error = OSError("out of memory")
+        await stage.answer(blocklist=(BlocklistOrder(volume=DISK, serial=1, clients=(OLD,)),))
+        with pytest.raises(DiskLocked, match="cannot be blocklisted: out of memory"):
+            async with stage.session.activate({DISK: True}):
+                pass
+        delays_s = [b - a for (_, a), (_, b) in pairwise(stage.clients.calls)]
+        assert delays_s == pytest.approx([1, 2, 4, 8, 16, RETRY_DELAY_S_MAX])
+
+    run(body)
+
+
+def test_each_entry_is_retired_once_and_a_settled_session_does_not_query_ceph() -> None:
+    async def body(stage: Stage) -> None:
+        other = "192.0.2.9:0/8"
+        await stage.answer(retire={OLD: 100})
+        await stage.answer(retire={OLD: 100, other: 100})
+        await asyncio.sleep(2 * LOOKUP_INTERVAL_S)
+        assert stage.requests[-1].retired == (OLD, other)
+        assert [name for name, _ in stage.clients.calls] == ["retire"] * 2
+
+    run(body)
+
+
+def test_an_entry_is_renewed_on_time_without_a_leader() -> None:
+    async def body(stage: Stage) -> None:
+        await asyncio.sleep(30.0)
+        stage.ceph.blocklist(OLD, 20)
+        await stage.answer(renew=(OLD,))
+        stage.has_leader = False
+        await asyncio.sleep(16.0)
+        assert stage.ceph.remaining_s(OLD) > ENTRY_LIFETIME_S / 2
+
+    run(body)
+
+
+def test_a_client_that_ceph_no_longer_lists_is_reported_while_its_volume_is_held() -> None:
+    async def body(stage: Stage) -> None:
+        addresses: list[str] = []
+        async with stage.session.activate({DISK: True}):
+            for _ in range(2):
+                client = stage.ceph.open("host", DISK)
+                addresses.append(client.address)
+                await stage.session.record([DISK])
+                stage.ceph.close(client)
+            async with stage.session.activate({"other.raw": True}):
+                pass
+            await stage.answer()
+            last = stage.requests[-1]
+            assert (last.active, last.clients) == ({DISK: True}, {DISK: tuple(addresses)})
+
+    run(body)

@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 
 import pytest
 from msgspec.structs import replace
+from structlog.testing import capture_logs
 
 from host_agent.shell.ports.lvm import ActiveVolume
 from host_agent.shell.storage.ceph.session import CephHost
@@ -31,7 +32,7 @@ from shared.xenapi.errors import ReportedError, SrBackendFailure, SrBusy, VdiInU
 from vmpool.simulator.world.virtual_time import virtual
 
 SR: Final = StorageConfig(sr_uuid="sr", type="lvmohba", device_config={"SCSIid": "36001"})
-KEY, DEAD, STRAY = 1, 2, 3
+KEY, DEAD, STRAY = 0xA, 0xB, 0xC
 BUSY: Final = Verdict(error=tuple(SrBusy("an obstacle").description))
 IN_USE: Final = Verdict(error=tuple(VdiInUse("disk", "a host has it mapped").description))
 SOON_S: Final = 0.01
@@ -44,7 +45,7 @@ class Host:
         self.keys, self.mapped, self.changing = {KEY}, dict[str, bool](), False
         self.failing, self.calls, self.requests = set[str](), list[object](), list[SrRequest]()
         self.response, self.verdict = SrResponse(term=1, access=Verdict(), key=KEY), Verdict()
-        self.has_lease, self.delay_s = True, 0.0
+        self.has_lease, self.delay_s, self.listing_s = True, 0.0, 0.0
         self.coordinator = PoolCoordinator(cast("Any", self), cast("Any", self))
 
     @property
@@ -57,7 +58,7 @@ class Host:
         await asyncio.sleep(after_s)
 
     async def send(self, request: SrRequest) -> SrResponse | None:
-        self.requests.append(request)
+        self.requests.append(decode(encode(request), SrRequest))
         assert len(self.requests) < 2_000, "the session spins"
         await asyncio.sleep(self.delay_s)
         claims, lock = (self.verdict,) * len(request.claims), self.verdict
@@ -101,6 +102,8 @@ class Host:
     async def list_active(self) -> list[ActiveVolume]:
         volume = partial(ActiveVolume, group=SHARED_GROUP_PREFIX + "sr", is_open=True)
         own = [volume(name=name, is_writable=writes) for name, writes in self.mapped.items()]
+        if self.listing_s:
+            await asyncio.sleep(self.listing_s)
         return [*own, volume(group="another", name="foreign")]
 
 
@@ -249,7 +252,7 @@ async def test_keys_are_changed_only_on_command_and_with_a_lease() -> None:
         await host.answer(revoked=(DEAD,), preempt=(STRAY, DEAD), after_s=30.0)
         host.has_lease = True
         await host.answer(key=0, after_s=30.0)
-        assert host.calls == []
+        assert (host.calls, host.last.key) == ([], 0)
 
         await host.answer(key=KEY)
 
@@ -443,3 +446,77 @@ async def test_a_lock_that_is_granted_after_its_caller_has_gone_is_released_imme
             await asyncio.wait_for(change(host, "old"), 0.5)
         await asyncio.sleep(0.5 + SOON_S)
         assert (host.last.wants_lock, host.last.holds_lock, host.last.frees) == (False, False, ())
+
+
+@virtual
+async def test_each_release_is_reported_immediately_and_affects_no_other_volume() -> None:
+    async with running(mapped={"old": True}) as host:
+        for name in ("first", "second"):
+            await host.coordinator.claim(SR, {name: True})
+        await asyncio.sleep(1.0)
+        await host.coordinator.release("sr", ["second"])
+        await asyncio.sleep(SOON_S)
+        assert host.last.active == {"old": True, "first": True}
+        host.mapped, host.changing = {}, True
+        await host.coordinator.release("sr", ["first"])
+        await asyncio.sleep(SOON_S)
+        assert host.last.active == {"old": True, "first": True}, "LVM may map either again"
+        host.changing = False
+        await asyncio.sleep(1.0)
+        assert host.last.active == {}
+
+
+@virtual
+async def test_a_listing_that_began_before_a_release_does_not_prove_it() -> None:
+    async with running() as host:
+        await host.coordinator.claim(SR, {"disk": True})
+        host.listing_s = 1.0
+        await host.coordinator.release("sr", [])
+        await asyncio.sleep(0.5)
+        host.requests.clear()
+        await host.coordinator.release("sr", ["disk"])
+        await asyncio.sleep(2.0)
+        assert [x.active for x in host.requests] == [{"disk": True}, {}]
+
+
+@virtual
+async def test_a_long_change_blocks_the_next_one_and_its_end_is_reported_immediately() -> None:
+    async with running() as host:
+        async with host.coordinator.metadata_change(SR):
+            with pytest.raises(ReportedError, match="earlier changes"):
+                await change(host)
+            await asyncio.sleep(1.0)
+        await asyncio.sleep(SOON_S)
+        assert not host.last.holds_lock
+
+
+@virtual
+async def test_a_host_that_waits_to_leave_reports_the_end_of_its_last_mapping() -> None:
+    async with running(mapped={"disk": True}) as host:
+        host.response = replace(host.response, access=BUSY)
+        leaving = asyncio.create_task(host.coordinator.leave(SR))
+        await asyncio.sleep(1.0)
+        host.mapped = {}
+        await asyncio.sleep(1.0)
+        assert (host.last.active, host.last.is_leaving) == ({}, True)
+        await host.answer(access=Verdict(), key=0)
+        await asyncio.wait_for(leaving, 1.0)
+        assert host.keys == set()
+
+
+@pytest.mark.parametrize(
+    ("method", "event"),
+    [
+        ("reservation", "sr.keys_not_read"),
+        ("register_paths", "sr.paths_not_registered"),
+        ("preempt", "sr.keys_not_changed"),
+    ],
+)
+@virtual
+async def test_each_outage_of_the_storage_is_logged_once(method: str, event: str) -> None:
+    async with running() as host:
+        with capture_logs() as lines:
+            for failing in (method, "", method):
+                host.failing = {failing}
+                await host.answer(revoked=(DEAD,), after_s=KEY_CHECK_INTERVAL_S)
+        assert [line["event"] for line in lines if "why" in line] == [event] * 2

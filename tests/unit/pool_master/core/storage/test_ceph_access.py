@@ -13,6 +13,7 @@ from pool_master.core.storage import ceph_access
 from pool_master.core.storage.reservation_keys import connected_hosts
 from pool_master.core.storage.sr_access import decide_sr_request
 from shared.hardware.host_conditions import Dependency
+from shared.protocol.codec import decode, encode
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import (
     CLIENTS_PER_VOLUME_MAX,
@@ -57,7 +58,8 @@ class Ceph:
         context = self.example.next_context("SrRequest")
         events, response = decide_sr_request(self.pool, host_ref(number), request, context)
         self.example.record(events)
-        return response
+        assert response.term == self.pool.term
+        return decode(encode(response), SrResponse)
 
     def claim(self, number: int, **fields: Any) -> SrResponse:
         return self.ask(number, active={DISK: True}, claims=({DISK: True},), **fields)
@@ -89,6 +91,13 @@ def test_the_lock_owner_and_the_dead_hosts_watchers_are_blocklisted_but_no_forei
     assert ordered(second) == [GUEST, TOOL, IDLE_TOOL]
     assert ceph.obey(2, first).claims != (GRANTED,)
     assert ceph.obey(2, second, watchers=(MIRROR_DAEMON,)).claims == (GRANTED,)
+    events = [recorded.event for recorded in ceph.example.log]
+    assert [x.reason for x in events if isinstance(x, aev.VolumeRevoked)] == [
+        "host-2 waits for the volume",
+        "the image has clients that the host has not reported",
+    ]
+    (fenced,) = (x for x in events if isinstance(x, aev.VolumeFenced))
+    assert fenced.evidence == "host-2 confirms that the OSDs reject its clients"
 
 
 def test_a_late_result_cannot_blocklist_the_restarted_guest() -> None:
@@ -122,7 +131,7 @@ def test_a_dead_host_cannot_get_a_new_client_recorded() -> None:
     ceph.given(lost())
     response = ceph.claim(1, clients={DISK: (TOOL,)})
     assert response.access is not None
-    assert (bool(response.access.error), response.claims) == (True, ())
+    assert (response.access.error[-1], response.claims) == ("host-1 is not live", ())
 
 
 def test_a_host_that_returns_during_its_fencing_waits_for_that_order() -> None:
@@ -252,3 +261,19 @@ def test_the_records_of_a_forgotten_sr_are_still_decided_as_ceph_records() -> No
     ceph = Ceph()
     ceph.given(SrForgotten(sr=SR), lost())
     assert ordered(ceph.claim(2)) == [GUEST]
+
+
+def test_no_volume_is_revoked_for_a_claim_that_a_surviving_guest_blocks_anyway() -> None:
+    ceph, both = Ceph(), {"unused": True, DISK: True}
+    ceph.ask(1, active=both, clients={"unused": (TOOL,)})
+    ceph.given(vm_started(), lost(VM))
+    response = ceph.ask(2, claims=(both,))
+    why = "a guest or an operation on host-1 uses the image"
+    assert (response.claims[0].error[2:], response.blocklist) == ((DISK, why), ())
+
+
+def test_a_guest_on_a_host_that_has_not_opened_the_image_does_not_spare_its_lock_owner() -> None:
+    ceph = Ceph()
+    ceph.ask(3, claims=({"other": True},))
+    ceph.given(lost(), vm_started(host=host_ref(3)))
+    assert ordered(ceph.obey(2, ceph.claim(2), owners=(TOOL,))) == [GUEST, TOOL]

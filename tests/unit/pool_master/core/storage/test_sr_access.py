@@ -11,15 +11,21 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostBootAccepted
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.rules.host_conditions import Usage, prefer_healthy
-from pool_master.core.rules.storage.sr_access import access_of, is_needed
+from pool_master.core.rules.storage.sr_access import (
+    access_of,
+    is_mapped_by_dead_host,
+    is_needed,
+    lacks_reservations,
+)
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.deletion import collect_unused_images
-from pool_master.core.storage.reservation_keys import new_key
+from pool_master.core.storage.reservation_keys import connected_hosts, new_key
 from pool_master.core.storage.sr_access import decide_fenced_without_key, decide_sr_request
 from shared.hardware.host_conditions import Failure
+from shared.protocol.codec import decode, encode
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, SrRequest, SrResponse, Verdict
 from shared.storage.disk_names import boot_image
@@ -113,7 +119,8 @@ class San:
         context = self.example.next_context("SrRequest")
         self.events, response = decide_sr_request(self.pool, host_ref(number), request, context)
         self.example.record(self.events)
-        return response
+        assert response.term == self.pool.term
+        return decode(encode(response), SrResponse)
 
     def obey(self, number: int) -> SrResponse:
         """Let a host register and preempt keys as the leader commands, and report the result."""
@@ -323,6 +330,7 @@ def test_a_dead_host_is_not_fenced_for_an_optional_cleanup() -> None:
     verdict = san.ask(2, wants_lock=True, frees=(DISK,), may_fence=False).lock
     assert verdict is not None
     assert (verdict.is_final, san.state(1)) == (True, KeyState.VALID)
+    assert verdict.error[-1] == "host-1 is not fenced"
     san.lock(2, DISK)
     san.obey(2)
     assert san.ask(2, wants_lock=True, frees=(DISK,), may_fence=False).lock == GRANTED
@@ -429,7 +437,7 @@ def test_a_removed_host_is_still_fenced_before_its_volumes_are_reused() -> None:
     san.claim(1)
     san.given(lost(1))
     san.example.when_called("host.destroy", host_ref(1)).then_apply()
-    assert san.claim(2).error
+    assert "key of a removed host" in san.claim(2).error[3]
     san.obey(2)
     assert san.claim(2) == GRANTED
     assert (1 in san.keys, len(san.pool.sr_access[SR_UUID])) == (False, 2)
@@ -440,6 +448,7 @@ def test_the_keys_of_another_pool_are_cleared_only_on_request() -> None:
     san.keys[9] = FOREIGN_KEY
     refused = san.ask(1)
     assert (refused.key, refused.preempt, san.claim(1).is_final) == (0, (), True)
+    assert f"device_config:{CLEAR_KEYS}" in obstacle(refused)[0]
     config = {CLEAR_KEYS: "36001"}
     san.given(ev.FieldSet(object_class="PBD", ref=pbd_ref(1), field="device_config", value=config))
     assert san.obey(1).access == GRANTED
@@ -472,6 +481,7 @@ def test_a_fenced_host_gets_a_new_key_only_with_the_mappings_of_its_own_guests()
     san.given(alive(1))
     refused = san.ask(1)
     assert (refused.key, refused.stale) == (0, (DISK,))
+    assert "host-1 was fenced from the LUN" in obstacle(refused)[0]
     san.release(1)
     assert san.obey(1).access == GRANTED
     assert san.keys[1] > old
@@ -500,7 +510,7 @@ def test_a_stale_mapping_stays_stale_if_its_vm_is_sent_back_to_the_fenced_host()
 def test_the_last_host_leaves_its_key_on_the_lun_while_another_is_fenced() -> None:
     san = San()
     san.fence()
-    assert san.ask(3, is_leaving=True).key == 0
+    assert (san.ask(3, is_leaving=True).key, san.events) == (0, [])
     del san.keys[3]
     san.ask(3, is_leaving=True)
     assert san.state(3) is None
@@ -572,7 +582,9 @@ def test_without_reservations_a_new_boot_frees_the_volumes() -> None:
     san = San(has_keys=False)
     san.claim(1)
     san.given(lost(1), booted(1, "second"))
-    san.claim(2)
+    old = san.pool.sr_access[SR_UUID][0]
+    assert not san.claim(2).is_final
+    assert san.events == [old.event(aev.SrHostFenced, evidence="the host has booted again")]
     assert san.claim(2) == GRANTED
 
 
@@ -652,7 +664,8 @@ def test_a_live_host_without_paths_is_fenced_for_the_volume_of_its_stopped_guest
     san = San()
     assert (san.claim(1), san.claim(1, OTHER_DISK)) == (GRANTED, GRANTED)
     san.given(vm_started(OTHER_VM), *loses(1), STOPPED_FOR_LOSS)
-    assert san.claim(2).error
+    san.claim(2)
+    assert "key of host-1 has not been preempted" in san.claim(2).error[3]
     assert san.state(1) is KeyState.REVOKED
     assert "SR_HOST_FENCED" in san.alerts()
     san.obey(2)
@@ -700,7 +713,7 @@ def test_each_refusal_of_access_says_why_and_whether_waiting_helps() -> None:
     assert obstacle(san.ask(1, lun=None)) == ("host-1 cannot read the LUN; check its paths", False)
     unreserved = Reservation(keys=tuple(san.keys.values()), is_held=False)
     response = san.ask(1, lun=unreserved, wants_lock=True)
-    assert ("has not registered" in obstacle(response)[0], response.lock) == (True, None)
+    assert ("host-1 has not registered" in obstacle(response)[0], response.lock) == (True, None)
     san.given(HostBecameUnreachable(host=host_ref(1), evidence="no watchdog"))
     assert obstacle(san.ask(1)) == ("host-1 is not live", False)
     san.restore()
@@ -896,6 +909,11 @@ def test_a_key_is_positive_and_specific_to_its_sr_its_host_and_its_event() -> No
     keys = [new_key(san.pool, sr, host) for sr in (SR_UUID, "other") for host in san.pool.hosts]
     assert len({key >> 32 for key in keys}) == len(keys)
     assert all(0 < key < 2**63 and key % 2**32 == san.pool.sequence + 1 for key in keys)
+    # Keys stay on the LUN during an update, so a new formula would take them for another pool's.
+    assert keys[0] >> 32 == 0x3A0B97AC
+    for sequence, serial in ((2**32 - 2, 2**32 - 1), (2**32 - 1, 1)):
+        san.pool.sequence = sequence
+        assert divmod(new_key(san.pool, SR_UUID, host_ref(1)), 2**32) == (keys[0] >> 32, serial)
 
 
 def test_the_key_of_a_removed_host_is_preempted_and_not_taken_for_another_pools() -> None:
@@ -928,3 +946,47 @@ def test_without_reservations_a_restored_pool_awaits_a_dead_host_until_it_is_con
     san.given(*decide_host_dead(san.pool, host_ref(1), "it is off") * is_confirmed)
     san.ask(3)
     assert (san.claim(2) == GRANTED) is is_confirmed
+
+
+def test_only_an_unfenced_dead_host_with_the_volume_delays_its_removal() -> None:
+    san = San(joins=False)
+
+    def delayed() -> list[str]:
+        return [x.location for x in san.pool.vdis.values() if is_mapped_by_dead_host(san.pool, x)]
+
+    assert delayed() == connected_hosts(san.pool, SR_UUID) == []
+    assert not lacks_reservations(san.pool, SR_UUID)
+    san = San()
+    assert (san.claim(1, OTHER_DISK), delayed()) == (GRANTED, [])
+    san.given(lost(1))
+    assert delayed() == [OTHER_DISK]
+    san.claim(2, OTHER_DISK)
+    san.obey(2)
+    assert delayed() == []
+
+
+def test_the_operation_of_a_dead_host_does_not_prevent_its_fencing() -> None:
+    san = San()
+    san.example.when_called("VDI.copy", VDI, SR).then_apply()
+    (copy,) = san.pool.in_flight(StorageOperationRecord).values()
+    holder, other, _ = sorted((1, 2, 3), key=lambda x: host_ref(x) != copy.host)
+    san.claim(holder)
+    san.given(lost(holder))
+    san.claim(other)
+    assert san.state(holder) is KeyState.REVOKED
+
+
+def test_a_host_is_not_fenced_for_a_claim_that_its_surviving_guest_blocks_anyway() -> None:
+    san = San()
+    san.given(vm_started(OTHER_VM))
+    assert (san.claim(1), san.claim(1, OTHER_DISK)) == (GRANTED, GRANTED)
+    san.given(lost(1, OTHER_VM))
+    (verdict,) = san.ask(2, claims=({DISK: True, OTHER_DISK: True},)).claims
+    assert (verdict.error[2], san.events) == (OTHER_DISK, [])
+
+
+def test_a_host_gets_a_key_only_while_its_lun_supports_reservations() -> None:
+    san = San(has_keys=False)
+    assert (san.ask(1).key, san.events) == (0, [])
+    assert san.ask(1, lun=Reservation(is_supported=True)).key != 0
+    assert (san.ask(1).key, "SR_RESERVATION_LOST" in san.alerts()) == (0, False)

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.ha_events import HostBootAccepted
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.state.pool import Pool
@@ -128,3 +129,15 @@ async def test_a_request_whose_decision_fails_gets_no_response(
             patch.setattr(sr_requests, "decide_sr_request", None)
             assert (await leader.ask(1), leader.volumes()) == (None, ["disk"])
         assert await leader.locks(1)
+        (alert,) = (x for x in leader.writer.pool.alerts.values() if x.name == "INTERNAL_ERROR")
+        assert "host-1: access to an SR" in alert.body
+
+
+@virtual
+async def test_the_log_attributes_a_grant_to_the_host_and_its_request() -> None:
+    async with a_leader() as leader:
+        log: list[RecordedEvent] = []
+        leader.writer.listeners.append(lambda commit: log.extend(commit.events))
+        assert await leader.locks(2, serial=9)
+        origin = f"host:{host_uuid(2)}", "SrRequest", f"sr/{host_uuid(2)}//0/9"
+        assert [(x.actor.label, x.cause, x.command_id) for x in log] == [origin]
