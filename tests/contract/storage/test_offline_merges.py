@@ -2,11 +2,13 @@
 
 import asyncio
 import json
+import os
 import signal
 import subprocess
 import time
 import uuid
 from pathlib import Path
+from typing import Any
 
 import anyio
 import pytest
@@ -17,12 +19,14 @@ from host_agent.shell.images import offline_merges
 from host_agent.shell.images.chains import read_header
 from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.merges import roll_back_unrecorded_merges, set_backing_file
+from host_agent.shell.images.nbd import NbdImage
 from host_agent.shell.images.offline_merges import kill_tools_on_lease_expiry
-from host_agent.shell.images.qemu_img import chain_options, copy_into
+from host_agent.shell.images.qemu_img import chain_options, copy_into, run
 from host_agent.shell.ports.storage import Cancelled, CommandControl, Storage
 from host_agent.shell.storage import files
 from host_agent.shell.storage.lvm import images as lvm_images
 from host_agent.shell.storage.lvm.images import QemuVolumeImages
+from shared.process.background import start_process
 from shared.protocol.storage import DiskConfig, MergeImages, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.chains import READS, a_chain, overlay, qemu_io
@@ -172,6 +176,18 @@ async def test_a_pull_copies_in_pieces_only_the_ranges_that_the_disk_would_lose(
     has_base: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(offline_merges, "PIECE_BYTES", 48 << 10)
+    requests, write, flush = list[int | str](), NbdImage.write, NbdImage.flush
+
+    async def record_write(image: NbdImage, start: int, data: bytes) -> None:
+        requests.append(len(data) >> 10)
+        await write(image, start, data)
+
+    async def record_flush(image: NbdImage) -> None:
+        requests.append("flush")
+        await flush(image)
+
+    monkeypatch.setattr(NbdImage, "write", record_write)
+    monkeypatch.setattr(NbdImage, "flush", record_flush)
     async with an_sr(FILES, tmp_path) as (storage, sr):
         pull = replace(await a_chain(storage, sr), is_pull=True)
         disk = tmp_path / "sr" / pull.above
@@ -180,6 +196,7 @@ async def test_a_pull_copies_in_pieces_only_the_ranges_that_the_disk_would_lose(
             pull = replace(pull, base="")
         await offline_merges.merge_offline(disk.parent, pull, calm())
         await offline_merges.finish_live_merge(disk.parent, pull)
+        assert requests == [48, 16, 48, 16, "flush"]
         zeros = [(128, 64, False)] if has_base else []
         assert own_ranges_kib(disk) == [(64, 64, True), *zeros, (512, 64, True), (576, 64, True)]
         qemu_io(disk, *READS[1:3], *READS[4:])
@@ -322,3 +339,37 @@ async def test_a_chain_too_deep_for_one_argument_is_written_and_merged(tmp_path:
             await run_merge(storage, replace(merge, layers=tuple(layers), is_pull=is_pull))
             names.remove(top)
         qemu_io(folder / names[0], *READS)
+
+
+@needs_qemu
+async def test_a_cancelled_commit_does_not_wait_for_its_tool(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr)
+        monkeypatch.setattr(offline_merges, "run", lambda x, **how: run((*x, "-r", "1"), **how))
+        with anyio.fail_after(30), pytest.raises(Cancelled):
+            await offline_merges.merge_offline(
+                tmp_path / "sr", merge, CommandControl(print, lambda: True)
+            )
+        qemu_io(tmp_path / "sr" / merge.above, *READS)
+
+
+async def test_the_deadman_cannot_block_the_agent_or_get_its_signals_and_is_always_reaped(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    started: list[Any] = []
+
+    async def start(spawn: Any) -> object:
+        started.append(await start_process(spawn))
+        return started[-1]
+
+    monkeypatch.setattr(offline_merges, "start_process", start)
+    async with an_sr(MEMORY, tmp_path) as (storage, sr):
+        merge = await a_chain(storage, sr, has_data=False)
+    with anyio.CancelScope() as scope:
+        async with kill_tools_on_lease_expiry(merge, lambda: 3_600.0):
+            assert os.getsid(started[0].pid) != os.getsid(0)
+            assert not os.get_blocking(started[0].stdin.fileno())
+            scope.cancel()
+    assert [(x.returncode, x.stdin.closed) for x in started] == [(-signal.SIGKILL, True)]

@@ -14,10 +14,22 @@ from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.qcow2 import Qcow2Layout
 from host_agent.shell.images import space_claims
 from shared.xenapi.enums import BackupCompression
-from tests.support.backup_store import NOISE, SIZE, BackedUpVm, export_qcow2, flip_guest_byte
+from tests.support.backup_store import (
+    NOISE,
+    SIZE,
+    BackedUpVm,
+    drop_block,
+    export_qcow2,
+    flip_guest_byte,
+)
 from vmpool.backup.store import compaction, prune
-from vmpool.backup.store.checksums import DamagedFile, DiskChecksums
-from vmpool.backup.store.compression import CompressingSink, compressed_output
+from vmpool.backup.store.checksums import SEGMENT_BLOCKS, DamagedFile, DiskChecksums
+from vmpool.backup.store.compression import (
+    BATCH_CLUSTERS,
+    THREADS_MAX,
+    CompressingSink,
+    compressed_output,
+)
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.images import assert_consistent
@@ -241,3 +253,66 @@ def test_an_export_with_another_layout_is_refused(tmp_path: Path, reason: str) -
 
     with pytest.raises(DamagedFile, match=reason):
         write()
+
+
+def test_a_rewrite_combines_images_that_use_different_parts_of_a_large_disk(vm: BackedUpVm) -> None:
+    far = (5 << 40) // BLOCK_BYTES  # in the second cluster of the L1 table
+    size = (far + 1) * BLOCK_BYTES
+    vm.back_up({1: 1, SEGMENT_BLOCKS: 2, far - 1: 3}, size=size)
+    vm.back_up({**dict.fromkeys(range(2, 20), 4), far: 5}, size=size)
+    assert keep_only_the_last(vm).stat().st_size < 18 * BLOCK_BYTES
+    assert_intact(vm)
+
+
+@pytest.mark.parametrize("fault", ["leak", "stale data"])
+def test_a_faulty_rewrite_never_replaces_an_image(
+    vm: BackedUpVm, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """The fault is in a block that must read as zeros."""
+    vm.back_up({0: NOISE + 64})
+    last = vm.back_up({0: 0, **dict.fromkeys(range(1, 20), 2)})
+    entries = compaction._merged_entries
+    monkeypatch.setattr(
+        compaction, "_merged_entries", lambda *x: ((n, n and a, b) for n, a, b in entries(*x))
+    )
+    if fault == "leak":
+        monkeypatch.setattr(compaction, "fsync_path", lambda draft: drop_block(draft, 0))
+    with pytest.raises(IncompletePrune, match="qemu-img check" if fault == "leak" else "checksums"):
+        keep_only_the_last(vm)
+    assert vm.restored_blocks(last) == vm.expected_blocks(last)
+
+
+def test_the_prediction_samples_the_whole_disk_and_allows_for_the_padding_of_each_batch(
+    vm: BackedUpVm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vm.compression = BackupCompression.NONE
+    below = vm.image(vm.back_up(dict.fromkeys(range(100), 1), size=3 * SIZE))
+    above = vm.image(vm.back_up(dict.fromkeys(range(50, 150), NOISE + 64), size=3 * SIZE))
+    with open_tables(above) as upper, open_tables(below) as lower:
+        exact = compaction._plan(upper, lower, 0)
+        monkeypatch.setattr(compaction, "_SAMPLES_MAX", 40)
+        sampled = {compaction._plan(upper, lower, 0).rewritten_bytes for _ in range(3)}
+    assert exact.rewritten_bytes == exact.layout.metadata_bytes + 50 * 512 + 103 * BLOCK_BYTES
+    assert [*sampled] == [pytest.approx(exact.rewritten_bytes, rel=0.2)]
+
+
+def test_a_sparse_export_is_stored_while_it_is_received(tmp_path: Path) -> None:
+    """A download skips every cluster of zeros, even in the tables, and must not fill the memory."""
+    blocks, image = Blocks(5 << 40), tmp_path / "backup" / "disk.qcow2"
+    blocks.add(0, (THREADS_MAX + 1) * BATCH_CLUSTERS * BLOCK_BYTES)
+    layout, zeros = Qcow2Layout(blocks), bytes(BLOCK_BYTES)
+    data = [zeros, b"x" * BLOCK_BYTES] * (len(blocks) // 2)
+    data[1:10:2] = [Random(0).randbytes(BLOCK_BYTES)] * 5
+    image.parent.mkdir()
+    with compressed_output(image) as sink:
+        for cluster in (*layout.parts(0, layout.metadata_bytes), *data):
+            assert isinstance(cluster, bytes)
+            sink.seek(BLOCK_BYTES, os.SEEK_CUR) if cluster == zeros else sink.write(cluster)
+        assert image.stat().st_size > layout.metadata_bytes
+        sink.truncate(layout.size)
+    assert_consistent(image, allows_leaks=False)
+    with open_tables(image) as tables:
+        entries = [entry for _, segment in tables.segments() for entry in segment]
+        assert [bool(tables.read_data(x)) for x in entries[: len(data)]] == [
+            x != zeros for x in data
+        ]

@@ -37,7 +37,13 @@ from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.file_io import read_file, spool_file
-from vmpool.backup.store.images import assert_self_contained, backing_image, commit_to_backing
+from vmpool.backup.store.images import (
+    assert_chain_consistent,
+    assert_self_contained,
+    backing_image,
+    chain_options,
+    commit_to_backing,
+)
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.backup.store.recording import find_bases
 from vmpool.backup.store.space import NoSpace
@@ -395,3 +401,17 @@ def test_a_prune_retains_only_the_backups_that_a_damaged_one_may_need(
         vm.store.remove([unrelated, base, newer])
     expected = [base, damaged, last] if lost == "header" else [unrelated, base, last]
     assert vm.store.backups() == expected
+
+
+def test_an_unreadable_or_foreign_backing_image_is_named_as_damaged(tmp_path: Path) -> None:
+    (image := tmp_path / "vm/last/disk").parent.mkdir(parents=True)
+    image.write_bytes(header("base") + b"not a part of the name")
+    with pytest.raises(DamagedFile, match=r"/base .* missing"):
+        chain_options(image)
+    with pytest.raises(DamagedFile, match=r"/base .* missing"):
+        backing_image(image.with_name("base"))
+    for name in ("../../foreign", "a\0b"):
+        (tmp_path / "foreign").write_bytes(header())
+        image.write_bytes(header(name))
+        with pytest.raises(DamagedFile, match="was modified"):
+            assert_chain_consistent(image)

@@ -22,9 +22,12 @@ from pool_master.core.log.ha_events import (
     HostWatchdogChanged,
 )
 from pool_master.core.log.hash_chain import Tail
+from pool_master.core.reconciler.host_death import decide_lease_lost
 from pool_master.core.recovery.reset import power_state_reset
+from pool_master.core.rules.alerts import ALERTS_BY_NAME
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.shell.hosts import failure_detector
 from pool_master.shell.hosts.failure_detector import POLL_INTERVAL_S, FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING
 from pool_master.shell.log.writer import Commit, Proposal, ProposalDropped, Writer
@@ -32,7 +35,19 @@ from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import HostIsLive
-from tests.support.facts import HOST, HOST_2, HOST_3, MASTER, POOL, VM, a_pool, host_uuid, running
+from shared.xenapi.refs import HostRef
+from tests.support.facts import (
+    HOST,
+    HOST_2,
+    HOST_3,
+    MASTER,
+    POOL,
+    VM,
+    a_pool,
+    condition_began,
+    host_uuid,
+    running,
+)
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 from vmpool.simulator.world.virtual_time import virtual
@@ -61,12 +76,19 @@ class Stage:
     discarded: list[str] = field(default_factory=list)
     # For each commit that declares a host dead, whether the host was refused leases meanwhile.
     was_refused: list[bool] = field(default_factory=list)
+    # The actor, the cause and the first part of the command ID of each verdict.
+    audit_log: list[tuple[Actor, str, str]] = field(default_factory=list)
+
+    def internal_errors(self) -> list[str]:
+        return [x.about for x in ALERTS_BY_NAME.find(self.writer.pool, "INTERNAL_ERROR")]
 
     def told(self, commit: Commit) -> None:
         now = asyncio.get_running_loop().time()
         for recorded in commit.events:
             if isinstance(recorded.event, ev.HostDeclaredDead | HostBecameUnreachable):
                 self.verdicts.append(recorded.event)
+                kind = recorded.command_id.partition("/")[0]
+                self.audit_log.append((recorded.actor, recorded.cause, kind))
             if isinstance(recorded.event, ev.HostDeclaredDead):
                 self.lost.append((now, recorded.event.evidence))
                 uuid = self.writer.pool.hosts[recorded.event.host].uuid
@@ -257,6 +279,7 @@ async def test_an_operators_confirmation_counts_once_the_lease_expires_and_is_re
         await pool.detector.declare_dead(HOST, "the rack burns", OPERATOR)
         ((_, evidence),) = pool.lost
         assert evidence == "root declares it dead: the rack burns"
+        assert pool.audit_log == [(OPERATOR.actor, OPERATOR.label, OPERATOR.command_id)]
         vm = pool.writer.pool.vms[VM]
         assert vm.power_state is PowerState.HALTED
         assert not pool.writer.pool.hosts[HOST].enabled
@@ -287,6 +310,9 @@ async def test_a_timeout_is_recorded_with_its_evidence_and_only_by_a_leader_with
         assert isinstance(event, HostBecameUnreachable if reason else ev.HostDeclaredDead)
         assert event.evidence.startswith(f"no lease for 30.0 s{reason}")
         assert (event.host, event.silence_us) == (HOST, 30_000_000)
+        leader = Actor(ActorKind.MASTER, pool.writer.pool.master)
+        cause, kind = ("no lease", "silent") if reason else ("lease expired", "lost")
+        assert pool.audit_log == [(leader, cause, kind)]
 
 
 @pytest.mark.parametrize("has_watchdog", [True, False])
@@ -339,3 +365,63 @@ async def test_a_failed_write_is_repeated_and_leases_are_refused_until_the_last_
         assert (pool.detector.refuses_lease(host_uuid(1)), pool.lost) == (True, [])
         await asyncio.sleep(3.0)
         assert (pool.detector.refuses_lease(host_uuid(1)), len(pool.lost)) == (False, 1)
+
+
+@pytest.mark.parametrize("has_watchdog", [True, False])
+@pytest.mark.parametrize("is_removed", [False, True])
+@virtual
+async def test_a_timeout_is_judged_by_the_hosts_record_at_the_time_of_the_write(
+    has_watchdog: bool, is_removed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    facts: list[ev.Event] = [HostWatchdogChanged(host=HOST_3, has_watchdog=not has_watchdog)]
+    if is_removed:
+        facts = [ev.HostForgotten(host=HOST_3)]
+    async with stage(hosts=3) as pool:
+        await pool.record(HostWatchdogChanged(host=HOST_3, has_watchdog=has_watchdog))
+        pool.leases.grant(host_uuid(1), loop_time(), 600.0)
+
+        async def submit_late(proposal: Proposal) -> object:
+            monkeypatch.undo()
+            await pool.record(*facts)
+            return await pool.writer.submit(proposal)
+
+        monkeypatch.setattr(pool.writer, "submit", submit_late)
+        await asyncio.sleep(30.0)
+        expected = HostBecameUnreachable if has_watchdog else ev.HostDeclaredDead
+        assert [type(x) for x in pool.verdicts] == ([] if is_removed else [expected])
+        assert pool.internal_errors() == []
+
+
+@virtual
+async def test_an_internal_error_about_one_host_does_not_delay_the_failover_of_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def decide(state: Pool, host: HostRef, evidence: str, *, silence_us: int) -> list[ev.Event]:
+        assert host != HOST
+        return decide_lease_lost(state, host, evidence, silence_us=silence_us)
+
+    monkeypatch.setattr(failure_detector, "decide_lease_lost", decide)
+    async with stage(hosts=3) as pool:
+        await asyncio.sleep(TIMES.dead_after_s() + POLL_INTERVAL_S)
+        assert [x.host for x in pool.verdicts] == [HOST_3]
+        assert pool.internal_errors() == [f"loss of {pool.writer.pool.hosts[HOST].name_label}"]
+
+
+@virtual
+async def test_a_new_leader_waits_for_a_whole_timeout_before_a_host_is_unreachable() -> None:
+    async with stage() as pool:
+        await pool.record(HostWatchdogChanged(host=HOST, has_watchdog=False))
+        pool.leases.predecessor = Predecessor(loop_time() - 50.0, last_seen_at=loop_time() - 60.34)
+        del pool.leases.granted_at[host_uuid(1)], pool.leases.dead_at[host_uuid(1)]
+        await asyncio.sleep(30.0)
+        (event,) = pool.verdicts
+        assert event.evidence.startswith("no lease for 70.3 s, since the last leader change began")
+        assert event.silence_us == 70_300_000
+
+
+@virtual
+async def test_an_operator_is_advised_to_recover_a_stalled_host_that_still_has_a_lease() -> None:
+    async with stage() as pool:
+        await pool.record(condition_began(HOST))
+        with pytest.raises(HostIsLive, match="vmpool host recover"):
+            await pool.detector.declare_dead(HOST, "it hangs", OPERATOR)

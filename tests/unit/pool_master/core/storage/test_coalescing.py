@@ -46,6 +46,7 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DeleteDisk, DiskObservation
 from shared.xenapi.enums import HostOperation, OnBoot, VbdMode, VmOperation
+from shared.xenapi.errors import SrFull
 from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef
 from tests.support.controllers import active_alerts
 from tests.support.facts import (
@@ -863,3 +864,47 @@ def test_no_overlay_is_added_if_the_snapshot_would_be_a_full_copy(
     )
     report_result(coalesce(example), "SR_FULL", str(GIB), "0")
     assert is_idle(example) is not is_added
+
+
+@pytest.mark.parametrize("error", [SrFull("1", "0"), KeyError("bug")], ids=["refusal", "bug"])
+def test_an_overlay_that_cannot_be_added_does_not_block_other_merges(
+    error: Exception, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def snapshot(*_: object) -> None:
+        raise error
+
+    monkeypatch.setattr(coalescing, "snapshot", snapshot)
+    example = report_result(coalesce(chain(GIB, is_written=True)), "SR_FULL", str(GIB), "0")
+    assert running_merge(coalesce(more_chains(example, 1))).vdi == "disk0.1"
+    subjects = [f"merge of {example.pool.vdis[VdiRef('0')].uuid}"] * isinstance(error, KeyError)
+    assert [x.about for x in active_alerts(example, "INTERNAL_ERROR")] == subjects
+
+
+def test_each_overlay_and_merge_of_one_round_has_its_own_task() -> None:
+    example = more_chains(chain(GIB, is_written=True), 1).and_given(
+        an_image("base"),
+        an_image(CLONE, managed=True),
+        sev.VdiRebased(vdi=CLONE, parent=VdiRef("base"), is_found=True),
+    )
+    now = example.next_context("now").now
+    for image in ("0", "base"):
+        edit(example, image, merge_retry=MergeRetry(ended_at=now, awaited_free_bytes=1 << 60))
+    tasks = [example.pool.tasks[x.task] for x in merges_of(coalesce(example))]
+    assert [task.name_label for task in tasks] == ["VDI.merge"] * 3
+
+
+def test_the_live_merge_of_a_destroyed_vm_never_becomes_an_offline_merge() -> None:
+    example = coalesce(chain(0, 0).and_given(vm_started()))
+    example.and_given(ev.VmHalted(vm=VM, reason="shutdown"), ev.VmDestroyed(vm=VM))
+    assert len(next_action(example).vm_uuid) == len(VM_UUID)
+    task = running_merge(example).task
+    assert report_result(example).pool.tasks[task].error_info == (
+        *("SR_BACKEND_FAILURE", "", ""),
+        "the guest was restarted during the merge",
+    )
+
+
+def test_the_alert_about_a_leftover_without_a_disk_names_the_image() -> None:
+    pool = chain(0).and_given(an_image("left")).pool
+    image = pool.vdis[VdiRef("left")]
+    assert f"of disk '{image.uuid}' on " in failure_text(pool, image, ("SR_FULL", "2", "1"))
