@@ -13,6 +13,7 @@ import anyio
 import pytest
 
 from host_agent.core.control.storage_heartbeat import HeartbeatRecord
+from host_agent.shell.lease import storage_heartbeat
 from host_agent.shell.lease.storage_heartbeat import (
     EXCHANGE_TIMEOUT_S,
     RECORD_BYTES_MAX,
@@ -186,3 +187,28 @@ async def test_hung_storage_blocks_one_exchange_and_no_inspection(
         assert await store.inspect(ReadHeartbeat(host_uuid="no-uuid")) == HeartbeatRead()
     finally:
         resumed.set()
+
+
+async def test_hung_storage_blocks_one_inspection_and_an_error_counts_as_no_record(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, resumed = ReadHeartbeat(host_uuid=str(uuid4())), threading.Event()
+    (tmp_path / request.host_uuid).mkdir()
+    assert await DirectoryHeartbeatStore(tmp_path, "a").inspect(request) == HeartbeatRead()
+    store = DirectoryHeartbeatStore(tmp_path, "a")
+    monkeypatch.setattr(store, "_read", lambda _: resumed.wait(60.0))
+    try:
+        for timeout_s in (0.05, 60.0):
+            monkeypatch.setattr(storage_heartbeat, "EXCHANGE_TIMEOUT_S", timeout_s)
+            with anyio.fail_after(20.0):
+                assert await store.inspect(request) == HeartbeatRead()
+    finally:
+        resumed.set()
+
+
+async def test_only_the_used_part_of_a_volume_is_read(tmp_path: Path) -> None:
+    volume = create_volume(tmp_path)
+    await VolumeHeartbeatStore(tmp_path, "b").exchange(b"of b", [])
+    data = volume.read_bytes()
+    volume.write_bytes(data[RECORD_BYTES_MAX:] + data[:RECORD_BYTES_MAX])
+    assert await VolumeHeartbeatStore(tmp_path, "a").exchange(b"of a", ["b"]) == {}

@@ -101,6 +101,7 @@ GROUPS: Final = (
         ),
         tests=(
             *_tests(f"{_AGENT_SHELL}/lease", "watchdog_pipe kernel_watchdog watchdog"),
+            *_tests(f"{_AGENT_SHELL}/lease", "watchdog_takeover"),
             *_tests(_AGENT, "watchdog watchdog_faults"),
         ),
     ),
@@ -111,7 +112,7 @@ GROUPS: Final = (
         ),
         tests=(
             *_tests(f"{_AGENT_SHELL}/lease", "watchdog watchdog_guests watchdog_workers"),
-            *_tests(f"{_AGENT_SHELL}/lease", "hardware_watchdog kernel_watchdog"),
+            *_tests(f"{_AGENT_SHELL}/lease", "hardware_watchdog kernel_watchdog watchdog_takeover"),
             *_tests(_AGENT, "watchdog watchdog_faults"),
         ),
         is_traced=False,

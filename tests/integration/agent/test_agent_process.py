@@ -1,6 +1,7 @@
 """The agent as it is deployed: real NATS, SQLite journal, TCP peers, watchdog process, signals."""
 
 import asyncio
+import shutil
 import signal
 import sqlite3
 import time
@@ -9,11 +10,13 @@ from pathlib import Path
 
 import anyio
 import pytest
+from structlog.testing import capture_logs
 
 from host_agent.core.control.lease import PeerRequest, PeerResponse
+from host_agent.shell.lease import peers
 from host_agent.shell.lease.peers import FRAME_BYTES_MAX, TcpPeers
 from shared.network.listener import ClientConnection
-from shared.protocol.codec import encode
+from shared.protocol.codec import DecodeError, encode
 from shared.protocol.messages import CommandSucceeded, DestroyDomain, ShutdownDomain, StartDomain
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from tests.integration.agent.agent_process import ENDED_S_MAX, Program, ended, leading
@@ -272,7 +275,9 @@ async def test_a_host_cannot_impersonate_another(tmp_path: Path) -> None:
     server.others = lambda: {QUESTION.asker: "10.0.0.9:7463"}
     async with server.serve(answer_no):
         assert await client.ask(server.address, QUESTION, timeout_s=20.0) is None
-        server.others = lambda: {QUESTION.asker: "127.0.0.1:7463"}
+        server.others = lambda: {QUESTION.asker: "[::1]:7463"}
+        assert await client.ask(server.address, QUESTION, timeout_s=20.0) is None
+        server.others = lambda: {QUESTION.asker: "[127.0.0.1]:7463"}
         assert await client.ask(server.address, QUESTION, timeout_s=20.0)
 
 
@@ -299,12 +304,17 @@ async def test_only_a_peer_with_a_certificate_is_exempt_from_eviction(
     assert (len(exempt), server.address) == (has_certificates, "")
 
 
-async def test_a_peer_that_cannot_store_its_promise_gives_no_answer() -> None:
+@pytest.mark.parametrize("error", [sqlite3.OperationalError, OSError, EOFError, DecodeError])
+async def test_a_peers_failed_request_gets_no_answer_and_is_no_internal_error(
+    error: type[Exception],
+) -> None:
     async def fail(_: PeerRequest) -> PeerResponse:
-        raise sqlite3.OperationalError("the disk is full")
+        raise error("failed")
 
     async with (server := tcp_peers()).serve(fail):
-        assert await server.ask(server.address, QUESTION, timeout_s=20.0) is None
+        with capture_logs() as logs:
+            assert await server.ask(server.address, QUESTION, timeout_s=20.0) is None
+    assert logs == []
 
 
 @pytest.mark.parametrize("size", [FRAME_BYTES_MAX, FRAME_BYTES_MAX + 1])
@@ -314,3 +324,38 @@ async def test_a_peer_reads_no_request_beyond_the_size_limit(size: int) -> None:
     async with (server := tcp_peers()).serve(answer_no):
         answer = await server.ask(server.address, request, timeout_s=20.0)
     assert bool(answer) is (size == FRAME_BYTES_MAX)
+
+
+@pytest.mark.parametrize("data", [b"", b"\0\0\0\1\xc1"])
+async def test_a_peers_missing_or_garbled_response_counts_as_none(data: bytes) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        received.append(await reader.readexactly(len(frame)))
+        writer.write(data)
+        writer.close()
+
+    frame, received = len(encode(QUESTION)).to_bytes(4, "big") + encode(QUESTION), list[bytes]()
+    async with await asyncio.start_server(respond, "127.0.0.2", 0) as server:
+        address = "[{}]:{}".format(*server.sockets[0].getsockname())
+        assert await tcp_peers().ask(address, QUESTION, timeout_s=20.0) is None
+    assert received == [frame]
+
+
+async def test_a_peer_hangs_up_if_its_response_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers, "SERVE_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(ClientConnection, "shutdown", lambda _: None)
+    async with asyncio.timeout(20.0), (server := tcp_peers()).serve(lambda _: asyncio.Future()):
+        assert await server.ask(server.address, QUESTION, timeout_s=60.0) is None
+
+
+async def test_a_peer_reloads_the_certificates_of_both_directions_while_it_serves(
+    tmp_path: Path,
+) -> None:
+    new, tasks = Authority.create("new"), asyncio.all_tasks()
+    host, other = certified(tmp_path / "a", Authority.create("old")), certified(tmp_path / "b", new)
+    assert host.address == ""
+    async with other.serve(answer_no), host.serve(answer_no):
+        shutil.copytree(tmp_path / "b", tmp_path / "a", dirs_exist_ok=True)
+        background = asyncio.all_tasks() - tasks
+        assert await host.ask(other.address, QUESTION, timeout_s=20.0)
+        assert await other.ask(host.address, QUESTION, timeout_s=20.0)
+    assert all(task.cancelling() for task in background)

@@ -135,11 +135,22 @@ def test_no_peer_can_start_the_guests_of_a_host_that_still_runs_them(seed: int) 
 
 
 def test_a_stale_read_is_not_mistaken_for_a_new_request() -> None:
-    asking, answering = HeartbeatExchange("life of a"), HeartbeatExchange("life of b")
+    asking, answering = HeartbeatExchange("journal/1"), HeartbeatExchange("life of b")
     notes = [asking.next_record(10.0, 100.0) for _ in range(10)]
     assert read("a", notes[8], answering) == [{}]
     assert read("a", notes[9], answering) == [{"a": notes[9]}]
     assert read("a", notes[8], answering) == [{}]
     assert read("a", notes[9], answering) == [{}]
-    restarted = HeartbeatExchange("next life of a").next_record(10.0, 200.0)
+    restarted = HeartbeatExchange("journal/2").next_record(10.0, 200.0)
     assert read("a", restarted, answering) == [{"a": restarted}]
+
+
+def test_the_promise_that_ends_first_counts_even_if_it_was_requested_last() -> None:
+    asking = HeartbeatExchange("a")
+    requests = {"b": asking.next_record(60.0, 100.0), "c": asking.next_record(10.0, 101.0)}
+    records = {
+        peer: HeartbeatRecord(question="", answers={"a": x.question}, promise_s_max=x.promise_s_max)
+        for peer, x in requests.items()
+    }
+    assert asking.shortest_promise(records, ("b", "c"), "a") == (101.0, 10.0)
+    assert asking.shortest_promise(records, (), "a") == NO_PROMISE

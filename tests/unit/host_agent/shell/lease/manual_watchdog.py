@@ -5,8 +5,9 @@ import math
 import os
 import signal
 from collections.abc import Callable
+from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import pytest
 
@@ -43,7 +44,7 @@ class ManualWorker:
         self, job: Callable[[], None], log: Callable[[str], None], threads: int = 1
     ) -> None:
         assert callable(log)
-        assert threads > 0
+        self.threads = threads
         self._job, self.is_woken, self.is_blocked = job, False, False
 
     def wake(self) -> None:
@@ -191,3 +192,21 @@ class _Log:
 
     def __call__(self, text: str) -> None:
         self._lines.append(text.strip())
+
+
+def failing(error: Exception | type[Exception]) -> Callable[..., NoReturn]:
+    """Return a function that takes any arguments and raises `error`."""
+
+    def fail(*_arguments: object, **_options: object) -> NoReturn:
+        raise error
+
+    return fail
+
+
+def open_files() -> set[str]:
+    """Return the paths of this process's open files. Each pipe has a unique name."""
+    found = set()
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(FileNotFoundError):
+            found.add(os.readlink(f"/proc/self/fd/{name}"))
+    return found

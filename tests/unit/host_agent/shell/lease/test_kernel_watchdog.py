@@ -2,10 +2,12 @@
 
 import os
 import signal
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Final
 
@@ -28,7 +30,7 @@ from host_agent.shell.lease.kernel_watchdog import (
 from host_agent.shell.lease.watchdog_guests import GuestTracker
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from tests.support.pool import until
-from tests.unit.host_agent.shell.lease.manual_watchdog import Clock
+from tests.unit.host_agent.shell.lease.manual_watchdog import Clock, failing
 
 INSTALLED: Final = AgentConfig(pool="p", nats_urls=("nats://n",))
 
@@ -185,7 +187,8 @@ def test_a_host_without_a_device_retries_one_that_was_refused(
     until(lambda: selects(WatchdogState.SOFTDOG), what="softdog is selected")
     selector.refuse("/dev/watchdog0", "it is busy or does not respond")
     until(lambda: selects(WatchdogState.UNAVAILABLE), what="no device is left")
-    now += 3_600.0
+    assert selector._refused, "the retry is not due yet"
+    now += RETRY_DELAY_S
     until(lambda: selects(WatchdogState.SOFTDOG), what="softdog is selected again")
 
 
@@ -345,3 +348,43 @@ def test_a_killed_guest_counts_as_stopped_while_it_exits(monkeypatch: pytest.Mon
     assert not guests.are_all_stopped()
     guest.kill()
     assert guests.are_all_stopped()
+
+
+@pytest.mark.parametrize("has_softdog", [True, False])
+def test_each_skipped_device_is_reported_with_its_reason(tmp_path: Path, has_softdog: bool) -> None:
+    (kernel := Kernel(tmp_path, has_softdog=has_softdog)).count = 1
+    kernel.register("iamt_wdt")
+    assert kernel.search().detail.split("; ")[:2] == [
+        "/dev/watchdog: its driver is unknown",
+        "/dev/watchdog1: it does not reset the machine",
+    ]
+    kernel.load_ipmi()
+    assert [x.driver for x in list_devices(tmp_path)[:2]] == ["ipmi_watchdog", "iamt_wdt"]
+
+
+def test_a_hung_search_occupies_one_daemon_thread_whose_start_is_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    results, before = SimpleQueue[KernelWatchdog](), set(threading.enumerate())
+    selector = DeviceSelector(lambda _refused: results.get(timeout=60.0))
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", failing(RuntimeError))
+        selector.poll()
+    selector.poll()
+    selector.reset()
+    selector.poll()
+    assert [x.daemon for x in set(threading.enumerate()) - before] == [True]
+    results.put(KernelWatchdog())
+
+
+def test_no_command_of_a_search_waits_forever(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("systemctl", "udevadm", "modprobe"):
+        write(tmp_path, {name: "#!/bin/sh\nkill -STOP $$"})
+        (tmp_path / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    monkeypatch.setattr(kernel_watchdog, "COMMAND_TIMEOUT_S", 0.0)
+    assert "timed out" in DeviceSearch(list_devices=list, query_systemd_device=str).run({}).detail
+    with pytest.raises(OSError, match="timed out"):
+        query_systemd_device()

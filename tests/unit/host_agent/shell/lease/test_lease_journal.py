@@ -10,10 +10,12 @@ import pytest
 from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard
-from host_agent.shell.lease.lease_journal import BOOT_S_MIN, LeaseJournal
+from host_agent.shell.lease.lease_journal import BOOT_S_MIN, LEASE_KEY, LeaseJournal
 from shared.process.background import in_background
+from shared.protocol.codec import decode
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import LeaseGranted
+from shared.protocol.migration import IncomingVmPermit
 from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -143,3 +145,16 @@ async def test_a_promise_is_synced_again_if_a_shorter_one_may_be_on_the_disk(
 
         lengths_s = (60.0, 60.0 + BOOT_S_MIN, 60.1 + BOOT_S_MIN, 10.0, 60.0)
         assert [await is_synced(x) for x in lengths_s] == [True, False, True, False, True]
+
+
+@virtual
+async def test_a_stored_grant_is_complete_and_omits_the_parts_for_one_request(
+    disk: MemoryJournalDisk,
+) -> None:
+    permit = IncomingVmPermit(vm_uuid="vm", source="peer")
+    once = {"wants_inventory": True, "arrivals": (permit,), "dead_hosts": {"c": 1}}
+    grant = structs.replace(GRANT, peers={}, keeps_peers=True, unbound=None, **once)
+    async with agent(disk) as journal:
+        journal.record_grant(grant, INITIAL.with_grant(GRANT, sent_at=0.0))
+    stored = bytes.fromhex((await open_memory_journal(disk)).state.lease_values[LEASE_KEY])
+    assert decode(stored, LeaseGranted) == structs.replace(GRANT, peers={"b": "peer"})

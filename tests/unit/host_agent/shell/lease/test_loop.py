@@ -108,14 +108,14 @@ class Host:
         return round(cast("float", self.deadline) - loop_time(), 1)
 
     async def request(self, topic: str, data: bytes, *, timeout_s: float) -> bytes:
-        assert (topic, timeout_s >= 2.0) == ("topic", True)
+        assert (topic, timeout_s) == ("topic", 2.0)
         self.requests.append(decode(data, LeaseRequest))
         if self.reply is None:
             raise BusUnavailable("no leader")
         return self.reply if isinstance(self.reply, bytes) else encode(self.reply)
 
     async def ask(self, address: str, question: PeerRequest, *, timeout_s: float) -> Any:
-        assert (address, question.asker, timeout_s >= 0.5) == (PEERS["b"], "a", True)
+        assert (address, question.asker, timeout_s) == (PEERS["b"], "a", 0.5)
         self.questions.append((question, self.deadline))
         return self.peer
 
@@ -477,3 +477,68 @@ async def test_a_large_pool_reads_the_storage_less_often(peers: int, exchanges: 
         await host.wait(10.1, reply=None)
         await host.wait(4.0, written=[])
         assert len(host.written) == exchanges
+
+
+@virtual
+async def test_the_metrics_show_the_lease_and_count_each_self_fencing_once() -> None:
+    def metrics() -> list[float | None]:
+        names = ("lease_valid", "fencings_total", "undecodable_messages_total")
+        return [host.metrics.registry.get_sample_value(f"vmpool_agent_{x}") for x in names]
+
+    async with (host := Host()).agent():
+        await host.wait(5.0, reply=b"garbage")
+        assert metrics() == [1, 0, 5]
+        await host.wait(25.0, reply=None)
+        assert metrics() == [0, 1, 5]
+
+
+@virtual
+async def test_a_wait_ends_at_its_timeout_or_exactly_when_the_status_changes() -> None:
+    async with (host := Host()).agent() as keeper:
+        host.reply, granted_at = None, keeper.guard.valid_until - GRANT.lease_s
+        for timeout_s, ends_s in ((0.25, 0.25 + SOON_S), (60.0, 4.0), (60.0, 6.0)):
+            await keeper.wait_changed(timeout_s=timeout_s)
+            assert loop_time() - granted_at == pytest.approx(ends_s, abs=0.001)
+
+
+@virtual
+async def test_a_release_and_a_reported_failover_wake_the_waiters_immediately() -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.wait(4.2, reply=None)
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=60.0))
+        waiter = asyncio.create_task(keeper.changed.wait())
+        await host.wait(SOON_S)
+        await keeper.answer_peer(PeerRequest(asker="b", promise_s=0.0, is_release=True))
+        await asyncio.wait_for(waiter, SOON_S)
+        host.record = HeartbeatRecord(question="", dead_hosts={"a": 1})
+        await asyncio.wait_for(keeper.changed.wait(), 0.5)
+        assert host.deadline == keeper.guard.valid_until + 2.0
+
+
+@virtual
+async def test_each_outage_polls_the_peers_twice_per_heartbeat_and_ends_with_a_release() -> None:
+    async with (host := Host()).agent():
+        for _ in range(2):
+            await host.wait(12.1, reply=None, peer=NO_LEASE)
+            await host.wait(4.0, questions=[])
+            assert len(host.questions) == 8
+            await host.wait(3.0, reply=GRANT, peer=HAS_LEASE)
+            assert sum(x.is_release for x, _ in host.questions) == 1
+
+
+@virtual
+async def test_a_promise_from_slow_storage_does_not_count_after_a_new_lease(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The peers have been released in the meantime."""
+
+    async def exchange_slowly(mine: bytes, others: Iterable[str]) -> dict[str, bytes]:
+        await host.wait(2.0, reply=replace(GRANT, extra_s=0.0))
+        return await Host.exchange(host, mine, others)
+
+    async with (host := Host()).agent() as keeper:
+        await host.wait(12.0, reply=None, peer=HAS_LEASE)
+        host.record = HeartbeatRecord(question="", answers={"a": ""}, promise_s_max=900.0)
+        monkeypatch.setattr(host, "exchange", exchange_slowly)
+        await host.wait(3.0)
+        assert keeper.guard.run_until == keeper.guard.granted_until

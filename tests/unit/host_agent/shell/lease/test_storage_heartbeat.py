@@ -18,6 +18,7 @@ from host_agent.shell.lease.storage_heartbeat import (
     StorageHeartbeat,
 )
 from shared.protocol.codec import decode, encode
+from tests.unit.host_agent.shell.lease.manual_watchdog import open_files
 
 GUARD: Final = LeaseGuard(
     host="a", lease_s=6.0, fence_s=3.0, run_until=0.0, valid_until=106.0, others={"b": "peer"}
@@ -118,3 +119,4 @@ async def test_a_heartbeat_file_is_private_flushed_and_readable_by_other_version
     file = tmp_path / ".vmpool-heartbeats/a"
     assert file.read_bytes() == b"\0\0\0\6\x9b\x34\x9f\x91record".ljust(4_096, b"\0")
     assert (flushed, file.stat().st_mode & 0o777) == ([4_096] * 2, 0o600)
+    assert str(file) not in open_files()

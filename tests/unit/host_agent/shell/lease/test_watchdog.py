@@ -5,6 +5,7 @@ import json
 import math
 import os
 import signal
+import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
@@ -23,7 +24,7 @@ from host_agent.shell.lease.watchdog import (
     Watchdog,
 )
 from host_agent.shell.lease.watchdog_takeover import saved_order
-from tests.unit.host_agent.shell.lease.manual_watchdog import START, FakeProcess, Rig
+from tests.unit.host_agent.shell.lease.manual_watchdog import START, FakeProcess, Rig, failing
 
 
 @pytest.fixture
@@ -445,3 +446,35 @@ def test_the_process_reserves_its_resources_and_lists_those_that_are_denied(
 
     assert calls == [(-8, 1), 3, (-20,), ("files", (9, 9)), watchdog.STACK_BYTES]
     assert [x.split()[0] for x in failures] == ["cannot"] * (0 if is_privileged else 3)
+
+
+def test_the_process_does_not_spin_if_waiting_for_input_fails(
+    rig: Rig, process: Watchdog, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "select", SimpleNamespace(select=failing(OSError)))
+    process.agent.wait(0.25)
+    assert rig.clock.now == START + 0.25
+
+
+def test_a_hung_command_and_a_deleted_directory_do_not_prevent_the_exit(
+    rig: Rig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(subprocess, "run", failing(subprocess.TimeoutExpired("kill", 1.0)))
+    process = Watchdog(tmp_path / "deleted", {}, device=None)
+    process.log.worker.wake()
+    rig.order(1.0, command=["kill"])
+    rig.disconnect()
+    assert rig.run(process, 60.0) == pytest.approx(1.0 + EXIT_DELAY_S, abs=0.2)
+    assert process.log.worker.is_idle(), "the log was flushed"
+
+
+def test_a_repeated_order_causes_no_write_and_no_faster_polling(
+    rig: Rig, process: Watchdog, tmp_path: Path
+) -> None:
+    rig.order(100.0)
+    rig.run(process, 1.0)
+    (tmp_path / "watchdog.json").unlink()
+    rig.tracker.scans.clear()
+    rig.order(100.0)
+    rig.run(process, 1.0 + 9.5 * watchdog.POLL_INTERVAL_S)
+    assert (saved_order(tmp_path), len(rig.tracker.scans)) == (None, 10)

@@ -24,7 +24,12 @@ from host_agent.shell.lease.watchdog_guests import (
 )
 from tests.integration.agent.watchdogs import SLEEPER, sleeper
 from tests.support.pool import until
-from tests.unit.host_agent.shell.lease.manual_watchdog import Clock, ManualWorker
+from tests.unit.host_agent.shell.lease.manual_watchdog import (
+    Clock,
+    ManualWorker,
+    failing,
+    open_files,
+)
 
 Process = subprocess.Popen[bytes]
 
@@ -208,7 +213,7 @@ def test_a_pid_file_that_blocks_occupies_only_a_few_threads(
     monkeypatch.setattr(watchdog_guests, "_read_pid", block_during_the_next_scan)
     with pytest.raises(TimeoutError):
         host.scan()
-    assert len(readers) == READERS_PER_FILE_MAX
+    assert len(readers) == READERS_PER_FILE_MAX < host.workers[0].threads
 
 
 def test_scans_are_frequent_only_while_they_are_urgent(host: Host) -> None:
@@ -288,3 +293,69 @@ def test_a_process_is_frozen_if_one_thread_has_stopped_or_all_are_about_to(
         path.write_text(f"Name:\tqemu\nState:\t{status}\nShdPnd:\t0\n")
     monkeypatch.setattr("glob.iglob", lambda _pattern: [tmp_path / "exited", *paths])
     assert is_frozen(7) is expected
+
+
+def test_a_new_guest_is_observed_immediately_and_leaves_no_open_file(
+    host: Host, guest: Process
+) -> None:
+    host.scan()
+    host.workers[1].run()
+    ((pidfd, threads),) = [(x.pidfd, x.threads) for x in host.tracker.targets()]
+    assert (threads, f"{host.directory}/guest.pid" in open_files()) == ([guest.pid], False)
+    host.write("guest.pid", "")
+    host.scan()
+    assert "pidfd" not in os.path.realpath(f"/proc/self/fd/{pidfd}")
+
+
+@pytest.mark.parametrize("call", ["os.pidfd_open", "pathlib.Path.read_bytes"])
+def test_a_guest_that_exits_during_a_scan_does_not_fail_it(
+    host: Host, guest: Process, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    monkeypatch.setattr(call, failing(ProcessLookupError))
+    assert (host.scan(), host.tracker.are_all_gone()) == ([], True)
+
+
+def test_a_process_name_may_contain_parentheses(host: Host) -> None:
+    script = "printf 'a(b) Z' > /proc/self/comm; kill -STOP $$"
+    with subprocess.Popen(["sh", "-c", script]) as process:
+        try:
+            wait_for(process, os.WSTOPPED)
+            host.select(pids=[process.pid], process_name="a(b)")
+            assert host.scan() == [process.pid]
+        finally:
+            process.kill()
+
+
+def test_a_pid_file_that_blocks_is_read_last(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    paths, reads = [host.write(name, "") for name in "ab"], list[str]()
+
+    def block_once(path: str) -> int:
+        reads.append(Path(path).name)
+        if len(reads) == 1:
+            host.scan()
+        return 0
+
+    host.select(pid_files=paths)
+    monkeypatch.setattr(watchdog_guests, "_read_pid", block_once)
+    host.scan()
+    assert reads == ["a", "b", "a", "b"]
+
+
+def test_a_freeze_fails_if_single_threads_cannot_be_stopped(
+    guest: Process, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert freeze_process(guest.pid)
+    monkeypatch.setattr(watchdog_guests, "LIBC", object())
+    assert not freeze_process(guest.pid)
+
+
+@pytest.mark.parametrize(("error", "is_observed"), [(FileNotFoundError, True), (OSError, False)])
+def test_a_guest_is_observed_only_if_all_files_that_it_still_has_open_are_known(
+    host: Host, guest: Process, error: type[OSError], is_observed: bool
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, "readlink", failing(error))
+        host.refresh(0.0, is_urgent=True)
+    assert [(bool(x.threads), x.has_devices) for x in host.tracker.targets()] == [
+        (is_observed, False)
+    ]

@@ -28,6 +28,7 @@ from host_agent.shell.lease.watchdog_pipe import (
     PipeWatchdog,
     Targets,
     WatchdogError,
+    _run_in_thread,
 )
 from host_agent.shell.lease.watchdog_takeover import (
     OrderMemory,
@@ -39,7 +40,12 @@ from host_agent.shell.ports.watchdog import FencingOptions
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
-from tests.unit.host_agent.shell.lease.manual_watchdog import Clock, FakeProcess
+from tests.unit.host_agent.shell.lease.manual_watchdog import (
+    Clock,
+    FakeProcess,
+    failing,
+    open_files,
+)
 
 SOFTDOG: Final = KernelWatchdog(state=WatchdogState.SOFTDOG, device="/dev/soft")
 HA_ON: Final = FencingOptions(unbound=UnboundGuests(version=(1, 1)))
@@ -339,6 +345,7 @@ async def test_a_device_is_armed_once_high_availability_has_been_on_for_a_while(
     await renew(HA_ON)
     selector.error = "systemd does not respond"
     assert await renew(HA_ON, ARM_DELAY_S) == (WatchdogState.UNAVAILABLE, [])
+    assert machine.agents[0].kernel_watchdog().detail == selector.error
 
 
 @pytest.mark.parametrize("was_armed", [False, True])
@@ -352,6 +359,9 @@ async def test_a_refused_device_is_abandoned_only_if_it_cannot_be_armed_already(
     machine.ready = ("none", "busy")
     await renew(HA_ON, ARM_DELAY_S)
     assert await renew(HA_ON) == (WatchdogState.UNAVAILABLE, ARMED[1] if was_armed else [])
+    machine.children[-1].acknowledge(("none", ""))
+    detail = "" if was_armed else str({SOFTDOG.device: "busy"})
+    assert machine.agents[0].kernel_watchdog().detail == detail
 
 
 async def test_a_device_that_was_in_use_is_not_abandoned_if_a_replacement_cannot_open_it(
@@ -393,3 +403,55 @@ def test_a_damaged_or_outdated_state_file_has_no_order(state: str, tmp_path: Pat
     incomplete = json.dumps({"boot": BOOT_ID.read_text(), "order": {}})
     (tmp_path / "watchdog.json").write_text(incomplete if state == "no deadline" else state)
     assert saved_order(tmp_path) is None
+
+
+async def test_replacements_leak_no_pipe_even_if_resources_are_exhausted(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = open_files()
+    monkeypatch.setattr("fcntl.fcntl", failing(PermissionError))
+    agent = await machine.started_agent()
+    machine.stack.close()
+    machine.children.clear()
+    with monkeypatch.context() as patch:
+        patch.setattr(f"{watchdog_pipe.__name__}.os.waitpid", failing(ChildProcessError))
+        patch.setattr(watchdog_pipe, "_run_in_thread", _run_in_thread)
+        patch.setattr("threading.Thread.start", failing(RuntimeError))
+        await agent.set_deadline(1.0)
+    assert agent.has_failed()
+    assert [x for x in open_files() - before if x.startswith("pipe:")] == []
+
+
+async def test_a_watchdog_that_lags_but_responds_is_not_replaced(machine: Machine) -> None:
+    agent, large = await machine.started_agent(), UnboundGuests(vms=("x" * 200_000,))
+    await agent.set_deadline(0.0, FencingOptions(unbound=large))
+    for _ in range(3):
+        await agent.set_deadline(1.0)
+        machine.clock.now += ACK_TIMEOUT_S - 0.1
+        os.write(machine.children[0].stdout, b"ok\n")
+    assert [len(child.orders()) for child in machine.children] == [4]
+
+
+async def test_a_start_fails_if_the_search_for_predecessors_times_out(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog_pipe, "START_TIMEOUT_S", 0.0)
+    with pytest.raises(WatchdogError, match="timed out"):
+        await machine.started_agent()
+
+
+@pytest.mark.parametrize("is_ready", [False, True])
+async def test_the_device_does_not_change_during_a_takeover(
+    machine: Machine, is_ready: bool
+) -> None:
+    machine.save(deadline=None, device=SOFTDOG.device)
+    agent = await machine.started_agent(devices=Selector())
+    await agent.set_deadline(1.0, HA_ON)
+    assert agent.kernel_watchdog() == SOFTDOG, "an inherited device needs no delay"
+    machine.clock.now += ACK_TIMEOUT_S
+    if not is_ready:
+        machine.children[0].has_exited, machine.ready = True, None
+    for _ in range(3):
+        await agent.set_deadline(1.0, HA_OFF)
+    assert [child.device for child in machine.children] == [ARMED[1]] * 2
+    assert agent.kernel_watchdog() == KernelWatchdog()
