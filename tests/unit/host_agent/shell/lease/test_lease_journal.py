@@ -11,7 +11,6 @@ from msgspec import structs
 
 from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.lease.lease_journal import BOOT_S_MIN, LEASE_KEY, LeaseJournal
-from shared.process.background import in_background
 from shared.protocol.codec import decode
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import LeaseGranted
@@ -40,9 +39,11 @@ def disk() -> MemoryJournalDisk:
 @asynccontextmanager
 async def agent(disk: MemoryJournalDisk, boot_id: str = "boot") -> AsyncIterator[LeaseJournal]:
     journal = LeaseJournal(await open_memory_journal(disk), INITIAL, boot_id)
-    async with in_background(journal.run):
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(journal.run())
         yield journal
         await asyncio.sleep(3 * FLUSH_S)
+        running.cancel()
 
 
 def receive(journal: LeaseJournal, **changes: Any) -> bool:

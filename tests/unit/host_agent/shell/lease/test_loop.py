@@ -25,7 +25,6 @@ from host_agent.shell.ports.watchdog import FencingOptions
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.messaging.bus import BusUnavailable
-from shared.process.background import in_background
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import decode, encode
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
@@ -94,9 +93,11 @@ class Host:
             **ports,
         )
         await self.keeper.prepare()
-        async with in_background(self.keeper.run):
+        async with asyncio.TaskGroup() as tasks:
+            running = tasks.create_task(self.keeper.run())
             await asyncio.sleep(SOON_S)
             yield self.keeper
+            running.cancel()
 
     async def wait(self, seconds: float, **state: object) -> None:
         vars(self).update(state)
