@@ -39,6 +39,7 @@ class BackedUpVm:
     uuid: str = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
     name: str = "db1"
     compression: BackupCompression = BackupCompression.NONE
+    clock_error: timedelta = timedelta()
     history: list[tuple[Backup, Pattern]] = field(default_factory=list)
 
     def back_up(self, writes: Mapping[int, int], *, size: int = SIZE, full: bool = False) -> Backup:
@@ -54,17 +55,18 @@ class BackedUpVm:
         pattern = {**(self.history[-1][1] if self.history else {}), **writes}
         pattern = {block: value for block, value in pattern.items() if value}
         disk = Disk(vdi="disk", name="disk", size=size, snapshot=f"snapshot {number}")
+        now = _FIRST_BACKUP + timedelta(days=number - 1) + self.clock_error
         backup = Backup(
             format=FORMAT_WITH_CHECKSUMS,
             vm=self.uuid,
             name=self.name,
-            made=f"{_FIRST_BACKUP + timedelta(days=number - 1):{RESTORE_POINT_FORMAT}}",
+            made=f"{now:{RESTORE_POINT_FORMAT}}",
             sequence=number,
             record={"memory_static_max": "1073741824", "other_config": {}},
             disks=(disk,),
         )
         last = next(reversed(store.listing(self.uuid).items), None)
-        bases, _ = find_bases(store.directory / self.uuid, None if full else last, backup.disks)
+        bases, _ = find_bases(store.directory / self.uuid, None if full else last, backup)
         base, entries = bases.get(disk.snapshot), dict[str, DiskChecksums]()
         with store.draft_directory(self.uuid, backup.made) as draft:
             with record_checksums(draft / disk.file, base, entries, self.compression) as sink:

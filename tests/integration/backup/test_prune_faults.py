@@ -2,6 +2,8 @@
 
 import errno
 import os
+from contextlib import suppress
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -159,3 +161,21 @@ def test_a_prune_reads_no_data_to_delete_a_damaged_backup_beside_an_intact_one(
     monkeypatch.setattr(prune, "Verifier", fail)
     vm.store.remove([damaged])
     assert vm.store.backups() == [intact]
+
+
+@pytest.mark.parametrize("clock_error_days", [0, -30])
+def test_a_backup_that_is_unreadable_during_a_prune_is_restorable_afterwards(
+    vm: BackedUpVm, tmp_path: Path, clock_error_days: int
+) -> None:
+    first = vm.back_up({0: 1})
+    vm.clock_error = timedelta(days=clock_error_days)
+    second, _ = vm.back_up({1: 2}), vm.back_up({}, full=True)
+    path, moved = vm.store.path(second), tmp_path / "moved"
+    path.symlink_to(path.rename(moved))
+
+    with suppress(IncompletePrune):
+        vm.store.remove([first])
+
+    path.unlink()
+    moved.rename(path)
+    assert vm.restored_blocks(second) == vm.expected_blocks(second)

@@ -341,14 +341,15 @@ def test_each_old_disk_gets_a_base_unless_its_chain_would_fork(vm: BackedUpVm) -
     last = vm.back_up({1: 2})
     path, (older, newer) = vm.store.directory / vm.uuid, vm.store.listing().items
     disks = [replace(last.disks[0], vdi=vdi, snapshot=f"next {vdi}") for vdi in ("new", "disk")]
-    bases, _ = find_bases(path, newer, disks)
+    new = replace(last, made="2999-01-01T00-00-00Z", disks=tuple(disks))
+    bases, _ = find_bases(path, newer, new)
     assert {key: x.image for key, x in bases.items()} == {"next disk": vm.image(last)}
     assert bases["next disk"].entry.position == 1
-    assert find_bases(path, older, disks) == ({}, [])
+    assert find_bases(path, older, new) == ({}, [])
 
     table = vm.image(last).with_suffix(".sums")
     table.write_bytes(table.read_bytes()[::-1])
-    bases, (damage,) = find_bases(path, newer, disks)
+    bases, (damage,) = find_bases(path, newer, new)
     assert (bases, damage.file, bool(damage.reason)) == ({}, table.name, True)
 
 

@@ -703,7 +703,7 @@ class DirectoryWriter:
         self._backup = msgspec.structs.replace(backup, task=self.task, utc_offset_s=offset_s)
         self._draft = cleanup.enter_context(store.draft_directory(vm, self._backup.made))
         last = earlier[-1] if earlier else None
-        self._bases, damage = find_bases(store.directory / vm, last, self._backup.disks)
+        self._bases, damage = find_bases(store.directory / vm, last, self._backup)
         self._images = {disk.snapshot: self._draft / disk.file for disk in self._backup.disks}
         self._report_damaged_base(damage)
 

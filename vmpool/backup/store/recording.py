@@ -7,7 +7,7 @@ of its base, and never from the data of its base, which may be damaged.
 
 import os
 import uuid
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from heapq import merge
@@ -36,7 +36,7 @@ from vmpool.backup.store.damage import (
     record_damage,
     take_inventory,
 )
-from vmpool.backup.store.description import Disk
+from vmpool.backup.store.description import Backup
 from vmpool.backup.store.file_io import spool_file
 from vmpool.backup.store.listing import Item
 from vmpool.backup.store.qcow2_tables import OFFSET_MASK, ZERO_FLAG, Qcow2Tables
@@ -63,7 +63,7 @@ class Base:
 
 
 def find_bases(
-    directory: Path, last: Item | None, disks: Iterable[Disk]
+    directory: Path, last: Item | None, new: Backup
 ) -> tuple[dict[str, Base], list[Damage]]:
     """Find the images in a VM's last backup that can be the bases of its next backup.
 
@@ -73,20 +73,22 @@ def find_bases(
     Args:
         directory: The VM's directory.
         last: The VM's last backup, if any.
-        disks: The disks of the new backup.
+        new: The description of the new backup.
 
     Returns:
         The bases, keyed by the `snapshot` of the new disks, and the damage that affects the last
-        backup. A backup that is damaged or has no checksums provides no bases.
+        backup. A backup that is damaged, has no checksums, or is dated after the new one provides
+        no bases.
     """
     if last is None:
         return {}, []
     inventory = take_inventory(directory)
     damage = [each for each in inventory.damage() if last.made in each.affected]
-    if damage or last.backup is None:
+    # A prune assumes that an unreadable backup depends only on backups with earlier names.
+    if damage or last.backup is None or last.made > new.made:
         return {}, damage
     bases, old = {}, {disk.vdi: disk for disk in last.backup.disks}
-    for disk in disks:
+    for disk in new.disks:
         image = inventory.directory / last.made / disk.file
         entry = inventory.entries.get(image)
         if entry is None or disk.size < old[disk.vdi].size:
