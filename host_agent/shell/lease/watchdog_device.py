@@ -99,11 +99,21 @@ class DeviceFeeder:
             # A takeover restarts the countdown, which must not postpone a reset that is due.
             left_s = max(self.time_left_s(), TAKEOVER_TIMEOUT_S_MIN)
             if left_s < actual_s:
-                self.change_timeout(device, math.ceil(left_s))
+                self.shorten_first_timeout(device, math.ceil(left_s))
             return ""
         self.refused = device
         self.release_refused()
         return refusal
+
+    def shorten_first_timeout(self, device: Device, timeout_s: int) -> None:
+        """Set the longest supported timeout up to `timeout_s`, or else the shortest one above it."""
+        self.requested_timeout_s = timeout_s
+        shorter = range(timeout_s, TAKEOVER_TIMEOUT_S_MIN - 1, -1)
+        for requested_s in (*shorter, *range(timeout_s + 1, self.first_timeout_s)):
+            with contextlib.suppress(OSError):
+                self.timeout_s = device.set_timeout(requested_s)
+            if self.timeout_s <= max(requested_s, timeout_s):
+                return
 
     def release_refused(self) -> None:
         """Try to disarm the unusable device, if there is one. Repeat this while `refused` is set."""
