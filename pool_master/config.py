@@ -211,7 +211,7 @@ class MasterConfig:
             ConfigError: `listen` does not have the form ADDRESS:PORT.
         """
         host, colon, port = self.listen.rpartition(":")
-        if not colon or not port.isdigit() or int(port) > 65_535:
+        if not colon or not port.isdecimal() or int(port) > 65_535:
             raise ConfigError(f"listen: {self.listen!r} is not ADDRESS:PORT")
         return host.strip("[]") or "0.0.0.0", int(port)  # noqa: S104 - empty means all addresses
 

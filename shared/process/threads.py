@@ -13,8 +13,9 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 
 import asyncio
 import os
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from threading import RLock
 from typing import Final, TypeVar, TypeVarTuple
@@ -35,6 +36,16 @@ _CANCEL_GRACE_PERIOD_S: Final = 1.0
 def is_thread_shortage(error: Exception) -> bool:
     """Return whether the error means that no thread could be started. It has no type of its own."""
     return isinstance(error, RuntimeError) and error.args == ("can't start new thread",)
+
+
+@contextmanager
+def suppress_thread_shortage() -> Iterator[None]:
+    """Leave the block without an error if it cannot start a thread."""
+    try:
+        yield
+    except RuntimeError as error:
+        if not is_thread_shortage(error):
+            raise
 
 
 class PartitionedThreads:

@@ -24,6 +24,7 @@ from host_agent.shell.lease.storage_heartbeat import (
 from shared.protocol.codec import encode
 from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
+from tests.support.thread_shortage import thread_shortage
 from vmpool.simulator.memory import heartbeats as memory
 from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeartbeats
 from vmpool.simulator.memory.stall import StorageStall
@@ -212,3 +213,11 @@ async def test_only_the_used_part_of_a_volume_is_read(tmp_path: Path) -> None:
     data = volume.read_bytes()
     volume.write_bytes(data[RECORD_BYTES_MAX:] + data[:RECORD_BYTES_MAX])
     assert await VolumeHeartbeatStore(tmp_path, "a").exchange(b"of a", ["b"]) == {}
+
+
+async def test_a_thread_shortage_counts_as_no_record_while_it_lasts(tmp_path: Path) -> None:
+    await DirectoryHeartbeatStore(tmp_path, "b").exchange(b"of b", [])
+    store = DirectoryHeartbeatStore(tmp_path, "a")
+    with thread_shortage():
+        assert await store.exchange(b"of a", ["b"]) == {}
+    assert await store.exchange(b"of a", ["b"]) == {"b": b"of b"}

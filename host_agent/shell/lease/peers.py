@@ -22,6 +22,7 @@ import structlog
 
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
+from shared.process.threads import suppress_thread_shortage
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.tls.contexts import TlsSettings, peer_names
 
@@ -130,9 +131,11 @@ class TcpPeers:
     ) -> PeerResponse | None:
         """Send a request to the peer at `address`. Return its response, or None on any failure."""
         host, _, port = address.rpartition(":")
-        if not port.isdigit():
-            return None
-        with contextlib.suppress(OSError, EOFError, DecodeError):
+        # A malformed address causes the last two errors. Resolving a name needs a thread.
+        with (
+            contextlib.suppress(OSError, EOFError, DecodeError, ValueError, OverflowError),
+            suppress_thread_shortage(),
+        ):
             async with asyncio.timeout(timeout_s):
                 reader, writer = await asyncio.open_connection(
                     host.strip("[]"), int(port), ssl=self._client_tls

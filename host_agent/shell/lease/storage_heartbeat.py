@@ -23,7 +23,7 @@ from host_agent.core.control.lease import LeaseGuard, PeerRequest
 from host_agent.core.control.storage_heartbeat import HeartbeatExchange, HeartbeatRecord, Promise
 from shared.limits.names import is_uuid
 from shared.process.files import read_direct, write_direct
-from shared.process.threads import PartitionedThreads
+from shared.process.threads import PartitionedThreads, suppress_thread_shortage
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
@@ -153,11 +153,11 @@ class BlockingHeartbeatStore(ABC):
     async def exchange(self, mine: bytes, others: Iterable[str]) -> Mapping[str, bytes]:
         """Write and read the records. Returns no records if the storage fails or hangs.
 
-        While an earlier call still hangs, nothing is written. Missing and damaged records are left
-        out.
+        While an earlier call still hangs, or no thread can be started, nothing is written. Missing
+        and damaged records are left out.
         """
         if not self._thread.is_busy(self._directory):
-            with anyio.move_on_after(EXCHANGE_TIMEOUT_S):
+            with anyio.move_on_after(EXCHANGE_TIMEOUT_S), suppress_thread_shortage():
                 return await self._thread.run(
                     self._directory, self._exchange_or_fail, mine, tuple(others)
                 )

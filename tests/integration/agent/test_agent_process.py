@@ -32,6 +32,7 @@ from tests.support.agents import (
 )
 from tests.support.nats import frozen
 from tests.support.pool import until
+from tests.support.thread_shortage import thread_shortage
 from vmpool.machine.config.certificate_authority import Authority, public_key_of, serial_of
 from vmpool.machine.config.machine_files import Identity
 
@@ -359,3 +360,13 @@ async def test_a_peer_reloads_the_certificates_of_both_directions_while_it_serve
         assert await host.ask(other.address, QUESTION, timeout_s=20.0)
         assert await other.ask(host.address, QUESTION, timeout_s=20.0)
     assert all(task.cancelling() for task in background)
+
+
+@pytest.mark.parametrize("address", ["", "127.0.0.1:99999", "127.0.0.1:²", "a..b:1", "\0:1"])
+async def test_a_peer_with_a_malformed_address_counts_as_silent(address: str) -> None:
+    assert await tcp_peers().ask(address, QUESTION, timeout_s=20.0) is None
+
+
+async def test_a_peer_counts_as_silent_without_a_thread_to_resolve_its_name() -> None:
+    with thread_shortage():
+        assert await tcp_peers().ask("localhost:1", QUESTION, timeout_s=20.0) is None

@@ -10,10 +10,7 @@ import pytest
 from shared.process.background import start_process
 from shared.process.threads import PartitionedThreads, is_thread_shortage
 from tests.support.pool import until
-
-
-def refuse_thread(_thread: threading.Thread) -> None:
-    raise RuntimeError("can't start new thread")
+from tests.support.thread_shortage import thread_shortage
 
 
 def test_a_shortage_of_threads_is_recognized() -> None:
@@ -40,12 +37,10 @@ async def test_an_abandoned_call_keeps_its_thread_until_it_returns() -> None:
     assert await threads.run("stalled", int, "2") == 2
 
 
-async def test_a_call_that_got_no_thread_never_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_that_got_no_thread_never_runs() -> None:
     threads, calls = PartitionedThreads(1, "test"), list[str]()
-    with monkeypatch.context() as patch:
-        patch.setattr(threading.Thread, "start", refuse_thread)
-        with pytest.raises(RuntimeError):
-            await threads.run("vm", calls.append, "refused")
+    with thread_shortage(), pytest.raises(RuntimeError):
+        await threads.run("vm", calls.append, "refused")
     await threads.run("vm", calls.append, "accepted")
     assert calls == ["accepted"]
 

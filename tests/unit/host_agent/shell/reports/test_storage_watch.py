@@ -1,7 +1,7 @@
 """Guests whose storage does not respond are reported once, and once more when it does again."""
 
 from pathlib import Path
-from threading import Event, Thread
+from threading import Event
 
 import anyio
 import anyio.lowlevel
@@ -12,6 +12,7 @@ from host_agent.shell.reports import storage_watch
 from host_agent.shell.reports.storage_watch import STALL_THRESHOLD_S, StorageWatch
 from host_agent.shell.reports.usage_watch import measure_usage
 from shared.protocol.messages import StorageStalled
+from tests.support.thread_shortage import thread_shortage
 
 VM = "vm-1"
 
@@ -70,12 +71,8 @@ async def test_a_probe_that_gets_no_thread_is_neither_a_stall_nor_a_response(
     async def report(said: StorageStalled) -> None:
         reports.append(said)
 
-    def refuse(_thread: Thread) -> None:
-        raise RuntimeError("can't start new thread")
-
     watch, mounts = StorageWatch(dict, report), {VM: {"/": str(tmp_path)}}
-    with monkeypatch.context() as patch:
-        patch.setattr(Thread, "start", refuse)
+    with thread_shortage():
         for now in (0.0, STALL_THRESHOLD_S):
             await watch.probe(mounts, now)
             assert (reports, watch.responding_since(VM, now)) == ([], {})
