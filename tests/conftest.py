@@ -22,6 +22,7 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
+from structlog.typing import EventDict
 from xdist.scheduler import LoadFileScheduling
 
 import tests
@@ -75,6 +76,29 @@ def blocking_calls(pytestconfig: pytest.Config) -> Iterator[IO[str]]:
     yield report
     if found := report.read():
         pytest.fail(f"Blocking calls were detected:\n{found}", pytrace=False)
+
+
+@pytest.fixture
+def internal_errors() -> Iterator[list[BaseException]]:
+    """Fail a test during which this process has logged an exception, except in `capture_logs`.
+
+    Background tasks, the writer and the agent log a crash and continue, which would hide it. A test
+    that expects an exception removes it from the fixture's value.
+    """
+    errors: list[BaseException] = []
+
+    def record(_logger: object, _method: str, entry: EventDict) -> EventDict:
+        logged = entry.get("exc_info")
+        if error := sys.exception() if logged is True else logged:
+            errors.append(error)
+        return entry
+
+    processors = structlog.get_config()["processors"]
+    structlog.configure(processors=[record, *processors])
+    yield errors
+    structlog.configure(processors=processors)
+    if errors:
+        raise errors[0]
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

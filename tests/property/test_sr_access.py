@@ -50,6 +50,8 @@ from tests.unit.pool_master.core.recovery.storage_losses import loses, regains
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.virtual_time import run_virtual, virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 STORAGE: Final = StorageConfig(sr_uuid=SR_UUID, type="lvmoiscsi", shared=True)
 METADATA: Final = "metadata"
 VOLUMES: Final = ("a", "b")

@@ -32,6 +32,8 @@ from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.chains import READS, a_chain, overlay, qemu_io
 from tests.contract.storage.srs import FILES, MEMORY, an_sr, calm, empty_disk, names_in, needs_qemu
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 KINDS = pytest.mark.parametrize("kind", [MEMORY, pytest.param(FILES, marks=needs_qemu)])
 
 

@@ -32,6 +32,8 @@ from vmpool.simulator.memory.heartbeats import MemoryHeartbeatStore, SharedHeart
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 GRACE_S = 30.0
 TOLERATED_S = LEASE_S + GRACE_S
 

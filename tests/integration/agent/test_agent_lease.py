@@ -46,6 +46,8 @@ from tests.support.commands import runner_on
 from vmpool.simulator.memory.journal import MemoryJournal, MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 
 @virtual
 async def test_an_isolated_host_kills_its_guests_in_time() -> None:

@@ -32,6 +32,8 @@ from tests.support.agents import (
 )
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 SLOW_S = 120.0
 
 

@@ -25,6 +25,8 @@ from shared.xenapi.errors import HostNotLive, SrBackendFailure
 from tests.support.agents import HOST, START, command, host_uuid, migrate, one_host, two_hosts
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 SR: Final = StorageConfig(sr_uuid="sr", type="rbd", device_config={"hosts": "mon", "pool": "vms"})
 DISK: Final = DiskConfig(device="vdb", source="rbd:vms/a.raw", format="raw", storage=SR)
 PLUG: Final = command("plug", AttachDisk(disk=DISK))

@@ -19,6 +19,7 @@ from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store import prune
 from vmpool.backup.store.checksums import DamagedFile
+from vmpool.backup.store.damage import Damage
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.images import assert_consistent
 
@@ -179,3 +180,15 @@ def test_a_backup_that_is_unreadable_during_a_prune_is_restorable_afterwards(
     path.unlink()
     moved.rename(path)
     assert vm.restored_blocks(second) == vm.expected_blocks(second)
+
+
+def test_a_prune_whose_verification_never_settles_deletes_and_merges_nothing(
+    vm: BackedUpVm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    deleted, *backups = (vm.back_up({n: 1}) for n in range(3))
+    (vm.store.path(deleted) / "backup.json").rename(vm.store.path(deleted) / "deleted.json")
+    damage = Damage(backup=deleted.made, file="disk.qcow2", reason="read error")
+    monkeypatch.setattr(prune.Pruning, "_verify_merges", lambda _: [damage])
+    with pytest.raises(IncompletePrune, match=r"cannot be deleted.*read error"):
+        vm.store.remove(backups[:1])
+    assert (vm.store.backups(), vm.image(deleted).exists()) == (backups, True)

@@ -1,12 +1,15 @@
 """No split brain when a host in failsafe mode is declared dead while its guests run."""
 
 import anyio
+import pytest
 from msgspec.structs import replace
 
 from host_agent.core.control.lease import LeaseGuard
 from shared.protocol.messages import DomainChange, DomainChanged, LeaseGranted
 from tests.support.agents import HOST, VM, bodies, pool_of
 from vmpool.simulator.world.virtual_time import virtual
+
+pytestmark = pytest.mark.usefixtures("internal_errors")
 
 GUARD = LeaseGuard(host="a", lease_s=6.0, fence_s=3.0, run_until=6.0)
 GRANT = LeaseGranted(term=1, lease_s=6.0, fence_s=3.0, peers={"b": "b"}, host_epoch=1)

@@ -52,6 +52,8 @@ from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 TIMES = COMPRESSED_TIMES
 NOW_US = 1_713_614_400 * 1_000_000
 OPERATOR = Context(
@@ -394,7 +396,7 @@ async def test_a_timeout_is_judged_by_the_hosts_record_at_the_time_of_the_write(
 
 @virtual
 async def test_an_internal_error_about_one_host_does_not_delay_the_failover_of_another(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, internal_errors: list[BaseException]
 ) -> None:
     def decide(state: Pool, host: HostRef, evidence: str, *, silence_us: int) -> list[ev.Event]:
         assert host != HOST
@@ -405,6 +407,7 @@ async def test_an_internal_error_about_one_host_does_not_delay_the_failover_of_a
         await asyncio.sleep(TIMES.dead_after_s() + POLL_INTERVAL_S)
         assert [x.host for x in pool.verdicts] == [HOST_3]
         assert pool.internal_errors() == [f"loss of {pool.writer.pool.hosts[HOST].name_label}"]
+    internal_errors.clear()
 
 
 @virtual

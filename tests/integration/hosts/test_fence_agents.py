@@ -7,23 +7,30 @@ import asyncio
 import random
 import time
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
 import pytest
 from structlog.testing import capture_logs
 
 from pool_master.shell.hosts.fencing import (
+    KEY_RETRY_DELAY_S,
+    KEY_TIMEOUT_S,
     NO_FENCING,
     OUTPUT_CHARACTERS_SHOWN,
     Fencing,
     PowerStatus,
     read_devices,
 )
+from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.process.config import ConfigError
+from shared.process.event_loop import loop_time
 from tests.support.nats import state_of
 from tests.support.pool import until
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
+from vmpool.simulator.world.virtual_time import virtual
 
 HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70"
 
@@ -115,6 +122,24 @@ async def test_a_fingerprint_depends_on_the_configuration_and_on_the_secret_of_t
     known = MemoryKeyValue(MemoryBus(broker, "master"), topics.leader_bucket, "known")
     await known.put(b"key", revision=0, timeout_s=60.0)
     assert await fingerprint("plug = 3", secret="known") == "cd99bf6838ade121ba59c3456412fd97"
+
+
+@virtual
+async def test_a_secret_whose_write_has_timed_out_is_not_used_and_the_read_is_retried() -> None:
+    async def time_out(*_: object, timeout_s: float, **__: object) -> None:
+        await asyncio.sleep(timeout_s)
+        raise BusUnavailable("no response")
+
+    async def get(*, timeout_s: float) -> tuple[int, bytes] | None:
+        if (outcome := next(reads, "found")) == "timeout":
+            await time_out(timeout_s=timeout_s)
+        return (1, b"of another master") if outcome == "found" else None
+
+    reads, began = iter(("timeout", "missing")), loop_time()
+    ports: Any = SimpleNamespace(get=get, put=time_out, configuration="plug 1")
+    fetch = Fencing({HOST: ports}, ports, wait_s_max=60.0).fetch_fingerprints
+    assert await fetch() == await fetch()
+    assert loop_time() - began == pytest.approx(2 * (KEY_TIMEOUT_S + KEY_RETRY_DELAY_S), abs=0.01)
 
 
 async def test_an_agent_that_hangs_is_ended_with_its_children(tmp_path: Path) -> None:

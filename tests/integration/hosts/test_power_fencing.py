@@ -68,6 +68,8 @@ from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.candidacy import INSTALLED_TIMES
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 TIMES = INSTALLED_TIMES
 GRACE_S = TIMES.grace_s(60)
 # Both count from a host's last lease.
@@ -381,13 +383,16 @@ async def test_a_check_that_has_waited_for_a_slot_skips_a_silent_or_removed_host
 
 
 @virtual
-async def test_an_internal_error_in_a_check_is_reported_and_the_check_is_retried() -> None:
+async def test_an_internal_error_in_a_check_is_reported_and_the_check_is_retried(
+    internal_errors: list[BaseException],
+) -> None:
     async with leaderless_rack() as rack, rack.leader():
         subjects, reports = list[str](), list[bool]()
         rack.writer.internal_errors = InternalErrorHandler(lambda x, _: subjects.append(x))
         rack.first.device.is_on = reports.pop  # This raises IndexError at the first check.
         await asyncio.sleep(CHECK_RETRY_DELAY_S - 1.0)
         assert (subjects, rack.first.actions) == (["fencing of host-1"], ["status"])
+        assert isinstance(internal_errors.pop(), IndexError)
         reports.append(True)
         await asyncio.sleep(2.0)
         assert rack.count(FenceDeviceVerified) == 1
@@ -643,6 +648,20 @@ async def test_leases_are_refused_during_a_power_cut_but_not_between_attempts() 
         assert rack.detector.refuses_lease(rack.first.uuid)
         await asyncio.sleep(AGENT_TIMEOUT_S)
         assert not rack.detector.refuses_lease(rack.first.uuid)
+
+
+@virtual
+async def test_a_power_cut_is_not_recorded_for_a_host_that_was_removed_meanwhile() -> None:
+    async with verified_rack() as rack:
+        second = rack.machines[1]
+        second.is_connected, second.device.delay_s = False, 10.0
+        await asyncio.sleep(FIRST_REQUEST_TIMEOUT_S)
+        await rack.write(ev.HostFencingRequested(host=HOST_2))
+        await asyncio.sleep(1.0)
+        assert "off" in second.actions
+        await rack.write(removal := ev.HostForgotten(host=HOST_2))
+        await asyncio.sleep(2 * AGENT_TIMEOUT_S)
+        assert (second.is_on, second.actions.count("off"), rack.events[-1]) == (False, 1, removal)
 
 
 @virtual

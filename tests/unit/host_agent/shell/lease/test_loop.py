@@ -58,6 +58,7 @@ class Host:
 
     keeper: LeaseKeeper
     address = PEERS["a"]
+    heartbeat_s, leader_timeout_s, peer_timeout_s = 1.0, 2.0, 0.5
 
     def __init__(self) -> None:
         self.reply: Any = GRANT
@@ -81,7 +82,7 @@ class Host:
             metrics=self.metrics,
             clock=loop_time,
             wall_clock_us=lambda: 7,
-            heartbeat_s=1.0,
+            heartbeat_s=self.heartbeat_s,
             first_lease_s=4.0,
             first_fence_s=1.5,
             fencing=SelfFencing(
@@ -109,14 +110,14 @@ class Host:
         return round(cast("float", self.deadline) - loop_time(), 1)
 
     async def request(self, topic: str, data: bytes, *, timeout_s: float) -> bytes:
-        assert (topic, timeout_s) == ("topic", 2.0)
+        assert (topic, timeout_s) == ("topic", self.leader_timeout_s)
         self.requests.append(decode(data, LeaseRequest))
         if self.reply is None:
             raise BusUnavailable("no leader")
         return self.reply if isinstance(self.reply, bytes) else encode(self.reply)
 
     async def ask(self, address: str, question: PeerRequest, *, timeout_s: float) -> Any:
-        assert (address, question.asker, timeout_s) == (PEERS["b"], "a", 0.5)
+        assert (address, question.asker, timeout_s) == (PEERS["b"], "a", self.peer_timeout_s)
         self.questions.append((question, self.deadline))
         return self.peer
 
@@ -543,3 +544,16 @@ async def test_a_promise_from_slow_storage_does_not_count_after_a_new_lease(
         monkeypatch.setattr(host, "exchange", exchange_slowly)
         await host.wait(3.0)
         assert keeper.guard.run_until == keeper.guard.granted_until
+
+
+@pytest.mark.parametrize("times_s", [(0.25, 2.0, 0.5), (3.0, 6.0, 1.5)], ids=str)
+@virtual
+async def test_timeouts_grow_with_the_heartbeat_interval_and_have_a_minimum(
+    times_s: tuple[float, float, float],
+) -> None:
+    host = Host()
+    host.heartbeat_s, host.leader_timeout_s, host.peer_timeout_s = times_s
+    async with host.agent():
+        await host.wait(18.0, reply=None, requests=[])
+        assert len(host.requests) == 18.0 / host.heartbeat_s
+        assert host.questions

@@ -167,15 +167,17 @@ async def test_a_host_that_is_preempted_while_it_registers_a_path_never_writes_a
     assert not has_unconfirmed_paths(tmp_path)
 
 
-async def leave_unconfirmed_path(array: MemoryArray, lun: LunReservations) -> None:
-    """Register the new path sdc, which goes down before it is confirmed or withdrawn."""
+async def leave_unconfirmed_path(
+    array: MemoryArray, lun: LunReservations, path: str = "sdc"
+) -> None:
+    """Register a new path, which goes down before it is confirmed or withdrawn."""
 
     def intercept(_path: str, _action: str) -> None:
-        if "sdc" in array.keys:
-            array.down = {"sdc"}
+        if path in array.keys:
+            array.down.add(path)
             raise CancelledError
 
-    array.paths.append("sdc")
+    array.paths.append(path)
     array.intercept = intercept
     with suppress(CancelledError):
         await lun.register_paths(OWN)
@@ -329,3 +331,22 @@ async def test_an_unconfirmed_registration_does_not_justify_another_one(
     array.keys, array.commands = {"other": OTHER, "sdc": OWN}, []
     await lun.register_paths(OWN)
     assert "--register-ignore" not in [action for _, action in array.commands]
+
+
+@pytest.mark.parametrize("down", [{"sdc", "sdd"}, {"sdd"}, set()], ids=len)
+@pytest.mark.parametrize("is_preempted", [False, True])
+async def test_several_unconfirmed_paths_do_not_confirm_each_other(
+    array: MemoryArray, lun: LunReservations, is_preempted: bool, down: set[str]
+) -> None:
+    array.paths, array.keys = ["sda"], {"other": OTHER, "sda": OWN}
+    for path in ("sdc", "sdd"):
+        await leave_unconfirmed_path(array, lun, path)
+    if is_preempted:
+        del array.keys["sda"]
+    array.down = down
+
+    await lun.register_paths(OWN)
+
+    assert array.can_write() is not is_preempted
+    assert array.keys.keys() == {"other", *(down if is_preempted else array.paths)}
+    assert array.disabled == (set(array.paths) if is_preempted and down else down)

@@ -2,6 +2,7 @@
 new one.
 """
 
+import asyncio
 import ctypes
 import errno
 import fcntl
@@ -105,9 +106,11 @@ async def test_a_guest_is_named_only_by_a_probe_that_has_found_lost_locks_in_tim
     monkeypatch.setattr(lost_locks, "has_lost_locks", has_lost_locks)
     probe = lost_locks.LostLockProbe("uri").process_with_lost_locks
     try:
-        for timeout_s, names in ((0.01, ["hangs"] * 2), (600.0, ["healthy", "exited", "other"])):
+        for timeout_s, names in ((0.01, ["hangs"]), (600.0, ["healthy", "exited", "other"])):
             monkeypatch.setattr(lost_locks, "PROBE_TIMEOUT_S", timeout_s)
             assert [await probe(name) for name in names] == [None] * len(names)
         assert await probe("lost") == 1
+        guests["hangs"] = guests["lost"]  # A second probe would now find lost locks.
+        assert await asyncio.wait_for(probe("hangs"), 5.0) is None
     finally:
         may_end.set()

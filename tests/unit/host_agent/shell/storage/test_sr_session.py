@@ -1,6 +1,8 @@
 """A host's side of the fencing on a shared LUN, with a scripted leader and on virtual time."""
 
 import asyncio
+import gc
+import weakref
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
@@ -31,7 +33,10 @@ from shared.storage.luns import SHARED_GROUP_PREFIX, Reservation
 from shared.xenapi.errors import ReportedError, SrBackendFailure, SrBusy, VdiInUse
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 SR: Final = StorageConfig(sr_uuid="sr", type="lvmohba", device_config={"SCSIid": "36001"})
+CEPH: Final = replace(SR, type="rbd", device_config={"hosts": "mon", "pool": "vms"})
 KEY, DEAD, STRAY = 0xA, 0xB, 0xC
 BUSY: Final = Verdict(error=tuple(SrBusy("an obstacle").description))
 IN_USE: Final = Verdict(error=tuple(VdiInUse("disk", "a host has it mapped").description))
@@ -406,27 +411,50 @@ async def test_only_an_unsettled_state_is_sent_more_often_than_the_keys_are_read
 
 @virtual
 async def test_each_sr_in_ceph_has_one_running_session_until_it_is_closed() -> None:
-    ceph = replace(SR, type="rbd", device_config={"hosts": "mon", "pool": "vms"})
-
     async def inventory() -> tuple[()]:
         return ()
 
     host = Host()
     ports = cast("Any", host)
-    assert host.coordinator.ceph_session(ceph) is None
+    assert host.coordinator.ceph_session(CEPH) is None
     coordinator = PoolCoordinator(ports, ports, CephHost(ports, inventory))
     async with in_background(partial(coordinator.run, ports, lambda: True)):
         sessions: list[object] = []
         for _ in range(2):
             await asyncio.sleep(1.0)
-            session = coordinator.ceph_session(ceph)
+            session = coordinator.ceph_session(CEPH)
             assert session not in sessions
             assert session is not None
-            assert [coordinator.ceph_session(x) for x in (ceph, SR)] == [session, None]
+            assert [coordinator.ceph_session(x) for x in (CEPH, SR)] == [session, None]
             async with session.activate({"disk": True}):
-                assert coordinator.ceph_session(ceph) is session
+                assert coordinator.ceph_session(CEPH) is session
                 sessions.append(session)
                 session.is_detached = True
+
+
+@virtual
+async def test_a_refresh_reports_a_closed_rbd_image_and_finished_sessions_are_freed() -> None:
+    async def inventory() -> Any:
+        return (SimpleNamespace(disks=disks),)
+
+    async def watchers(*_: object) -> dict[str, object]:
+        return {}
+
+    host, disks = Host(), [SimpleNamespace(source=f"{CEPH.location}/disk")]
+    ports, clients = cast("Any", (host, SimpleNamespace(watchers=watchers)))
+    host.coordinator = coordinator = PoolCoordinator(ports, ports, CephHost(clients, inventory))
+    async with in_background(partial(coordinator.run, ports, lambda: True)):
+        await coordinator.leave(SR)
+        session = weakref.ref(cast("object", coordinator.ceph_session(CEPH)))
+        await host.answer(is_unknown=True, after_s=1.0)
+        assert (host.last.active, coordinator.has_reached_lun("sr")) == ({"disk": True}, False)
+        disks.clear()
+        coordinator.refresh_ceph_sessions()
+        await asyncio.sleep(SOON_S)
+        assert host.last.active == {}
+        await coordinator.join(SR)
+        gc.collect()
+        assert session() is None
 
 
 @virtual

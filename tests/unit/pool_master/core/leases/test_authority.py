@@ -230,3 +230,11 @@ def test_a_successor_waits_for_earlier_leaders_but_not_for_promises_beyond_the_a
     )
     promises = {"a": 100.0, "b": 120.0}
     assert (limits.stopped_at(promises), limits.dead_at(promises)) == (112.0, 150.0)
+
+
+def test_an_unacknowledged_renewal_is_no_contact_but_its_witnesses_count() -> None:
+    authority = leader(
+        Renewal(beat=1, sent_at=100.0), Renewal(beat=2, sent_at=100.5, witnesses=BOTH)
+    )
+    assert (authority.expires_at, authority.witnesses) == (100.0 + AUTHORITY_S, BOTH)
+    assert not authority.may_grant(100.0 + WITNESSED_ISOLATION_TIMEOUT_S, -math.inf)

@@ -24,6 +24,8 @@ from tests.support.storage import SR_UUID, an_sr
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.world.virtual_time import virtual
 
+pytestmark = pytest.mark.usefixtures("internal_errors")
+
 
 class Leader:
     """A leader whose three hosts share a LUN without reservations."""
@@ -122,7 +124,7 @@ async def test_a_request_for_another_sr_does_not_cost_a_host_its_position_in_the
 
 @virtual
 async def test_a_request_whose_decision_fails_gets_no_response(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, internal_errors: list[BaseException]
 ) -> None:
     async with a_leader() as leader:
         with monkeypatch.context() as patch:
@@ -131,6 +133,7 @@ async def test_a_request_whose_decision_fails_gets_no_response(
         assert await leader.locks(1)
         (alert,) = (x for x in leader.writer.pool.alerts.values() if x.name == "INTERNAL_ERROR")
         assert "host-1: access to an SR" in alert.body
+        internal_errors.clear()
 
 
 @virtual
