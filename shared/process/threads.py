@@ -61,6 +61,7 @@ class PartitionedThreads:
         The child inherits no threads, but the executor would still leave calls to the idle ones.
         """
         self._executor = ThreadPoolExecutor(_THREADS_MAX, self._name)
+        self._has_refused = False
         self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
 
     async def run(self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
@@ -91,17 +92,29 @@ class PartitionedThreads:
             return call(*arguments)
 
         await slots.acquire()
+        if self._has_refused:
+            self._replace_executor()
         is_refused, loop = False, asyncio.get_running_loop()
         with (submitting := RLock()):
             try:
                 future = loop.run_in_executor(self._executor, call_unless_refused)
             except RuntimeError:
                 # The executor has already queued the call, and its next idle thread would run it.
-                is_refused = True
+                is_refused = self._has_refused = True
                 slots.release()
                 raise
         future.add_done_callback(release)
         return future
+
+    def _replace_executor(self) -> None:
+        """Use a new executor if it can start a thread. The old one completes its calls.
+
+        Python 3.11 counts each refused call as an idle thread, and then starts too few threads.
+        """
+        with suppress_thread_shortage():
+            (executor := ThreadPoolExecutor(_THREADS_MAX, self._name)).submit(lambda: None)
+            self._executor.shutdown(wait=False)
+            self._executor, self._has_refused = executor, False
 
     def is_busy(self, partition: Hashable) -> bool:
         """Return whether another call of the partition would have to wait for a thread."""

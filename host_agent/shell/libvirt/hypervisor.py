@@ -122,7 +122,13 @@ from host_agent.shell.qemu.system_disk import SystemDisks
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KVM, AcceleratorReason, Virtualization
 from shared.process.backoff import Backoff
-from shared.process.threads import PartitionedThreads, directories_of, in_sr_thread, on_sr_file
+from shared.process.threads import (
+    PartitionedThreads,
+    directories_of,
+    in_sr_thread,
+    on_sr_file,
+    suppress_thread_shortage,
+)
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (
@@ -948,7 +954,7 @@ class LibvirtHypervisor:
         # libvirt would send SIGTERM first, which a frozen process cannot handle.
         frozen = [vm_uuid for vm_uuid in await self.frozen_guests() if vm_uuid not in unbound]
         killed = dict.fromkeys(await self.destroy_frozen(frozen) if frozen else ())
-        with contextlib.suppress(TimeoutError, XenApiError, OSError):
+        with contextlib.suppress(TimeoutError, XenApiError, OSError), suppress_thread_shortage():
             async with asyncio.timeout(_KILL_GRACE_PERIOD_S):
                 await self._kill_by_libvirt(killed, unbound)
         for vm_uuid in await self._on_processes(kill_guests, unbound):

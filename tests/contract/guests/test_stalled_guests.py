@@ -19,6 +19,7 @@ from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
 from shared.protocol.storage import DiskConfig
 from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, opened, running_hypervisor
+from tests.support.thread_shortage import thread_shortage
 
 pytestmark = pytest.mark.libvirt
 
@@ -105,3 +106,13 @@ async def test_a_kill_before_libvirt_has_responded_is_a_crash_only_after_a_thaw(
         async with opened(hypervisor):
             (seen,) = await hypervisor.inventory()
         assert (seen.ended is DomainChange.FENCED) is not is_thawed
+
+
+async def test_guests_are_fenced_without_a_thread_for_libvirt(tmp_path: Path) -> None:
+    async with running_hypervisor(EMBEDDED) as hypervisor:
+        assert isinstance(hypervisor, LibvirtHypervisor)
+        vm_uuid = await start_guest(hypervisor, tmp_path / "sr")
+        assert await hypervisor.frozen_guests() == ()  # As at each start of the agent.
+        hypervisor._call_threads.reset()
+        with thread_shortage():
+            assert await hypervisor.destroy_all_fast() == (vm_uuid,)

@@ -60,3 +60,15 @@ async def test_a_process_that_starts_after_a_cancellation_is_killed() -> None:
     recovered.set()
     await asyncio.to_thread(until, lambda: started and started[0].returncode, what="it has exited")
     assert started[0].returncode == -signal.SIGKILL
+
+
+async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage() -> None:
+    threads, resumed = PartitionedThreads(1, "test"), threading.Event()
+    for _ in range(20):
+        with thread_shortage(), pytest.raises(RuntimeError):
+            await threads.run("healthy", int)
+    await threads.run("healthy", int)
+    hung = await threads.start("stalled", resumed.wait, 20.0)
+    await threads.run("healthy", int)
+    resumed.set()
+    assert await hung
