@@ -8,7 +8,6 @@ blocks removes no guest from the list, and does not hide the other guests.
 import contextlib
 import ctypes
 import fnmatch
-import glob
 import math
 import os
 import select
@@ -30,6 +29,8 @@ READERS_PER_FILE_MAX = 2
 SCAN_AGE_S_MAX = 5.0
 # The index among the fields of /proc/PID/stat that follow the name.
 EXIT_SIGNAL_FIELD = 35
+# The errors that /proc returns for a process that has exited, or belongs to another user.
+GONE_OR_HIDDEN = (FileNotFoundError, ProcessLookupError, PermissionError)
 UNOBSERVED = (-math.inf, False)
 LIBC = ctypes.CDLL(None, use_errno=True)
 
@@ -335,11 +336,18 @@ def is_frozen(pid: int) -> bool:
 
     That is the case if one thread has stopped, or if all have a pending SIGSTOP. The result is
     False if the process does not exist.
+
+    Raises:
+        OSError: the state is unknown, for example for lack of file descriptors.
     """
+    try:
+        threads = _list_threads(pid)
+    except GONE_OR_HIDDEN:
+        return False
     has_pending_stop = []
-    for path in glob.iglob(f"/proc/{pid}/task/*/status"):
-        with contextlib.suppress(OSError):
-            status = Path(path).read_bytes()
+    for thread in threads:
+        with contextlib.suppress(*GONE_OR_HIDDEN):
+            status = Path(f"/proc/{pid}/task/{thread}/status").read_bytes()
             # Once one thread has stopped, the kernel has signalled all others to stop too.
             if b"\nState:\tT" in status:
                 return True

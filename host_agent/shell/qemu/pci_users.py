@@ -28,6 +28,7 @@ from host_agent.shell.luns.devices import read_attribute
 from host_agent.shell.ports.lvm import SR_MARKER_PREFIX
 from shared.hardware.pci import PciObstacle
 from shared.limits.names import is_uuid
+from shared.process.mounts import read_mounts
 from shared.process.programs import program_output, run_program
 from shared.storage.luns import SHARED_GROUP_PREFIX
 
@@ -103,9 +104,9 @@ class HostUsage:
     def _disk_use(self, address: str) -> Use | None:
         if not (disks := self.disks_of(address)):
             return None
-        mounts = [line.split() for line in self._lines("proc/self/mountinfo")]
+        mounts = read_mounts(self._root / "proc/self/mountinfo")
         # The device number of a Btrfs mount is not that of its disk.
-        mounted = {fields[2] for fields in mounts} | {fields[-2] for fields in mounts}
+        mounted = {mount.device for mount in mounts} | {mount.source for mount in mounts}
         swaps = {line.split()[0] for line in self._lines("proc/swaps")}
         loops = set(map(read_attribute, self._root.glob("sys/class/block/*/loop/backing_file")))
         for disk in disks:

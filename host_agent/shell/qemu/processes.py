@@ -14,8 +14,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from host_agent.core.domains.xml import NAME_PREFIX
-from host_agent.shell.lease.watchdog_guests import freeze_process, has_pci_devices, is_frozen
+from host_agent.shell.lease.watchdog_guests import (
+    GONE_OR_HIDDEN,
+    freeze_process,
+    has_pci_devices,
+    is_frozen,
+)
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
+from shared.process.mounts import read_mounts
 from shared.protocol.fencing_exemptions import UnboundGuests
 
 _GUEST: Final = re.compile(rb"\0-name\0guest=([^,\0]+).*\0-uuid\0([0-9a-f-]{36})\0", re.DOTALL)
@@ -67,14 +73,17 @@ def find_guests(uri: str = "qemu:///system") -> dict[str, int]:
 
 
 def find_qemu_processes(uri: str) -> list[QemuProcess]:
-    """Return the QEMU processes of all libvirt domains on this machine."""
+    """Return the QEMU processes of all libvirt domains on this machine.
+
+    Raises:
+        OSError: the list would be incomplete, for example for lack of file descriptors.
+    """
     own_network, root = network_namespace("self"), str(embedded_root(uri) or "").encode()
     processes = []
     for process in Path("/proc").iterdir():
         if not process.name.isdigit():
             continue
-        # The process may exit during the scan.
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(*GONE_OR_HIDDEN):
             command_line = (process / "cmdline").read_bytes()
             if found := _GUEST.search(command_line):
                 vm_uuid = found[2].decode()
@@ -123,17 +132,12 @@ def is_on_local_file_system(file: str) -> bool:
 
 def _file_system_types() -> dict[str, str]:
     """Return the type of each mounted file system, by mount point."""
-    return {mount: line.partition(" - ")[2].split()[0] for mount, line in _mounts().items()}
+    return {mount.mount_point: mount.type for mount in read_mounts()}
 
 
 def mount_devices() -> dict[str, str]:
     """Return the device number of each mounted file system, by mount point."""
-    return {mount: line.split()[2] for mount, line in _mounts().items()}
-
-
-def _mounts() -> dict[str, str]:
-    lines = Path("/proc/self/mountinfo").read_text(encoding="utf-8", errors="replace").splitlines()
-    return {line.split()[4].replace("\\040", " "): line for line in lines}
+    return {mount.mount_point: mount.device for mount in read_mounts()}
 
 
 def guest_images() -> list[Path]:

@@ -20,6 +20,7 @@ import structlog
 
 from shared.limits.names import Share, is_share
 from shared.process.files import write_atomically
+from shared.process.mounts import read_mounts
 from shared.process.programs import run_program
 from shared.process.threads import in_sr_thread
 from shared.protocol.storage import StorageConfig
@@ -156,8 +157,7 @@ def _disk_share(storage: StorageConfig) -> Share | None:
 
 def is_mounted(directory: Path) -> bool:
     """Return whether the directory is a mount point, without accessing it."""
-    lines = Path("/proc/self/mountinfo").read_text().splitlines()
-    return any(line.split(" ")[4] == str(directory) for line in lines)
+    return any(each.mount_point == str(directory) for each in read_mounts())
 
 
 def mount(share: Share, directory: Path, options: str) -> None:

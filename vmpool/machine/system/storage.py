@@ -17,6 +17,7 @@ from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, mount, unmount
 from shared.limits.names import is_share
 from shared.process.files import fsync_directory
+from shared.process.mounts import read_mounts
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.machine.config.plan import DeployError, Plan, parse_plan, with_shared_storage
 
@@ -128,13 +129,10 @@ def file_system_of(directory: Path) -> str:
     # Trigger any automounter first.
     os.statvfs(directory)
     found = (-1, "")
-    for line in Path("/proc/self/mountinfo").read_text().splitlines():
-        before, _, after = line.partition(" - ")
-        mount_point = Path(
-            re.sub(r"\\([0-7]{3})", lambda x: chr(int(x[1], 8)), before.split(" ")[4])
-        )
+    for each in read_mounts():
+        mount_point = Path(each.mount_point)
         if directory.resolve().is_relative_to(mount_point) and len(mount_point.parts) >= found[0]:
-            found = (len(mount_point.parts), after.split(" ")[0])
+            found = (len(mount_point.parts), each.type)
     return found[1]
 
 

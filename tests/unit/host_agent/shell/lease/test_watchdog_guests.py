@@ -288,10 +288,11 @@ OTHERS_PENDING = f"R\nSigPnd:\t{0xFFFFFFFF ^ 1 << signal.SIGSTOP - 1:016x}"
 def test_a_process_is_frozen_if_one_thread_has_stopped_or_all_are_about_to(
     threads: tuple[str, ...], expected: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    paths = [tmp_path / str(number) for number in range(len(threads))]
-    for path, status in zip(paths, threads, strict=True):
-        path.write_text(f"Name:\tqemu\nState:\t{status}\nShdPnd:\t0\n")
-    monkeypatch.setattr("glob.iglob", lambda _pattern: [tmp_path / "exited", *paths])
+    for thread, status in enumerate(threads, 1):
+        (directory := tmp_path / f"proc/7/task/{thread}").mkdir(parents=True)
+        (directory / "status").write_text(f"Name:\tqemu\nState:\t{status}\nShdPnd:\t0\n")
+    monkeypatch.setattr(watchdog_guests, "Path", lambda path: Path(f"{tmp_path}{path}"))
+    monkeypatch.setattr(watchdog_guests, "_list_threads", lambda _pid: [0, 1, 2])  # 0 has exited.
     assert is_frozen(7) is expected
 
 

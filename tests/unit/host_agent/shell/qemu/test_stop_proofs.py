@@ -1,5 +1,6 @@
 """A guest counts as stopped only if it has no process, and no libvirtd can still create one (I1)."""
 
+import errno
 import signal
 import subprocess
 import sys
@@ -17,6 +18,7 @@ from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.ports.daemon import DaemonState
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu import pid_files
+from host_agent.shell.qemu.processes import signal_frozen_guests
 from host_agent.shell.qemu.stop_proofs import GuestFate, GuestProcesses
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -187,3 +189,21 @@ def test_a_failed_proof_does_not_undo_an_earlier_one(host: FakeHost) -> None:
     assert host.fate(kill=True) is GuestFate.MAY_RUN
     with pytest.raises(OperationNotAllowed):
         host.announce_start()
+
+
+@pytest.mark.parametrize("unreadable", ["cmdline", "status"])
+def test_a_guest_is_not_overlooked_for_lack_of_file_descriptors(
+    host: FakeHost, monkeypatch: pytest.MonkeyPatch, unreadable: str
+) -> None:
+    """The caller would assume that it has killed or thawed all guests."""
+
+    def read(path: Path) -> bytes:
+        if path.name == unreadable:
+            raise OSError(errno.EMFILE, "Too many open files")
+        return read_bytes(path)
+
+    host.guest()
+    read_bytes = Path.read_bytes
+    monkeypatch.setattr(Path, "read_bytes", read)
+    with pytest.raises(OSError, match="Too many open files"):
+        signal_frozen_guests(URI, 0, [host.vm])
