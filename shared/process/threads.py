@@ -12,7 +12,9 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 """
 
 import asyncio
+import math
 import os
+import time
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import contextmanager
@@ -31,6 +33,8 @@ THREADS_PER_SR_MAX: Final = 16
 _THREADS_MAX: Final = 1_024
 # How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
 _CANCEL_GRACE_PERIOD_S: Final = 1.0
+# A thread shortage counts as over when no call has been refused for this long.
+_SHORTAGE_ENDS_AFTER_S: Final = 30.0
 
 
 def is_thread_shortage(error: Exception) -> bool:
@@ -61,7 +65,7 @@ class PartitionedThreads:
         The child inherits no threads, but the executor would still leave calls to the idle ones.
         """
         self._executor = ThreadPoolExecutor(_THREADS_MAX, self._name)
-        self._has_refused = False
+        self._replace_at = math.inf
         self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
 
     async def run(self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
@@ -92,7 +96,7 @@ class PartitionedThreads:
             return call(*arguments)
 
         await slots.acquire()
-        if self._has_refused:
+        if time.monotonic() >= self._replace_at:
             self._replace_executor()
         is_refused, loop = False, asyncio.get_running_loop()
         with (submitting := RLock()):
@@ -100,7 +104,7 @@ class PartitionedThreads:
                 future = loop.run_in_executor(self._executor, call_unless_refused)
             except RuntimeError:
                 # The executor has already queued the call, and its next idle thread would run it.
-                is_refused = self._has_refused = True
+                is_refused, self._replace_at = True, time.monotonic() + _SHORTAGE_ENDS_AFTER_S
                 slots.release()
                 raise
         future.add_done_callback(release)
@@ -114,7 +118,7 @@ class PartitionedThreads:
         with suppress_thread_shortage():
             (executor := ThreadPoolExecutor(_THREADS_MAX, self._name)).submit(lambda: None)
             self._executor.shutdown(wait=False)
-            self._executor, self._has_refused = executor, False
+            self._executor, self._replace_at = executor, math.inf
 
     def is_busy(self, partition: Hashable) -> bool:
         """Return whether another call of the partition would have to wait for a thread."""

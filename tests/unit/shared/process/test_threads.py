@@ -62,7 +62,10 @@ async def test_a_process_that_starts_after_a_cancellation_is_killed() -> None:
     assert started[0].returncode == -signal.SIGKILL
 
 
-async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage() -> None:
+async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("shared.process.threads._SHORTAGE_ENDS_AFTER_S", 0.0)
     threads, resumed = PartitionedThreads(1, "test"), threading.Event()
     for _ in range(20):
         with thread_shortage(), pytest.raises(RuntimeError):
@@ -72,3 +75,12 @@ async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage() -
     await threads.run("healthy", int)
     resumed.set()
     assert await hung
+
+
+async def test_no_thread_is_given_up_while_a_shortage_may_last() -> None:
+    threads = PartitionedThreads(1, "test")
+    executor = threads._executor
+    with thread_shortage(), pytest.raises(RuntimeError):
+        await threads.run("vm", int)
+    await threads.run("vm", int)
+    assert threads._executor is executor
