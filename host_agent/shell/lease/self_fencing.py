@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
+import anyio
 import structlog
 from msgspec import structs
 
@@ -39,6 +40,7 @@ from shared.protocol.messages import GuestsThawed, LeaseGranted
 # outlive a failed host.
 AGENT_TIMEOUT_S: Final = 15.0
 UNREPORTED_THAWS_MAX: Final = 16
+KILL_RETRY_DELAY_S: Final = 1.0
 
 # Takes VM UUIDs. Returns, by VM and mount point, the time since which each shared file system that
 # holds the guest's files has been responding.
@@ -112,13 +114,19 @@ class SelfFencing:
         """Resume the frozen guests, or kill them if a grant has forbidden thawing.
 
         The caller must hold a valid lease that the watchdog has received. The thawed or killed
-        guests are queued for reporting.
+        guests are queued for reporting. Repeat the call while `may_have_frozen_guests` is set.
         """
         frozen_s, is_refused = max(0.0, now - self._frozen_at), self._is_thaw_refused
         self._forget_frozen_guests()
         if is_refused:
             # The first kill may have missed a guest, for example one that was being frozen.
-            await self.kill_frozen_guests()
+            try:
+                await self.kill_frozen_guests()
+            except OSError as error:
+                # The agent must not exit, because its successor would thaw that guest.
+                log.warning("lease.kill_failed", why=str(error))
+                self.may_have_frozen_guests = self._is_thaw_refused = True
+                await anyio.sleep(KILL_RETRY_DELAY_S)
         elif thawed := await self._hypervisor.thaw_guests():
             log.warning("lease.guests_thawed", thawed=thawed, frozen_s=round(frozen_s, 1))
             self.unreported_thaws.append(GuestsThawed(vm_uuids=thawed, frozen_s=frozen_s))

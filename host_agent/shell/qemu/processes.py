@@ -207,14 +207,18 @@ def signal_frozen_guests(
 ) -> tuple[str, ...]:
     """Send a signal to the frozen guests of these VMs (default: all), and return their UUIDs.
 
-    Signal 0 only lists the guests.
+    Signal 0 only lists the guests. After an OSError, no guest has been signalled.
     """
+    frozen = {
+        vm_uuid: process
+        for vm_uuid, process in find_guests(uri).items()
+        if (vm_uuids is None or vm_uuid in vm_uuids) and is_frozen(process)
+    }
     signalled = []
-    for vm_uuid, process in find_guests(uri).items():
-        if (vm_uuids is None or vm_uuid in vm_uuids) and is_frozen(process):
-            with contextlib.suppress(OSError):
-                os.kill(process, signal_number)
-                signalled.append(vm_uuid)
+    for vm_uuid, process in frozen.items():
+        with contextlib.suppress(OSError):
+            os.kill(process, signal_number)
+            signalled.append(vm_uuid)
     return tuple(sorted(signalled))
 
 

@@ -1,6 +1,7 @@
 """Self-fencing freezes guests, and kills them if they may block a restart or run elsewhere."""
 
 import asyncio
+import errno
 import math
 from collections.abc import Collection
 from dataclasses import dataclass, replace
@@ -14,6 +15,7 @@ from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.messages import GuestsThawed, LeaseGranted
 from tests.support.agents import VM, domain
+from vmpool.simulator.world.virtual_time import run_virtual
 
 NOW = 1_000.0
 GUARD = LeaseGuard(host="a", lease_s=3.5, fence_s=1.5, grace_s=67.0, run_until=0.0, host_epoch=0)
@@ -163,6 +165,27 @@ async def test_a_guest_that_may_run_elsewhere_is_never_thawed(is_missed: bool) -
     await host.fencing.fence(SPARING, NOW)
     await host.fencing.thaw(NOW)
     assert LATE in host.running(), "the refusal does not apply to the next outage"
+
+
+def test_a_failed_kill_of_a_missed_guest_is_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail() -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    async def run() -> None:
+        host = await Host().boot()
+        await host.fencing.fence(SPARING, NOW)
+        host.stubborn = {VM}
+        await host.fencing.kill_outdated_guests(SPARING, grant(may_thaw=False))
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SimulatedHypervisor, "frozen_guests", lambda _: fail())
+            await host.fencing.thaw(NOW)
+        assert host.fencing.may_have_frozen_guests
+        await host.fencing.thaw(NOW)
+
+        assert (host.running(), host.fencing.unreported_kills) == ([UNBOUND], [VM])
+
+    run_virtual(run())
 
 
 @pytest.mark.parametrize("host_epoch", [0, 1])
