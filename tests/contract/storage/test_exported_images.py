@@ -1,13 +1,11 @@
 """Exported images as QEMU reads them, and reimporting differencing images."""
 
 import asyncio
-import ctypes
 import hashlib
 import itertools
 import math
 import os
 import socket
-import struct
 import threading
 import time
 import urllib.request
@@ -310,12 +308,10 @@ async def test_a_disk_is_not_held_forever_for_a_stalled_client(
 async def test_a_disk_is_not_held_long_for_a_client_whose_machine_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    attach_filter = 26
-    # A program of BPF with one instruction: take no byte of any packet.
-    drop_all = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))
+    ip_minttl = 21
     async with standing_export(tmp_path, monkeypatch) as (exporting, client):
-        program = struct.pack("HP", 1, ctypes.addressof(drop_all))
-        client.setsockopt(socket.SOL_SOCKET, attach_filter, program)
+        # The client now drops all packets, because none has such a high TTL.
+        client.setsockopt(socket.IPPROTO_IP, ip_minttl, 255)
         with pytest.raises(VdiIoError, match="was interrupted"):
             await exporting
 
