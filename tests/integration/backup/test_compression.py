@@ -23,7 +23,7 @@ from tests.support.backup_store import (
     flip_guest_byte,
 )
 from vmpool.backup.store import compaction, prune
-from vmpool.backup.store.checksums import SEGMENT_BLOCKS, DamagedFile, DiskChecksums
+from vmpool.backup.store.checksums import SEGMENT_BLOCKS, DamagedFile, DiskChecksums, read_manifest
 from vmpool.backup.store.compression import (
     BATCH_CLUSTERS,
     THREADS_MAX,
@@ -32,7 +32,7 @@ from vmpool.backup.store.compression import (
 )
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.directory import IncompletePrune, Store
-from vmpool.backup.store.images import assert_consistent
+from vmpool.backup.store.images import assert_consistent, set_backing_image
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.backup.store.recording import record_checksums
 
@@ -316,3 +316,17 @@ def test_a_sparse_export_is_stored_while_it_is_received(tmp_path: Path) -> None:
         assert [bool(tables.read_data(x)) for x in entries[: len(data)]] == [
             x != zeros for x in data
         ]
+
+
+def test_a_chain_that_leaves_the_vms_directory_is_not_rewritten(
+    vm: BackedUpVm, tmp_path: Path
+) -> None:
+    below = vm.image(vm.back_up({0: 1}))
+    above = vm.image(vm.back_up(dict.fromkeys(range(1, 20), 2)))
+    manifest = read_manifest(above.parent)
+    assert manifest is not None
+    set_backing_image(below, shutil.copyfile(below, tmp_path / "foreign.qcow2"))
+    before = below.read_bytes()
+    with pytest.raises(DamagedFile, match="refers to files outside"):
+        compaction.merge_by_rewriting(above, below, manifest.disks[above.name])
+    assert below.read_bytes() == before

@@ -428,3 +428,14 @@ async def test_an_operator_is_advised_to_recover_a_stalled_host_that_still_has_a
         await pool.record(condition_began(HOST))
         with pytest.raises(HostIsLive, match="vmpool host recover"):
             await pool.detector.declare_dead(HOST, "it hangs", OPERATOR)
+
+
+@virtual
+async def test_a_provisional_member_delays_a_death_until_a_full_member_is_steady() -> None:
+    async with stage(hosts=3) as pool:
+        await pool.record(HostAdmitted(host=HOST_3, is_provisional=True))
+        pool.leases.steady_since[host_uuid(2)] = loop_time() + 5.0
+        await asyncio.sleep(TIMES.promised_dead_after_s + 4.0)
+        assert not pool.writer.pool.is_lost(HOST)
+        await asyncio.sleep(1.0 + 2 * POLL_INTERVAL_S)
+        assert pool.writer.pool.is_lost(HOST)

@@ -350,3 +350,13 @@ async def test_several_unconfirmed_paths_do_not_confirm_each_other(
     assert array.can_write() is not is_preempted
     assert array.keys.keys() == {"other", *(down if is_preempted else array.paths)}
     assert array.disabled == (set(array.paths) if is_preempted and down else down)
+
+
+async def test_an_unconfirmed_path_that_stays_down_adds_no_work_to_later_checks(
+    array: MemoryArray, lun: LunReservations
+) -> None:
+    await leave_unconfirmed_path(array, lun)
+    await lun.register_paths(OWN)
+    array.commands = []
+    assert await lun.register_paths(OWN)
+    assert [action for _, action in array.commands] == ["--read-keys", "--read-reservation"]

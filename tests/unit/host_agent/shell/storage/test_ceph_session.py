@@ -478,3 +478,17 @@ def test_a_client_that_ceph_no_longer_lists_is_reported_while_its_volume_is_held
             assert (last.active, last.clients) == ({DISK: True}, {DISK: tuple(addresses)})
 
     run(body)
+
+
+def test_the_backoff_starts_from_the_shortest_delay_in_each_outage() -> None:
+    async def body(stage: Stage) -> None:
+        for serial in (1, 2):
+            stage.clients.calls, stage.clients.error = [], OSError("out of memory")
+            order = BlocklistOrder(volume=DISK, serial=serial, clients=(OLD,))
+            await stage.answer(blocklist=(order,))
+            delays_s = [b - a for (_, a), (_, b) in pairwise(stage.clients.calls)]
+            assert delays_s == pytest.approx([1, 2])
+            stage.clients.error = None
+            await asyncio.sleep(RETRY_DELAY_S_MAX)
+
+    run(body)

@@ -548,3 +548,21 @@ async def test_each_outage_of_the_storage_is_logged_once(method: str, event: str
                 host.failing = {failing}
                 await host.answer(revoked=(DEAD,), after_s=KEY_CHECK_INTERVAL_S)
         assert [line["event"] for line in lines if "why" in line] == [event] * 2
+
+
+@virtual
+async def test_the_proof_of_each_new_preemption_is_sent_immediately() -> None:
+    async with running() as host:
+        for victim in (DEAD, STRAY):
+            await host.answer(revoked=(victim,))
+            assert host.last.preempted == (victim,)
+
+
+@virtual
+async def test_a_preemption_is_logged_with_its_duration(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running() as host:
+        monkeypatch.setattr(host, "preempt", lambda *_: asyncio.sleep(1.234))
+        with capture_logs() as lines:
+            await host.answer(revoked=(DEAD,), after_s=2.0)
+        logged = [(x["key"], x["took_s"]) for x in lines if x["event"] == "sr.key_preempted"]
+        assert logged == [(hex(DEAD), 1.23)]
