@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import random
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
@@ -10,6 +12,7 @@ import pytest
 
 from host_agent.shell import consoles as consoles_module
 from host_agent.shell.consoles import CONSOLES_MAX, ConsoleService
+from host_agent.shell.host_console import program
 from host_agent.shell.host_console.process import HostConsole
 from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
@@ -224,3 +227,11 @@ async def test_a_malformed_request_is_not_answered() -> None:
     async with stage(SIMULATED) as host:
         with pytest.raises(OSError, match="timed out"):
             await host.bus.request(SUBJECT, b"\xc1nonsense", timeout_s=0.1)
+
+
+def test_the_host_console_says_that_a_login_needs_root() -> None:
+    code = f"import {program.__name__} as p; p.os.geteuid = lambda: 1; p._exec_login(['login'], '')"
+    shown = subprocess.run(
+        [sys.executable, "-c", code], input=b"", capture_output=True, timeout=60, check=False
+    )
+    assert shown.stdout == b"login: the agent does not run as root\n"

@@ -10,6 +10,7 @@ A new login starts after each logout. When the viewer disconnects, the terminal 
 terminates its programs as usual.
 """
 
+import errno
 import fcntl
 import os
 import pty
@@ -146,6 +147,9 @@ def _exec_login(command: tuple[str, ...], term: str) -> None:
     """
     environment = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "TERM": term}
     try:
+        # The login of util-linux would exit without a message.
+        if Path(command[0]).name == "login" and os.geteuid() != 0:
+            raise PermissionError(errno.EPERM, "the agent does not run as root")
         os.execvpe(command[0], command, environment)  # noqa: S606 - the configured command
     except OSError as error:
         print(f"{command[0]}: {error.strerror}", flush=True)  # noqa: T201 - shown to the viewer
