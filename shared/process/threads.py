@@ -12,14 +12,11 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 """
 
 import asyncio
-import math
 import os
-import time
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import CancelledError, ThreadPoolExecutor
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from threading import RLock
 from typing import Final, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
@@ -31,10 +28,9 @@ Ts = TypeVarTuple("Ts")
 THREADS_PER_SR_MAX: Final = 16
 # The limit for all partitions of one pool together. Threads are started on demand.
 _THREADS_MAX: Final = 1_024
+_ALL_PARTITIONS: Final = object()
 # How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
 _CANCEL_GRACE_PERIOD_S: Final = 1.0
-# A thread shortage counts as over when no call has been refused for this long.
-_SHORTAGE_ENDS_AFTER_S: Final = 30.0
 
 
 def is_thread_shortage(error: Exception) -> bool:
@@ -62,10 +58,9 @@ class PartitionedThreads:
     def reset(self) -> None:
         """Forget all threads and calls. A forked child must do so before it uses the pool.
 
-        The child inherits no threads, but the executor would still leave calls to the idle ones.
+        The child inherits no threads, but the pool would still leave calls to the idle ones.
         """
-        self._executor = ThreadPoolExecutor(_THREADS_MAX, self._name)
-        self._replace_at = math.inf
+        self._idle: list[ThreadPoolExecutor] = []
         self._slots = WeakValueDictionary[Hashable, asyncio.Semaphore]()
 
     async def run(self, partition: Hashable, call: Callable[[*Ts], T], *arguments: *Ts) -> T:
@@ -82,43 +77,35 @@ class PartitionedThreads:
         Raises:
             RuntimeError: The process cannot start another thread. The call never runs.
         """
-        slots = self._slots_of(partition)
+        loop = asyncio.get_running_loop()
+        with ExitStack() as acquired:
+            for slots in (self._slots_of(partition), self._slots_of(_ALL_PARTITIONS)):
+                await slots.acquire()
+                acquired.callback(slots.release)
+            executor = self._take_executor()
+            # An executor that cannot start its thread is discarded, together with the queued call.
+            future = loop.run_in_executor(executor, call, *arguments)
+            held = acquired.pop_all()
 
         def release(done: asyncio.Future[T]) -> None:
-            slots.release()
+            held.close()
             if not done.cancelled():
+                self._idle.append(executor)
                 done.exception()  # Otherwise asyncio logs the error of an abandoned call.
 
-        def call_unless_refused() -> T:
-            with submitting:
-                if is_refused:
-                    raise CancelledError
-            return call(*arguments)
-
-        await slots.acquire()
-        if time.monotonic() >= self._replace_at:
-            self._replace_executor()
-        is_refused, loop = False, asyncio.get_running_loop()
-        with (submitting := RLock()):
-            try:
-                future = loop.run_in_executor(self._executor, call_unless_refused)
-            except RuntimeError:
-                # The executor has already queued the call, and its next idle thread would run it.
-                is_refused, self._replace_at = True, time.monotonic() + _SHORTAGE_ENDS_AFTER_S
-                slots.release()
-                raise
         future.add_done_callback(release)
         return future
 
-    def _replace_executor(self) -> None:
-        """Use a new executor if it can start a thread. The old one completes its calls.
+    def _take_executor(self) -> ThreadPoolExecutor:
+        """Return an idle or new executor, which has a single thread.
 
-        Python 3.11 counts each refused call as an idle thread, and then starts too few threads.
+        A shared executor of Python 3.11 counts each refused call as an idle thread. After a thread
+        shortage, it would queue calls behind a hung call of another partition.
         """
-        with suppress_thread_shortage():
-            (executor := ThreadPoolExecutor(_THREADS_MAX, self._name)).submit(lambda: None)
-            self._executor.shutdown(wait=False)
-            self._executor, self._replace_at = executor, math.inf
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return ThreadPoolExecutor(1, self._name)
 
     def is_busy(self, partition: Hashable) -> bool:
         """Return whether another call of the partition would have to wait for a thread."""
@@ -126,7 +113,8 @@ class PartitionedThreads:
 
     def _slots_of(self, partition: Hashable) -> asyncio.Semaphore:
         key = asyncio.get_running_loop(), partition
-        return self._slots.setdefault(key, asyncio.Semaphore(self._threads_max))
+        limit = _THREADS_MAX if partition is _ALL_PARTITIONS else self._threads_max
+        return self._slots.setdefault(key, asyncio.Semaphore(limit))
 
 
 _sr_threads: Final = PartitionedThreads(THREADS_PER_SR_MAX, "sr")

@@ -62,10 +62,7 @@ async def test_a_process_that_starts_after_a_cancellation_is_killed() -> None:
     assert started[0].returncode == -signal.SIGKILL
 
 
-async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr("shared.process.threads._SHORTAGE_ENDS_AFTER_S", 0.0)
+async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage() -> None:
     threads, resumed = PartitionedThreads(1, "test"), threading.Event()
     for _ in range(20):
         with thread_shortage(), pytest.raises(RuntimeError):
@@ -77,10 +74,23 @@ async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage(
     assert await hung
 
 
-async def test_no_thread_is_given_up_while_a_shortage_may_last() -> None:
-    threads = PartitionedThreads(1, "test")
-    executor = threads._executor
-    with thread_shortage(), pytest.raises(RuntimeError):
-        await threads.run("vm", int)
-    await threads.run("vm", int)
-    assert threads._executor is executor
+async def test_existing_threads_remain_usable_during_a_shortage() -> None:
+    threads, resumed = PartitionedThreads(1, "test"), threading.Event()
+    hung = await threads.start("stalled", resumed.wait, 20.0)
+    with thread_shortage():
+        with pytest.raises(RuntimeError):
+            await threads.run("healthy", int)
+        resumed.set()
+        await hung
+        assert await threads.run("healthy", int, "1") == 1
+
+
+async def test_all_partitions_together_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("shared.process.threads._THREADS_MAX", 2)
+    threads, resumed = PartitionedThreads(1, "test"), threading.Event()
+    hung = [await threads.start(sr, resumed.wait, 20.0) for sr in ("first", "second")]
+    cancelled, waiting = (asyncio.create_task(threads.start("third", int, x)) for x in "12")
+    await asyncio.sleep(0)
+    assert cancelled.cancel(), "the call has started despite the limit"
+    resumed.set()
+    assert await asyncio.gather(*hung, await waiting) == [True, True, 2]
