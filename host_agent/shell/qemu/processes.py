@@ -149,8 +149,11 @@ def guest_images() -> list[Path]:
 def _open_files() -> dict[str, list[str]]:
     found: dict[str, list[str]] = {}
     for vm_uuid, process in find_guests().items():
-        with contextlib.suppress(OSError):  # The process has exited.
-            links = [os.readlink(link) for link in Path(f"/proc/{process}/fd").iterdir()]
+        with contextlib.suppress(*GONE_OR_HIDDEN):
+            links = []
+            for link in Path(f"/proc/{process}/fd").iterdir():
+                with contextlib.suppress(FileNotFoundError):  # The descriptor was closed meanwhile.
+                    links.append(os.readlink(link))
             found[vm_uuid] = [x for x in links if x.startswith("/") and not _IGNORED_PATHS.match(x)]
     return found
 

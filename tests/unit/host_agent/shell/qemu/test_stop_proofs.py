@@ -18,7 +18,7 @@ from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.ports.daemon import DaemonState
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu import pid_files
-from host_agent.shell.qemu.processes import signal_frozen_guests
+from host_agent.shell.qemu.processes import guest_mounts, signal_frozen_guests
 from host_agent.shell.qemu.stop_proofs import GuestFate, GuestProcesses
 from shared.xenapi.errors import OperationNotAllowed
 
@@ -207,3 +207,19 @@ def test_a_guest_is_not_overlooked_for_lack_of_file_descriptors(
     monkeypatch.setattr(Path, "read_bytes", read)
     with pytest.raises(OSError, match="Too many open files"):
         signal_frozen_guests(URI, 0, [host.vm])
+
+
+def test_a_guest_is_not_overlooked_because_it_has_just_closed_a_file(
+    host: FakeHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The agent would forget that it has reported the guest's storage as stalled."""
+
+    def list_with_closed_file(path: Path) -> Iterator[Path]:
+        yield from iterdir(path)
+        if path.name == "fd":
+            yield path / "999"
+
+    host.guest()
+    iterdir = Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", list_with_closed_file)
+    assert host.vm in guest_mounts()
