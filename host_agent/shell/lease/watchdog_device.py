@@ -113,7 +113,9 @@ class DeviceFeeder:
             with contextlib.suppress(OSError):
                 self.timeout_s = device.set_timeout(requested_s)
             if self.timeout_s <= max(requested_s, timeout_s):
-                return
+                break
+        if self.timeout_s != timeout_s:
+            self.log_unsupported(timeout_s)
 
     def release_refused(self) -> None:
         """Try to disarm the unusable device, if there is one. Repeat this while `refused` is set."""
@@ -187,6 +189,10 @@ class DeviceFeeder:
             else:
                 rejected_s = middle_s
         is_accepted(accepted_s)
+        self.log_unsupported(timeout_s)
+
+    def log_unsupported(self, timeout_s: int) -> None:
+        """Log that the device uses another timeout than the requested one."""
         self.log(
             f"the device does not support a timeout of {timeout_s} s; using {self.timeout_s} s"
         )

@@ -112,13 +112,18 @@ def test_a_takeover_does_not_postpone_a_reset_by_a_whole_timeout(
     assert device.timeout_s == 69
 
 
-@pytest.mark.parametrize(("step_s", "least_s", "expected_s"), [(2, 1, 2), (5, 1, 5), (1, 4, 4)])
+@pytest.mark.parametrize(
+    ("step_s", "least_s", "expected_s"), [(2, 1, 2), (5, 1, 5), (1, 4, 4), (1, 10, 10)]
+)
 def test_a_takeover_uses_the_nearest_timeout_that_the_driver_supports(
     step_s: int, least_s: int, expected_s: int
 ) -> None:
     device, watchdog = FakeDevice(step_s=step_s, least_s=least_s), feeder(3.0)
+    lines: list[str] = []
+    watchdog.log = lines.append
     assert watchdog.arm(device, 10) == ""
     assert device.timeout_s == watchdog.timeout_s == expected_s
+    assert lines == [f"the device does not support a timeout of 3 s; using {expected_s} s"]
 
 
 def test_the_device_is_fed_only_while_its_reset_would_come_in_time(
