@@ -92,13 +92,24 @@ def test_an_unreadable_backup_is_named_and_kept_and_affects_no_other_vm(
     assert (select_backup(store, "web"), store.listing().problems) == (old, [])
 
 
-def test_the_newest_backup_is_the_last_one_made_even_if_it_is_unreadable(store: Store) -> None:
-    add(store, WEB, DAYS[4], 1)
+@pytest.mark.parametrize("kind", DAMAGE)
+def test_the_newest_backup_is_the_last_one_made_even_if_it_is_unreadable(
+    store: Store, kind: str
+) -> None:
+    first = add(store, WEB, DAYS[4], 1)
     last = add(store, WEB, DAYS[0], 2)
     assert select_backup(store, "web") == last
-    (store.path(last) / DESCRIPTION).unlink()
+    DAMAGE[kind](store.path(last) / DESCRIPTION)
     with pytest.raises(OperationError, match=last.made):
         select_backup(store, "web")
+    for time_prefix in (first.made, first.made[:10]):
+        assert select_backup(store, "web", time_prefix) == first
+
+
+def test_an_unreadable_backup_with_a_lower_number_does_not_block_a_restore(store: Store) -> None:
+    old, new = (add(store, WEB, DAYS[number], number + 1) for number in range(2))
+    (store.path(old) / DESCRIPTION).unlink()
+    assert select_backup(store, "web") == new
 
 
 def test_backups_of_older_versions_are_ordered_by_their_credible_timestamps(store: Store) -> None:

@@ -13,7 +13,7 @@ from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.listing import Item, Listing
+from vmpool.backup.store.listing import Item, Listing, Problem
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.run import copy_vm
@@ -245,7 +245,13 @@ def select_backup(
     """
     listing = target.listing()
     item = select_item(listing, vm, time_prefix, target.name)
-    for stray in listing.strays:
+    # An earlier timestamp does not prove that an item is older: the clock may have been set back.
+    unordered = (
+        Problem(text=x.error, vm=x.vm)
+        for x in listing.items
+        if item.sequence and x.has_unknown_position and x.made.startswith(time_prefix)
+    )
+    for stray in (*listing.strays, *unordered):
         if stray.vm == item.vm and item.made != time_prefix:
             raise BackupError(
                 f"{stray.text}. It may be a newer backup; --restore-point {item.made} ignores it"

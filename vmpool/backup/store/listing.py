@@ -39,6 +39,11 @@ class Item:
     unverified: Backup | None = None
     is_pinned: bool = False
 
+    @property
+    def has_unknown_position(self) -> bool:
+        """Whether neither the description nor a sequence number can be read."""
+        return self.backup is None and not self.sequence
+
     def require_description(self, *, force: bool = False) -> Backup:
         """Return the backup's description. `force` accepts one with a wrong checksum.
 
