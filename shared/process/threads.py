@@ -26,7 +26,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 THREADS_PER_SR_MAX: Final = 16
-# The limit for all partitions of one pool together. Threads are started on demand.
+# The limit for all partitions of one pool, per event loop. Threads are started on demand.
 _THREADS_MAX: Final = 1_024
 _ALL_PARTITIONS: Final = object()
 # How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
