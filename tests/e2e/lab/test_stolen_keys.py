@@ -63,6 +63,7 @@ pytestmark = [
 PAGE: Final = ROOT / "docs/explanation/security.md"
 TABLE: Final = re.compile(r"(?<=test_stolen_keys\.py -->\n)(?:\|.*\n)*")
 ANSWER_S_MAX: Final = 5.0
+REPORT_ATTEMPTS: Final = 3
 REPLICA: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
 
 
@@ -209,8 +210,12 @@ def writes_log(pool: Attacked, key: Key) -> bool:
 
 
 def reports(pool: Attacked, key: Key, host: str = "") -> bool:
-    subject = pool.topics.reports(host or key.owner)
-    return answered(pool, key, subject, encode(ReportBatch(reports=()))) is not None
+    """Return whether the leader acknowledges a report for `host`, or else for the key's owner.
+
+    The report is resent, because the leader ignores it while it handles one from the real agent.
+    """
+    subject, batch = pool.topics.reports(host or key.owner), encode(ReportBatch(reports=()))
+    return any(answered(pool, key, subject, batch) is not None for _ in range(REPORT_ATTEMPTS))
 
 
 def asks_for_console(pool: Attacked, key: Key) -> bool:

@@ -11,11 +11,14 @@ import subprocess
 import sys
 import tarfile
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from host_agent.core.domains.hardware_xml import FREE_PORTS
+from shared.messaging.bus import BusUnavailable
+from shared.messaging.rate_limit import PERIOD_S
 from shared.messaging.topics import Topics
 from shared.protocol.codec import encode
 from shared.protocol.messages import LeaseRequest
@@ -30,7 +33,7 @@ from tests.support.cli import (
     reset_sigint,
     vmpool,
 )
-from tests.support.pool import RunningPool, running_pool, until
+from tests.support.pool import WAIT_TIMEOUT_S, RunningPool, running_pool, until
 from tests.support.vms import vm_record
 from vmpool.cli.completion import SOURCES
 from vmpool.client.errors import ApiError
@@ -267,8 +270,16 @@ async def test_a_host_that_asks_to_join_is_shown_with_the_command_that_admits_it
 ) -> None:
     stranger = "5fa7b0c2-0000-4000-8000-000000000001"
     request = LeaseRequest(host=stranger, journal="j", epoch=1, protocol=PROTOCOL_VERSION)
-    async with log_connection(locate_log(str(pool.data), None), "a stranger") as bus:
-        await bus.request(Topics("vmpool").lease(stranger), encode(request), timeout_s=60.0)
+    async with (
+        asyncio.timeout(WAIT_TIMEOUT_S),
+        log_connection(locate_log(str(pool.data), None), "a stranger") as bus,
+    ):
+        # Resend as an agent does: other hosts' requests can use up the rate-limited subscription.
+        while True:
+            with suppress(BusUnavailable):
+                await bus.request(Topics("vmpool").lease(stranger), encode(request), timeout_s=10.0)
+                break
+            await asyncio.sleep(PERIOD_S)
     advice = f"Add its host with `vmpool host add {stranger}`"
     for words in (("host", "list"), ("status",)):
         done = await asyncio.to_thread(vmpool, pool, *words)
