@@ -1,1 +1,1 @@
-import"./chunk-KSLOKXSY.js";
+import"./chunk-ST6WIU33.js";

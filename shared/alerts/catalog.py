@@ -812,7 +812,7 @@ VM_BACKUP_ITEM_SKIPPED: Final = _BACKUPS.notice(
     "VM_BACKUP_ITEM_SKIPPED",
     WARNING,
     "An item in a backup target could not be read or deleted, a busy target has delayed a prune "
-    "for days, or a VM's newest backup has disappeared.",
+    "for days, a target has backups of another pool, or a VM's newest backup has disappeared.",
     remedy="See "
     "[damaged and unreadable items](../how-to/back-up-vms.md#damaged-and-unreadable-items).",
     link=Link.BACKUPS,

@@ -39,6 +39,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         unreadable: Whether its description is unreadable, so that its dependencies are unknown.
         stored: The bytes that its own images occupy in the target; 0 if unknown.
         quiescence: Whether the guest's file systems were quiesced, or why not.
+        foreign: Whether another pool or schedule owns it, so that this schedule only reads it.
     """
 
     made: str
@@ -50,6 +51,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     unreadable: bool = False
     stored: Annotated[int, Meta(ge=0)] = 0
     quiescence: Quiescence = Quiescence.UNKNOWN
+    foreign: bool = False
 
     @property
     def moment(self) -> datetime:
@@ -120,7 +122,7 @@ def expired_restore_points(
 
     Retention keeps pinned backups, unreadable backups and all that precede an unreadable backup. A
     damaged backup does not displace an intact one, and nothing is deleted unless an intact one
-    remains.
+    remains. Foreign backups are neither deleted nor counted.
 
     Args:
         points: All restore points of one VM in one target, oldest first.
@@ -130,6 +132,7 @@ def expired_restore_points(
             backups that it would keep if a recent, unusually long interval between two backups had
             been a jump.
     """
+    points = [point for point in points if not point.foreign]
     intact = [point for point in points if not point.damage]
     if not intact:
         return []

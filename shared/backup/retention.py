@@ -1,7 +1,7 @@
 """Retention rules for backups and replicas: keep the last N, plus hourly to monthly ones."""
 
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from operator import itemgetter
@@ -59,6 +59,12 @@ class Retention:
                 newest_by_period.setdefault(period(moment), index)
             retained.update(list(newest_by_period.values())[:count])
         return retained
+
+
+def retention_of(schedule: Mapping[str, str]) -> Retention:
+    """Return the retention in the settings of a backup schedule, as the API returns them."""
+    periods = ("hourly", "daily", "weekly", "monthly")
+    return Retention(**{name: int(schedule[f"keep_{name}"]) for name in periods})
 
 
 def _longest_ordered(dated: Sequence[tuple[int, datetime]]) -> list[tuple[int, datetime]]:

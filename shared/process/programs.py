@@ -7,6 +7,7 @@ from typing import Any, Final
 
 from shared.process.launcher_client import Argv, spawn
 
+CLONE_NEWUTS: Final = 0x0400_0000
 PR_SET_PDEATHSIG: Final = 1
 
 _libc = ctypes.CDLL(None)
@@ -63,3 +64,9 @@ def run_for_error(argv: Argv, *, timeout_s: float, **options: Any) -> str:
 def die_with_parent(number: signal.Signals = signal.SIGKILL) -> None:
     """Ask the kernel to send this process a signal when its parent dies. Call this in the child."""
     _libc.prctl(PR_SET_PDEATHSIG, number)
+
+
+def set_private_hostname(name: bytes) -> None:
+    """Give only this process another host name, if it has the privilege. Call this in the child."""
+    if _libc.unshare(CLONE_NEWUTS) == 0:
+        _libc.sethostname(name, len(name))

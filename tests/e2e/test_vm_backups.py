@@ -33,10 +33,12 @@ from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.operations import back_up, back_up_each
+from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.store import directory as store_module
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.backup.transfer import run
 from vmpool.cli.backup import schedule as schedule_command
@@ -490,6 +492,61 @@ def test_the_pool_orders_backups_without_the_clock_and_isolates_an_unreadable_on
     vmpool(pool, "vm", "destroy", other, "--yes")
 
 
+@pytest.mark.parametrize("was_recorded", [True, False])
+def test_an_unavailable_directory_stays_the_newest_backup_after_a_backward_clock_step(
+    client: PoolClient, xenapi: Any, tmp_path: Path, *, was_recorded: bool
+) -> None:
+    (own,), store = xenapi.pool.get_all(), Store(tmp_path / "backups")
+    store.initialize()
+    backed_up = BackedUpVm(store, writer=Owner(xenapi.pool.get_uuid(own)))
+    backed_up.back_up({1: 1})
+    xenapi.pool.set_backup_schedule(own, {"target": store.name})
+    until(lambda: not xenapi.task.get_jobs(), what="the scan has finished")
+    backed_up.clock_error = timedelta(days=-9)
+    last, records = backed_up.back_up({2: 2}), PoolRecords(client, store, "")
+    if was_recorded:
+        records.update()
+    store.path(last).symlink_to(store.path(last).rename(tmp_path / "unavailable"))
+    records.update()
+    _, chosen = select_in_pool(client, backed_up.uuid, "", "")
+    xenapi.pool.set_backup_schedule(own, {})
+    assert chosen == last.made
+
+
+def test_a_schedule_only_reads_the_backups_of_another_pool_until_it_takes_the_store_over(
+    pool: RunningPool, client: PoolClient, xenapi: Any, vm: str, tmp_path: Path
+) -> None:
+    (own,), store = xenapi.pool.get_all(), Store(tmp_path)
+    store.initialize()
+    in_old_pool = BackedUpVm(store, xenapi.VM.get_uuid(vm), "kept", writer=Owner("old-pool", ""))
+    old = [in_old_pool.back_up({number: 1}) for number in range(2)]
+    retention = ("--time", "00:00", "--keep-daily", "1", "--keep-weekly", "0")
+    created = vmpool(pool, "backup", "schedule", "--to", store.name, *retention)
+    assert "another pool" in " ".join(created.stderr.split())
+    xenapi.pool.set_backup_schedule(own, {"time": ""})
+    xenapi.VM_backup.run([vm])
+    worker = BackupWorker(target_of(pool), client, store)
+    prune = partial(worker._prune, xenapi.pool.get_backup_schedule(own))
+
+    prune()
+    vmpool(pool, "backup", "prune", "--keep-daily", "1", "--from", store.name)
+    refused = vmpool(
+        pool, "backup", "destroy", "kept", "--restore-point", old[0].made, "-y", code=1
+    )
+    assert "take-over" in refused.stderr
+    assert [x["foreign"] for x in json_output(pool, "backup", "list")] == [True, True, False]
+    assert store.backups()[:2] == old
+    (alert,) = (x for x in xenapi.message.get_all_records().items() if "take-over" in x[1]["body"])
+    xenapi.message.destroy(alert[0])
+
+    unconfirmed = vmpool(pool, "backup", "take-over", code=1)
+    assert "delete up to 2 backups" in " ".join(unconfirmed.stderr.split())
+    vmpool(pool, "backup", "take-over", "--yes")
+    prune()
+    assert [x.writer for x in store.backups()] == [Owner(xenapi.pool.get_uuid(own), "")]
+    xenapi.pool.set_backup_schedule(own, {})
+
+
 def test_a_vm_that_a_dead_machine_has_restored_is_not_restored_again(
     pool: RunningPool, client: PoolClient, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
@@ -646,7 +703,7 @@ def test_a_schedule_asks_before_it_prunes_a_target_that_only_the_pool_reads(
     sr = xenapi.SR.get_record(own["default_SR"])
     store = Store(Path(xenapi.PBD.get_device_config(sr["PBDs"][0])["location"], "old"))
     store.initialize()
-    backed_up = BackedUpVm(store)
+    backed_up = BackedUpVm(store, writer=Owner(own["uuid"]))
     for value in range(1, 4):
         backed_up.back_up({0: value})
     time = f"{datetime.now(UTC) + timedelta(hours=12):%H:%M}"

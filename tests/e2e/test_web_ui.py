@@ -36,6 +36,7 @@ from tests.support.pool import RunningPool, running_pool, until
 from tests.support.secure_boot import old_variables
 from tests.support.small_package import small_package
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.ownership import Owner
 
 pytestmark = needs_browser
 
@@ -652,7 +653,7 @@ def test_a_schedule_asks_before_it_prunes_the_backups_in_a_new_target(
 ) -> None:
     (pool,), store = xenapi.pool.get_all(), Store(tmp_path)
     store.initialize()
-    backed_up = BackedUpVm(store)
+    backed_up = BackedUpVm(store, writer=Owner(xenapi.pool.get_uuid(pool)))
     for value in range(1, 4):
         backed_up.back_up({0: value}, full=True)
     page.get_by_role("link", name="Backups", exact=True).click()

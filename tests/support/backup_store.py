@@ -20,6 +20,8 @@ from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.image_content import Content
 from vmpool.backup.store.images import set_backing_image
+from vmpool.backup.store.layout import read_takeover
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.store.qcow2_tables import data_range, open_tables
 from vmpool.backup.store.recording import find_bases, record_checksums
 
@@ -40,6 +42,7 @@ class BackedUpVm:
     name: str = "db1"
     compression: BackupCompression = BackupCompression.NONE
     clock_error: timedelta = timedelta()
+    writer: Owner = Owner("")
     history: list[tuple[Backup, Pattern]] = field(default_factory=list)
 
     def back_up(self, writes: Mapping[int, int], *, size: int = SIZE, full: bool = False) -> Backup:
@@ -64,8 +67,12 @@ class BackedUpVm:
             sequence=number,
             record={"memory_static_max": "1073741824", "other_config": {}},
             disks=(disk,),
+            pool=self.writer.pool,
+            schedule=self.writer.schedule,
+            generation=read_takeover(store.directory).number,
         )
         last = next(reversed(store.listing(self.uuid).items), None)
+        full = full or bool(last and self.writer.conflicts_with(last.owner))
         bases, _ = find_bases(store.directory / self.uuid, None if full else last, backup)
         base, entries = bases.get(disk.snapshot), dict[str, DiskChecksums]()
         with store.draft_directory(self.uuid, backup.made) as draft:

@@ -75,6 +75,7 @@ _BACKUP_PHRASES: Final = {
     BackupAction.DELETE: ("delete", "deleted", "{backup} of {vms}"),
     BackupAction.SCRUB: ("scrub", "scrubbed", "the backups of {vms}"),
     BackupAction.CHECK: ("check", "checked", "the backup target {path}"),
+    BackupAction.TAKE_OVER: ("take over", "took over", "the backups in a schedule's store"),
 }
 
 

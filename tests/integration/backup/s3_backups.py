@@ -12,6 +12,7 @@ from tests.support.backup_store import SIZE, Pattern, blocks_of, export_qcow2
 from vmpool.backup.store.checksums import write_manifest
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.image_chains import ImageRef
 from vmpool.client.transfers import Sink
@@ -48,6 +49,7 @@ class VmOnS3:
     bucket: Bucket
     uuid: str = VM
     name: str = "db1"
+    writer: Owner = Owner("")
     history: list[tuple[Backup, Pattern]] = field(default_factory=list)
 
     def back_up(self, writes: Mapping[int, int], *, size: int = SIZE) -> Backup:
@@ -64,6 +66,8 @@ class VmOnS3:
         pattern = {**(self.history[-1][1] if self.history else {}), **writes}
         pattern = {x: value for x, value in pattern.items() if value and x * BLOCK_BYTES < size}
         disk = Disk(vdi="disk", name="disk", size=size, snapshot=f"snapshot-{number}")
+        listed = self.bucket.listing(self.uuid).items
+        items = [item for item in listed if not self.writer.conflicts_with(item.owner)]
         backup = Backup(
             format=FORMAT_WITH_CHECKSUMS,
             vm=self.uuid,
@@ -72,8 +76,10 @@ class VmOnS3:
             sequence=number,
             record={"other_config": {}},
             disks=(disk,),
+            pool=self.writer.pool,
+            schedule=self.writer.schedule,
+            generation=self.bucket.takeover.number,
         )
-        items = self.bucket.listing(self.uuid).items
         base = self.bucket.find_bases(items[-1], [disk])[0].get(disk.vdi) if items else None
         # The pool has only the snapshot of the previous backup.
         is_incremental = bool(

@@ -10,11 +10,13 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from typer.testing import CliRunner
 
 from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store.description import DESCRIPTION, Backup
 from vmpool.backup.store.directory import IDENTITY_COPY_FILE, IDENTITY_FILE, IncompletePrune, Store
 from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX
+from vmpool.cli.backup.command import app
 from vmpool.client.errors import OperationError
 
 WEB: Final = "0e6f3a52-6c1f-4a53-8f0e-6f5a5d1d9f10"
@@ -104,6 +106,14 @@ def test_the_newest_backup_is_the_last_one_made_even_if_it_is_unreadable(
         select_backup(store, "web")
     for time_prefix in (first.made, first.made[:10]):
         assert select_backup(store, "web", time_prefix) == first
+
+
+def test_an_older_backup_is_not_pinned_in_place_of_an_unreadable_directory(store: Store) -> None:
+    add(store, WEB, DAYS[4], 1)
+    link_directory(store.path(last := add(store, WEB, DAYS[0], 2)) / DESCRIPTION)
+    result = CliRunner().invoke(app, ["pin", "web", "--from", store.name])
+    assert last.made in str(result.exception)
+    assert not any(item.is_pinned for item in store.listing().items)
 
 
 def test_an_unreadable_backup_with_a_lower_number_does_not_block_a_restore(store: Store) -> None:

@@ -157,7 +157,7 @@ def fake_pool(alerts: list[dict[str, str]]) -> Mock:
             alerts.append(fields | {"timestamp": now, "status": "active"})
         if method == "message.get_all_records_where":
             return dict(enumerate(alerts))
-        return ["pool"] if method == "pool.get_all" else {}
+        return {"pool.get_all": ["pool"], "pool.get_uuid": ""}.get(method, {})
 
     return Mock(call=call)
 
@@ -216,6 +216,8 @@ class FakeRestic:
 
     def run(self, name: str, command: str, *options: str, **how: Any) -> tuple[str, str]:
         self.commands.append(command)
+        if command == "list":
+            return "", ""
         if command == "restore" or "--read-data" in options:
             action, self.while_reading = self.while_reading, list
             action()

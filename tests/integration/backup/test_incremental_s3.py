@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,7 +30,7 @@ from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.space import NoSpace
-from vmpool.backup.targets import image_chains, image_streams, restic
+from vmpool.backup.targets import image_chains, image_streams, observations, restic
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.image_chains import Layer
 from vmpool.backup.targets.restic import run_restic
@@ -153,16 +154,17 @@ def test_a_prune_deletes_exactly_the_images_that_no_remaining_backup_needs(
 
 @pytest.mark.nightly
 def test_a_prune_on_another_machine_spares_a_running_backup_or_makes_it_fail(
-    vm: VmOnS3, tmp_path: Path
+    vm: VmOnS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = Bucket(vm.bucket.name, tmp_path / "other")
     first = vm.back_up({1: 1})
-    running, image = vm.send_image({2: 2}, year=2099)
+    running, image = vm.send_image({2: 2})
     other.remove([first])
     vm.publish(running, image)
     assert vm.restored_blocks(running) == vm.expected_blocks(running)
 
     abandoned, image = vm.send_image({3: 3})
+    monkeypatch.setattr(observations, "UPLOAD_GRACE_PERIOD", timedelta())
     other.listing()
     other.remove([])
     assert image_count(vm) == 2

@@ -221,6 +221,7 @@ function PointSelect({ row }: { row: Row }) {
           {each.record.schedule && ` · ${each.record.schedule}`}
           {each.damage && " · damaged"}
           {each.isPinned && " · pinned"}
+          {each.isForeign && " · other owner"}
         </option>
       ))}
     </select>
@@ -373,6 +374,8 @@ export function backupActions(row: Row): ObjectAction[] {
   const isLatest = made === restorePointsOf(row.uuid).find((each) => each.record === record)?.made;
   const pin = point.isPinned ? "Unpin" : "Pin";
   const blocker = permissionError("VM_backup.restore");
+  const changeBlocker =
+    blocker || (point.isForeign ? "Another pool or schedule owns this backup." : "");
   return offered<ObjectAction>([
     { label: "Restore", icon: "backup", blocker, run: () => restore(row, point) },
     backUpAction,
@@ -394,7 +397,7 @@ export function backupActions(row: Row): ObjectAction[] {
     {
       label: `${pin} backup`,
       icon: "pin",
-      blocker,
+      blocker: changeBlocker,
       hint: "A pinned backup is exempt from retention.",
       run: () =>
         runAndReport(
@@ -408,10 +411,26 @@ export function backupActions(row: Row): ObjectAction[] {
       label: "Delete backup…",
       icon: "delete",
       style: "danger",
-      blocker,
+      blocker: changeBlocker,
       run: () => remove(name, point),
     },
+    point.isForeign && {
+      label: "Take over store…",
+      icon: "backup",
+      style: "danger",
+      blocker: permissionError("VM_backup.take_over"),
+      run: () => takeOver(record.schedule),
+    },
   ]);
+}
+
+async function takeOver(schedule: string): Promise<void> {
+  const title = "Take over backup store";
+  const detail =
+    `The ${schedule ? `schedule ${schedule}` : "unnamed schedule"} will own the backups of all VMs in its store, ` +
+    "including those of other pools. Its next scheduled run deletes the backups that its retention does not keep.";
+  if (await showDialog({ title, detail, confirmLabel: "Take over", isDestructive: true }))
+    await runAndReport(title, "VM_backup.take_over", schedule);
 }
 
 async function remove(name: string, { made, record }: RestorePoint): Promise<void> {

@@ -30,6 +30,8 @@ export interface RestorePoint {
   sequence: number;
   damage: string;
   isPinned: boolean;
+  /** Whether another pool or schedule owns the backup, so that this schedule only reads it. */
+  isForeign: boolean;
   hasChecksums: boolean;
   quiescence: string;
   /** The bytes that the backup's own images occupy, or 0 if that is unknown. */
@@ -45,6 +47,7 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
           sequence = "0",
           damage = "",
           pinned,
+          foreign,
           checksums,
           stored = "0",
           quiescence = "unknown",
@@ -55,6 +58,7 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
           sequence: Number(sequence),
           damage,
           isPinned: !!pinned,
+          isForeign: !!foreign,
           hasChecksums: !!checksums,
           quiescence,
           stored: Number(stored),

@@ -16,7 +16,7 @@ from typing import Final
 from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
-from shared.backup.retention import Retention
+from shared.backup.retention import retention_of
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import CHECK, CHECK_SECRETS, SCAN, BackupTargetJob
@@ -37,10 +37,11 @@ from vmpool.backup.jobs.task_progress import StepProgress, TaskProgress
 from vmpool.backup.restore.verify import BootCriteria, remove_job_objects
 from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
-from vmpool.backup.store.description import Backup
+from vmpool.backup.store.description import Backup, select_untested
 from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
 from vmpool.backup.store.listing import Problem
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
+from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
 from vmpool.backup.targets.shares import share_and_location
@@ -48,6 +49,7 @@ from vmpool.backup.targets.states import (
     PRUNE_DELAY_MAX,
     deletable_backups,
     expired_backups,
+    list_with_owners,
     overdue_backups,
 )
 from vmpool.backup.targets.target import BackupTarget, resolve_target
@@ -62,6 +64,8 @@ from vmpool.client.settings import Target
 from vmpool.client.tables import NO_SNAPSHOTS
 
 SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
+# The other jobs of a schedule wait for its scan, so a scan leaves most older backups to the prune.
+SCAN_IDENTIFY_TIMEOUT_S: Final = 10.0
 
 
 def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
@@ -107,6 +111,10 @@ class BackupWorker:
         if not self._records.fetch():
             self.target.initialize()
         self._records.update()
+        if isinstance(self.target, Bucket) and self.target.identify_owners(
+            timeout_s=SCAN_IDENTIFY_TIMEOUT_S
+        ):
+            self._records.update()
 
     @property
     def _records(self) -> PoolRecords:
@@ -133,6 +141,7 @@ class BackupWorker:
             "unpin": self._pin,
             "delete": self._delete,
             "scrub": self._scrub,
+            "take_over": self._take_over,
         }
         try:
             return actions[job.action](job)
@@ -203,7 +212,8 @@ class BackupWorker:
                         f"{self.target.name} was copied to {repository}.",
                     )
         if job.is_scheduled:
-            self._boot_test(progress, self.target.untested_backups()[: int(schedule["verify"])])
+            untested = select_untested(self.target.listing().owned_by(self._records.owner).backups)
+            self._boot_test(progress, untested[: int(schedule["verify"])])
         attempts.finish("not backed up", SEE_ALERTS)
         return ""
 
@@ -236,6 +246,7 @@ class BackupWorker:
                     {ref: vms[ref]},
                     records.add,
                     task=job.id,
+                    schedule=self.schedule,
                     time_zone=job.time_zone,
                     compression=job.compression,
                 )
@@ -274,13 +285,13 @@ class BackupWorker:
     def _prune(self, schedule: dict[str, str]) -> None:
         """Delete the expired backups, given the schedule's settings, and update the pool's records.
 
-        Nothing is deleted while the pool has suspended retention after a clock jump. A failed
-        deletion raises an alert, and does not stop the backups. If the target is busy, the deletion
-        is postponed, with an alert only after PRUNE_DELAY_MAX.
+        Only the schedule's own backups are considered. Nothing is deleted while the pool has
+        suspended retention after a clock jump. A failed deletion raises an alert, and does not stop
+        the backups. If the target is busy, the deletion is postponed, with an alert only after
+        PRUNE_DELAY_MAX.
         """
-        periods = ("hourly", "daily", "weekly", "monthly")
-        retention = Retention(**{name: int(schedule[f"keep_{name}"]) for name in periods})
-        listing = self.target.listing()
+        retention, owner = retention_of(schedule), self._records.owner
+        listing = list_with_owners(self.target).owned_by(owner)
         expired = expired_backups(self.target, listing, retention, trusts_clock=True)
         expired = deletable_backups(self.target, listing, expired)
         self._records.report_unreadable()
@@ -290,7 +301,7 @@ class BackupWorker:
         postponed = set[str]()
         try:
             with wrap_os_error(self.target.name):
-                self.target.remove(expired)
+                self.target.remove(expired, owner)
         except TargetBusy:
             postponed = {item.vm for item in expired}
         except IncompletePrune as error:
@@ -416,18 +427,30 @@ class BackupWorker:
         Backups that no longer exist are ignored. The result for the task is always "".
 
         Raises:
+            BackupError: A backup is not the schedule's own.
             IncompletePrune: The deletion has failed for this VM. Problems of other VMs are ignored.
         """
         names = job.restore_point.split(",")
         # After a leader change, some of these backups may already have been deleted.
-        items = [item for item in self.target.listing(job.vms).items if item.made in names]
+        listing, owner = list_with_owners(self.target, job.vms), self._records.owner
+        items = [item for item in listing.owned_by(owner).items if item.made in names]
+        if others := [x.made for x in listing.items if x.made in names and x not in items]:
+            raise BackupError(
+                f"the backups {abbreviate(others)} in {self.target.name} were not deleted, because"
+                f" they may belong to another pool or schedule. {TAKEOVER_ADVICE}"
+            )
         try:
-            retry_while_busy(partial(self.target.remove, items))
+            retry_while_busy(partial(self.target.remove, items, owner))
         except IncompletePrune as error:
             if vm_problems := [problem for problem in error.problems if problem.vm == job.vms]:
                 raise IncompletePrune(vm_problems) from error
         finally:
             self._records.update(job.vms, deleted=names)
+        return ""
+
+    def _take_over(self, _job: BackupTargetJob) -> str:
+        retry_while_busy(partial(self.target.take_over, self._records.owner))
+        self._records.update()
         return ""
 
     def _scrub(self, job: BackupTargetJob) -> str:

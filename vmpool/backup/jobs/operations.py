@@ -37,6 +37,7 @@ def back_up(
     target: BackupTarget,
     *,
     task: str = "",
+    schedule: str | None = None,
     time_zone: str = UTC_NAME,
     compression: BackupCompression = BackupCompression.NONE,
 ) -> Backup:
@@ -45,6 +46,7 @@ def back_up(
     Args:
         vm: The VM's reference.
         task: The UUID of the pool's task, to record in the backup.
+        schedule: The name of the schedule that owns the backup, if any.
         time_zone: The schedule's time zone, whose UTC offset is recorded in the backup.
         compression: The compression of the images, if the target is a directory.
 
@@ -55,6 +57,7 @@ def back_up(
     def attempt() -> Backup:
         writer = target.create_writer(client, progress)
         writer.task, writer.time_zone, writer.compression = task, time_zone, compression
+        writer.schedule = schedule
         return copy_vm(client, progress, vm, writer)
 
     return retry_on_leader_change(client, attempt, progress.notify)
@@ -93,6 +96,7 @@ def back_up_each(
     on_created: Callable[[Backup], None],
     *,
     task: str = "",
+    schedule: str | None = None,
     time_zone: str = UTC_NAME,
     compression: BackupCompression = BackupCompression.NONE,
 ) -> None:
@@ -104,6 +108,7 @@ def back_up_each(
         vms: The records of the VMs, by reference.
         on_created: Called with each completed backup.
         task: The UUID of the pool's task, to record in the backups.
+        schedule: The name of the schedule that owns the backups, if any.
         time_zone: The schedule's time zone, whose UTC offset is recorded in the backups.
         compression: The compression of the images, if the target is a directory.
     """
@@ -116,6 +121,7 @@ def back_up_each(
                 ref,
                 target,
                 task=task,
+                schedule=schedule,
                 time_zone=time_zone,
                 compression=compression,
             )
@@ -244,7 +250,16 @@ def select_backup(
             backup is never selected instead.
     """
     listing = target.listing()
-    item = select_item(listing, vm, time_prefix, target.name)
+    item = select_newest_item(listing, vm, time_prefix, target.name)
+    for stray in listing.strays:
+        if not stray.vm:
+            (progress or BackgroundProgress()).notify(f"skipped: {stray.text}", Notice.WARNING)
+    return item.require_description(force=force)
+
+
+def select_newest_item(listing: Listing, vm: str, time_prefix: str, target_name: str) -> Item:
+    """Like `select_item`, but raise BackupError if a skipped or unreadable item may be newer."""
+    item = select_item(listing, vm, time_prefix, target_name)
     # An earlier timestamp does not prove that an item is older: the clock may have been set back.
     unordered = (
         Problem(text=x.error, vm=x.vm)
@@ -256,9 +271,7 @@ def select_backup(
             raise BackupError(
                 f"{stray.text}. It may be a newer backup; --restore-point {item.made} ignores it"
             )
-        if not stray.vm:
-            (progress or BackgroundProgress()).notify(f"skipped: {stray.text}", Notice.WARNING)
-    return item.require_description(force=force)
+    return item
 
 
 def select_item(listing: Listing, vm: str, time_prefix: str, target_name: str) -> Item:

@@ -17,19 +17,26 @@ from msgspec.structs import replace
 
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
-from shared.backup.restore_points import DAMAGE_CHARACTERS_MAX, RestorePoint, restore_points_of
+from shared.backup.restore_points import (
+    DAMAGE_CHARACTERS_MAX,
+    SEQUENCE_MAX,
+    RestorePoint,
+    restore_points_of,
+)
 from shared.limits.names import is_uuid
 from shared.xenapi.enums import AlertStatus, BackupState
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.store.damage import abbreviate, report_damage
 from vmpool.backup.store.description import Backup
-from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
+from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items, vm_name_of
+from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.alerts import create_alert
 from vmpool.client.api import VmBackupRecord, api
 from vmpool.client.errors import ApiError
+from vmpool.client.lookup import pool_uuid
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.retry import is_leader_unavailable
@@ -60,6 +67,11 @@ class PoolRecords:
     target: BackupTarget
     schedule: str
 
+    @property
+    def owner(self) -> Owner:
+        """The pool and the schedule, as the owner of backups. This queries the pool."""
+        return Owner(pool_uuid(self.client), self.schedule)
+
     def fetch(self, vm: str = "*") -> dict[str, VmBackupRecord]:
         """Return the schedule's records of all VMs, or of one, keyed by the VM's UUID."""
         field, value = ("schedule", self.schedule) if vm == "*" else ("VM_uuid", vm)
@@ -77,14 +89,17 @@ class PoolRecords:
         Raises:
             ClientError: The target is unreadable as a whole, or the pool is unreachable.
         """
+        owner = self.owner
         for _ in range(UPDATES_MAX):
             known, listing = self.fetch(vm), self.target.listing(vm)
+            if vm == "*" and (foreign := foreign_items(listing.items, owner)):
+                self._report_foreign(len(foreign), known.values())
             groups, problems, is_changed = listing.by_vm(), list(listing.strays), False
             for uuid in sorted({*known, *groups}):
                 record, vm_items = known.get(uuid, _EMPTY_RECORD), groups.get(uuid, [])
                 try:
                     vm_listing = Listing(tuple(vm_items), listing.strays)
-                    is_changed |= self._update_vm(uuid, record, vm_listing, deleted)
+                    is_changed |= self._update_vm(uuid, record, vm_listing, deleted, owner)
                 except ApiError as api_error:
                     if is_leader_unavailable(api_error):
                         raise
@@ -93,6 +108,15 @@ class PoolRecords:
             report_problems(self.client, problems)
             if not is_changed:
                 return
+
+    def _report_foreign(self, count: int, known: Iterable[VmBackupRecord]) -> None:
+        """Raise an alert about `count` backups of other owners, unless the pool knows any."""
+        if not any(point.foreign for record in known for point in restore_points_of(record)):
+            text = (
+                f"{self.target.name} contains backups of another pool or schedule ({count}), which"
+                f" retention does not delete. {TAKEOVER_ADVICE}"
+            )
+            report_problems(self.client, [Problem(text=text)])
 
     def update_if_changed(self, vm: str) -> None:
         """Like `update`, but list S3 again only if the VM's record differs from the last listing.
@@ -125,7 +149,12 @@ class PoolRecords:
             self.update(backup.vm)  # This raises an alert if the pool rejects the record.
 
     def _update_vm(
-        self, vm: str, record: VmBackupRecord, listing: Listing, deleted: Collection[str]
+        self,
+        vm: str,
+        record: VmBackupRecord,
+        listing: Listing,
+        deleted: Collection[str],
+        owner: Owner,
     ) -> bool:
         """Update the VM_backup `record` of the VM with this UUID, and return whether it changed.
 
@@ -142,11 +171,13 @@ class PoolRecords:
             )
         ]
         old = restore_points_of(record)
+        points = _complete_points(points, listing.items, old, owner)
         states = {item.made: _boot_state(item) for item in listing.items}
         missing = [
             x for x in old if x.made not in deleted and (not points or x.order > points[-1].order)
         ]
-        if missing := [point for point in missing if point.made not in states]:
+        # The owner of a foreign backup may delete it at any time.
+        if missing := [x for x in missing if x.made not in states and not x.foreign]:
             points += self._handle_missing(vm, name, missing, listing.strays)
         states = {
             point.made: states.get(point.made, BackupState.UNTESTED.value) for point in points
@@ -209,6 +240,30 @@ class PoolRecords:
         text = f"the newest backup of {name}, {missing[-1].made}, has disappeared from {self.target.name}"
         report_problems(self.client, [Problem(text=text, vm=vm)])
         return []
+
+
+def _complete_points(
+    points: Sequence[RestorePoint], items: Sequence[Item], old: Sequence[RestorePoint], owner: Owner
+) -> list[RestorePoint]:
+    """Return the restore points of one VM's `items` with `foreign` set, the oldest first.
+
+    The timestamp of an item with an unknown position does not order it, because the clock may have
+    been set back. Such an item keeps its position in `old`, the pool's record. If it is not there,
+    it counts as the newest, so that no client takes an older backup for the newest.
+    """
+    foreign = {item.made for item in foreign_items(items, owner)}
+    unordered = {item.made for item in items if item.has_unknown_position}
+    known = {point.made: point.sequence for point in old}
+    newest = min(max((x.sequence for x in (*points, *old)), default=0) + 1, SEQUENCE_MAX)
+    completed = (
+        replace(
+            x,
+            foreign=x.made in foreign,
+            sequence=known.get(x.made, newest) if x.made in unordered else x.sequence,
+        )
+        for x in points
+    )
+    return sorted(completed, key=lambda point: point.order)
 
 
 def _boot_state(item: Item) -> str:

@@ -10,6 +10,7 @@ from msgspec import Meta, Struct
 from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.transfer.snapshots import Snapshot, json_fields
 from vmpool.client.api import api
 from vmpool.client.lookup import pool_uuid
@@ -68,6 +69,8 @@ class Backup(Struct, frozen=True, kw_only=True):
         utc_offset_s: The UTC offset of the schedule's time zone at the creation time. Retention
             uses it to determine the backup's day.
         pool: The UUID of the VM's pool.
+        schedule: The name of the schedule that created the backup, or None if none is recorded.
+        generation: The number of the store's last takeover at the creation time (ownership.py).
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM had no TPM.
         quiescence: Whether the guest's file systems were quiesced, or why not.
         proof: The last boot test that passed, if any. Use `passed_test` for the current result.
@@ -83,6 +86,8 @@ class Backup(Struct, frozen=True, kw_only=True):
     task: str = ""
     utc_offset_s: Annotated[int, Meta(gt=-DAY_S, lt=DAY_S)] = 0
     pool: str = ""
+    schedule: str | None = None
+    generation: Annotated[int, Meta(ge=0, le=SEQUENCE_MAX)] = 0
     disks: tuple[Disk, ...] = ()
     vbds: tuple[dict[str, Any], ...] = ()
     vifs: tuple[dict[str, Any], ...] = ()
@@ -103,6 +108,11 @@ class Backup(Struct, frozen=True, kw_only=True):
     def passed_test(self) -> PassedBootTest | None:
         """The latest boot test if it passed; None if it failed or the backup was never tested."""
         return None if self.failed else self.proof
+
+    @property
+    def writer(self) -> Owner:
+        """The pool and the schedule that created the backup."""
+        return Owner(self.pool, self.schedule)
 
     @property
     def has_checksums(self) -> bool:

@@ -9,6 +9,7 @@ All state is therefore in the directory itself:
 
     README.txt                      how to restore without vmpool
     store.json, store.json.bak      the UUID that identifies the store to pools
+    takeover.*                      marker files that change the owner of backups (ownership.py)
     VM_UUID/2026-12-20T02-00-00Z/   one backup
         backup.json                 the VM's settings and devices
         DISK_UUID.qcow2             each disk's image, backed by that of the previous backup
@@ -89,8 +90,11 @@ from vmpool.backup.store.layout import (
     SEQUENCE,
     is_deleted,
     read_listing,
+    read_takeover,
+    takeover_file,
 )
 from vmpool.backup.store.listing import Item, Listing, Problem
+from vmpool.backup.store.ownership import Owner, Takeover, next_takeover
 from vmpool.backup.store.recording import Base, find_bases, record_checksums
 from vmpool.backup.store.space import guard_download
 from vmpool.backup.transfer.parallel import MonitorFactory
@@ -583,14 +587,25 @@ class Store:
                 marker.touch(exist_ok=False)
             fsync_path(marker.parent)
 
-    def remove(self, backups: Sequence[Backup | Item]) -> None:
+    def take_over(self, owner: Owner) -> None:
+        """Make `owner` the owner of all existing backups.
+
+        Raises:
+            OperationError: A prune is running, or the store is not writable.
+        """
+        with self.read_lock(), wrap_os_error(f"{self.directory} cannot be taken over"):
+            generations = (backup.generation for backup in self.backups())
+            takeover = next_takeover(owner, read_takeover(self.directory), generations)
+            write_atomically(self.directory / takeover_file(takeover), b"")
+
+    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
         """Delete backups, and merge the data that later backups need into those backups.
 
         This method also performs garbage collection, even if `backups` is empty: it completes
         interrupted deletions, and removes the scratch directories of dead processes. The store's
         helper VMs are stopped first. A VM is skipped if it is being scrubbed, or if one of its
         backups in `backups` is pinned. A backup that cannot be deleted safely is retained (see
-        prune.py).
+        prune.py). With `owner`, the backups of other owners are retained too.
 
         Raises:
             TargetBusy: Another process is reading or writing the store.
@@ -619,7 +634,7 @@ class Store:
                     problems.append(Problem(text=text, vm=vm, is_postponed=True))
                     continue
                 with collect_errors(vm):
-                    prunings[vm] = self._delete(vm, {x.made for x in backups if x.vm == vm})
+                    prunings[vm] = self._delete(vm, {x.made for x in backups if x.vm == vm}, owner)
             # Merges need space, so they follow all deletions.
             for vm, pruning in prunings.items():
                 with collect_errors(vm):
@@ -630,7 +645,7 @@ class Store:
         if problems:
             raise IncompletePrune(problems)
 
-    def _delete(self, vm: str, names: set[str]) -> "Pruning":
+    def _delete(self, vm: str, names: set[str], owner: Owner | None) -> "Pruning":
         """Delete the named backups of one VM. The caller must call `merge` on the result.
 
         Raises:
@@ -642,10 +657,12 @@ class Store:
         listing = self.listing(vm)
         if listing.strays:
             raise BackupError(listing.strays[0].text)
+        # The store may have been taken over since the caller chose the backups.
+        foreign = {x.made for x in listing.items} - {x.made for x in listing.owned_by(owner).items}
         for item in listing.items:
             if item.made in names and item.is_pinned:
                 raise BackupError(f"{item.made} is pinned: run `vmpool backup unpin` first")
-        pruning = Pruning(self.directory / vm, names)
+        pruning = Pruning(self.directory / vm, names - foreign, foreign)
         pruning.delete()
         return pruning
 
@@ -661,6 +678,8 @@ class DirectoryWriter:
     mode = Mode.INCREMENTAL
     # The UUID of the pool's task that creates the backup.
     task = ""
+    # The name of the schedule that creates the backup, if any.
+    schedule: str | None = None
     # The time zone of the schedule that creates the backup.
     time_zone = UTC_NAME
     # Ignored for S3, where restic compresses the data.
@@ -700,12 +719,27 @@ class DirectoryWriter:
             self._next_sequence_number(vm, earlier),
         )
         offset_s = utc_offset_s(backup.created_at, self.time_zone)
-        self._backup = msgspec.structs.replace(backup, task=self.task, utc_offset_s=offset_s)
+        self._backup = msgspec.structs.replace(
+            backup,
+            task=self.task,
+            utc_offset_s=offset_s,
+            schedule=self.schedule,
+            generation=self._last_takeover().number,
+        )
         self._draft = cleanup.enter_context(store.draft_directory(vm, self._backup.made))
-        last = earlier[-1] if earlier else None
-        self._bases, damage = find_bases(store.directory / vm, last, self._backup)
+        self._bases, damage = find_bases(
+            store.directory / vm, self._last_own(earlier), self._backup
+        )
         self._images = {disk.snapshot: self._draft / disk.file for disk in self._backup.disks}
         self._report_damaged_base(damage)
+
+    def _last_takeover(self) -> Takeover:
+        return read_takeover(self._store.directory)
+
+    def _last_own(self, earlier: Sequence[Item]) -> Item | None:
+        """Return the VM's last backup that may be the writer's. No chain spans two owners."""
+        writer = self._backup.writer
+        return next((x for x in reversed(earlier) if not writer.conflicts_with(x.owner)), None)
 
     def _report_damaged_base(self, damage: Sequence[Damage]) -> None:
         """Warn and raise an alert if there is damage that forces a full backup."""

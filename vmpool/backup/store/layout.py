@@ -6,11 +6,15 @@ names matter, so they remain valid if the description is damaged:
     sequence-N    the backup's position among the backups of its VM
     pinned        the backup is protected from deletion
     deleted.json  the former description of a backup whose deletion has begun
+
+The store's own directory has a marker file for each takeover (ownership.py):
+
+    takeover.N.POOL_UUID[.schedule-NAME]
 """
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +26,7 @@ from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name, is_safe_name
 from vmpool.backup.store.file_io import read_file
 from vmpool.backup.store.listing import Item, Listing, Problem, build_listing
+from vmpool.backup.store.ownership import Owner, Takeover, current_owner, last_takeover
 from vmpool.client.errors import wrap_os_error
 
 DRAFT_SUFFIX: Final = ".part"
@@ -31,6 +36,7 @@ DELETED: Final = "deleted.json"
 # A description includes the state of the VM's TPM.
 DESCRIPTION_BYTES_MAX: Final = 32 << 20
 _SEQUENCE: Final = re.compile(SEQUENCE.format(r"(\d{1,15})"), re.ASCII)
+_TAKEOVER: Final = re.compile(r"takeover\.(\d{1,16})\.([\w-]+)(?:\.schedule-([\w-]*))?", re.ASCII)
 
 
 def read_listing(store: Path, vm: str = "*") -> Listing:
@@ -41,16 +47,40 @@ def read_listing(store: Path, vm: str = "*") -> Listing:
     Raises:
         OperationError: The store's own directory is unreadable.
     """
-    with wrap_os_error(f"{store} cannot be read"):
-        names = sorted(
-            name for name in os.listdir(store) if vm in {"*", name} and is_safe_name(name)
-        )
-    found = [each for name in names for each in _read_vm(store / name)]
+    entries = _list_store(store)
+    takeover = _parse_takeover(entries)
+    names = sorted(name for name in entries if vm in {"*", name} and is_safe_name(name))
+    found = [each for name in names for each in _read_vm(store / name, takeover)]
     items = (each for each in found if isinstance(each, Item))
     return build_listing(items, (each for each in found if isinstance(each, Problem)))
 
 
-def _read_vm(directory: Path) -> Iterator[Item | Problem]:
+def read_takeover(store: Path) -> Takeover:
+    """Return the last takeover of a store.
+
+    Raises:
+        OperationError: The store's own directory is unreadable.
+    """
+    return _parse_takeover(_list_store(store))
+
+
+def takeover_file(takeover: Takeover) -> str:
+    """Return the name of a takeover's marker file."""
+    name, schedule = f"takeover.{takeover.number}.{takeover.owner.pool}", takeover.owner.schedule
+    return name if schedule is None else f"{name}.schedule-{schedule}"
+
+
+def _parse_takeover(entries: Iterable[str]) -> Takeover:
+    matches = filter(None, map(_TAKEOVER.fullmatch, entries))
+    return last_takeover(Takeover(min(int(x[1]), SEQUENCE_MAX), Owner(x[2], x[3])) for x in matches)
+
+
+def _list_store(store: Path) -> list[str]:
+    with wrap_os_error(f"{store} cannot be read"):
+        return os.listdir(store)
+
+
+def _read_vm(directory: Path, takeover: Takeover) -> Iterator[Item | Problem]:
     """Yield the backups in a VM's directory, and problems such as a misnamed backup.
 
     Deleted backups, drafts and unrelated entries are skipped silently. A directory that links to
@@ -71,7 +101,7 @@ def _read_vm(directory: Path) -> Iterator[Item | Problem]:
         path = directory / name
         if is_backup_name(name):
             if not is_deleted(path):
-                yield _read_item(path)
+                yield _read_item(path, takeover)
         elif not name.endswith(DRAFT_SUFFIX) and os.path.lexists(path / DESCRIPTION):
             text = f"{path} is not named like a backup: restore its name, or move it elsewhere"
             yield Problem(text=text, vm=vm)
@@ -89,7 +119,7 @@ def is_deleted(directory: Path) -> bool:
     return DELETED in names and DESCRIPTION not in names and not directory.is_symlink()
 
 
-def _read_item(directory: Path) -> Item:
+def _read_item(directory: Path, takeover: Takeover) -> Item:
     """Return the listing entry for a backup's directory, even if the backup is unreadable."""
     vm, made = directory.parent.name, directory.name
     names, backup, problem = list[str](), None, ""
@@ -118,6 +148,7 @@ def _read_item(directory: Path) -> Item:
         error=problem,
         unverified=unverified,
         is_pinned=PINNED in names,
+        owner=current_owner(backup.writer, backup.generation, takeover) if backup else None,
     )
 
 

@@ -8,7 +8,7 @@ The backups of a VM are ordered by their sequence numbers, which do not depend o
 backup without a number, which an earlier build has written, is positioned by its timestamp.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -16,6 +16,7 @@ from shared.backup.restore_points import CLOCK_TOLERANCE
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.description import Backup
+from vmpool.backup.store.ownership import Owner
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,6 +30,7 @@ class Item:
         backup: The description, or None if it is unreadable or damaged.
         error: The reason why `backup` is None.
         unverified: A description that can be parsed but does not match its checksum.
+        owner: The pool and schedule whose retention applies, or None if they are unknown.
     """
 
     vm: str
@@ -38,6 +40,7 @@ class Item:
     error: str = ""
     unverified: Backup | None = None
     is_pinned: bool = False
+    owner: Owner | None = None
 
     @property
     def has_unknown_position(self) -> bool:
@@ -103,6 +106,29 @@ class Listing:
     def by_vm(self) -> dict[str, list[Item]]:
         """Return the items of each VM, keyed by the VM's UUID."""
         return _by_vm(self.items)
+
+    def owned_by(self, owner: Owner | None) -> "Listing":
+        """Return the listing that the retention of `owner` applies to; everything for None.
+
+        It includes the unreadable items without a known owner, which retention never deletes.
+        """
+        if owner is None:
+            return self
+        foreign = {(x.vm, x.made) for x in foreign_items(self.items, owner)}
+        known = (x for x in self.items if x.owner or x.backup is None)
+        return Listing(tuple(x for x in known if (x.vm, x.made) not in foreign), self.strays)
+
+
+def foreign_items(items: Sequence[Item], owner: Owner) -> list[Item]:
+    """Return the items that are known to belong to another pool or schedule than `owner`.
+
+    A backup without a schedule belongs to its pool's schedule for this store. If `items` shows that
+    another schedule of that pool uses the store too, such a backup belongs to neither.
+    """
+    others = {x.owner for x in items if x.owner and owner.conflicts_with(x.owner)}
+    if any(other.pool == owner.pool for other in others):
+        others.add(Owner(owner.pool))
+    return [item for item in items if item.owner in others]
 
 
 def build_listing(items: Iterable[Item], strays: Iterable[Problem] = ()) -> Listing:

@@ -54,15 +54,19 @@ MERGE_MARKER_SUFFIX: Final = ".merging"
 class Pruning:
     """Deletes the backups with the given `names` from a VM's directory.
 
-    Call `delete` first, and then `merge`.
+    Call `delete` first, and then `merge`. `foreign` names the backups of other owners. They do not
+    count as remaining intact backups, because their owners may delete them at any time.
 
     Attributes:
         skipped: Messages about the backups that were retained, and the merges that were not
             possible.
     """
 
-    def __init__(self, directory: Path, names: Collection[str]) -> None:
+    def __init__(
+        self, directory: Path, names: Collection[str], foreign: Iterable[str] = ()
+    ) -> None:
         self._inventory = take_inventory(directory)
+        self._own = self._inventory.points.keys() - foreign
         self._to_delete = {made for made in names if made in self._inventory.points}
         self._protected: set[Path] = set()
         self.skipped: list[str] = []
@@ -136,7 +140,7 @@ class Pruning:
         inventory = self._inventory
         affected, visible = _affected_points(inventory.damage()), dict(inventory.visible_damage())
         doubtful = (self._to_delete & affected) - visible.keys()
-        if not doubtful or inventory.points.keys() - affected - self._to_delete:
+        if not doubtful or self._own - affected - self._to_delete:
             return
         found = list(Verifier(inventory).verify_points(inventory.points))
         store_results(inventory, found)
@@ -223,14 +227,14 @@ class Pruning:
         """
         inventory, used = self._inventory, self._used_images()
         intact = self._to_delete - _affected_points(damage)
-        remaining = [made for made in inventory.points if made not in self._to_delete]
+        remaining = self._own - self._to_delete
         # The merges verify a backup only if none of its disks is new.
         merged = ({bool(self._deleted_below(x)) for x in inventory.points[y]} for y in remaining)
         is_merged = all(used.issuperset(inventory.points[made]) for made in intact)
         if not (remaining and intact) or (is_merged and {True, False} not in merged):
             return []
         found: list[tuple[str, Damage]] = []
-        for made in sorted(set(remaining) - _affected_points(damage), reverse=True):
+        for made in sorted(remaining - _affected_points(damage), reverse=True):
             point_damage = list(Verifier(inventory).verify_points([made]))
             if not point_damage:
                 break

@@ -4,7 +4,8 @@ The image of each disk is streamed into a restic snapshot of its own (image_stre
 depend on earlier images (image_chains.py). The backup itself is one more restic snapshot, of a
 store (store/directory.py) that contains only its description. Its tags identify the VM, the
 creation time and the images, so one request lists all backups and their dependencies. Later restic
-snapshots, called *annotations*, record boot tests, pins, damage and verifications.
+snapshots, called *annotations*, record boot tests, pins, damage and verifications. A takeover
+(store/ownership.py) is an empty snapshot too.
 
 In a backup of an earlier build, the store also contains full images. Such a backup is downloaded
 completely before it is read.
@@ -42,6 +43,7 @@ from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.damage import Damage, DamagedBackup, describe_damage, group_damage
 from vmpool.backup.store.description import (
+    DESCRIPTION,
     Backup,
     Disk,
     is_backup_name,
@@ -58,6 +60,14 @@ from vmpool.backup.store.directory import (
 )
 from vmpool.backup.store.listing import Item, Listing, Problem, build_listing, vm_name_of
 from vmpool.backup.store.locks import wait_for_lock
+from vmpool.backup.store.ownership import (
+    NO_TAKEOVER,
+    Owner,
+    Takeover,
+    current_owner,
+    last_takeover,
+    next_takeover,
+)
 from vmpool.backup.store.space import claim_directory
 from vmpool.backup.targets.image_chains import (
     Image,
@@ -69,9 +79,11 @@ from vmpool.backup.targets.image_chains import (
     image_file,
     increments_after_full,
     resolve_chain,
+    unfinished_images,
     unused_images,
 )
 from vmpool.backup.targets.image_streams import MISSING, DamagedImage, upload_image, verify_image
+from vmpool.backup.targets.observations import abandoned_images, read_pools, write_pools
 from vmpool.backup.targets.restic import (
     REASON_CHARACTERS_MAX,
     NoRepository,
@@ -79,6 +91,7 @@ from vmpool.backup.targets.restic import (
     Stalled,
     add_snapshot,
     download_limit_option,
+    remove_stale_locks,
     retry_while_locked,
     run_restic,
 )
@@ -90,9 +103,12 @@ from vmpool.backup.targets.tags import (
     KEY,
     OWNER_TAGS,
     PIN,
+    TAKEOVER,
     VERIFIED,
     ResticSnapshot,
     backup_from_tags,
+    decode_owner,
+    encode_owner,
     encode_tags,
     numeric_tag,
     snapshot_options,
@@ -195,7 +211,12 @@ class Bucket:
         self._snapshots: dict[tuple[str, str], ResticSnapshot] = {}
         # The names of the backups in `_snapshots`, by VM.
         self._names: dict[str, set[str]] = {}
+        # Backups with the same name as one in `_snapshots`, which another pool may have written.
+        self._namesakes: list[ResticSnapshot] = []
         self._images: dict[str, Image] = {}
+        self.takeover = NO_TAKEOVER
+        # The pools of the backups whose tags name none, by `_chain_key`.
+        self._pools = read_pools(self.directory)
         # By VM, and by the name of a backup or the key of an image.
         self._annotations: dict[tuple[str, str], list[ResticSnapshot]] = {}
         self._has_strays = self._shares_listing = False
@@ -294,6 +315,7 @@ class Bucket:
             for short in sorted({*_UNREADABLE.findall("".join(warnings))})
         ]
         self._snapshots, self._names, self._images, self._annotations = {}, {}, {}, {}
+        self._namesakes, self.takeover = [], NO_TAKEOVER
         for each in msgspec.json.decode(listed, type=list[ResticSnapshot] | None) or []:
             try:
                 self._remember(each)
@@ -335,12 +357,17 @@ class Bucket:
             KeyError, ValueError: Its tags are invalid.
         """
         tags = snapshot.tag_values
+        if TAKEOVER in tags and (owner := decode_owner(tags)):
+            takeover = Takeover(numeric_tag(tags, TAKEOVER), owner)
+            self.takeover = last_takeover((self.takeover, takeover))
         vm = next((tags[key] for key in OWNER_TAGS if key in tags), None)
         if vm is None:
             return
         if not (is_safe_name(vm) and is_backup_name(made := tags["made"])):
             raise ValueError("invalid name")
         if "vm" in tags:
+            if (vm, made) in self._snapshots:
+                self._namesakes.append(self._snapshots[vm, made])
             self._snapshots[vm, made] = snapshot
             self._names.setdefault(vm, set()).add(made)
         elif IMAGE not in tags:
@@ -353,6 +380,8 @@ class Bucket:
                 made=made,
                 sequence=numeric_tag(tags, "sequence"),
                 base=decode_ref(tags["base"]) if "base" in tags else None,
+                writer=decode_owner(tags),
+                generation=numeric_tag(tags, "generation"),
             )
 
     def chains(self, backup: Backup | Item) -> dict[str, list[Layer]]:
@@ -390,7 +419,55 @@ class Bucket:
             backup=backup,
             error=problem,
             is_pinned=self._last_annotation(PIN, vm, made).get("pinned") == "true",
+            owner=self._owner_of(snapshot),
         )
+
+    def _owner_of(self, snapshot: ResticSnapshot) -> Owner | None:
+        """Return a backup's owner, or None if `identify_owners` has yet to read it."""
+        tags = snapshot.tag_values
+        writer = decode_owner(tags)
+        if writer is None and (key := self._chain_key(snapshot)) in self._pools:
+            writer = Owner(self._pools[key])
+        return current_owner(writer, numeric_tag(tags, "generation"), self.takeover)
+
+    def _chain_key(self, snapshot: ResticSnapshot) -> str:
+        """Return the key of the full image below a backup's first disk, or else the snapshot's ID.
+
+        Backups with the same key are from the same pool, because an incremental image needs the
+        working snapshot of its base.
+        """
+        tops = snapshot.top_images
+        return resolve_chain(tops[min(tops)], self._images)[-1].ref.key if tops else snapshot.id
+
+    def identify_owners(self, vm: str = "*", *, timeout_s: float) -> bool:
+        """Read the pools of the last listing's backups of version 0.2.0, and return if any is new.
+
+        Only their descriptions name the pool. One description is downloaded for each chain, and the
+        result is kept on this machine. No download starts after `timeout_s`. A backup whose
+        description cannot be read stays without an owner.
+        """
+        deadline, count = time.monotonic() + timeout_s, len(self._pools)
+        for (backup_vm, made), snapshot in self._snapshots.items():
+            if time.monotonic() > deadline:
+                break
+            if vm in {"*", backup_vm} and self._owner_of(snapshot) is None:
+                path = f"/{backup_vm}/{made}/{DESCRIPTION}"
+                with suppress(ResticFailed, ValueError, msgspec.DecodeError):
+                    content = run_restic(self.name, "dump", "--no-lock", snapshot.id, path)
+                    backup = msgspec.json.decode(content, type=Backup)
+                    self._pools[self._chain_key(snapshot)] = backup.pool
+        if is_changed := len(self._pools) > count:
+            self._staging.initialize()
+            write_pools(self.directory, self._pools)
+        return is_changed
+
+    def take_over(self, owner: Owner) -> None:
+        """Make `owner` the owner of all existing backups and images."""
+        generations = [backup.generation for backup in self.backups()]
+        takeover = next_takeover(owner, self.takeover, generations)
+        tags = encode_tags({TAKEOVER: str(takeover.number)} | encode_owner(owner))
+        with self.staging_store() as store:
+            add_snapshot(self.name, store.directory, *snapshot_options(tags))
 
     def _last_annotation(self, kind: str, vm: str, subject: str) -> dict[str, str]:
         """Return the tags of the latest annotation of this kind, or an empty dictionary.
@@ -704,7 +781,7 @@ class Bucket:
         """
         base = previous if is_incremental else None
         values = {IMAGE: backup.vm, "made": backup.made, "sequence": str(backup.sequence)}
-        values |= {"base": base.encode()} if base else {}
+        values |= _writer_tags(backup) | ({"base": base.encode()} if base else {})
 
         def attempt() -> ImageRef:
             key = secrets.token_hex(16)
@@ -754,6 +831,7 @@ class Bucket:
             "size": str(sum(disk.size for disk in backup.disks)),
             "stored": str(store.bytes_used(backup) + sum(x.length for x in images.values())),
         }
+        values |= _writer_tags(backup)
         values |= {f"{DISK_PREFIX}{vdi}": top.encode() for vdi, top in images.items()}
         tags = encode_tags(values)
         add_snapshot(self.name, store.directory, *snapshot_options(tags))
@@ -816,7 +894,7 @@ class Bucket:
         tags = encode_tags({BOOT_TESTED: backup.vm, "made": backup.made} | values)
         add_snapshot(self.name, store.directory, "--exclude", "*.qcow2", *snapshot_options(tags))
 
-    def remove(self, backups: Sequence[Backup | Item]) -> None:
+    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
         """Delete backups, and run restic's garbage collection to free the data that they used.
 
         The leftovers of killed processes in the staging directory are deleted too. The images that no
@@ -824,6 +902,7 @@ class Bucket:
         empty and the last listing has no such image, the repository is not contacted. A remaining
         backup of each VM may first be downloaded, to verify that it is intact. Stale restic locks are
         removed before the deletion. During a `check`, the data is left for a later call to free.
+        With `owner`, the backups and images of other owners are neither deleted nor relied on.
 
         Raises:
             TargetBusy: Another process has locked the repository, or reads it on this machine.
@@ -833,33 +912,33 @@ class Bucket:
         self._staging.initialize()
         with suppress(TargetBusy):
             self._staging.remove(())
-        if not backups and not self._unused_images(self._newest_sequences()):
+        if not backups and not self._unused_images(self._deletable_images(owner)):
             return
         names = {(backup.vm, backup.made) for backup in backups}
-        problems = self._verify_survivors(names)
+        problems = self._verify_survivors(names, owner)
         with self._staging.snapshots_lock(fcntl.LOCK_EX):
-            # A backup may have been pinned since the caller chose it.
-            listed = self.listing(waits=False).items
+            # A backup may have been pinned or taken over since the caller chose it.
+            listed = self.listing(waits=False).owned_by(owner).items
             for vm in filter(self._staging.is_being_scrubbed, sorted({vm for vm, _ in names})):
                 text = f"backups of {vm} in {self.name} are being scrubbed: delete them later"
                 problems.append(Problem(text=text, vm=vm, is_postponed=True))
             skipped = {problem.vm for problem in problems}
             items = [x for x in listed if (x.vm, x.made) in names and x.vm not in skipped]
-            self._delete([(item.vm, item.made) for item in items if not item.is_pinned])
+            self._delete([(item.vm, item.made) for item in items if not item.is_pinned], owner)
         advice = "is pinned: run `vmpool backup unpin` first"
         problems += [Problem(text=f"{x.made} {advice}", vm=x.vm) for x in items if x.is_pinned]
         if problems:
             raise IncompletePrune(problems)
 
-    def _delete(self, backups: Sequence[tuple[str, str]]) -> None:
+    def _delete(self, backups: Sequence[tuple[str, str]], owner: Owner | None) -> None:
         """Delete the backups with these VM UUIDs and names, then the unused images and data."""
-        newest = self._newest_sequences()
-        if not backups and not self._unused_images(newest):
+        deletable = self._deletable_images(owner)
+        if not backups and not self._unused_images(deletable):
             return
-        run_restic(self.name, "unlock")
+        remove_stale_locks(self.name)
         self._forget([self._snapshots[key].id for key in backups], backups)
         self.listing(waits=False)
-        images = self._unused_images(newest)
+        images = self._unused_images(deletable)
         self._forget([image.id for image in images], [(image.vm, image.key) for image in images])
         if not self._staging.is_being_scrubbed(_ALL_VMS):
             run_restic(self.name, "prune", "--cleanup-cache", waits=False)
@@ -872,25 +951,44 @@ class Bucket:
             run_restic(self.name, "forget", *batch, waits=False)
 
     def _image_users(self) -> Iterator[ImageUser]:
-        for (vm, _), snapshot in self._snapshots.items():
-            tops, sequence = snapshot.top_images, numeric_tag(snapshot.tag_values, "sequence")
+        for snapshot in (*self._snapshots.values(), *self._namesakes):
+            tops, tags = snapshot.top_images, snapshot.tag_values
             yield ImageUser(
-                vm=vm, sequence=sequence, tops=None if tops is None else (*tops.values(),)
+                vm=tags["vm"],
+                sequence=numeric_tag(tags, "sequence"),
+                tops=None if tops is None else (*tops.values(),),
+                writer=decode_owner(tags),
             )
 
-    def _newest_sequences(self) -> dict[str, int]:
-        """Return the sequence number of each VM's newest backup in the last listing."""
-        return dict(sorted((user.vm, user.sequence) for user in self._image_users()))
+    def _deletable_images(self, owner: Owner | None) -> set[str]:
+        """Return the keys of the last listing's images that `owner` may delete once they are unused.
 
-    def _unused_images(self, newest: Mapping[str, int]) -> list[Image]:
+        The images of running backups and of other owners are excluded. An image of version 0.2.0
+        names no pool, and counts as the owner's if the owner has a backup of its VM.
+        """
+        unfinished = unfinished_images(self._images, self._image_users())
+        unfinished -= abandoned_images(self.directory, unfinished, datetime.now(UTC))
+        keys = self._images.keys() - unfinished
+        if owner is None:
+            return keys
+        backup_owners = ((vm, self._owner_of(x)) for (vm, _), x in self._snapshots.items())
+        own_vms = {vm for vm, other in backup_owners if other and not owner.conflicts_with(other)}
+
+        def is_own(image: Image) -> bool:
+            other = current_owner(image.writer, image.generation, self.takeover)
+            return not owner.conflicts_with(other) if other else image.vm in own_vms
+
+        return {key for key in keys if is_own(self._images[key])}
+
+    def _unused_images(self, deletable: set[str]) -> list[Image]:
         """Return the images that may be deleted. An unreadable snapshot may need any image."""
         if self._has_strays:
             return []
-        return unused_images(
-            self._images, self._image_users(), newest=newest, now=datetime.now(UTC)
-        )
+        return unused_images(self._images, self._image_users(), deletable=deletable)
 
-    def _verify_survivors(self, to_delete: set[tuple[str, str]]) -> list[Problem]:
+    def _verify_survivors(
+        self, to_delete: set[tuple[str, str]], owner: Owner | None
+    ) -> list[Problem]:
         """Check that deleting `to_delete` leaves an intact backup of each VM that retains any.
 
         A backup is read back only if no verified one remains, or if restic's structural check
@@ -898,12 +996,13 @@ class Bucket:
 
         Args:
             to_delete: The backups to delete, as (VM UUID, backup name).
+            owner: The owner whose backups count, or None for all backups.
 
         Returns:
             A problem for each VM that may lose its last intact backup, and one for a failed check.
         """
         survivors = {}
-        for vm, items in self.listing(waits=False).by_vm().items():
+        for vm, items in self.listing(waits=False).owned_by(owner).by_vm().items():
             remaining = [x for x in items if (vm, x.made) not in to_delete]
             if remaining and any(x not in remaining and not self._is_damaged(x) for x in items):
                 survivors[vm] = remaining
@@ -987,11 +1086,14 @@ class BucketWriter(DirectoryWriter):
         while f"{datetime.now(UTC):{RESTORE_POINT_FORMAT}}" in names:
             time.sleep(NAME_RETRY_DELAY_S)
         super().begin(snapshot, cleanup)
-        disks = self._backup.disks
-        bases, damage = self._bucket.find_bases(self._earlier[-1], disks) if names else ({}, [])
+        disks, last = self._backup.disks, self._last_own(self._earlier)
+        bases, damage = self._bucket.find_bases(last, disks) if last else ({}, [])
         self._disks = {disk.snapshot: disk for disk in disks}
         self._previous = {disk.snapshot: bases[disk.vdi] for disk in disks if disk.vdi in bases}
         self._report_damaged_base(damage)
+
+    def _last_takeover(self) -> Takeover:
+        return self._bucket.takeover
 
     def _next_sequence_number(self, vm: str, earlier: Sequence[Item]) -> int:
         return super()._next_sequence_number(vm, [*earlier, *self._earlier])
@@ -1025,6 +1127,10 @@ class BucketWriter(DirectoryWriter):
         self._bucket.upload(self._store, backup, images)
         self._bucket.verify_new_backup(backup)
         return backup
+
+
+def _writer_tags(backup: Backup) -> dict[str, str]:
+    return encode_owner(backup.writer) | {"generation": str(backup.generation)}
 
 
 def _image_damage(ref: ImageRef, reason: str) -> Damage:

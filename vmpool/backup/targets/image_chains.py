@@ -9,19 +9,20 @@ Safety:
   detects a truncated or replaced image.
 - An image is deleted only if no backup can depend on it. If a backup's chain cannot be followed to
   its end, all earlier images of the VM are retained.
+- An image without a backup may belong to a backup that is being written. It is retained until its
+  writer has completed a later backup of the VM, or until it is abandoned (observations.py).
 """
 
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 from typing import Final
 
 import msgspec
 from msgspec import Struct
 
-from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.description import Disk, is_backup_name, is_safe_name
+from vmpool.backup.store.ownership import Owner
 
 # Every 30th backup of a disk is a full one.
 FULL_INTERVAL: Final = 30
@@ -32,8 +33,6 @@ CHAIN_IMAGES_MAX: Final = FIRST_INCREMENTS_MIN + FULL_INTERVAL
 # A restore downloads the whole chain. A chain ends when its incremental images are this many times
 # as large as the disk.
 INCREMENTS_FACTOR_MAX: Final = 2
-# How long an image without a backup is assumed to belong to a backup that is still being written.
-UPLOAD_GRACE_PERIOD: Final = timedelta(days=7)
 
 
 class ImageRef(Struct, frozen=True, kw_only=True, array_like=True):
@@ -93,7 +92,8 @@ def decode_ref(value: str) -> ImageRef:
 class Image:
     """The restic snapshot `id` of an image, which may be incomplete if nothing refers to it.
 
-    `made` and `sequence` identify the backup that has written the image.
+    `made`, `sequence`, `writer` and `generation` are those of the backup that has written the
+    image. Version 0.2.0 has recorded no writer.
     """
 
     id: str
@@ -102,6 +102,8 @@ class Image:
     made: str
     sequence: int
     base: ImageRef | None
+    writer: Owner | None = None
+    generation: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,25 +156,35 @@ class ImageUser:
     vm: str
     sequence: int
     tops: tuple[ImageRef, ...] | None
+    writer: Owner | None = None
+
+
+def unfinished_images(images: Mapping[str, Image], users: Iterable[ImageUser]) -> set[str]:
+    """Return the keys of the images that may belong to backups that are being written.
+
+    No backup in `users` refers to these images, and their writer has no later backup of the VM.
+    """
+    newest: dict[tuple[str, Owner | None], int] = {}
+    unused = set(images)
+    for user in users:
+        newest[user.vm, user.writer] = max(user.sequence, newest.get((user.vm, user.writer), 0))
+        unused -= {x.ref.key for top in user.tops or () for x in resolve_chain(top, images)}
+    candidates = (images[key] for key in unused)
+    return {x.key for x in candidates if x.sequence > newest.get((x.vm, x.writer), 0)}
 
 
 def unused_images(
-    images: Mapping[str, Image],
-    users: Iterable[ImageUser],
-    *,
-    newest: Mapping[str, int],
-    now: datetime,
+    images: Mapping[str, Image], users: Iterable[ImageUser], *, deletable: Collection[str]
 ) -> list[Image]:
     """Return the images that no backup needs, including the backups that are being written.
 
     Args:
         images: All images, by key.
         users: All backups that remain.
-        newest: For each VM, the sequence number of its newest complete backup, even if that has
-            just been deleted. Only a later image may belong to a backup that is being written.
+        deletable: The keys of the candidates. Any other image is treated as part of a backup that
+            is being written.
     """
-    cutoff = f"{now - UPLOAD_GRACE_PERIOD:{RESTORE_POINT_FORMAT}}"
-    pending = [x for x in images.values() if x.sequence > newest.get(x.vm, 0) and x.made > cutoff]
+    pending = [x for x in images.values() if x.key not in deletable]
     needed = {image.key for image in pending}
     writers = (ImageUser(vm=x.vm, sequence=x.sequence, tops=(x.base,)) for x in pending if x.base)
     # For each VM, the sequence number of the newest backup whose dependencies are unknown.

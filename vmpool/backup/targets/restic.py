@@ -16,6 +16,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
@@ -26,9 +27,10 @@ import msgspec
 from msgspec import Struct
 
 from host_agent.shell.images.space_claims import measure_space
-from shared.process.programs import die_with_parent
+from shared.process.programs import die_with_parent, set_private_hostname
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.store.directory import Store, TargetBusy
+from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
 
 T = TypeVar("T")
 
@@ -43,7 +45,7 @@ SIGNAL_CODES: Final = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 PASSWORD_VARIABLES: Final = ("RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND")
 LOCKED: Final = "already locked"
 LOCKED_CODE: Final = 11
-# restic considers the lock of a dead process stale after half an hour.
+# Longer than the lifetime of a dead machine's lock (restic_locks.py).
 LOCK_TIMEOUT_S: Final = 2_400.0
 LOCK_RETRY_DELAY_S: Final = 10.0
 # The time that restic gets to remove its lock when it is stopped.
@@ -117,8 +119,10 @@ def copy_store(store: Store, repository: str) -> None:
     Raises:
         BackupError: restic is not installed, or has failed.
     """
+    # `restic forget` counts the copies by host name and path, which two stores can have in common.
+    host = ("--host", f"vmpool-{store.identity}")
     # The names of lock files and temporary files begin with a dot.
-    add_snapshot(repository, store.directory, "--exclude", ".*", "--exclude", "*.part")
+    add_snapshot(repository, store.directory, *host, "--exclude", ".*", "--exclude", "*.part")
 
 
 def add_snapshot(repository: str, directory: Path, *options: str) -> None:
@@ -186,7 +190,27 @@ def retry_while_locked(repository: str, attempt: Callable[[], T]) -> T:
             if time.monotonic() > deadline:
                 raise
         time.sleep(LOCK_RETRY_DELAY_S)
-        # This removes only stale locks, whose processes have died.
+        remove_stale_locks(repository)
+
+
+def remove_stale_locks(repository: str) -> None:
+    """Remove the repository's locks if all of them are stale (see restic_locks.py).
+
+    restic cannot remove a single lock. Nothing is gained by removing some, because a held lock
+    still blocks a prune, and no lock can be acquired while a stale exclusive one exists.
+    """
+
+    def list_locks() -> set[str]:
+        return {*_run(repository, "list", "locks", "--no-lock")[0].split()}
+
+    locks = list_locks()
+    for lock in locks:
+        # restic does not remove an unreadable lock. A renewed lock is listed under a new ID.
+        with suppress(ResticFailed):
+            content, _ = _run(repository, "cat", "lock", lock, "--no-lock")
+            if not is_stale_lock(content, datetime.now(UTC)):
+                return
+    if locks and list_locks() <= locks:
         _run(repository, "unlock")
 
 
@@ -394,6 +418,8 @@ def open_restic(
     The caller writes the command's input if `writes` is set, and otherwise reads its output.
     `environment` contains additional variables. For the other parameters, see `run_restic`.
     """
+    # A password command may depend on the real host name.
+    hostname = "" if os.environ.get("RESTIC_PASSWORD_COMMAND") else unique_hostname()
     with (
         TemporaryFile() as errors,
         subprocess.Popen(
@@ -403,8 +429,7 @@ def open_restic(
             stdout=subprocess.DEVNULL if writes else subprocess.PIPE,
             stderr=errors,
             env={**os.environ, **(environment or {})},
-            # An orphan would be unsupervised, and could renew its lock forever.
-            preexec_fn=partial(die_with_parent, signal.SIGINT),  # noqa: PLW1509 - takes no lock
+            preexec_fn=partial(_prepare_child, hostname.encode()),  # noqa: PLW1509 - takes no lock
         ) as process,
     ):
         action = f"{RESTIC} {command}, {repository}"
@@ -412,6 +437,14 @@ def open_restic(
         restic = ResticProcess(action, process, errors=errors, timeout_s=timeout_s)
         with restic.supervised(check):
             yield restic
+
+
+def _prepare_child(hostname: bytes) -> None:
+    """Set up restic's process before it starts. An empty `hostname` keeps the machine's name."""
+    # An orphan would be unsupervised, and could renew its lock forever.
+    die_with_parent(signal.SIGINT)
+    if hostname:
+        set_private_hostname(hostname)
 
 
 def _join_messages(stderr: bytes) -> str:

@@ -20,6 +20,8 @@ from vmpool.backup.targets.target import BackupTarget
 
 # How long a busy target may delay the deletion of an expired backup without an alert.
 PRUNE_DELAY_MAX: Final = timedelta(days=2)
+# Limits the downloads that identify the owners of older backups on S3 before a deletion.
+IDENTIFY_TIMEOUT_S: Final = 600.0
 
 
 def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[RestorePoint]:
@@ -62,11 +64,20 @@ def items_with_restore_points(
     ]
 
 
+def list_with_owners(target: BackupTarget, vm: str = "*") -> Listing:
+    """Return a target's listing for a deletion, after identifying the owners that it lacks."""
+    listing = target.listing(vm)
+    if isinstance(target, Bucket) and target.identify_owners(vm, timeout_s=IDENTIFY_TIMEOUT_S):
+        return target.listing(vm)
+    return listing
+
+
 def expired_backups(
     target: BackupTarget, listing: Listing, retention: Retention, *, trusts_clock: bool
 ) -> list[Item]:
     """Return the backups of all VMs in `listing` that `retention` no longer retains.
 
+    `listing` must contain only the backups of the retention's owner (`Listing.owned_by`).
     `trusts_clock` is False if nothing else detects clock jumps. More backups are then retained
     after an unusually long interval; see `expired_restore_points`.
     """

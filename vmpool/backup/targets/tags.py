@@ -10,6 +10,7 @@ from msgspec import Struct
 from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.description import DAY_S, FORMAT, Backup, Disk, PassedBootTest
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.image_chains import ImageRef, decode_ref
 
 # The host name in all restic snapshots. It is constant, because any master may write them.
@@ -29,6 +30,8 @@ IMAGE: Final = "image"
 KEY: Final = "key"
 # A backup has a tag with this prefix and the UUID of each disk, which refers to the top image.
 DISK_PREFIX: Final = "disk-"
+# The tag of a snapshot that records a takeover. Its value is the takeover's number.
+TAKEOVER: Final = "takeover"
 OWNER_TAGS: Final = ("vm", IMAGE, BOOT_TESTED, PIN, DAMAGED, VERIFIED)
 
 
@@ -57,6 +60,16 @@ class ResticSnapshot(Struct, frozen=True):
 def encode_tags(values: dict[str, str]) -> tuple[str, ...]:
     """Return KEY=VALUE tags. The values are escaped, because commas separate tags."""
     return tuple(f"{key}={quote(value, safe=' :')}" for key, value in values.items())
+
+
+def encode_owner(owner: Owner) -> dict[str, str]:
+    """Return the tag values that name the writer of a backup or image, or a takeover's owner."""
+    return {"pool": owner.pool} | ({} if owner.schedule is None else {"schedule": owner.schedule})
+
+
+def decode_owner(tags: dict[str, str]) -> Owner | None:
+    """Return the owner in a snapshot's tags, or None if version 0.2.0 has written the snapshot."""
+    return Owner(tags["pool"], tags.get("schedule")) if "pool" in tags else None
 
 
 def numeric_tag(tags: dict[str, str], key: str, number_max: int = SEQUENCE_MAX) -> int:
@@ -105,6 +118,9 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
         sequence=numeric_tag(tags, "sequence"),
         task=tags.get("task", ""),
         utc_offset_s=_utc_offset_s(tags),
+        pool=tags.get("pool", ""),
+        schedule=tags.get("schedule"),
+        generation=numeric_tag(tags, "generation"),
         format=numeric_tag(tags, "format") or FORMAT,
         record={},
         disks=(Disk(vdi="all", name="", size=int(tags["size"]), snapshot=""),),

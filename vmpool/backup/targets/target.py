@@ -13,6 +13,7 @@ from vmpool.backup.store.damage import Damage
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import DirectoryWriter, Store
 from vmpool.backup.store.listing import Item, Listing
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
@@ -117,8 +118,14 @@ class BackupTarget(Protocol):
         """
         ...
 
-    def remove(self, backups: Sequence[Backup | Item]) -> None:
+    def take_over(self, owner: Owner) -> None:
+        """Make `owner` the owner of all existing backups."""
+        ...
+
+    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
         """Delete backups, and the leftovers of interrupted processes.
+
+        With `owner`, the backups of other owners are neither deleted nor relied on.
 
         Raises:
             TargetBusy: Another process has locked the target.

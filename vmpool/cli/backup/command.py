@@ -54,6 +54,7 @@ from vmpool.cli.backup.pool_backups import (
     verify_in_pool,
 )
 from vmpool.cli.backup.schedule import schedule
+from vmpool.cli.backup.takeover import take_over
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.client.alerts import AlertingBatch, create_alert
@@ -456,5 +457,6 @@ for command in (
     maintenance.pin,
     maintenance.unpin,
     maintenance.destroy,
+    take_over,
 ):
     app.command()(command)

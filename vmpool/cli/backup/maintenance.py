@@ -11,16 +11,18 @@ from shared.backup.restore_points import RestorePoint
 from shared.backup.retention import Retention
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import SCRUB_RATE
-from vmpool.backup.jobs.operations import select_item
+from vmpool.backup.jobs.operations import select_item, select_newest_item
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
-from vmpool.backup.store.listing import Item, Problem, vm_name_of
+from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
+from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.states import (
     deletable_backups,
     expired_backups,
     items_with_restore_points,
+    list_with_owners,
 )
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -114,13 +116,13 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
 
 
 def _item_row(target: BackupTarget, item: Item, point: RestorePoint, name: str) -> dict[str, Any]:
-    """Return the JSON object for a backup in a listing, with its checksum, pin and damage state.
+    """Return the JSON object for a backup in a listing, with its state and its owner's pool.
 
     An unreadable item gets a placeholder description with the VM name `name`.
     """
     backup = item.backup or Backup(vm=item.vm, name=name, made=item.made, record={})
     state = {"checksums": point.checksums, "pinned": point.pinned, "damage": point.damage}
-    return backup_row(target, backup) | state
+    return backup_row(target, backup) | state | {"pool": item.owner.pool if item.owner else ""}
 
 
 def _boot_test_cell(row: dict[str, Any]) -> Text:
@@ -210,7 +212,7 @@ def _set_pin(
             label = f"Updating the backup {chosen}"
             run_command_task(client, terminal, f"VM_backup.{verb}", ref, chosen, label=label)
     else:
-        item = select_item(source.listing(), vm, restore_point, source.name)
+        item = select_newest_item(source.listing(), vm, restore_point, source.name)
         source.pin(item, is_pinned=verb == "pin")
         chosen = item.made
     terminal.print_json({"restore_point": chosen, "pinned": verb == "pin"})
@@ -314,22 +316,30 @@ def scrub(
     _fail_on_problems(terminal, problems)
 
 
-def _assert_no_retention_hold(context: typer.Context, backups: Iterable[Item]) -> None:
-    """Raise an `OperationError` if the pool of these backups has suspended retention.
+def _find_pruning_pool(
+    context: typer.Context, store: BackupTarget, listing: Listing
+) -> tuple[Owner, str]:
+    """Return the pool whose backups to prune, and the reason if it has suspended retention.
 
-    Only the configured pool is queried, and only if a backup belongs to it or names no pool, as on
-    S3. The check is skipped if the query fails, for example because the pool is unreachable or the
-    login would need a prompt.
+    This is the configured pool. If that is unreachable or the login would need a prompt, it is the
+    only pool that has backups in `listing`.
+
+    Raises:
+        OperationError: The configured pool cannot be queried, and several pools have backups.
     """
-    hold_reason, pools = "", {item.backup.pool for item in backups if item.backup}
     with suppress(ClientError):
         target = resolve_target(options_of(context), may_prompt=False)
         with open_client(target, response_timeout_s=RETENTION_CHECK_TIMEOUT_S) as client:
-            # A listing on S3 does not name the pool.
-            if not pools.isdisjoint({"", pool_uuid(client)}):
-                hold_reason = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
-    if hold_reason:
-        raise OperationError(f"no backup was deleted. {hold_reason}")
+            hold_reason = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
+            return Owner(pool_uuid(client)), hold_reason
+    pools = sorted({item.owner.pool for item in listing.items if item.owner})
+    if len(pools) > 1:
+        raise OperationError(
+            f"no backup was deleted, because {store.name} has backups of several pools:"
+            f" {abbreviate(pools)}. Connect to the pool whose backups to prune, with credentials that"
+            " need no prompt"
+        )
+    return Owner(next(iter(pools), "")), ""
 
 
 def prune(
@@ -347,8 +357,8 @@ def prune(
 ) -> None:
     """Delete the backups in a store that the given retention does not keep.
 
-    Pinned backups and the latest intact backup of each VM are always kept. The pool prunes the
-    stores of its schedules automatically.
+    Pinned backups, the latest intact backup of each VM, and the backups of other pools are always
+    kept. The pool prunes the stores of its schedules automatically.
     """
     terminal = Terminal(is_json=as_json)
     if not keep_hourly + keep_daily + keep_weekly + keep_monthly:
@@ -360,18 +370,20 @@ def prune(
     retention = Retention(
         hourly=keep_hourly, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly
     )
-    listing = source.listing()
-    expired, problems = (
-        expired_backups(source, listing, retention, trusts_clock=False),
-        listing.problems,
-    )
-    expired = deletable_backups(source, listing, expired)
+    listing = list_with_owners(source)
+    owner, hold_reason = _find_pruning_pool(context, source, listing)
+    own, problems = listing.owned_by(owner), listing.problems
+    if count := len(listing.items) - len(own.items):
+        note = f"Backups that may belong to another pool are kept ({count}). {TAKEOVER_ADVICE}."
+        terminal.print_note(note, "yellow")
+    expired = expired_backups(source, own, retention, trusts_clock=False)
+    expired = deletable_backups(source, own, expired)
     if not dry_run:
-        if expired:
-            _assert_no_retention_hold(context, expired)
+        if expired and hold_reason:
+            raise OperationError(f"no backup was deleted. {hold_reason}")
         try:
             with interruptible("run `vmpool backup prune` to complete the deletion"):
-                source.remove(expired)
+                source.remove(expired, owner)
         except IncompletePrune as error:
             remaining = {(item.vm, item.made) for item in source.listing().items}
             expired = [item for item in expired if (item.vm, item.made) not in remaining]

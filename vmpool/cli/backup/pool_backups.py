@@ -91,6 +91,7 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
             "pinned": point.pinned,
             "quiescence": point.quiescence,
             "damage": point.damage,
+            "foreign": point.foreign,
         }
         for each, point in found
     ]
@@ -361,7 +362,13 @@ def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, An
 def describe_state(point: RestorePoint) -> str:
     """Return the STATE cell of a restore point: "damaged", "no checksums" or "ok".
 
-    For a pinned restore point, ", pinned" is appended.
+    For a pinned restore point, ", pinned" is appended, and for a foreign one ", other owner".
     """
     state = "damaged" if point.damage else "ok" if point.checksums else "no checksums"
-    return f"{state}, pinned" if point.pinned else state
+    return state + ", pinned" * point.pinned + ", other owner" * point.foreign
+
+
+def schedule_records(client: PoolClient, schedule_name: str) -> list[Any]:
+    """Return the VM_backup records of one schedule."""
+    where = f'field "schedule" = "{schedule_name}"'
+    return [*client.call("VM_backup.get_all_records_where", where).values()]

@@ -11,6 +11,7 @@ from typing import Annotated, Final
 
 import typer
 
+from shared.backup.restore_points import restore_points_of
 from shared.backup.retention import Retention
 from shared.limits.names import is_share
 from shared.schedules.time_zones import UTC_NAME
@@ -18,12 +19,14 @@ from shared.xenapi.enums import BackupCompression
 from shared.xenapi.jobs import CHECK_SECRETS, SCAN
 from shared.xenapi.vm_keys import BACKUP_SECRETS
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.listing import foreign_items
+from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.states import expired_backups
 from vmpool.backup.targets.target import resolve_target
-from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms
+from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms, schedule_records
 from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import ApiError, ClientError, NotFound, OperationError, UsageError
-from vmpool.client.lookup import find
+from vmpool.client.lookup import find, pool_uuid
 from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
@@ -200,7 +203,10 @@ def _edit_schedule(
         _check_target(client, terminal, name, old | changes, secrets=secrets)
     is_uncounted = False
     if "target" in changes and (old | changes).get("time"):
-        is_uncounted = not _confirm_adoption(name, old, changes, is_confirmed=is_confirmed)
+        owner = Owner(pool_uuid(client), name)
+        is_uncounted = not _confirm_adoption(
+            terminal, owner, old, changes, is_confirmed=is_confirmed
+        )
     if secrets:
         # Stored first, because the pool scans a new target immediately.
         client.call("pool.set_backup_secrets", name, secrets)
@@ -274,10 +280,12 @@ def _add_implied_settings(given: Settings, old: Settings) -> Settings:
     return implied | given
 
 
-def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed: bool) -> bool:
+def _confirm_adoption(
+    terminal: Terminal, owner: Owner, old: Settings, given: Settings, *, is_confirmed: bool
+) -> bool:
     """Ask for confirmation if the retention would delete existing backups in a new target.
 
-    `old` has the current settings of the schedule `name`, and `given` the changes. The pool does
+    `old` has the current settings of the schedule `owner`, and `given` the changes. The pool does
     not know these backups yet, so they are counted in the schedule's directory on this machine.
 
     Returns:
@@ -285,7 +293,7 @@ def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed
             backup store on this machine. This is not the user's response; a refusal raises an
             error.
     """
-    directory = Path(given["target"])
+    directory, name = Path(given["target"]), owner.schedule or ""
     directory = directory if directory.name == name else directory / name
     if str(directory) == old.get("target") or not directory.is_absolute():
         return False
@@ -295,12 +303,23 @@ def _confirm_adoption(name: str, old: Settings, given: Settings, *, is_confirmed
     retention = {
         key: int(new.get(f"keep_{key}", default)) for key, default in DEFAULT_RETENTION.items()
     }
+    listing = store.listing()
+    _note_foreign(terminal, store.name, len(foreign_items(listing.items, owner)))
     if deleted := expired_backups(
-        store, store.listing(), Retention(**retention), trusts_clock=True
+        store, listing.owned_by(owner), Retention(**retention), trusts_clock=True
     ):
-        share = f"{len(deleted)} of the {len(store.backups())} backups in {directory}"
+        share = f"{len(deleted)} of the {len(listing.backups)} backups in {directory}"
         confirm(f"The schedule's next run will delete {share}.", is_confirmed=is_confirmed)
     return True
+
+
+def _note_foreign(terminal: Terminal, store: str, count: int) -> None:
+    if count:
+        terminal.print_note(
+            f"{store} contains backups of another pool or schedule ({count}). This schedule can"
+            f" restore them, but does not delete them. {TAKEOVER_ADVICE}.",
+            "yellow",
+        )
 
 
 def _confirm_after_scan(client: PoolClient, terminal: Terminal, name: str, new: Settings) -> None:
@@ -322,6 +341,8 @@ def _confirm_after_scan(client: PoolClient, terminal: Terminal, name: str, new: 
             )
             return
         sleep(POLL_INTERVAL_S)
+    points = (x for record in schedule_records(client, name) for x in restore_points_of(record))
+    _note_foreign(terminal, new["target"], sum(point.foreign for point in points))
     counts = client.call("pool.preview_set_backup_schedule", pool, {"time": new["time"]}, name)
     if not int(counts["expiring"]):
         return
@@ -360,7 +381,7 @@ def _print_edit_effects(
         terminal.print_note("The backups of VMs that have left the schedule remain.")
     if new and is_moved:
         terminal.print_note(
-            "The retention also applies to backups that already exist in the target."
+            "The retention also applies to this pool's earlier backups in the target."
         )
     if new and int(new["every_hours"]) < HOURS_PER_DAY and not int(new["keep_hourly"]):
         terminal.print_note(

@@ -165,10 +165,17 @@ def _accept_backup_change(
 
     Raises:
         InvalidValue: `names` is empty, or contains a name that is not a backup of this VM.
+        OperationNotAllowed: another pool or schedule owns one of the backups.
     """
     for name in names or ("",):
         if name not in self.backups:
             raise InvalidValue("restore_point", name)
+    for point in self.points:
+        if point.foreign and point.made in names:
+            raise OperationNotAllowed(
+                f"the backup {point.made} of {self.name_label} belongs to another pool or schedule;"
+                " change it there, or run `vmpool backup take-over` first"
+            )
     joined = ",".join(dict.fromkeys(names))
     return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
 
@@ -187,6 +194,18 @@ def scrub(
         if vm_backup_ref(uuid, name) not in pool.vm_backups:
             raise InvalidValue("VM_uuids", uuid)
     return _accept_job(pool, context, BackupAction.SCRUB, name, VM_uuids or all_uuids)
+
+
+@call(operation, role=Role.POOL_ADMIN)
+def take_over(pool: Pool, context: Context, schedule: str = "") -> list[ev.Event]:
+    """Start a job that makes a schedule the owner of all existing backups in its store.
+
+    A schedule can restore the backups of other pools and schedules, but neither deletes nor pins
+    them. After this call, its retention applies to them, and that of their former owners does not.
+    The default schedule is the unnamed one, or else the first.
+    """
+    name = schedule or _default_schedule(pool)
+    return _accept_job(pool, context, BackupAction.TAKE_OVER, name, ())
 
 
 @call(operation, role=Role.POOL_OPERATOR)

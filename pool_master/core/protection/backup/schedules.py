@@ -1,8 +1,8 @@
 """Backup schedules: the API method that edits them, due times, and overdue backups.
 
 No two schedules share a target location. Each schedule has its own working snapshot of a VM, and
-deletes only the backups that it created. A schedule can therefore neither delete nor depend on the
-data of another schedule.
+deletes only the backups that it owns (ADR 142). A schedule can therefore neither delete nor depend
+on the data of another schedule or pool.
 """
 
 import re

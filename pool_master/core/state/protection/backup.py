@@ -96,8 +96,8 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         dict[str, dict[str, str]],
         runtime(
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
-            " damage, unreadable, stored (bytes) and quiescence; a missing key means 0, false, empty"
-            " or unknown"
+            " damage, unreadable, stored (bytes), quiescence and foreign (another pool or schedule"
+            " owns it); a missing key means 0, false, empty or unknown"
         ),
     ] = NO_ENTRIES
     scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH
@@ -126,6 +126,7 @@ class BackupAction(StrEnum):
     DELETE = "delete"
     SCRUB = "scrub"
     CHECK = "check"
+    TAKE_OVER = "take_over"
 
 
 class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):

@@ -2,7 +2,6 @@
 
 import uuid
 from collections import Counter
-from datetime import UTC, datetime
 from typing import Final
 
 import pytest
@@ -19,13 +18,13 @@ from vmpool.backup.targets.image_chains import (
     decode_ref,
     increments_after_full,
     resolve_chain,
+    unfinished_images,
     unused_images,
 )
 
 ENCODED: Final = "2026-12-20T02-00-00Z:k:65536:0123456789abcdef:1048576:1048000:snapshot:7"
 REF: Final = decode_ref(ENCODED)
 DISK: Final = Disk(vdi="disk", name="", size=1 << 30, snapshot="")
-NOW: Final = datetime(2026, 12, 21, tzinfo=UTC)
 
 
 def test_the_format_of_a_reference_never_changes() -> None:
@@ -85,10 +84,12 @@ def images_of(**bases: str) -> dict[str, Image]:
     }
 
 
-def unused(images: dict[str, Image], top: str | None, newest: int, now: datetime = NOW) -> str:
+def unused(images: dict[str, Image], top: str | None, newest: int) -> str:
     """Return the unused keys if only the fourth backup remains, which has the image `top`."""
     user = ImageUser(vm="vm", sequence=4, tops=(replace(REF, key=top),) if top else None)
-    return "".join(x.key for x in unused_images(images, [user], newest={"vm": newest}, now=now))
+    deleted = ImageUser(vm="vm", sequence=newest, tops=())
+    deletable = images.keys() - unfinished_images(images, [user, deleted])
+    return "".join(x.key for x in unused_images(images, [user], deletable=deletable))
 
 
 def test_a_prune_keeps_the_images_that_a_backup_needs_or_may_need() -> None:
@@ -102,7 +103,7 @@ def test_a_prune_keeps_the_images_that_a_backup_needs_or_may_need() -> None:
 def test_a_prune_keeps_the_images_of_a_running_backup_and_their_bases() -> None:
     images = images_of(a="", b="a", c="", d="", e="b")
     assert unused(images, "d", 4) == "c"
-    assert unused(images, "d", 4, NOW.replace(day=30)) == "abce"
+    assert unused(images, "d", 5) == "abce"
 
 
 def test_a_cycle_is_a_broken_chain() -> None:

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-3KCAGNKV.js";import"./chunk-ZYXVBIIC.js";import"./chunk-IKRUBE3B.js";import"./chunk-UV3VQBKW.js";import"./chunk-US4Z2MEE.js";import"./chunk-KSLOKXSY.js";export{o as CreateVm,m as images,r as isos};

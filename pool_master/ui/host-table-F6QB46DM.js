@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-OS4CHHIZ.js";import"./chunk-3Y3MKATO.js";import"./chunk-BC2VWM5F.js";import"./chunk-YXOW5ADW.js";import"./chunk-EEXV3OZB.js";import"./chunk-HGGETEO3.js";import"./chunk-KSLOKXSY.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-W4553JM3.js";import"./chunk-NGP63O2N.js";import"./chunk-TGYK4YB4.js";import"./chunk-7MGAKTXH.js";import"./chunk-AZIUOFDG.js";import"./chunk-XYPBNSPK.js";import"./chunk-DT7B6UBT.js";import"./chunk-EEXV3OZB.js";import"./chunk-HGGETEO3.js";import"./chunk-KSLOKXSY.js";export{o as UsersView,m as issueToken,r as userActions};

@@ -1,0 +1,171 @@
+"""Pools and schedules that share a store delete only their own backups, until a takeover."""
+
+import json
+import shutil
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+from typer.testing import CliRunner
+
+from shared.backup.retention import Retention
+from tests.integration.backup.s3_backups import VM, VmOnS3
+from tests.support.backup_store import BackedUpVm, flip_guest_byte
+from tests.support.s3 import PASSWORD, create_repository
+from vmpool.backup.store.directory import IncompletePrune, Store
+from vmpool.backup.store.ownership import Owner
+from vmpool.backup.targets import bucket as bucket_module
+from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.observations import UPLOAD_GRACE_PERIOD, abandoned_images
+from vmpool.backup.targets.restic import copy_store, run_restic
+from vmpool.backup.targets.states import expired_backups, list_with_owners
+from vmpool.backup.targets.target import BackupTarget
+from vmpool.cli.backup.command import app
+
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("qemu-nbd") and shutil.which("restic")), reason="needs QEMU and restic"
+)
+OLD: Final = Owner("old-pool", "nightly")
+NEW: Final = Owner("new-pool", "nightly")
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Store:
+    created = Store(tmp_path / "backups")
+    created.initialize()
+    return created
+
+
+@pytest.fixture
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+    monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
+    monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
+    create_repository(tmp_path / "repository")
+    return Bucket(str(tmp_path / "repository"), tmp_path / "staging")
+
+
+def back_up(vm: BackedUpVm | VmOnS3, *writers: Owner) -> None:
+    """Add one backup of the same VM for each writer, on consecutive days."""
+    for vm.writer in writers:
+        vm.back_up({len(vm.history): 1})
+
+
+def days(target: BackupTarget) -> list[int]:
+    return [int(item.made[8:10]) for item in target.listing().items]
+
+
+def prune(target: BackupTarget, owner: Owner) -> list[int]:
+    """Retain one backup of `owner`, and return the days of all remaining backups."""
+    own = list_with_owners(target).owned_by(owner)
+    target.remove(expired_backups(target, own, Retention(daily=1), trusts_clock=True), owner)
+    return days(target)
+
+
+@pytest.mark.parametrize("kind", ["store", pytest.param("bucket", marks=pytest.mark.nightly)])
+def test_two_pools_with_the_same_vm_prune_only_their_own_backups_until_a_takeover(
+    kind: str, request: pytest.FixtureRequest
+) -> None:
+    target = request.getfixturevalue(kind)
+    vm = BackedUpVm(target) if kind == "store" else VmOnS3(target)
+    back_up(vm, OLD, OLD, NEW, NEW)
+    assert prune(target, NEW) == [1, 2, 4]
+    assert all(vm.restored_blocks(x) == vm.expected_blocks(x) for x in target.backups())
+
+    chosen_earlier = target.backups()[:1]
+    target.take_over(NEW)
+    target.remove(chosen_earlier, OLD)
+    back_up(vm, OLD)
+    assert prune(target, OLD) == [1, 2, 4, 5]
+    assert prune(target, NEW) == [4, 5], "the old pool owns its later backup"
+    assert all(vm.restored_blocks(x) == vm.expected_blocks(x) for x in target.backups())
+
+
+def test_a_backup_without_a_schedule_belongs_to_the_only_schedule_of_its_store(
+    store: Store,
+) -> None:
+    vm, manual, second = BackedUpVm(store), Owner(OLD.pool), Owner(OLD.pool, "")
+    back_up(vm, manual, manual, OLD)
+    assert prune(store, NEW) == prune(store, second) == [1, 2, 3]
+    assert prune(store, OLD) == [3]
+
+
+def test_a_takeover_covers_all_backups_although_an_earlier_record_is_lost(store: Store) -> None:
+    store.take_over(OLD)
+    back_up(BackedUpVm(store), OLD, OLD)
+    (record,) = store.directory.glob("takeover.*")
+    record.unlink()
+    store.take_over(Owner(NEW.pool, ""))
+    assert {item.owner for item in store.listing().items} == {Owner(NEW.pool, "")}
+
+
+def test_a_backup_of_another_pool_is_not_the_intact_one_that_remains(store: Store) -> None:
+    vm = BackedUpVm(store, writer=OLD)
+    vm.back_up({1: 1})
+    flip_guest_byte(vm.image(vm.back_up({}, full=True)), 1 << 16)
+    back_up(vm, NEW)
+    with pytest.raises(IncompletePrune, match="not intact"):
+        prune(store, OLD)
+    assert days(store) == [1, 2, 3]
+
+
+def test_a_prune_without_a_pool_refuses_a_store_of_several_pools(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/nowhere")
+    back_up(BackedUpVm(store), OLD, OLD, NEW)
+    result = CliRunner().invoke(app, ["prune", "--keep-daily", "1", "--from", store.name])
+    assert "several pools" in str(result.exception)
+    assert days(store) == [1, 2, 3]
+
+
+def test_the_pool_of_a_backup_of_0_2_0_on_s3_is_read_from_its_description(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as earlier_version:
+        earlier_version.setattr(bucket_module, "_writer_tags", lambda _backup: {})
+        back_up(VmOnS3(bucket), Owner(OLD.pool), Owner(OLD.pool))
+    assert bucket.listing().owned_by(OLD).items == (), "the owner is not known yet"
+    assert prune(bucket, NEW) == [1, 2]
+    later_process = Bucket(bucket.name, bucket.directory)
+    assert len(later_process.listing().owned_by(OLD).items) == 2
+
+
+def test_a_prune_spares_the_images_of_a_running_backup_whose_clock_is_years_behind(
+    bucket: Bucket,
+) -> None:
+    vm = VmOnS3(bucket, writer=OLD)
+    running, image = vm.send_image({1: 1}, year=2001)
+    back_up(vm, NEW)
+    assert prune(bucket, OLD) == prune(bucket, NEW) == [2]
+    vm.publish(running, image)
+    bucket.listing()
+    assert bucket.damage(VM) == []
+
+
+@pytest.mark.nightly
+def test_a_prune_spares_the_images_of_two_backups_with_the_same_name(bucket: Bucket) -> None:
+    for writer in (OLD, NEW):
+        back_up(VmOnS3(bucket), writer)
+    bucket.remove(bucket.backups())
+    assert (days(bucket), bucket.damage(VM)) == ([1], [])
+
+
+def test_an_image_is_abandoned_a_week_after_this_machine_first_saw_it(tmp_path: Path) -> None:
+    start, day = datetime(2026, 12, 1, tzinfo=UTC), timedelta(days=1)
+    assert abandoned_images(tmp_path, "a", start + 900 * day) == set(), "the clock was ahead"
+    assert abandoned_images(tmp_path, "a", start) == set()
+    assert abandoned_images(tmp_path, "ab", start + UPLOAD_GRACE_PERIOD - day) == set()
+    assert abandoned_images(tmp_path, "ab", start + UPLOAD_GRACE_PERIOD) == {"a"}
+
+
+def test_restic_counts_the_copies_of_two_stores_with_the_same_path_separately(
+    store: Store, bucket: Bucket
+) -> None:
+    for _ in range(2):
+        copy_store(store, bucket.name)
+        shutil.rmtree(store.directory)
+        store.initialize()
+    run_restic(bucket.name, "forget", "--keep-last", "1")
+    copies: list[Any] = json.loads(run_restic(bucket.name, "snapshots"))
+    assert len(copies) == 2
