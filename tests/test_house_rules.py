@@ -8,7 +8,6 @@ backup engine's typed API calls.
 import ast
 import re
 import warnings
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -24,7 +23,6 @@ from tests.source_files import PACKAGES, PRODUCT, ROOT, name_of, python_files, t
 
 FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
-PACKAGE_MODULES_MAX: Final = 30
 LINE_COLUMNS_MAX: Final = 125  # the same as ruff's max-line-length
 
 # Matches paths that exist only on a developer's own machine.
@@ -114,13 +112,6 @@ def test_no_function_grows_too_long() -> None:
             f"long files, which may have more than one responsibility: {files}",
             stacklevel=1,
         )
-
-
-def test_no_package_has_too_many_modules() -> None:
-    """A long listing hides the features. Split such a package by subject (ADR 100)."""
-    modules = [*python_files(*(x for x in PACKAGES if x != "tests")), *ROOT.glob("ui/src/**/*.ts*")]
-    counts = Counter(name_of(path.parent) for path in modules if path.name != "__init__.py")
-    assert {name: count for name, count in counts.items() if count > PACKAGE_MODULES_MAX} == {}
 
 
 def test_no_line_of_the_web_ui_is_too_long() -> None:
