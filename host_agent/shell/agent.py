@@ -137,6 +137,7 @@ class Agent:
     has_old_journal = _has_opened_hypervisor = False
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
+    _vm_queues: VmQueues | None = None
 
     def __init__(
         self,
@@ -241,6 +242,7 @@ class Agent:
             start(self._storage_watch.run)
         if not self._has_opened_hypervisor:
             await self._open_hypervisor()
+        self._vm_queues = self._create_vm_queues(tasks)
         start(
             self._report_changes,
             self._stuck_commands.run,
@@ -256,7 +258,7 @@ class Agent:
             *self._machine_watches(),
             self._coordinate_shared_luns,
             *(self._lun_watch.loops if self._lun_watch else ()),
-            partial(self._receive_commands, self._create_vm_queues(tasks), tasks),
+            partial(self._receive_commands, self._vm_queues, tasks),
             *extra_loops,
         )
 
@@ -716,6 +718,8 @@ class Agent:
         if isinstance(reply, LeaseGranted) and reply.dependencies is not None:
             with self.internal_errors.isolate("the list of dependencies"):
                 self.conditions.set_dependencies(reply.dependencies)
+        if isinstance(reply, LeaseGranted) and reply.is_restored and self._vm_queues is not None:
+            self._vm_queues.abandon_before(reply.term)
         now = loop_time()
         was_unreachable = now - self._last_reply_at > self.lease.guard.lease_s
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory
@@ -745,10 +749,13 @@ class Agent:
     async def _report_inventory(self) -> bool:
         """Take and report an inventory. Return False if it must be retried.
 
-        A retry is needed if the hypervisor is unavailable or `take_inventory` has no result. The
+        A retry is needed if the hypervisor is unavailable, if commands from before a pool restore
+        are still running, or if `take_inventory` has no result. The
         report carries the term, the host epoch and the machine's identity. The first inventory is
         preceded by mounting the NFS shares and by reporting the UEFI variables of stopped domains.
         """
+        if self._vm_queues is not None and self._vm_queues.has_abandoned_commands():
+            return False  # A restored pool verifies the disks as soon as all hosts have reported.
         term = self._journal.state.highest_term
         try:
             if self._is_first_inventory:

@@ -666,6 +666,8 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
         dead_hosts: The host epochs of the hosts that are declared dead, by UUID.
         may_thaw: False if the host's frozen guests may have been restarted elsewhere, even though
             `host_epoch` is unchanged.
+        is_restored: The pool was restored, and has not confirmed this host yet. It knows none of
+            the commands of earlier terms.
         is_failover_postponed: The leader has restarted the other hosts' timeouts. This lease must
             therefore not make a peer conclude that its guests are being restarted.
         protocol: The leader's PROTOCOL_VERSION.
@@ -684,6 +686,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     unbound: UnboundGuests | None = None
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
+    is_restored: bool = False
     is_failover_postponed: bool = False
     protocol: int = 0
     dependencies: HostDependencies | None = None

@@ -115,6 +115,7 @@ class FakeLeader:
     def __init__(self, bus: MemoryBus | NatsBus) -> None:
         self.host_epoch = 0
         self.may_thaw = True
+        self.is_restored = False
         self.dead_hosts: dict[str, int] = {}
         self.extra_s = 0.0
         self.unbound: UnboundGuests | None = None
@@ -154,6 +155,7 @@ class FakeLeader:
             peers=dict(self.peers),
             host_epoch=self.host_epoch,
             may_thaw=self.may_thaw,
+            is_restored=self.is_restored,
             dead_hosts=self.dead_hosts,
             # An agent that announces its restart gets the grace period for a planned restart.
             extra_s=self.extra_s or (PLANNED_RESTART_S if request.returns else 0.0),

@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
+from typing import Final, Protocol
 
 import structlog
 from anyio.abc import TaskGroup
@@ -58,6 +58,8 @@ from host_agent.shell.reports.reporter import Reporter
 from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.protocol.messages import CancelCommand, CommandFailed, DestroyDomain, HostCommand
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
+
+ABANDONED_TIMEOUT_S: Final = 120.0
 
 log = structlog.get_logger(__name__)
 
@@ -131,12 +133,28 @@ class VmQueues:
         self._lease_wait_s_max = lease_wait_s_max
         self._vm_queues: dict[str, VmQueue] = {}
         self._pending: dict[str, PendingCommand] = {}
+        self._abandoned_at: dict[str, float] = {}
         self._slots = SlotPool(HOST_COMMANDS)
 
     @property
     def pending_count(self) -> int:
         """The number of commands that are queued or running."""
         return len(self._pending)
+
+    def abandon_before(self, term: int) -> None:
+        """Cancel the commands of earlier terms, which a restored pool does not know."""
+        for pending in self._pending.values():
+            if pending.command.term < term:
+                self._abandoned_at.setdefault(pending.command.command_id, self._clock())
+                pending.cancel()
+
+    def has_abandoned_commands(self) -> bool:
+        """Return whether an abandoned command may still change disks or guests.
+
+        A command that has not ended within ABANDONED_TIMEOUT_S no longer counts, because the whole
+        pool waits for this host.
+        """
+        return any(self._clock() < x + ABANDONED_TIMEOUT_S for x in self._abandoned_at.values())
 
     def submit(self, command: HostCommand) -> None:
         """Enqueue a command. A command that is already queued or running keeps its position.
@@ -253,6 +271,7 @@ class VmQueues:
             await self._reporter.report_end(outcome)
         finally:
             del self._pending[pending.command.command_id]
+            self._abandoned_at.pop(pending.command.command_id, None)
             if _uses_slot(pending.command):
                 self._slots.release(pending.command.owner)
 

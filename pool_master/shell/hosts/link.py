@@ -474,6 +474,7 @@ class HostLink:
             # A restored log may lack the record that the host was declared dead.
             may_thaw=not self._pool.is_lost(host.ref)
             and host.ref not in self._pool.unconfirmed_hosts,
+            is_restored=host.ref in self._pool.unconfirmed_hosts,
         )
 
     def _postpone_futile_failover(self, host: Host, now: float) -> bool:

@@ -405,3 +405,18 @@ async def test_an_internal_error_in_one_command_fails_that_command_and_not_the_h
         )
         assert isinstance(await pool.leader.outcome("other"), CommandSucceeded)
         assert pool.running() == [VM, other]
+
+
+@virtual
+async def test_a_host_ends_its_old_commands_before_it_reports_to_a_restored_pool() -> None:
+    async with one_host() as pool:
+        await pool.leader.send(HOST, command("start", StartDomain(config=SHUTDOWN_IGNORING_DOMAIN)))
+        await pool.leader.outcome("start")
+        await pool.leader.send(HOST, command("old", ShutdownDomain(timeout_s=3_600.0)))
+        await anyio.sleep(5)
+        pool.leader.term, pool.leader.is_restored = 2, True
+        await anyio.sleep(30)
+        reports = [x.body for batch in pool.leader.batches for x in batch]
+        ended = next(n for n, x in enumerate(reports) if getattr(x, "command_id", "") == "old")
+        assert isinstance(reports[ended], CommandFailed)
+        assert next(n for n, x in enumerate(reports) if getattr(x, "term", 0) == 2) > ended
