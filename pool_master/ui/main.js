@@ -1,1 +1,1 @@
-import"./chunk-ST6WIU33.js";
+import"./chunk-VEPRTK2T.js";

@@ -476,6 +476,19 @@ SR_SCAN_INCOMPLETE: Final = _STORAGE.condition(
     remedy="Repair or remove the images, and scan again.",
     until="a scan reads all images, or a new alert lists other images",
 )
+RESTORE_NEEDS_DECISION: Final = _STORAGE.condition(
+    "RESTORE_NEEDS_DECISION",
+    CRITICAL,
+    "After a pool restore, the current image of a disk is not certain. Its VM cannot start.",
+    remedy="[Choose an image](../how-to/runbook/restore.md#choose-the-image-of-a-disk).",
+    until="the disk is verified or removed, or a new alert lists other candidates",
+)
+RESTORE_FOUND_IMAGES: Final = _STORAGE.notice(
+    "RESTORE_FOUND_IMAGES",
+    WARNING,
+    "After a pool restore, an SR has images that the restored event log does not know.",
+    remedy="[Read the report](../how-to/runbook/restore.md#read-the-report).",
+)
 
 
 _SECURITY: Final = Topic("Security")

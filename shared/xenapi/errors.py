@@ -794,6 +794,10 @@ class VdiMissing(XenApiError):
     """VDI_MISSING [sr, vdi]."""
 
 
+class VdiNotAvailable(XenApiError):
+    """VDI_NOT_AVAILABLE [vdi]: a restored pool has not verified the disk's image."""
+
+
 class VdiReadonly(XenApiError):
     """VDI_READONLY [vdi]."""
 

@@ -3,9 +3,10 @@
 from typing import Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.log import restore_events as rev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.state import arguments as args
-from pool_master.core.state.storage import NewDisk, StorageTask, VbdConfig, VdiConfig
+from pool_master.core.state.storage import NewDisk, RestoreResult, StorageTask, VbdConfig, VdiConfig
 from shared.xenapi.enums import VbdMode, VbdType, VdiType
 from shared.xenapi.refs import CrashdumpRef, PbdRef, SrRef, VbdRef, VdiRef
 from tests.golden.arguments import JOB
@@ -73,7 +74,15 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         is_incomplete=True,
         is_temporary=True,
         job=JOB,
+        is_unverified=True,
+        restore_result=RestoreResult.FOUND,
     ),
+    rev.DiskRecordsOutdated(abandoned=(BASE,)),
+    rev.GuestImagesReported(host=HOST_2, guests={"guest": {"vda": "image.qcow2"}}),
+    rev.GuestImagesSettled(vm_uuid="guest"),
+    rev.VdiImageLost(vdi=VDI, parent=BASE, location="image.qcow2"),
+    rev.SrCompared(sr=SR),
+    rev.VdisVerified(vdis=(VDI,), are_adopted=True),
     sev.VdiRebased(
         vdi=VDI,
         parent=BASE,

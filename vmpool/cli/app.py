@@ -145,6 +145,7 @@ SUBCOMMANDS: Final = {
         "update": "pool.update:update",
         "backup": "pool.backup:backup",
         "restore": "pool.backup:restore",
+        "restore-report": "pool.restore_report:restore_report",
         "confirm-time": "pool.clock:confirm_time",
         "set": "commands.settings:set_pool",
     },

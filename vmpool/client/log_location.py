@@ -6,7 +6,7 @@ through a data directory.
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -171,7 +171,7 @@ async def restore_log(
             log = JetStreamLog(bus, topics)
             plan = await plan_restore(log, replicas)
             plan = await skip_archived_records(log, source := replicas[plan.source], plan)
-            count = 0
+            plan, count = replace(plan, is_resumed=guard.is_resumed), 0
             if confirm(plan):
                 await guard.begin(log, after=plan.stream.position)
                 count = await restore(log, source, plan)

@@ -91,7 +91,8 @@ from shared.xenapi.errors import (
     SrUnknownDriver,
 )
 
-DISKS_MAX: Final = 10_000
+# The result of a scan must fit into one message.
+DISKS_MAX: Final = 30_000
 _UUID_BYTES: Final = 36
 _SECTOR_BYTES: Final = 512
 

@@ -278,6 +278,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.NETWORK_MTU_MISMATCH: _has_one_mtu,
     catalog.DISK_MERGE_FAILED: _of_image(lambda image: image.merge_retry is None),
     catalog.DISK_CHAIN_TOO_DEEP: _of_image(lambda disk: not disk.is_deep),
+    catalog.RESTORE_NEEDS_DECISION: _of_image(lambda disk: not disk.is_unverified),
     catalog.SR_OVERCOMMITTED: _of_sr(lambda _pool, sr: not sr.is_overcommitted),
     catalog.SR_HOST_FENCED: _of_host(_is_fencing_over),
     catalog.SR_WITHOUT_RESERVATIONS: _of_sr(lambda _pool, sr: not sr.lacks_reservations),

@@ -7,6 +7,7 @@ from pool_master.core.api.accessors import back_reference, class_model
 from pool_master.core.devices import vbd as vbd_methods
 from pool_master.core.devices import vbd_hotplug as vbd_plugging
 from pool_master.core.migration import disk_migration
+from pool_master.core.recovery import restored_disks
 from pool_master.core.rules.allowed.storage_operations import (
     allowed_sr_operations,
     allowed_vdi_operations,
@@ -204,6 +205,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         VDI_FIELDS,
         (
             *calls_in(vdi_methods, vdi_copies, changed_blocks, nbd, vdi_introduction),
+            *calls_in(restored_disks),
             *calls_in(disk_migration),
         ),
         write_role=Role.VM_ADMIN,

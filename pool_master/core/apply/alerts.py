@@ -588,7 +588,7 @@ def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
         return None
     names = ", ".join(_host_name(pool, host) for host in event.hosts) or "none"
     text = (
-        "The pool was restored from a backup. No operation starts until these hosts have "
+        "The pool was restored from a backup or a log replica. No operation starts until these hosts have "
         f"reported their guests: {names}. If a host does not return, see "
         "docs/how-to/runbook/restore.md."
     )

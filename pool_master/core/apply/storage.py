@@ -221,7 +221,7 @@ def _(pool: Pool, event: ev.VdiMeasured, _recorded: RecordedEvent, vdi: Vdi) -> 
 # The VDI fields that move with the content when two disks are exchanged.
 _CONTENT_FIELDS: Final = (
     *("location", "format", "physical_utilisation", "parent", "content"),
-    *("missing", "is_incomplete", "is_pristine"),
+    *("missing", "is_incomplete", "is_pristine", "is_unverified"),
 )
 
 

@@ -24,9 +24,10 @@ from pool_master.core.rules.storage.unknown_disks import (
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import PendingComparison, StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
+from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
@@ -70,6 +71,7 @@ VDI_MARKS: Final = {
     StorageTask.EXPORT: VdiOperation.COPY,
 }
 SCAN_RETRY_DELAY: Final = timedelta(minutes=1)
+COMPARISON_RETRY_DELAY_S: Final = 5.0
 # These operations do not create, resize or delete disks.
 _NO_SCAN_NEEDED: Final = (
     StorageTask.ATTACH,
@@ -208,6 +210,8 @@ def end_storage_operation(
     """
     has_succeeded, now = isinstance(event, TaskSucceeded), datetime_from_us(recorded.time_us)
     record_scan_result(pool, operation, now, has_succeeded=has_succeeded)
+    if isinstance(event, TaskFailed):
+        _postpone_comparison(pool, operation, event.error_info, now)
     error_code = "".join(event.error_info[:1]) if isinstance(event, TaskFailed) else ""
     if may_have_left_disks(pool, operation, error_code):
         _schedule_scans(pool, operation, now)
@@ -221,6 +225,23 @@ def end_storage_operation(
         for uuid in (new_disk.uuid, new_disk.base):
             mark_changed_during_scan(pool, new_disk.config.SR, uuid)
     return _unmark(pool, operation)
+
+
+def _postpone_comparison(
+    pool: Pool, operation: StorageOperationRecord, error_info: tuple[str, ...], now: datetime
+) -> None:
+    """Count the failure of a scan that was to compare its SR, and delay the next attempt."""
+    sr = pool.srs.get(operation.sr)
+    if operation.kind is not StorageTask.SCAN or sr is None or sr.comparison is None:
+        return
+    failures, max_s = sr.comparison.failures, SCAN_RETRY_DELAY.total_seconds()
+    delay_s = backoff_delay_s(failures, initial_s=COMPARISON_RETRY_DELAY_S, max_s=max_s)
+    comparison = PendingComparison(
+        due=now + timedelta(seconds=delay_s),
+        failures=failures + 1,
+        error=" ".join(filter(None, error_info)),
+    )
+    pool.put(with_changes(sr, comparison=comparison))
 
 
 def schedule_scans_for_dead_host(pool: Pool, host: HostRef, now: datetime) -> None:

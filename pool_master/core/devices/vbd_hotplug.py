@@ -9,12 +9,12 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vbd_operations import vbd_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_addresses import reserve_address
-from pool_master.core.rules.storage.disks import can_access_sr
+from pool_master.core.rules.storage.disks import assert_available, can_access_sr
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
 from shared.xenapi.enums import Role, VbdOperation
-from shared.xenapi.errors import OtherOperationInProgress, VdiMissing, VmRequiresSr
+from shared.xenapi.errors import OtherOperationInProgress, VmRequiresSr
 
 
 @call(operation, operation=VbdOperation.PLUG, role=Role.VM_ADMIN, errors=("VM_PCI_BUS_FULL",))
@@ -67,8 +67,7 @@ def insert(pool: Pool, context: Context, vbd: Vbd, vdi: Vdi) -> list[ev.Event]:
     if not vbd.currently_attached:
         return [sev.VbdInserted(vbd=vbd.ref, vdi=vdi.ref), ev.TaskSucceeded(task=context.task)]
     vm = pool.vms[vbd.config.VM]
-    if vdi.missing:
-        raise VdiMissing(vdi.config.SR, vdi.ref)
+    assert_available(vdi)
     if operations := vdi.current_operations:
         raise OtherOperationInProgress("VDI", vdi.ref, operations)
     if not can_access_sr(pool, vm.resident_on, vdi.config.SR):

@@ -321,7 +321,10 @@ def _other_host_obstacles(pool: Pool, vm: Vm) -> str:
 
 def _disk_reasons(pool: Pool, vdi: Vdi) -> Iterator[Reason]:
     name = vdi.config.name_label or vdi.location
-    if vdi.missing:
+    if vdi.is_unverified:
+        advice = "Run `vmpool pool restore-report` to see what the disk needs."
+        yield Reason(f"{name} has not been verified since the pool was restored", advice, ())
+    elif vdi.missing:
         advice = (
             "Restore its file, and then scan the SR. If an import was interrupted, repeat "
             "the import."

@@ -232,7 +232,9 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
     if ("VM", found.uuid) in pool.uuids:
         obstacles.append("the pool already has a VM with its UUID")
     for disk in found.disks:
-        vdi = _vdi_of(pool, host, disk)
+        vdi, sr = _vdi_of(pool, host, disk), _sr_at(pool, host, _split_path(disk)[0])
+        if sr is not None and sr.comparison is not None:
+            obstacles.append(f"the restored pool has not scanned the SR {sr.name_label} yet")
         if vdi is not None and (error := _disk_error(pool, vdi, disk)):
             obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
     if len(found.nics) > len(DEVICES):

@@ -5,7 +5,7 @@ from msgspec import field
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.schema.event import Event
 from pool_master.core.state.arguments import StorageArguments
-from pool_master.core.state.storage import NewDisk, StorageTask, VbdConfig, VdiConfig
+from pool_master.core.state.storage import NewDisk, RestoreResult, StorageTask, VbdConfig, VdiConfig
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -123,6 +123,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
             failed snapshot, or a client will upload an ISO to it.
         is_temporary: the disk is a snapshot that the pool will delete.
         job: the job that has created the disk and will delete it.
+        is_unverified, restore_result: set if a restored pool has found the image (see `Vdi`).
     """
 
     vdi: VdiRef
@@ -139,6 +140,8 @@ class VdiCreated(Event, frozen=True, kw_only=True):
     is_incomplete: bool = False
     is_temporary: bool = False
     job: OwningJob | None = None
+    is_unverified: bool = False
+    restore_result: RestoreResult | None = None
 
 
 class VdiRebased(Event, frozen=True, kw_only=True):

@@ -44,6 +44,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vm,
     vdi_in,
 )
+from pool_master.core.rules.storage.lineage import as_successor
 from pool_master.core.rules.storage.sr_types import (
     assert_can_mirror_to,
     new_disk_format,
@@ -366,7 +367,7 @@ def _check_common_host(pool: Pool, vdis: list[tuple[Vdi, SrRef]]) -> None:
 
 
 def _destination_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDisk:
-    disk = copied_disk(context, vdi, sr, number)
+    disk = as_successor(copied_disk(context, vdi, sr, number), vdi)
     config = with_changes(disk.config, read_only=vdi.config.read_only)
     return with_changes(disk, config=config, job=inherited_job(vdi.job))
 

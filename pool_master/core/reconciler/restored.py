@@ -5,7 +5,7 @@ while the VM now runs on another. Starting such a VM would cause split brain.
 
 After the restore, all hosts are unconfirmed. Unfinished tasks fail, because their outcome is
 unknown. A host is confirmed by its first current inventory, and each newer domain in that inventory
-becomes the current domain of its VM.
+becomes the current domain of its VM. recovery/restored_disks.py then verifies the disks.
 
 Safety: no operation begins until every host has been confirmed or declared dead (I1). If a VM has
 two domains of the same incarnation, as during a migration, the confirmation removes neither.
@@ -15,35 +15,51 @@ from msgspec.structs import replace
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.devices.pci import decide_pci_devices
+from pool_master.core.devices.running_disks import DEVICE_NAMES
 from pool_master.core.hosts.adoption import undo_adoption
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.restore_events import DiskRecordsOutdated, GuestImagesReported
 from pool_master.core.reconciler.inventory import reconcile_inventory
 from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.pci import claims_of
+from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.state.host import GuestImages
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from pool_master.core.vm.interrupted_transfers import ABANDONED_TERM, TRANSFER_METHOD
+from shared.limits.names import is_image_name
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory, ReportBody
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import TaskCancelled
-from shared.xenapi.refs import HostRef
+from shared.xenapi.refs import NULL_VM, HostRef
 
 
 def decide_pool_restore(pool: Pool) -> list[ev.Event]:
     """Return the events that follow a restore of the pool from a backup.
 
     All hosts become unconfirmed, and all unfinished tasks fail as cancelled. An unfinished adoption
-    is undone.
+    is undone. All disks become unverified. The objects of unfinished imports, moves and replicas are
+    kept, because these may have been completed, and their disks may be in use.
     """
     events: list[ev.Event] = [ev.PoolRestored(pool=pool.record.ref, hosts=tuple(pool.hosts))]
     for task in pool.tasks.values():
         if task.is_finished:
             continue
+        if task.method == TRANSFER_METHOD:
+            events.append(ev.TaskUpdated(task=task.ref, parameters=(ABANDONED_TERM,)))
         error, operation = (TaskCancelled.code, task.ref), pool.operations.get(task.ref)
         undone = undo_adoption(pool, operation, error) if isinstance(operation, Operation) else []
         events += undone or [ev.TaskFailed(task=task.ref, error_info=error)]
-    return events
+    abandoned = [x.ref for x in pool.vdis.values() if x.is_incomplete and x.image_of != NULL_VM]
+    for vm in pool.vms.values():
+        if isinstance(vm.replication, ActiveReplication):
+            abandoned += vm.replication.new_disks
+            events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound()))
+    unattached = tuple(ref for ref in abandoned if not vbds_of_vdi(pool, ref))
+    return [*events, DiskRecordsOutdated(abandoned=unattached)]
 
 
 def decide_host_confirmation(
@@ -66,9 +82,26 @@ def decide_host_confirmation(
         vm = pool.vm_of_uuid(observed.vm_uuid)
         if vm is not None and is_domain_active(observed) and _is_newer(pool, host, vm, observed):
             draft.add(*_adopt_domain(draft.pool, vm, host, observed))
+    if guests := _guest_images(draft.pool, host, report):
+        draft.add(GuestImagesReported(host=host, guests=guests))
     events = reconcile_inventory(draft.pool, host, report, context)
     draft.add(*(event for event in events if not _removes_migration_peer(pool, event)))
     return draft.events
+
+
+def _guest_images(pool: Pool, host: HostRef, inventory: HostInventory) -> GuestImages:
+    """Return the images of the host's current and unknown guests. CDs are left out."""
+    guests: GuestImages = {}
+    for observed in filter(is_domain_active, inventory.domains):
+        vm = pool.vm_of_uuid(observed.vm_uuid)
+        if vm is None or (vm.resident_on, vm.incarnation) == (host, observed.incarnation):
+            names = {x.device: x.source.rpartition("/")[2] for x in observed.disks or ()}
+            guests[observed.vm_uuid] = {
+                device: name
+                for device, name in names.items()
+                if device in DEVICE_NAMES and is_image_name(name)
+            }
+    return guests
 
 
 def _is_newer(pool: Pool, host: HostRef, vm: Vm, observed: DomainObservation) -> bool:

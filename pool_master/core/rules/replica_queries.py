@@ -65,7 +65,8 @@ def is_replica(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM is a replica that was not used for a failover and is not being deleted.
 
     A replica's disks are not VDI snapshots. The exception is the snapshot that stayed on the former
-    host when the VM moved to its replica. That snapshot names itself in `replicates`.
+    host when the VM moved to its replica. That snapshot names itself in `replicates`. A replica with
+    a missing disk does not count.
     """
     replicated = vm.replicates
     if not vm.is_a_snapshot or not replicated:
@@ -73,9 +74,10 @@ def is_replica(pool: Pool, vm: Vm) -> bool:
     source = pool.vms.get(vm.snapshot_of)
     if source is not None and source.replication and vm.ref in source.replication.unused:
         return False  # Some of its disks may be gone.
-    return replicated == vm.uuid or not any(
-        vdi_in(pool, x).is_a_snapshot for x in disks_of(pool, vm)
-    )
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    if any(disk.missing for disk in disks):
+        return False
+    return replicated == vm.uuid or not any(disk.is_a_snapshot for disk in disks)
 
 
 def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:

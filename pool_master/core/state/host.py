@@ -43,6 +43,10 @@ class RecordedCondition(HostCondition, frozen=True, kw_only=True, omit_defaults=
     since_us: int = 0
 
 
+# The names of the images that guests have open, by the UUID of their VM and by device name.
+GuestImages = dict[str, dict[str, str]]
+
+
 class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A host's record. The annotated attributes are API fields, and the others are internal.
 
@@ -53,6 +57,8 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         epoch: the number of times that the agent has started.
         migrate_uri: the URI at which other hypervisors reach this host's hypervisor.
         unknown_domains: guests that the pool did not create. They are shown, but never changed.
+        guest_images: the images of the guests that the host reported after a pool restore, until
+            their disks are verified.
         peer_address: the address at which other hosts query the agent about its lease.
         machine: the identity of the machine that gets the host's leases.
         free_interfaces: the MAC address of each NIC that is in no bridge or bond, by name.
@@ -95,6 +101,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     migrate_uri: str = ""
     hypervisor: str = ""
     unknown_domains: tuple[str, ...] = ()
+    guest_images: GuestImages = NO_ENTRIES
     peer_address: str = ""
     boot_id: str = ""
     boot_time_s: int = 0

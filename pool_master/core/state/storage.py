@@ -40,13 +40,28 @@ from shared.xenapi.refs import (
 )
 
 
+class PendingComparison(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The scan with which a restored pool compares an SR with its records (ADR 141).
+
+    Attributes:
+        due: when the next attempt starts.
+        error: the description of the last attempt's failure, or "".
+    """
+
+    due: datetime
+    failures: int = 0
+    error: str = ""
+
+
 class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """SR: a storage repository, which holds disks.
 
-    `is_overcommitted` means that its disks can grow beyond its physical size.
+    `is_overcommitted` means that its disks can grow beyond its physical size. `comparison` is set
+    while the records of its disks may be older than the storage.
     """
 
     ref: SrRef
+    comparison: PendingComparison | None = None
     is_overcommitted: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, constructor("a human-readable name")] = ""
@@ -175,6 +190,13 @@ class MergeRetry(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     awaited_free_bytes: int = 0
 
 
+class RestoreResult(StrEnum):
+    """How a restored pool came by the image of a VDI that its event log did not have."""
+
+    FOUND = "found"  # no disk has claimed the image
+    ADOPTED = "adopted"  # the image is the current one of a disk
+
+
 class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """VDI: a virtual disk.
 
@@ -189,6 +211,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         is_deep: an alert has reported that the disk's chain has too many images.
         is_temporary: the disk is a snapshot that was taken only to give its source a new overlay.
             The pool deletes it.
+        is_unverified: the pool was restored, and this may not be the disk's current image. The disk
+            cannot be used (I47).
     """
 
     ref: VdiRef
@@ -200,6 +224,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     content: str = ""
     is_deep: bool = False
     is_temporary: bool = False
+    is_unverified: bool = False
+    restore_result: RestoreResult | None = None
     merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     current_operations: Annotated[
@@ -321,6 +347,8 @@ class NewDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     If `base` is set, both disks share that content through a read-only backing file with this UUID.
     The operation either creates the backing file from the source (as `base_ref`), or it already
     exists. With `is_linked`, the storage itself shares the content, and there is no backing file.
+    `overlay` is the UUID of the image in which the source continues, if it needs a new one. An
+    operation that 0.2.0 has accepted lacks it.
     """
 
     vdi: VdiRef
@@ -329,6 +357,7 @@ class NewDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     source: VdiRef = NULL_VDI
     base_ref: VdiRef = NULL_VDI
     base: str = ""
+    overlay: str = ""
     is_linked: bool = False
     is_a_snapshot: bool = False
     is_temporary: bool = False

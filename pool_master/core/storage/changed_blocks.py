@@ -14,6 +14,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.storage.disks import (
+    assert_available,
     hosts_with_access,
     is_merge,
     is_related,
@@ -35,7 +36,6 @@ from shared.xenapi.errors import (
     SrHasNoPbds,
     SrOperationNotSupported,
     VdiContentIdMismatch,
-    VdiMissing,
     VdiNoCbtMetadata,
     VdiStillInUse,
 )
@@ -122,8 +122,7 @@ def plan_changed_blocks(pool: Pool, request: VdiListChangedBlocks) -> tuple[Host
     if not is_related(pool, vdi, base):
         raise VdiContentIdMismatch(vdi.ref, base.ref)
     for each in (base, vdi):
-        if each.missing:
-            raise VdiMissing(each.config.SR, each.ref)
+        assert_available(each)
     if vdi.config.type is not VdiType.CBT_METADATA:
         # A merge changes neither the disk's content nor the images between two snapshots.
         operations = {

@@ -200,7 +200,7 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
     if plan_merge(pool, lower, is_live=False) is None:
         return None
     images = images_above(pool, lower)
-    if any(x.current_operations or x.missing or x.image_of != NULL_VM for x in images):
+    if any(not _is_idle(x) for x in images):
         return None
     disks = [image for image in images if image.managed]
     vms = list(vms_with(pool, disks))
@@ -224,6 +224,12 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
     adds_overlay = not is_due and needs_overlay(pool, plan, is_live=bool(live))
     merge = _MergeCandidate(plan=plan, disks=disks, vbd=vbd, depth=depth, adds_overlay=adds_overlay)
     return merge if is_due or adds_overlay else None
+
+
+def _is_idle(image: Vdi) -> bool:
+    """Return whether the image is present and verified, and no operation or suspended VM holds it."""
+    is_held = image.current_operations or image.image_of != NULL_VM
+    return not (is_held or image.missing or image.is_unverified)
 
 
 def _has_other_vm(pool: Pool, vms: list[Vm], *, guest: VmRef) -> bool:

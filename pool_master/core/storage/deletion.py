@@ -64,6 +64,7 @@ def _on_deleted(
     if (
         parent is None
         or parent.managed
+        or parent.is_unverified
         or children_of(pool, parent.ref) != (vdi.ref,)
         or may_have_unknown_child(pool, parent)
     ):

@@ -91,4 +91,4 @@ def record_abandoned_volumes(pool: Pool, operation: StorageOperationRecord) -> l
 
 
 def _overlay_location(new_disk: NewDisk) -> str:
-    return f"{derive(new_disk.base, 'overlay')}.{QCOW2}"
+    return f"{new_disk.overlay or derive(new_disk.base, 'overlay')}.{QCOW2}"

@@ -22,6 +22,7 @@ from pool_master.core.log.storage_events import (
 )
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
+    assert_available,
     is_reset_for,
     layers_of,
     merge_error,
@@ -216,7 +217,7 @@ def _plan_with_overlays(
         elif vbd.config.VDI in devices:
             vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.SNAPSHOT)
             new_disk = copied_disk(context, vdi, vdi.config.SR, number)
-            new_disks.append(with_new_base(context, new_disk, number))
+            new_disks.append(with_new_base(context, new_disk, vdi, number))
         elif vbd.currently_attached:
             # The guest only reads this disk. An image that a hypervisor has open must not get a new
             # base, so it is copied.
@@ -241,6 +242,7 @@ def _plan_full_copies(
     new_disks = []
     for number, vbd in enumerate(vbds):
         vdi = pool.vdis[vbd.config.VDI]
+        assert_available(vdi)
         is_linked = may_link and can_link(pool, vdi)
         if is_linked:
             guard_vdi(pool, vdi, VdiOperation.SNAPSHOT)
@@ -270,7 +272,8 @@ def _host_for(pool: Pool, vm: Vm, new_disks: tuple[NewDisk, ...], context: Conte
 
 
 def _overlay_location(operation: StorageOperationRecord, number: int) -> str:
-    return f"{derive(operation.identity, f'overlay/{number}')}.{QCOW2}"
+    uuid = operation.new_disks[number].overlay or derive(operation.identity, f"overlay/{number}")
+    return f"{uuid}.{QCOW2}"
 
 
 def _disks_with_overlays(

@@ -11,7 +11,11 @@ from functools import partial
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.networks.pifs import pifs_of
-from pool_master.core.rules.storage.disks import hosts_with_access, is_checkpoint_memory
+from pool_master.core.rules.storage.disks import (
+    assert_available,
+    hosts_with_access,
+    is_checkpoint_memory,
+)
 from pool_master.core.schema.datamodel import Audit, record_of, secret_call, set_of
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -20,7 +24,7 @@ from pool_master.core.storage.transfers import export_action
 from shared.protocol.storage import ExportDisk
 from shared.storage.disk_images import RAW
 from shared.xenapi.enums import NetworkPurpose, Role, VdiType
-from shared.xenapi.errors import OperationNotAllowed, VdiIncompatibleType, VdiMissing
+from shared.xenapi.errors import OperationNotAllowed, VdiIncompatibleType
 from shared.xenapi.refs import HostRef, VdiRef
 
 
@@ -84,8 +88,7 @@ def plan_export(
     Raises:
         VdiMissing: the disk is missing from its SR.
     """
-    if vdi.missing:
-        raise VdiMissing(vdi.config.SR, vdi.ref)
+    assert_available(vdi)
     for host in filter(may_export, hosts_with_access(pool, [vdi.config.SR])):
         if export := export_action(pool, host, vdi, RAW, None):
             return pool.hosts[host], export

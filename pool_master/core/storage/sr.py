@@ -29,6 +29,7 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
+from pool_master.core.storage.comparison import compare_sr
 from pool_master.core.storage.deletion import collect_unused_images
 from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.isos import is_library, record_found_isos, record_missing_isos
@@ -247,6 +248,8 @@ DESTROY_SR: Final = StorageSaga(
 
 # --- scanning an SR
 
+# More changes would not fit into a log record. The next scan records them.
+CHANGES_PER_SCAN_MAX: Final = 10_000
 SKIPPED_NAMED_MAX: Final = 10
 NAME_CHARACTERS_MAX: Final = 255
 
@@ -264,6 +267,7 @@ def _on_scanned(
 
     They also update the SR's size and end the task. If the scan skipped images, an alert reports
     that and no base image is collected. For an ISO library, only the ISO files are reconciled.
+    After a pool restore, comparison.py handles the result instead.
     """
     sizes = record_sr_size(pool, operation, observed)
     if is_library(pool, operation):
@@ -274,10 +278,12 @@ def _on_scanned(
             *record_missing_isos(pool, operation.sr, observed.disks),
             task_succeeded(operation),
         ]
-    new = discovery_events(pool, operation, observed)
+    if (sr := pool.srs.get(operation.sr)) is not None and sr.comparison is not None:
+        return [*sizes, *compare_sr(pool, sr, operation, observed)]
+    new = discovery_events(pool, operation, observed)[:CHANGES_PER_SCAN_MAX]
     return [
         *sizes,
-        *_record_disk_sizes(pool, operation, observed),
+        *_record_disk_sizes(pool, operation, observed)[: CHANGES_PER_SCAN_MAX - len(new)],
         *new,
         *rebase_events(pool, operation.sr, observed, new),
         task_succeeded(operation),

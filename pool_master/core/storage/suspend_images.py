@@ -131,7 +131,7 @@ def delete_images(
 ) -> list[ev.Event]:
     """Return the events that start the deletion of these VDIs, one operation for each.
 
-    A VDI is skipped if another task uses it or no host can access its SR.
+    A VDI is skipped if another task uses it, it is unverified, or no host can access its SR.
 
     Args:
         identity: the task that ends with these events, or another unique ID of the caller. The IDs
@@ -143,6 +143,8 @@ def delete_images(
     for ref in images:
         vdi = pool.vdis.get(ref)
         if vdi is None or any(task != identity for task in vdi.current_operations):
+            continue
+        if vdi.is_unverified:
             continue
         sr = vdi.config.SR
         hosts = [host for host in hosts_with_access(pool, [sr]) if host != lost_host]

@@ -16,6 +16,7 @@ from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replica
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
 from pool_master.core.rules.storage.disks import (
+    assert_available,
     backing_locations,
     children_of,
     common_layer,
@@ -47,7 +48,6 @@ from shared.xenapi.errors import (
     ValueNotSupported,
     VdiContentIdMismatch,
     VdiIoError,
-    VdiMissing,
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VDI, HostRef, TaskRef, VdiRef
@@ -176,8 +176,7 @@ def _check_base(pool: Pool, request: DiskTransfer) -> None:
         raise ValueNotSupported(
             "format", request.content, f"an export with a base requires the format {VHD} or {QCOW2}"
         )
-    if base.missing:
-        raise VdiMissing(base.config.SR, base.ref)
+    assert_available(base)
     # One host must access both disks, but the VM may have moved with its disks to another host
     # since the base was taken.
     is_comparable = bool(hosts_with_access(pool, [vdi.config.SR, base.config.SR]))

@@ -18,6 +18,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     writers_of,
 )
+from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks, type_of
 from pool_master.core.schema.datamodel import command, operation, record_of
 from pool_master.core.schema.ranges import validate_number
@@ -117,7 +118,7 @@ def cloned_disk(pool: Pool, context: Context, vdi: Vdi, number: int = 0) -> NewD
         return with_changes(planned, base_ref=vdi.parent)
     if len(layers_of(pool, vdi)) >= LAYERS_MAX:
         return planned
-    return with_new_base(context, planned, number)
+    return with_new_base(context, planned, vdi, number)
 
 
 def can_link(pool: Pool, vdi: Vdi) -> bool:
@@ -125,7 +126,7 @@ def can_link(pool: Pool, vdi: Vdi) -> bool:
     return type_of(pool.srs.get(vdi.config.SR)).has_linked_disks
 
 
-def with_new_base(context: Context, planned: NewDisk, number: int = 0) -> NewDisk:
+def with_new_base(context: Context, planned: NewDisk, source: Vdi, number: int = 0) -> NewDisk:
     """Return the planned disk, changed so that it shares a new base image with its source.
 
     The source's current content becomes that base. `number` is the disk's index among the disks
@@ -133,7 +134,9 @@ def with_new_base(context: Context, planned: NewDisk, number: int = 0) -> NewDis
     """
     purpose = f"base/{number}"
     base = VdiRef(derive_ref(context.command_id, purpose))
-    return with_changes(planned, base_ref=base, base=derive(context.command_id, purpose))
+    overlay = in_lineage(derive(context.command_id, f"overlay/{number}"), source)
+    uuid = derive(context.command_id, purpose)
+    return with_changes(planned, base_ref=base, base=uuid, overlay=overlay)
 
 
 def validate_disk_size(sr: Sr, size: int) -> int:

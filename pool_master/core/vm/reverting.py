@@ -39,6 +39,7 @@ from pool_master.core.rules.internal_errors import (
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.networks.vifs import new_vif, vifs_of
 from pool_master.core.rules.storage.disks import (
+    assert_verified,
     disks_of,
     merge_error,
     vbds_of_vdi,
@@ -46,12 +47,13 @@ from pool_master.core.rules.storage.disks import (
     vdi_in,
     vms_of_vdi,
 )
+from pool_master.core.rules.storage.lineage import as_successor
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vbd
+from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, Vbd
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import accept_storage, begin_storage
@@ -88,12 +90,7 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     assert_vm_operation_allowed(vm, VmOperation.REVERTING)
     if error := merge_error(pool, [vm.ref]):
         raise error  # The old disks could not be deleted afterwards.
-    new_disks = tuple(
-        cloned_disk(
-            pool, context, guard_unused_vdi(pool, vdi_in(pool, vbd), VdiOperation.CLONE), number
-        )
-        for number, vbd in enumerate(disks_of(pool, snapshot))
-    )
+    new_disks = _plan_disks(pool, vm, snapshot, context)
     role = role_of_actor(context.actor)
     preceding_events: list[ev.Event] = []
     if snapshot.power_state is PowerState.SUSPENDED and _has_other_vifs(pool, snapshot, role):
@@ -128,6 +125,20 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         arguments=arguments,
     )
     return [*preceding_events, accepted]
+
+
+def _plan_disks(pool: Pool, vm: Vm, snapshot: Vm, context: Context) -> tuple[NewDisk, ...]:
+    """Return the clones of the snapshot's disks, which succeed the VM's disks."""
+    for vbd in disks_of(pool, vm):
+        assert_verified(vdi_in(pool, vbd))  # Its image would be deleted.
+    saved = [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
+    return tuple(
+        as_successor(
+            cloned_disk(pool, context, guard_unused_vdi(pool, vdi, VdiOperation.CLONE), number),
+            pool.vdis.get(vdi.snapshot_of),
+        )
+        for number, vdi in enumerate(saved)
+    )
 
 
 def _has_other_vifs(pool: Pool, checkpoint: Vm, role: Role) -> bool:

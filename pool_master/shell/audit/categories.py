@@ -68,6 +68,8 @@ _TYPES_BY_CATEGORY: Final = {
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
+        DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
+        VdisVerified
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved
         FenceDeviceRemoved ValidationAttempted ValidationCleanupScheduled

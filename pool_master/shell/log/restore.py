@@ -3,8 +3,9 @@
 Problem: NATS can lose the whole stream or its last records. A restore must not fork the history.
 
 Mechanism: `plan_restore` compares the stream with all replicas, and `restore` appends the missing
-records from the longest replica. A log that was restored from a backup ends before the state that
-the hosts have seen. `mark_restored_from_backup` records that in the log before any master leads.
+records from the longest replica. A log that was restored from a backup, or from an outdated replica,
+ends before the state that the hosts have seen. `mark_restored_from_backup` records that in the log
+before any master leads.
 
 Safety:
 - Records are only appended, with the same bytes at the same positions.
@@ -59,11 +60,14 @@ class RestorePlan:
         stream: the end of the stream.
         replica: the end of the longest log replica, which continues the stream.
         source: the index of that replica among those passed to `plan_restore`.
+        is_resumed: an earlier restore was interrupted, and must be completed even if no record is
+            missing.
     """
 
     stream: Tail
     replica: Tail
     source: int
+    is_resumed: bool = False
 
     @property
     def missing(self) -> int:

@@ -76,8 +76,11 @@ async def _reason_to_wait(event_log: EventLog, key: KeyValue, *, is_expected: bo
 class RestoreGuard:
     """A context manager that marks the event log as incomplete from `begin` until the block ends.
 
-    `replicas` is the number of stream replicas with which the log is recreated.
+    `replicas` is the number of stream replicas with which the log is recreated. `is_resumed` means
+    that an earlier restore of the log's end was interrupted.
     """
+
+    is_resumed = False
 
     def __init__(self, bus: NatsBus, topics: Topics, replicas: int) -> None:
         self._bus = bus
@@ -91,6 +94,7 @@ class RestoreGuard:
         marker = await self._key.get(timeout_s=REQUEST_TIMEOUT_S)
         if marker and marker[1] == RESTORING_WHOLE_LOG:
             await self._empty_log()
+        self.is_resumed = marker is not None and marker[1] == RESTORING_LOG_END
         return self
 
     async def begin(self, event_log: EventLog, *, after: int = 0) -> None:

@@ -6,6 +6,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from deploy.lab.ceph import POOL, USER, Ceph
 from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, live
 from tests.support.installer import installer_iso
 from tests.support.lab.booted import BootedMachine
@@ -165,3 +166,13 @@ def migrate(master: BootedMachine, name: str) -> None:
         # guest and others.
         master.vmpool("vm", "migrate", name, "--to", there)
         assert client.call("VM.get_resident_on", vm) == there
+
+
+def add_ceph(machine: BootedMachine, ceph: Ceph) -> None:
+    """Create an SR in Ceph, and make it the default SR."""
+    (machine.shared / "key").write_text(ceph.key)
+    options = f"--ceph {ceph.address} --ceph-pool {POOL} --ceph-user {USER}"
+    machine.command("sh", "-c", f"{machine.program} sr create ceph {options} </srv/key")
+    with client_of([machine]) as client:
+        (sr,) = client.call("SR.get_by_name_label", "ceph")
+        client.call("pool.set_default_SR", client.call("pool.get_all")[0], sr)

@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from deploy.lab.ceph import POOL, USER, Ceph
+from tests.e2e.lab.installed_pools import add_ceph
 from tests.e2e.lab.pools import START_S_MAX, client_of, is_replicated, leader_of, live
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.ceph import needs_ceph, running_ceph
@@ -47,15 +47,6 @@ def machines(package: Path, tmp_path: Path) -> Iterator[list[BootedMachine]]:
         with running_ceph(first.network.gateway) as ceph:
             add_ceph(first, ceph)
             yield machines
-
-
-def add_ceph(machine: BootedMachine, ceph: Ceph) -> None:
-    (machine.shared / "key").write_text(ceph.key)
-    options = f"--ceph {ceph.address} --ceph-pool {POOL} --ceph-user {USER}"
-    machine.command("sh", "-c", f"{machine.program} sr create ceph {options} </srv/key")
-    with client_of([machine]) as client:
-        (sr,) = client.call("SR.get_by_name_label", "ceph")
-        client.call("pool.set_default_SR", client.call("pool.get_all")[0], sr)
 
 
 def test_a_guest_and_its_backups_survive_killed_services_and_a_power_cut(

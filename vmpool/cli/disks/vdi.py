@@ -137,6 +137,30 @@ def destroy_vdi(
     terminal.print_text(f"{name} was destroyed.")
 
 
+@app.command("choose")
+def choose_image(
+    context: typer.Context,
+    vdi: VdiName,
+    image: Annotated[
+        str, typer.Argument(metavar="IMAGE", help="UUID of a candidate, which can be VDI itself.")
+    ],
+    *,
+    as_json: JsonFlag = False,
+) -> None:
+    """Choose the image with which a disk continues after a pool restore.
+
+    `vmpool pool restore-report` lists the disks that need a choice, and their candidates. No image
+    is deleted.
+    """
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "VDI", vdi)
+        name = client.call("VDI.get_name_label", ref) or vdi
+        client.call("VDI.choose_image", ref, find(client, "VDI", image))
+    terminal.print_json({"ref": ref})
+    terminal.print_text(f"{name} can be used again.")
+
+
 @app.command("import")
 def import_vdi(
     context: typer.Context,

@@ -54,7 +54,8 @@ def restore(
     """Restore lost records of the event log from the masters' log replicas.
 
     The restore is refused if the replicas contradict the log. You are asked for confirmation
-    unless --yes is given.
+    unless --yes is given. A replica may lack the last records, so the pool then verifies its guests
+    and disks, as after `vmpool pool restore`.
     """
     if not from_replica:
         raise UsageError("--from-replica is required")
@@ -73,7 +74,7 @@ def restore(
     def confirm_plan(plan: "RestorePlan") -> bool:
         if not terminal.is_json:
             _print_plan(plan, found, terminal)
-        if dry_run or not plan.missing:
+        if dry_run or not (plan.missing or plan.is_resumed):
             return False
         if not yes:
             confirm("The missing records will be appended to the event log.", is_confirmed=False)
@@ -84,6 +85,7 @@ def restore(
         terminal.print_json(result)
     elif result["restored"]:
         terminal.print_text(f"Restored {result['restored']} records", "green")
+        terminal.print_text("Start the masters, and then run `vmpool pool restore-report`.")
     elif dry_run and result["missing"]:
         terminal.print_text("Nothing was appended (--dry-run).", "dim")
 
@@ -118,8 +120,21 @@ async def _restore(location: LogLocation, paths: list[Path], confirm_plan: Any) 
         The summary for --json: the record counts of the log and of the chosen replica, that
         replica's path, and the numbers of missing and restored records.
     """
+    import time
+
+    from pool_master.shell.log.restore import mark_restored_from_backup
+
     remedy = "stop it first, so that its log replica is complete"
-    async with restore_log(location, paths, remedy, confirm_plan) as (plan, count, _log, _replica):
+    is_confirmed = False
+
+    def confirm_once(plan: "RestorePlan") -> bool:
+        nonlocal is_confirmed
+        is_confirmed = bool(confirm_plan(plan))
+        return is_confirmed
+
+    async with restore_log(location, paths, remedy, confirm_once) as (plan, count, log, replica):
+        if is_confirmed:
+            await mark_restored_from_backup(log, replica, lambda: time.time_ns() // 1_000)
         return {
             "stream_records": plan.stream.position,
             "replica_records": plan.replica.position,

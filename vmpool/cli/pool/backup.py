@@ -30,6 +30,7 @@ from pool_master.shell.log.backup_format import (
 from shared.process.files import fsync_path, rename_durably
 from shared.protocol.version import earlier_build_error
 from shared.untrusted.archives import open_untrusted_tar
+from vmpool.cli.pool.restore_report import await_report
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log
@@ -144,6 +145,7 @@ def _config_files(config: Path, master_config: "MasterConfig") -> Iterator[Path]
 
 
 def restore(
+    context: typer.Context,
     file: Annotated[
         Path, typer.Argument(metavar="FILE", help="Backup file from `vmpool pool backup`.")
     ],
@@ -154,8 +156,9 @@ def restore(
 ) -> None:
     """Restore the pool's state from a backup, onto empty NATS servers.
 
-    Running guests keep running. Changes since the backup are taken from the hosts' reports. The
-    masters may already be running, because they wait for the event log.
+    Running guests keep running. Changes since the backup are taken from the hosts and the storage.
+    The masters may already be running, because they wait for the event log. The command then ends
+    with the report of `vmpool pool restore-report`.
 
     Stop all masters and NATS servers of the old pool first, or VMs may run twice (split brain).
     You are asked to confirm that, unless --yes is given.
@@ -183,15 +186,9 @@ def restore(
         location.replica_path.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory(dir=location.replica_path.parent, prefix=".restore-") as staging:
             awaited = asyncio.run(_restore(location, extract_log(archive, Path(staging)), manifest))
-    terminal.print_json({**asdict(manifest), "hosts": awaited})
-    terminal.print_text(
-        "The pool is restored. The running masters will elect a leader within seconds.", "green"
-    )
-    terminal.print_text(
-        f"No VM can be started or changed until all {awaited} hosts have reported their guests. "
-        "This takes about ten seconds, or the HA timeout if the pool has used high availability. "
-        "If a host is permanently powered off, run `vmpool host declare-dead HOST --reason WHY`."
-    )
+    terminal.print_text("The event log is restored.", "green")
+    entries = await_report(context, terminal)
+    terminal.print_json({**asdict(manifest), "hosts": awaited, "report": entries})
 
 
 def _assert_empty(replica: Path) -> None:

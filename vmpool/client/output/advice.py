@@ -209,6 +209,10 @@ ADVICE: Final[dict[str, str]] = {
         "{2} is missing from {1}: the last scan did not find it. If it is a CD, eject it with "
         "`vmpool vm eject-cd VM`."
     ),
+    "VDI_NOT_AVAILABLE": (
+        "{1} cannot be used, because the pool was restored and has not found the disk's current "
+        "image yet. Run `vmpool pool restore-report` to see what it needs."
+    ),
     "VDI_NOT_IN_MAP": (
         "the host cannot access {1}: specify a destination SR with `vmpool vm migrate --sr`."
     ),

@@ -41,6 +41,7 @@ from pool_master.core.rules.replica_queries import (
     vtpm_failover_error,
 )
 from pool_master.core.rules.storage.disks import (
+    assert_verified,
     disks_of,
     has_no_disk,
     hosts_with_access,
@@ -208,6 +209,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         raise error
     # An operation's result would be applied to the other content. Those of a dead host have ended.
     for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
+        assert_verified(vdi_in(pool, vbd))
         if operations := vdi_in(pool, vbd).current_operations:
             raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
         if self.ref == vbd.config.VM and users_of(pool, vdi_in(pool, vbd)):

@@ -17,17 +17,19 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAdvanced
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.host_conditions import is_stalled, storage_usage
+from pool_master.core.rules.image_candidates import UNCOMPARED_SRS, scan_hosts
 from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
-from pool_master.core.storage.operations import accept_storage
+from pool_master.core.storage.operations import accept_storage, begin_storage, pick_host
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import StorageOperation
 
 
 def has_pending_scans(pool: Pool) -> bool:
     """Return whether an automatic SR scan is pending on any host, now or at a later time."""
-    return any(pbd.scan_due != EPOCH for pbd in pool.pbds.values())
+    is_due = any(pbd.scan_due != EPOCH for pbd in pool.pbds.values())
+    return is_due or UNCOMPARED_SRS.total(pool) > 0
 
 
 def decide_scans(pool: Pool, context: Context) -> list[ev.Event]:
@@ -45,6 +47,23 @@ def decide_scans(pool: Pool, context: Context) -> list[ev.Event]:
             scan_context = replace(context, label="SR.scan")
             return [accept_storage(scan_context, StorageTask.SCAN, host=pbd.host, sr=pbd.SR)]
     return []
+
+
+def decide_comparisons(pool: Pool, context: Context) -> list[ev.Event]:
+    """Return the events that start the due scans of a restored pool (storage/comparison.py)."""
+    return [
+        begin_storage(
+            f"{context.command_id}/{sr.uuid}",
+            "SR.scan",
+            StorageTask.SCAN,
+            host=pick_host(pool, hosts, [sr.ref], context),
+            sr=sr.ref,
+        )
+        for sr in UNCOMPARED_SRS.find(pool)
+        if sr.comparison and sr.comparison.due <= context.now
+        if not sr_operation_error(pool, sr, StorageOperation.SCAN)
+        if (hosts := scan_hosts(pool, sr))
+    ]
 
 
 def reassign_scans(pool: Pool, _context: Context) -> list[ev.Event]:

@@ -29,6 +29,7 @@ from shared.xenapi.errors import (
     VdiIncompatibleType,
     VdiInUse,
     VdiMissing,
+    VdiNotAvailable,
     VdiOnBootModeIncompatibleWithOperation,
     VdiReadonly,
     XenApiError,
@@ -127,15 +128,10 @@ def _disk_error(  # noqa: PLR0911 - one return per case
         return SrOperationNotSupported(vdi.config.SR)
     if vdi.current_operations:
         return OtherOperationInProgress("VDI", vdi.ref, vdi.current_operations)
-    if operation not in _ALLOWED_ON_ANY_DISK:
-        if not vdi.managed:
-            return OperationNotAllowed(
-                "this VDI is only a base image of other disks, and cannot be used directly"
-            )
-        if vdi.config.type is VdiType.CBT_METADATA:
-            return VdiIncompatibleType(vdi.ref, vdi.config.type)
-        if vdi.missing and not (vdi.is_incomplete and operation is _Op.DATA_DESTROY):
-            return VdiMissing(vdi.config.SR, vdi.ref)
+    if vdi.is_unverified and not _is_allowed_unverified(pool, vdi, operation):
+        return VdiNotAvailable(vdi.ref)
+    if operation not in _ALLOWED_ON_ANY_DISK and (error := _content_error(vdi, operation)):
+        return error
     if children_of(pool, vdi.ref):
         return VdiInUse(vdi.ref, operation)
     if is_image_held(pool, vdi) and not (operation is _Op.COPY and is_checkpoint_memory(pool, vdi)):
@@ -145,6 +141,25 @@ def _disk_error(  # noqa: PLR0911 - one return per case
     if operation in _MODIFYING and vdi.config.read_only and not is_upload:
         return VdiReadonly(vdi.ref)
     return _forget_error(vdi) if operation is _Op.FORGET else None
+
+
+def _content_error(vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
+    """Return an error if the disk has no content on which the operation can act, or else None."""
+    if not vdi.managed:
+        return OperationNotAllowed(
+            "this VDI is only a base image of other disks, and cannot be used directly"
+        )
+    if vdi.config.type is VdiType.CBT_METADATA:
+        return VdiIncompatibleType(vdi.ref, vdi.config.type)
+    if vdi.missing and not (vdi.is_incomplete and operation is _Op.DATA_DESTROY):
+        return VdiMissing(vdi.config.SR, vdi.ref)
+    return None
+
+
+def _is_allowed_unverified(pool: Pool, vdi: Vdi, operation: VdiOperation) -> bool:
+    """Return whether the operation only removes the record of a disk that is known to be gone."""
+    is_gone = vdi.missing and not vdi.is_incomplete and pool.srs[vdi.config.SR].comparison is None
+    return is_gone and operation in _ALLOWED_ON_ANY_DISK
 
 
 def _use_error(pool: Pool, vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
@@ -203,8 +218,8 @@ def allowed_vdi_operations(pool: Pool, vdi: Vdi) -> tuple[VdiOperation, ...]:
 
 def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenApiError | None:
     """Return why `operation` is not allowed on `sr` now; None if it is."""
-    if operation in _NOT_ON_ISO_LIBRARY and type_of(sr).has_isos:
-        return SrOperationNotSupported(sr.ref)
+    if error := _unsupported_error(sr, operation):
+        return error
     running = sr.current_operations
     is_exclusive = operation in _EXCLUSIVE or any(mark in _EXCLUSIVE for mark in running.values())
     if running and is_exclusive:
@@ -221,6 +236,14 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])
     hidden = _separate_vtpm_error(pool, sr) if operation is _Sr.FORGET else None
     return SrHasNoPbds(sr.ref) if is_inaccessible else hidden
+
+
+def _unsupported_error(sr: Sr, operation: StorageOperation) -> XenApiError | None:
+    if operation in _NOT_ON_ISO_LIBRARY and type_of(sr).has_isos:
+        return SrOperationNotSupported(sr.ref)
+    if operation is _Sr.VDI_INTRODUCE and sr.comparison is not None:
+        return OperationNotAllowed(f"the restored pool has not scanned the SR {sr.name_label} yet")
+    return None
 
 
 def _separate_vtpm_error(pool: Pool, sr: Sr) -> XenApiError | None:

@@ -33,6 +33,7 @@ from shared.xenapi.errors import (
     VdiIncompatibleType,
     VdiInUse,
     VdiMissing,
+    VdiNotAvailable,
     VdiReadonly,
     XenApiError,
 )
@@ -459,7 +460,22 @@ def _is_readable(pool: Pool, ref: VdiRef) -> bool:
     )
 
 
+def assert_verified(vdi: Vdi) -> None:
+    """Raise VdiNotAvailable if a restored pool does not know the disk's current image (I47)."""
+    if vdi.is_unverified:
+        raise VdiNotAvailable(vdi.ref)
+
+
+def assert_available(vdi: Vdi) -> None:
+    """Raise VdiNotAvailable if the disk is unverified, or VdiMissing if it is missing."""
+    assert_verified(vdi)
+    if vdi.missing:
+        raise VdiMissing(vdi.config.SR, vdi.ref)
+
+
 def _content_error(vdi: Vdi) -> XenApiError | None:
+    if vdi.is_unverified:
+        return VdiNotAvailable(vdi.ref)
     if vdi.missing:
         return VdiMissing(vdi.config.SR, vdi.ref)
     if vdi.config.type is VdiType.CBT_METADATA:
@@ -470,7 +486,7 @@ def _content_error(vdi: Vdi) -> XenApiError | None:
 def disk_error(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiError | None:
     """Return why the VBD's disk could not be attached to its VM now, or None if it could.
 
-    The disk may be missing, hold only CBT metadata, be read-only for a writable VBD, be locked by
+    The disk may be unverified or missing, hold only CBT metadata, be read-only for a writable VBD, be locked by
     an operation, or be in conflicting use. Access to the SR is not checked. The VBD must not be
     empty. With `ignores_merges`, merges in flight do not count.
     """

@@ -99,7 +99,7 @@ def discovery_events(
         if is_plain_location(disk.location) and is_image_format(disk.format)
     }
     bases = {disk.backing for disk in disks.values() if disk.backing}
-    skipped = set(_names_to_skip(pool, operation))
+    skipped = set(names_to_skip(pool, operation))
     events: list[VdiCreated] = []
     for chain in (_unknown_chain(disks, known, disk) for disk in disks.values()):
         if location and (not chain or chain[-1].location != location):
@@ -203,7 +203,7 @@ def _creation_event(
     )
 
 
-def _names_to_skip(pool: Pool, operation: StorageOperationRecord) -> Iterator[str]:
+def names_to_skip(pool: Pool, operation: StorageOperationRecord) -> Iterator[str]:
     """Yield the names of disks that other operations are creating, or changed during the scan."""
     yield from operation.gone
     for other in pool.in_flight(StorageOperationRecord).values():

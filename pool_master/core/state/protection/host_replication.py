@@ -6,6 +6,7 @@ choose the transition, and an event stores its result, so that a new leader can 
 has the state table.
 
 No transition forgets a snapshot or disk of an incomplete replica: such objects move to `unused`.
+The exception is `rewound`.
 No transition adds the last replica to `unused`, unless a newer one is complete or a user asks for
 it (I25, I27).
 """
@@ -183,7 +184,7 @@ class _Active(_Configured, frozen=True, kw_only=True):
     is_overdue: bool = False
 
     def _incomplete_refs(self) -> tuple[str, ...]:
-        return tuple(self.ahead.values())
+        return self.new_disks
 
     def _base_refs(self) -> tuple[VmRef, ...]:
         return (self.base,)
@@ -198,6 +199,22 @@ class _Active(_Configured, frozen=True, kw_only=True):
         The last replica is retained until the new one is complete.
         """
         return with_changes(self._restarted(), sr=sr, equal={}, failure=None, not_before=EPOCH)
+
+    def rewound(self) -> "IdleReplication":
+        """Continue with a full copy after a pool restore, because the base may have changed.
+
+        The disks of the incomplete replica are not deleted: the VM may have failed over to them.
+        """
+        is_copying = isinstance(self, CopyingReplication)
+        unused = (*self.unused, *(x for x in self._incomplete_refs() if x not in self.new_disks))
+        started_at = EPOCH if is_copying else self.started_at
+        changes = {"equal": {}, "ahead": {}, "task": NULL_TASK, "started_at": started_at}
+        return _convert(self, IdleReplication, unused=unused, **changes)
+
+    @property
+    def new_disks(self) -> tuple[VdiRef, ...]:
+        """The disks of the next replica."""
+        return tuple(self.ahead.values())
 
     def _restarted(self) -> "IdleReplication":
         return _convert(
@@ -275,7 +292,12 @@ class CopyingReplication(_Active, frozen=True, kw_only=True, tag="copying"):
     copies: dict[VdiRef, VdiRef] = field(default_factory=dict)
 
     def _incomplete_refs(self) -> tuple[str, ...]:
-        return (self.snapshot, *self.copies.values(), *self.ahead.values())
+        return (self.snapshot, *self.new_disks)
+
+    @property
+    def new_disks(self) -> tuple[VdiRef, ...]:
+        """The disks of the next replica."""
+        return (*self.copies.values(), *self.ahead.values())
 
     def reconfigured(self, new: IdleReplication) -> "ActiveReplication":
         """Take the SR and settings of `new`. The copy continues if the SR stays the same."""

@@ -113,6 +113,7 @@ from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.keys import authority
 from tests.support.luns import ISCSI, a_san_pool, san_inventory
 from tests.support.merges import an_image, coalesce, report_result
+from tests.support.rewound_pool import RewoundPool
 from tests.support.spec import Example, given
 from tests.support.storage import (
     OTHER_VDI,
@@ -792,6 +793,13 @@ def unreadable_images_are_removed() -> Steps:
     yield scan("a.qcow2", "b.qcow2")
     yield scan("a.qcow2")
     scan()
+
+
+@scenario(catalog.RESTORE_NEEDS_DECISION)
+def a_deleted_disk_is_deleted_again() -> Steps:
+    pool = RewoundPool().back_up().destroy(VM).restore()
+    yield pool.example
+    pool.destroy(VM)
 
 
 # --- VMs and schedules

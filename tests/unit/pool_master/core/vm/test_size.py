@@ -33,6 +33,7 @@ from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from pool_master.core.storage.sr import CHANGES_PER_SCAN_MAX
 from pool_master.core.vm.checkpoints import CHECKPOINT_CAPABILITY
 from pool_master.shell.api.disk_calls import VTPM_BYTES_MAX
 from pool_master.shell.log.writer import Proposal, encoded_size
@@ -329,7 +330,7 @@ def test_a_scan_that_finds_as_many_disks_as_a_host_lists_fits_into_the_log() -> 
     names = [f"{derive(str(number), 'VDI')}.qcow2" for number in range(SCANNED_MAX)]
     found = [replace(disk_observation(name), backing="") for name in names]
     assert_fits(example, host_succeeded(example, 1, *found))
-    assert len(example.pool.vdis) == SCANNED_MAX + 1
+    assert len(example.pool.vdis) == CHANGES_PER_SCAN_MAX + 1
 
 
 def test_clients_can_read_the_sum_of_impossibly_large_sizes() -> None:

@@ -1,0 +1,57 @@
+"""Events about the disks of a restored pool (ADR 141). The rules in events.py apply."""
+
+from pool_master.core.schema.event import Event
+from pool_master.core.state.host import GuestImages
+from shared.xenapi.refs import NULL_VDI, HostRef, SrRef, VdiRef
+
+
+class DiskRecordsOutdated(Event, frozen=True, kw_only=True):
+    """The log may be older than the storage. All disks are unverified, and all SRs must be compared.
+
+    `abandoned` are the disks that interrupted moves and replicas were filling. A VM may have
+    switched to them since, so they count as found disks, and are not deleted.
+    """
+
+    abandoned: tuple[VdiRef, ...] = ()
+
+
+class GuestImagesReported(Event, frozen=True, kw_only=True):
+    """A host of a restored pool has reported the images that its guests have open."""
+
+    host: HostRef
+    guests: GuestImages
+
+
+class GuestImagesSettled(Event, frozen=True, kw_only=True):
+    """The reported images of a guest have been adopted, or no longer matter."""
+
+    vm_uuid: str
+
+
+class VdiImageLost(Event, frozen=True, kw_only=True):
+    """The disk's image is gone or unreadable, or has become the base of other images.
+
+    Attributes:
+        parent: the uppermost image of the disk's former chain that still exists.
+        location: the disk's new name, under which no image exists, if the base has the old one.
+    """
+
+    vdi: VdiRef
+    parent: VdiRef = NULL_VDI
+    location: str = ""
+
+
+class SrCompared(Event, frozen=True, kw_only=True):
+    """The records of the SR's images match the storage again."""
+
+    sr: SrRef
+
+
+class VdisVerified(Event, frozen=True, kw_only=True):
+    """The disks have their current images, and can be used again.
+
+    With `are_adopted`, these are not the images that the restored log had.
+    """
+
+    vdis: tuple[VdiRef, ...]
+    are_adopted: bool = False

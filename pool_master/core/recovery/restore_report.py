@@ -1,0 +1,197 @@
+"""The report of a pool restore: what the pool has adopted, and what needs a person (ADR 141)."""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.image_candidates import (
+    DISKS_BY_LINEAGE,
+    DISKS_BY_RESULT,
+    UNCOMPARED_SRS,
+    UNVERIFIED_DISKS,
+    assess,
+    awaited_srs,
+    guest_disks,
+    guests_with_images,
+    is_auxiliary,
+    is_compared,
+    open_images,
+    owners_of,
+)
+from pool_master.core.rules.storage.disks import disks_of, layers_of, vbds_of_vdi, vdi_in
+from pool_master.core.rules.storage.lineage import lineage_of
+from pool_master.core.rules.storage.merges import disk_name
+from pool_master.core.schema.datamodel import StringMap, query
+from pool_master.core.schema.units import format_size
+from pool_master.core.state.derived import Index
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import RestoreResult, Sr, Vdi
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import PbdRef
+from shared.xenapi.restore_report import EntryKind
+
+CANDIDATES_LISTED_MAX: Final = 5
+# Of each kind. Each entry is derived in the same step of the leader's event loop.
+ENTRIES_MAX: Final = 500
+_MISSING_DISKS: Final = Index[Vdi]("vdis", lambda x: x.missing and not x.is_incomplete)
+
+Entry = tuple[EntryKind, str, str]
+
+
+@call(query, of="pool", role=Role.POOL_OPERATOR)
+def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
+    """vmpool extension: return the state of the disks and guests after the last pool restore.
+
+    Each entry has the keys kind (waiting, decision, adopted or leftover), uuid and text. At most
+    500 entries of each kind are returned. XenAPI reference 6.11.
+    """
+    sources = (_waits(pool), _decisions(pool), _adoptions(pool), _leftovers(pool))
+    return tuple(
+        {"kind": kind.value, "uuid": uuid, "text": text}
+        for entries in sources
+        for kind, uuid, text in islice(entries, ENTRIES_MAX)
+    )
+
+
+def _waits(pool: Pool) -> Iterator[Entry]:
+    for host in (pool.hosts[ref] for ref in pool.unconfirmed_hosts if ref in pool.hosts):
+        text = (
+            f"The host {host.name_label} has not reported its guests. If it is permanently off, run "
+            f"`vmpool host declare-dead {host.name_label} --reason WHY`."
+        )
+        yield EntryKind.WAITING, host.uuid, text
+    if pool.unconfirmed_hosts:
+        return
+    for sr in awaited_srs(pool):
+        yield EntryKind.WAITING, sr.uuid, f"The SR {_sr_name(pool, sr)} is being scanned."
+    held = open_images(pool)
+    for disk in UNVERIFIED_DISKS.find(pool):
+        if disk.ref in held or not is_compared(pool, disk):
+            continue
+        if is_auxiliary(pool, disk) or not assess(pool, disk).doubt:
+            yield EntryKind.WAITING, "", "The disks are being verified."
+            return
+    for uuid, images in guests_with_images(pool).items():
+        if (vm := pool.vm_of_uuid(uuid)) and guest_disks(pool, vm, images) is not None:
+            yield EntryKind.WAITING, "", "The disks of the running VMs are being verified."
+            return
+
+
+def _decisions(pool: Pool) -> Iterator[Entry]:
+    if pool.unconfirmed_hosts or awaited_srs(pool):
+        return
+    for sr in UNCOMPARED_SRS.find(pool):
+        assert sr.comparison is not None
+        why = sr.comparison.error or "no live host has access to it"
+        text = (
+            f"The SR {_sr_name(pool, sr)} has not been scanned: {why}. Its disks cannot be used. The "
+            "pool scans it as soon as it can. If the SR is lost, see docs/how-to/runbook/restore.md."
+        )
+        yield EntryKind.DECISION, sr.uuid, text
+    for host in pool.hosts.values():
+        for uuid in (x for x in host.guest_images if pool.vm_of_uuid(x) is None):
+            text = (
+                f"The guest {uuid} on {host.name_label} was created after the pool backup. Run "
+                f"`vmpool host adopt {host.name_label} --vm {uuid}` to make it a VM again."
+            )
+            yield EntryKind.DECISION, uuid, text
+    held = open_images(pool)
+    for disk in UNVERIFIED_DISKS.find(pool):
+        if not is_auxiliary(pool, disk) and (
+            text := describe_decision(pool, disk, is_held=disk.ref in held)
+        ):
+            yield EntryKind.DECISION, disk.uuid, text
+
+
+def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
+    """Return the text that asks a person to choose the image of an unverified disk.
+
+    `is_held` means that the disk is one of `open_images`. The text is "" if there is nothing to
+    choose, because the disk only waits for its guest's verification or for the scan of its SR.
+    """
+    subject = f"After the pool restore, the {disk_name(pool, disk)} cannot be used"
+    command = f"`vmpool vdi choose {disk.uuid} IMAGE`"
+    if is_held:
+        guests = guests_with_images(pool)
+        owners = (vm for vm in owners_of(pool, disk) if vm.uuid in guests)
+        stuck = [vm for vm in owners if guest_disks(pool, vm, guests[vm.uuid]) is None]
+        if not stuck:
+            return ""
+        return (
+            f"{subject}: its guest has {', '.join(guests[stuck[0].uuid].values())} open, and no "
+            "scanned SR has all of these as disks. If their SR is newer than the pool backup, reattach it "
+            f"(docs/how-to/storage.md). Otherwise shut the VM down, and run {command}."
+        )
+    candidates, doubt = assess(pool, disk)
+    if not doubt or not (candidates or is_compared(pool, disk)):
+        return ""
+    texts = [_describe_candidate(pool, disk, x) for x in candidates[:CANDIDATES_LISTED_MAX]]
+    choice = (
+        f" To continue with an image, run {command}. Candidates: {'; '.join(texts)}."
+        if texts
+        else ""
+    )
+    is_gone = disk.missing and not disk.is_incomplete
+    deletion = f" If it was deleted after the pool backup, run `vmpool vdi destroy {disk.uuid}`."
+    return f"{subject}, because {doubt}.{choice}{deletion if is_gone else ''}"
+
+
+def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:
+    facts = [f"in {_sr_name(pool, pool.srs[image.config.SR])}"]
+    if image.ref == disk.ref:
+        facts.append("the image in the pool backup")
+    elif owners := owners_of(pool, image):
+        facts.append(f"belongs to {owners[0].config.name_label}")
+    else:
+        facts.append(f"{format_size(image.physical_utilisation)} of its own")
+    return f"{image.uuid} ({', '.join(facts)})"
+
+
+def _adoptions(pool: Pool) -> Iterator[Entry]:
+    for disk in DISKS_BY_RESULT.find(pool, RestoreResult.ADOPTED):
+        sr = _sr_name(pool, pool.srs[disk.config.SR])
+        text = f"The {disk_name(pool, disk)} continues with a newer image in {sr}."
+        yield EntryKind.ADOPTED, disk.uuid, text
+
+
+def _leftovers(pool: Pool) -> Iterator[Entry]:
+    """Yield the found disks that nothing uses, and the snapshots whose images are gone."""
+    for image in DISKS_BY_RESULT.find(pool, RestoreResult.FOUND):
+        if not (image.is_unverified or vbds_of_vdi(pool, image.ref)):
+            sr = _sr_name(pool, pool.srs[image.config.SR])
+            text = (
+                f"The found disk {image.uuid} in {sr} is {_describe_origin(pool, image)}. If it is "
+                f"not needed, run `vmpool vdi destroy {image.uuid}`."
+            )
+            yield EntryKind.LEFTOVER, image.uuid, text
+    owners = {x.ref: x for disk in _MISSING_DISKS.find(pool) for x in owners_of(pool, disk)}
+    for snapshot in owners.values():
+        # Backups and replication delete their own snapshots.
+        vm = pool.vms.get(snapshot.snapshot_of)
+        if vm is None or snapshot.working_snapshot or snapshot.replicates:
+            continue
+        if any(vdi_in(pool, x).missing for x in disks_of(pool, snapshot)):
+            text = (
+                f"The snapshot '{snapshot.config.name_label}' of VM '{vm.config.name_label}' has "
+                f"lost its disks. Run `vmpool vm destroy {snapshot.uuid} --disks` to remove it."
+            )
+            yield EntryKind.LEFTOVER, snapshot.uuid, text
+
+
+def _describe_origin(pool: Pool, image: Vdi) -> str:
+    """Return a phrase that relates a found disk to the disk with its lineage, or that of a base."""
+    for layer in layers_of(pool, image):
+        relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(layer))
+        if disk := next((x for x in relatives if not is_auxiliary(pool, x)), None):
+            relation = "another version" if layer is image else "a snapshot or clone"
+            return f"{relation} of the {disk_name(pool, disk)}"
+    return "a snapshot, or the disk of a VM, from after the pool backup"
+
+
+def _sr_name(pool: Pool, sr: Sr) -> str:
+    """Return an SR's name. A local SR gets the name of its host too, which tells it from others."""
+    pbds = () if sr.shared else pool.linked_refs("SR.PBDs", sr.ref)
+    hosts = [pool.hosts[pool.pbds[PbdRef(ref)].host].name_label for ref in pbds]
+    return f"'{sr.name_label}' on {join_truncated(hosts, 1)}" if hosts else f"'{sr.name_label}'"

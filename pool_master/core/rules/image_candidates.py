@@ -1,0 +1,205 @@
+"""Finds the images with which a disk of a restored pool could continue (ADR 141).
+
+The evidence is the images that guests have open, the chains in the storage, and the lineage in the
+names of images. Times are never evidence, because a merge or a copy changes them too.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from pool_master.core.rules.host_conditions import is_stalled, storage_usage
+from pool_master.core.rules.replica_queries import replicas_of
+from pool_master.core.rules.storage.disks import (
+    children_of,
+    disks_of,
+    hosts_with_access,
+    layers_of,
+    vbds_of_vdi,
+    vdi_in,
+)
+from pool_master.core.rules.storage.lineage import lineage_of
+from pool_master.core.state.derived import Index
+from pool_master.core.state.host import GuestImages
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import ConfiguredReplication
+from pool_master.core.state.storage import RestoreResult, Sr, Vdi
+from pool_master.core.state.vm import Vm
+from shared.storage.disk_names import boot_image
+from shared.xenapi.enums import VdiType
+from shared.xenapi.refs import NULL_VM, HostRef, VdiRef
+
+UNVERIFIED_DISKS: Final = Index[Vdi]("vdis", lambda vdi: vdi.is_unverified)
+UNCOMPARED_SRS: Final = Index[Sr]("srs", lambda sr: sr.comparison is not None)
+DISKS_BY_RESULT: Final = Index[Vdi]("vdis", lambda vdi: vdi.restore_result)
+DISKS_BY_LINEAGE: Final = Index[Vdi]("vdis", lambda vdi: vdi.managed and lineage_of(vdi))
+_BY_LOCATION: Final = Index[Vdi]("vdis", lambda vdi: vdi.location)
+_BY_BOOT_IMAGE: Final = Index[Vdi](
+    "vdis", lambda vdi: vdi.is_unverified and vdi.managed and boot_image(vdi.location)
+)
+# The last of this many scans accepts unreadable images. If it fails too, no disk waits for the SR.
+COMPARISON_ATTEMPTS: Final = 3
+
+
+class Assessment(NamedTuple):
+    """The evidence about a disk that no guest has open.
+
+    Attributes:
+        candidates: the VDIs whose images may be the disk's current one, including the disk itself.
+        doubt: the reason why a person must choose, or "" if the only candidate is certain.
+    """
+
+    candidates: list[Vdi]
+    doubt: str = ""
+
+
+def is_compared(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the VDI's record has been compared with its SR since the last restore."""
+    return pool.srs[vdi.config.SR].comparison is None
+
+
+def awaited_srs(pool: Pool) -> list[Sr]:
+    """Return the uncompared SRs whose scan can be expected soon.
+
+    A disk without a guest waits for them, because any of them may have a later image of it. It does
+    not wait for an SR that is inaccessible or keeps failing.
+    """
+    return [
+        sr
+        for sr in UNCOMPARED_SRS.find(pool)
+        if sr.comparison and sr.comparison.failures < COMPARISON_ATTEMPTS and scan_hosts(pool, sr)
+    ]
+
+
+def scan_hosts(pool: Pool, sr: Sr) -> list[HostRef]:
+    """Return the live hosts on which a scan of the SR would not stall."""
+    usage = storage_usage(pool, [sr.ref])
+    return [x for x in hosts_with_access(pool, [sr.ref]) if not is_stalled(pool, x, usage)]
+
+
+def guests_with_images(pool: Pool) -> GuestImages:
+    """Return the reported images of all guests whose disks have not been verified yet."""
+    return {uuid: x for host in pool.hosts.values() for uuid, x in host.guest_images.items()}
+
+
+def open_images(pool: Pool, *, except_vms: Sequence[Vm] = ()) -> frozenset[VdiRef]:
+    """Return the VDIs that the `guests_with_images` have open, and the disks of their VMs."""
+    refs: list[VdiRef] = []
+    for uuid, images in guests_with_images(pool).items():
+        if (vm := pool.vm_of_uuid(uuid)) not in except_vms:
+            refs += [x.ref for name in images.values() for x in _images_named(pool, name)]
+            refs += [vbd.config.VDI for vbd in (disks_of(pool, vm) if vm else ())]
+    return frozenset(refs)
+
+
+def _images_named(pool: Pool, name: str) -> list[Vdi]:
+    """Return the VDIs with this image, or with this temporary overlay for a reset at boot."""
+    return _BY_LOCATION.find(pool, name) or _BY_BOOT_IMAGE.find(pool, name)
+
+
+def guest_disks(pool: Pool, vm: Vm, images: dict[str, str]) -> dict[str, Vdi] | None:
+    """Return the VDI for each device of a guest, or None unless all its images are identified.
+
+    A guest still writes to the base of its disk if a snapshot was interrupted before the switch.
+    """
+    disks, own = {}, [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
+    for device, name in images.items():
+        found = _images_named(pool, name)
+        if len(found) == 1 and not found[0].managed:
+            found = [
+                x for x in own if children_of(pool, found[0].ref) == (x.ref,) and not x.missing
+            ]
+        if len(found) != 1 or not is_compared(pool, found[0]):
+            return None
+        disks[device] = found[0]
+    return disks
+
+
+def owners_of(pool: Pool, vdi: Vdi) -> list[Vm]:
+    """Return the VMs, templates and snapshots that have a VBD for the disk."""
+    refs = dict.fromkeys(vbd.config.VM for vbd in vbds_of_vdi(pool, vdi.ref))
+    return [pool.vms[ref] for ref in refs if ref in pool.vms]
+
+
+def is_found(vdi: Vdi) -> bool:
+    """Return whether a restore has found the VDI's image, and no disk has adopted it."""
+    return vdi.restore_result is RestoreResult.FOUND
+
+
+def is_auxiliary(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the VDI is not a disk that guests write to, so that it needs no decision.
+
+    That holds for base images, found disks, memory images, and the disks of snapshots and replicas.
+    """
+    is_memory = vdi.image_of != NULL_VM or vdi.config.type in {VdiType.SUSPEND, VdiType.CRASHDUMP}
+    if not vdi.managed or vdi.is_a_snapshot or is_found(vdi) or is_memory:
+        return True
+    owners = owners_of(pool, vdi)
+    return bool(owners) and all(vm.is_a_snapshot for vm in owners)
+
+
+def successors_of(pool: Pool, disk: Vdi) -> list[Vdi]:
+    """Return the found disks that have the lineage of `disk`."""
+    return [x for x in DISKS_BY_LINEAGE.find(pool, lineage_of(disk)) if is_found(x)]
+
+
+def replica_disks_of(pool: Pool, disk: Vdi) -> Iterator[Vdi]:
+    """Yield the disks that would take the place of `disk` in a failover of its VM."""
+    for vbd in vbds_of_vdi(pool, disk.ref):
+        for replica in replicas_of(pool, pool.vms[vbd.config.VM]):
+            for copy in disks_of(pool, replica):
+                if copy.config.userdevice == vbd.config.userdevice:
+                    yield vdi_in(pool, copy)
+
+
+def assess(pool: Pool, disk: Vdi) -> Assessment:
+    """Return the candidates for a disk that no guest has open, and any doubt about them."""
+    own = [] if disk.missing and not disk.is_incomplete else [disk]
+    images = (*own, *successors_of(pool, disk), *replica_disks_of(pool, disk))
+    candidates = [x for x in {x.ref: x for x in images}.values() if is_compared(pool, x)]
+    if not is_compared(pool, disk):
+        return Assessment(candidates, "its SR has not been scanned since the restore")
+    if not candidates:
+        return Assessment(_unrelated_candidates(pool, disk), "its image is gone")
+    if len(candidates) > 1:
+        return Assessment(candidates, "several images may have its current data")
+    return Assessment(candidates, _failover_doubt(pool, disk) or _doubt(pool, disk, candidates[0]))
+
+
+def _failover_doubt(pool: Pool, disk: Vdi) -> str:
+    """Return a doubt if a failover, which leaves the disk's image as it is, may have happened."""
+    for vm in owners_of(pool, disk):
+        if vm.site_replication or vm.held_replica:
+            return "the VM may have failed over to another site, or from it"
+        if isinstance(vm.replication, ConfiguredReplication) or replicas_of(pool, vm):
+            return "the VM may have failed over to a replica"
+    return ""
+
+
+def _doubt(pool: Pool, disk: Vdi, image: Vdi) -> str:
+    """Return the reason why the only candidate may not be the disk's current image, or ""."""
+    if image.is_incomplete:
+        return "its image is unreadable, or was still being written at the time of the pool backup"
+    if image.ref == disk.ref:
+        return ""
+    if image.config.SR != disk.config.SR and UNCOMPARED_SRS.total(pool):
+        return "it has left its SR, and another SR has not been scanned since the restore"
+    relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(disk))
+    has_rival = any(x.ref != disk.ref and not is_auxiliary(pool, x) for x in relatives)
+    if has_rival or vbds_of_vdi(pool, image.ref):
+        return "the only candidate may belong to another disk"
+    size = max(x.config.virtual_size for x in layers_of(pool, image))
+    return "the only candidate is smaller than its base" if image.config.virtual_size < size else ""
+
+
+def _unrelated_candidates(pool: Pool, disk: Vdi) -> list[Vdi]:
+    """Return the found disks that could be the disk's, if 0.2.0 has named them without a lineage.
+
+    If some of them are based on the rest of the disk's chain, only these are returned.
+    """
+    found = [
+        vdi
+        for vdi in DISKS_BY_RESULT.find(pool, RestoreResult.FOUND)
+        if vdi.config.virtual_size >= disk.config.virtual_size and not vbds_of_vdi(pool, vdi.ref)
+    ]
+    above = [x for x in found if any(each.ref == disk.parent for each in layers_of(pool, x))]
+    return above or found

@@ -1,0 +1,232 @@
+"""Makes the records of an SR's images match the storage, after the event log was rewound (ADR 141).
+
+Problem: snapshots, merges, moves and reverts since the pool backup have added, removed and relinked
+images. A merge or a deletion that follows the old chains would destroy data.
+
+Mechanism: the first scan of an SR after a restore is a comparison. Each unknown image gets a VDI:
+a base image if it has children, and otherwise a found disk. The VDIs of known images get their
+actual parents. A disk whose image is gone, or has become a base, is marked as missing.
+recovery/restored_disks.py then decides which image each disk continues with.
+
+Safety: a comparison changes only records. A found disk is a managed VDI, which garbage collection
+never deletes. All images of the SR stay unverified until the comparison is complete, so it can take
+several scans.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log import restore_events as rev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.rules.image_candidates import COMPARISON_ATTEMPTS, guests_with_images
+from pool_master.core.rules.storage.disks import layers_of
+from pool_master.core.rules.storage.lineage import in_lineage
+from pool_master.core.rules.storage.unknown_disks import BASE_COPY, names_to_skip
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import (
+    RestoreResult,
+    Sr,
+    StorageOperationRecord,
+    Vdi,
+    VdiConfig,
+)
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.operations import task_succeeded
+from shared.alerts import catalog
+from shared.limits.names import is_image_name
+from shared.protocol.storage import SKIPPED_MAX, DiskObservation, StorageObservation
+from shared.storage.disk_names import boot_image
+from shared.xenapi.enums import MessageClass
+from shared.xenapi.errors import SrBackendFailure
+from shared.xenapi.refs import NULL_VDI, VdiRef, derive, derive_ref
+
+FOUND_DISK: Final = "Found after a pool restore"
+# Limits the size of one decision. The next scan continues the comparison.
+EVENTS_PER_SCAN_MAX: Final = 2_000
+
+
+def compare_sr(
+    pool: Pool, sr: Sr, scan: StorageOperationRecord, observed: StorageObservation
+) -> list[ev.Event]:
+    """Return the events that adapt the SR's records to a scan's result, and end the scan's task.
+
+    The task fails if the host could not list all images. It also fails during the first attempts if
+    an image was unreadable, because that may be temporary.
+    """
+    assert sr.comparison is not None
+    is_retried = observed.skipped and sr.comparison.failures + 1 < COMPARISON_ATTEMPTS
+    if is_retried or len(observed.skipped) >= SKIPPED_MAX:
+        why = f"the scan could not read {observed.skipped[0]}, or the SR has too many images"
+        error = SrBackendFailure("", "", why)
+        return [ev.TaskFailed(task=scan.task, error_info=tuple(error.description))]
+    comparison, events = _Comparison(pool, scan, observed), list[ev.Event]()
+    for step in comparison.steps():
+        if len(events) >= EVENTS_PER_SCAN_MAX:
+            return [*events, task_succeeded(scan)]
+        events += step
+    alerts = []
+    if comparison.found_count:
+        body = (
+            f"The SR {sr.name_label} has {comparison.found_count} images that the restored event "
+            "log does not know. All are kept. Run `vmpool pool restore-report` to see which ones "
+            "were adopted, and which ones are left over."
+        )
+        identity, kind = f"{scan.identity}/found", catalog.RESTORE_FOUND_IMAGES
+        alerts.append(new_alert_event(identity, kind, body, cls=MessageClass.SR, obj_uuid=sr.uuid))
+    return [*events, task_succeeded(scan), rev.SrCompared(sr=sr.ref), *alerts]
+
+
+class _Comparison:
+    """Derives the events for the images of one scan.
+
+    Attributes:
+        found_count: the number of found disks in the SR, once all steps have been taken.
+    """
+
+    def __init__(
+        self, pool: Pool, scan: StorageOperationRecord, observed: StorageObservation
+    ) -> None:
+        self._pool, self._scan, self.found_count = pool, scan, 0
+        vdis = (pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", scan.sr))
+        self._known = {vdi.location: vdi for vdi in vdis}
+        unreadable = (
+            DiskObservation(location=name, virtual_size=0, physical_utilisation=0)
+            for name in observed.skipped
+        )
+        images = {x.location: x for x in (*observed.disks, *unreadable)}
+        ignored = {boot_image(name) for name in (*images, *self._known)}
+        busy = set(names_to_skip(pool, scan))
+        self._images: dict[str, DiskObservation] = {
+            name: image
+            for name, image in images.items()
+            if is_image_name(name) and name not in ignored and name.partition(".")[0] not in busy
+        }
+        self._children: dict[str, list[str]] = {}
+        for name in self._images:
+            if (below := self._backing(name)) is not None:
+                self._children.setdefault(below, []).append(name)
+        self._ignore_unused_overlays()
+        # The VDI of each image with a complete chain, as far as the steps have come.
+        self._refs = {"": NULL_VDI}
+
+    def _backing(self, name: str) -> str | None:
+        """Return the image's backing file: "" for none, and None if the header is unreadable.
+
+        As in an ordinary scan, the log is right about a merge whose end was never recorded.
+        """
+        below, vdi = self._images[name].backing, self._known.get(name)
+        parent = self._pool.vdis.get(vdi.parent) if vdi else None
+        skipped = self._images.get(parent.location) if parent else None
+        is_merged = skipped is not None and below is not None and skipped.backing == below
+        return skipped.location if skipped and is_merged else below
+
+    def _ignore_unused_overlays(self) -> None:
+        """Leave out the images on top of disks that are known to be current.
+
+        These are the disks that were created after the restore, and the images that guests have
+        open. An interrupted snapshot leaves one empty overlay on such an image.
+        """
+        opened = {name for x in guests_with_images(self._pool).values() for name in x.values()}
+        for name, children in list(self._children.items()):
+            vdi, (child, *others) = self._known.get(name), children
+            is_unused = not (others or child in self._children or child in self._known)
+            if (vdi and not vdi.is_unverified) or (name in opened and is_unused):
+                self._forget_above(name)
+
+    def _forget_above(self, name: str) -> None:
+        waiting = self._children.pop(name, [])
+        for child in waiting:
+            self._images.pop(child, None)
+            waiting += self._children.pop(child, [])
+
+    def steps(self) -> Iterator[list[ev.Event]]:
+        """Yield the events for one image at a time. The comparison can stop after any step."""
+        complete = list(self._children.get("", ()))
+        for name in complete:  # From the bottom up.
+            yield self._record_image(self._images[name])
+            complete += self._children.get(name, ())
+        for name, image in self._images.items():
+            if name not in self._refs and name not in self._known:
+                created = self._created(image, parent=NULL_VDI, is_base=False)
+                yield [with_changes(created, is_incomplete=True)]
+        lost = [x for x in self._known.values() if x.is_unverified and x.location not in self._refs]
+        # Children come first, so that no record refers to a forgotten base.
+        for vdi in sorted(lost, key=lambda x: -len(layers_of(self._pool, x))):
+            yield self._record_loss(vdi)
+
+    def _record_image(self, image: DiskObservation) -> list[ev.Event]:
+        """Return the events for an image whose backing files have all been recorded."""
+        name, vdi = image.location, self._known.get(image.location)
+        parent, is_base = self._refs[self._backing(name) or ""], name in self._children
+        if vdi is None or (is_base and (vdi.managed or vdi.is_incomplete)):
+            created = self._created(image, parent=parent, is_base=is_base)
+            self._refs[name] = created.vdi
+            return [created, *([] if vdi is None else [_displace(vdi, created)])]
+        self._refs[name] = vdi.ref
+        self.found_count += vdi.restore_result is RestoreResult.FOUND
+        events: list[ev.Event] = []
+        if not vdi.is_unverified:
+            return events
+        if vdi.parent != parent:
+            events.append(sev.VdiRebased(vdi=vdi.ref, parent=parent, is_found=True))
+        # An image that a running guest writes to grows between two scans, which is not recorded.
+        if (vdi.config.virtual_size, vdi.missing) != (image.virtual_size, vdi.is_incomplete):
+            measured = sev.VdiMeasured(
+                vdi=vdi.ref,
+                virtual_size=image.virtual_size,
+                physical_utilisation=image.physical_utilisation,
+                missing=vdi.is_incomplete,
+            )
+            events.append(measured)
+        return events
+
+    def _created(self, image: DiskObservation, *, parent: VdiRef, is_base: bool) -> sev.VdiCreated:
+        """Return the event that records a base image or a found disk."""
+        self.found_count += not is_base
+        identity, purpose = self._scan.identity, f"VDI/{image.location}"
+        stem, _, image_format = image.location.partition(".")
+        config = VdiConfig(
+            SR=self._scan.sr,
+            virtual_size=image.virtual_size,
+            name_label=BASE_COPY if is_base else FOUND_DISK,
+            read_only=is_base,
+        )
+        return sev.VdiCreated(
+            vdi=VdiRef(derive_ref(identity, purpose)),
+            uuid=derive(identity, purpose) if ("VDI", stem) in self._pool.uuids else stem,
+            config=config,
+            location=image.location,
+            format=image_format,
+            physical_utilisation=image.physical_utilisation,
+            parent=parent,
+            managed=not is_base,
+            is_found=True,
+            is_unverified=True,
+            restore_result=None if is_base else RestoreResult.FOUND,
+        )
+
+    def _record_loss(self, vdi: Vdi) -> list[ev.Event]:
+        """Return the event for a VDI whose image is gone or has no complete chain, if it is news.
+
+        A disk keeps the link to the rest of its chain, above which its successor may be. For a
+        snapshot, that link would only prevent merges.
+        """
+        if vdi.location in self._images and (not vdi.managed or vdi.is_incomplete):
+            return []
+        if not vdi.managed or vdi.restore_result is RestoreResult.FOUND:
+            return [sev.VdiForgotten(vdi=vdi.ref)]
+        below = () if vdi.is_a_snapshot else layers_of(self._pool, vdi)[1:]
+        parent = next((self._refs[x.location] for x in below if x.location in self._refs), NULL_VDI)
+        is_recorded = (vdi.missing, vdi.is_incomplete, vdi.parent) == (True, False, parent)
+        return [] if is_recorded else [rev.VdiImageLost(vdi=vdi.ref, parent=parent)]
+
+
+def _displace(vdi: Vdi, base: sev.VdiCreated) -> ev.Event:
+    """Return the event for a VDI whose image now belongs to `base`."""
+    if not vdi.managed or vdi.restore_result is RestoreResult.FOUND:
+        return sev.VdiForgotten(vdi=vdi.ref)
+    location = f"{in_lineage(derive(base.uuid, 'displaced'), vdi)}.{vdi.format}"
+    parent = NULL_VDI if vdi.is_a_snapshot else base.vdi
+    return rev.VdiImageLost(vdi=vdi.ref, parent=parent, location=location)

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-MQISKOTS.js";import"./chunk-ST6WIU33.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-ZZOFREU2.js";import"./chunk-UCZBJZUY.js";import"./chunk-RGXKXGEG.js";import"./chunk-5DSPR2QK.js";import"./chunk-TLLBTOKX.js";import"./chunk-ST6WIU33.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-I6DIRR6H.js";import"./chunk-TQJHZRT5.js";import"./chunk-KYGZDRBJ.js";import"./chunk-6RBOUPBB.js";import"./chunk-CLYNN2E2.js";import"./chunk-HGGETEO3.js";import"./chunk-ST6WIU33.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-J4K5D56D.js";import"./chunk-RR5MGJNK.js";import"./chunk-ALR2ZB4L.js";import"./chunk-IMSHDQMG.js";import"./chunk-WQFQCU55.js";import"./chunk-4CG3MIJG.js";import"./chunk-F4ZCEBPV.js";import"./chunk-CLYNN2E2.js";import"./chunk-HGGETEO3.js";import"./chunk-ST6WIU33.js";export{o as UsersView,m as issueToken,r as userActions};

@@ -1,0 +1,12 @@
+"""The kinds of entry in the result of pool.get_restore_report."""
+
+from enum import StrEnum
+
+
+class EntryKind(StrEnum):
+    """The section of a restore report to which an entry belongs."""
+
+    WAITING = "waiting"  # the pool is still working on it
+    DECISION = "decision"  # blocked until a person acts
+    ADOPTED = "adopted"
+    LEFTOVER = "leftover"  # harmless, but takes space or is of no use
