@@ -1,6 +1,10 @@
 """The kinds of entry in the result of pool.get_restore_report."""
 
 from enum import StrEnum
+from typing import Final
+
+# Of each kind. The leader derives all entries in one step of its event loop.
+ENTRIES_MAX: Final = 500
 
 
 class EntryKind(StrEnum):

@@ -30,11 +30,9 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import RestoreResult, Sr, Vdi
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import PbdRef
-from shared.xenapi.restore_report import EntryKind
+from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
 
 CANDIDATES_LISTED_MAX: Final = 5
-# Of each kind. Each entry is derived in the same step of the leader's event loop.
-ENTRIES_MAX: Final = 500
 _MISSING_DISKS: Final = Index[Vdi]("vdis", lambda x: x.missing and not x.is_incomplete)
 
 Entry = tuple[EntryKind, str, str]
@@ -128,14 +126,12 @@ def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
     if not doubt or not (candidates or is_compared(pool, disk)):
         return ""
     texts = [_describe_candidate(pool, disk, x) for x in candidates[:CANDIDATES_LISTED_MAX]]
-    choice = (
-        f" To continue with an image, run {command}. Candidates: {'; '.join(texts)}."
-        if texts
-        else ""
-    )
+    if len(candidates) > len(texts):
+        texts.append("and others, which the report lists as left over")
+    choice = f" To continue with an image, run {command}. Candidates: {'; '.join(texts)}."
     is_gone = disk.missing and not disk.is_incomplete
     deletion = f" If it was deleted after the pool backup, run `vmpool vdi destroy {disk.uuid}`."
-    return f"{subject}, because {doubt}.{choice}{deletion if is_gone else ''}"
+    return f"{subject}, because {doubt}.{choice if texts else ''}{deletion if is_gone else ''}"
 
 
 def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:

@@ -77,8 +77,8 @@ from shared.xenapi.errors import (
 
 # These keep a decision short. It examines a sample of the guests and of the disks.
 GUESTS_PER_DECISION_MAX: Final = 100
-DISKS_PER_DECISION_MAX: Final = 500
-# More alerts would displace all others. The restore report lists every disk.
+DISKS_PER_DECISION_MAX: Final = 200
+# More alerts would displace all others. The next ones are raised as these are resolved.
 ALERTS_MAX: Final = 100
 
 

@@ -5,6 +5,7 @@ names of images. Times are never evidence, because a merge or a copy changes the
 """
 
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import Final, NamedTuple
 
 from pool_master.core.rules.host_conditions import is_stalled, storage_usage
@@ -18,7 +19,8 @@ from pool_master.core.rules.storage.disks import (
     vdi_in,
 )
 from pool_master.core.rules.storage.lineage import lineage_of
-from pool_master.core.state.derived import Index
+from pool_master.core.rules.storage.merges import images_above
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.host import GuestImages
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ConfiguredReplication
@@ -26,7 +28,7 @@ from pool_master.core.state.storage import RestoreResult, Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import VdiType
-from shared.xenapi.refs import NULL_VM, HostRef, VdiRef
+from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, VdiRef
 
 UNVERIFIED_DISKS: Final = Index[Vdi]("vdis", lambda vdi: vdi.is_unverified)
 UNCOMPARED_SRS: Final = Index[Sr]("srs", lambda sr: sr.comparison is not None)
@@ -38,6 +40,7 @@ _BY_BOOT_IMAGE: Final = Index[Vdi](
 )
 # The last of this many scans accepts unreadable images. If it fails too, no disk waits for the SR.
 COMPARISON_ATTEMPTS: Final = 3
+UNRELATED_CANDIDATES_MAX: Final = 100
 
 
 class Assessment(NamedTuple):
@@ -196,10 +199,19 @@ def _unrelated_candidates(pool: Pool, disk: Vdi) -> list[Vdi]:
 
     If some of them are based on the rest of the disk's chain, only these are returned.
     """
-    found = [
-        vdi
-        for vdi in DISKS_BY_RESULT.find(pool, RestoreResult.FOUND)
-        if vdi.config.virtual_size >= disk.config.virtual_size and not vbds_of_vdi(pool, vdi.ref)
-    ]
-    above = [x for x in found if any(each.ref == disk.parent for each in layers_of(pool, x))]
-    return above or found
+    size = disk.config.virtual_size
+    refs = _found_disks(pool, size, disk.parent) or _found_disks(pool, size, NULL_VDI)
+    return [pool.vdis[ref] for ref in refs]
+
+
+@cached
+def _found_disks(pool: Pool, size_min: int, base: VdiRef) -> tuple[VdiRef, ...]:
+    """Return some of the unused found disks with at least this size: above `base`, unless null."""
+    images = (
+        images_above(pool, pool.vdis[base])
+        if base in pool.vdis
+        else DISKS_BY_RESULT.find(pool, RestoreResult.FOUND)
+    )
+    found = (x.ref for x in images if is_found(x) and x.config.virtual_size >= size_min)
+    unused = (ref for ref in found if not vbds_of_vdi(pool, ref))
+    return tuple(islice(unused, UNRELATED_CANDIDATES_MAX))

@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import typer
 
-from shared.xenapi.restore_report import EntryKind
+from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
 from vmpool.client.errors import ClientError
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal
@@ -69,7 +69,8 @@ def await_report(context: typer.Context, terminal: Terminal) -> Entries | None:
 def _print_report(entries: Entries, terminal: Terminal) -> None:
     for kind, (heading, style) in _SECTIONS.items():
         if texts := [x["text"] for x in entries if x["kind"] == kind]:
-            terminal.print_text(f"{heading} ({len(texts)}):", style)
+            count = f"the first {ENTRIES_MAX}" if len(texts) == ENTRIES_MAX else len(texts)
+            terminal.print_text(f"{heading} ({count}):", style)
             for text in texts:
                 terminal.print_text(f"- {text}")
     if any(x["kind"] in {EntryKind.WAITING, EntryKind.DECISION} for x in entries):
