@@ -294,7 +294,8 @@ def _(
     pool.stale_domains.clear()
     pool.sr_access.clear()
     for vm in list(pool.vms.values()):
-        pool.put(with_changes(vm, last_incarnation=vm.last_incarnation + INCARNATIONS_SKIPPED))
+        last = max(vm.last_incarnation + INCARNATIONS_SKIPPED, event.incarnation_min)
+        pool.put(with_changes(vm, last_incarnation=last))
     for host in hosts:
         # A host that is dead in the backup may have returned since, and may have been allowed to
         # keep any guest running without a lease.

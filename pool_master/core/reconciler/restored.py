@@ -37,14 +37,17 @@ from shared.xenapi.errors import TaskCancelled
 from shared.xenapi.refs import NULL_VM, HostRef
 
 
-def decide_pool_restore(pool: Pool) -> list[ev.Event]:
+def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Event]:
     """Return the events that follow a restore of the pool from a backup.
 
     All hosts become unconfirmed, and all unfinished tasks fail as cancelled. An unfinished adoption
     is undone. All disks become unverified. The objects of unfinished imports, moves and replicas are
     kept, because these may have been completed, and their disks may be in use.
     """
-    events: list[ev.Event] = [ev.PoolRestored(pool=pool.record.ref, hosts=tuple(pool.hosts))]
+    hosts = tuple(pool.hosts)
+    events: list[ev.Event] = [
+        ev.PoolRestored(pool=pool.record.ref, hosts=hosts, incarnation_min=incarnation_min)
+    ]
     for task in pool.tasks.values():
         if task.is_finished:
             continue

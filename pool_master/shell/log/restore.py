@@ -20,6 +20,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 
 from pool_master.core.log.events import Actor, ActorKind, PoolRestored
@@ -242,7 +243,10 @@ async def mark_restored_from_backup(
         await asyncio.sleep(LOAD_RETRY_DELAY_S)
     else:
         await follower.load()
-    term = follower.tail.term + TERMS_SKIPPED
+    # The same backup can be restored twice. Only the time then exceeds the terms and incarnations
+    # that have followed the first restore.
+    now_us = wall_clock_us()
+    term = max(follower.tail.term + TERMS_SKIPPED, now_us)
     writer = Writer(
         log,
         follower.pool,
@@ -252,7 +256,8 @@ async def mark_restored_from_backup(
         on_commit=follower.on_commit,
     )
     actor, command_id = Actor(ActorKind.MASTER, "vmpool pool restore"), f"restore/{term}"
-    done = writer.enqueue(Proposal(decide_pool_restore, actor, command_id, "pool restore"))
+    decide = partial(decide_pool_restore, incarnation_min=now_us // 1_000)
+    done = writer.enqueue(Proposal(decide, actor, command_id, "pool restore"))
     writing = asyncio.create_task(writer.run())
     # If the writer fails, its own exception is more informative than the proposal's error.
     done.add_done_callback(lambda _: writing.cancel())

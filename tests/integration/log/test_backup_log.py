@@ -64,3 +64,19 @@ async def test_the_mark_waits_for_a_server_that_lacks_the_restored_records(
 
         monkeypatch.setattr(log, "read", read_from_any_server)
         assert await mark_restored_from_backup(log, copy, lambda: BEGINNING_US) == 2
+
+
+async def test_a_second_restore_of_a_backup_outranks_the_pool_of_the_first(tmp_path: Path) -> None:
+    async def restore_at(now_us: int) -> tuple[int, int]:
+        log = MemoryLog(MemoryRecords(records_of(an_example())))
+        (directory := tmp_path / str(now_us)).mkdir()
+        async with copy_in(directory) as copy:
+            await (follower := Follower(log, copy)).load()
+            await follower.flush_batch()
+            await mark_restored_from_backup(log, copy, lambda: now_us)
+            await (follower := Follower(log, copy)).load()
+        return follower.tail.term, min(vm.last_incarnation for vm in follower.pool.vms.values())
+
+    first, second = await restore_at(BEGINNING_US), await restore_at(BEGINNING_US + 60_000_000)
+    # Neither elections nor starts can have been this frequent in the minute between the two.
+    assert all(later > earlier + 10_000 for earlier, later in zip(first, second, strict=True))
