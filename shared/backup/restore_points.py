@@ -101,6 +101,21 @@ def restore_points_of(record: Mapping[str, Any]) -> list[RestorePoint]:
     return parse_restore_points(record["backups"], record["details"])
 
 
+def describe_ambiguous_newest(points: Sequence[RestorePoint]) -> str:
+    """Return why the user must choose one of a VM's restore points, or "" if the newest will do.
+
+    A foreign backup that is newer than an own one is from another copy of the VM.
+    """
+    own = max((x for x in points if not x.foreign), key=lambda x: x.order, default=None)
+    newest = max(points, key=lambda x: x.order, default=None)
+    if own is None or newest is None or own.order == newest.order:
+        return ""
+    return (
+        f"the newest backup, {newest.made}, belongs to another pool or schedule, and the newest own"
+        f" one is {own.made}; choose a restore point"
+    )
+
+
 def last_usable(points: Sequence[RestorePoint], now: datetime) -> RestorePoint | None:
     """Return the newest intact restore point that is not dated in the future, or None.
 

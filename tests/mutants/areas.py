@@ -209,7 +209,7 @@ GROUPS: Final = (
             *_tests("tests/unit/shared/backup", "retention"),
             *_tests(_BACKUP, "store_locks store_writes prune_faults"),
             *_tests(_BACKUP, "backup_store backup_checksums compression backup_maintenance"),
-            *_tests(_BACKUP, "backup_listing backup_processes target_check"),
+            *_tests(_BACKUP, "backup_listing backup_processes target_check ownership"),
         ),
     ),
 )

@@ -16,6 +16,7 @@ from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets import bucket as bucket_module
+from vmpool.backup.targets import observations
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.observations import UPLOAD_GRACE_PERIOD, abandoned_images
 from vmpool.backup.targets.restic import copy_store, run_restic
@@ -144,9 +145,14 @@ def test_a_prune_spares_the_images_of_a_running_backup_whose_clock_is_years_behi
 
 
 @pytest.mark.nightly
-def test_a_prune_spares_the_images_of_two_backups_with_the_same_name(bucket: Bucket) -> None:
+def test_a_prune_spares_the_images_of_two_backups_with_the_same_name(
+    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(observations, "UPLOAD_GRACE_PERIOD", timedelta())
     for writer in (OLD, NEW):
         back_up(VmOnS3(bucket), writer)
+    bucket.listing()
+    bucket.remove([])
     bucket.remove(bucket.backups())
     assert (days(bucket), bucket.damage(VM)) == ([1], [])
 

@@ -8,6 +8,7 @@ On S3, each listing reads the whole repository. A run therefore only adds each n
 record, and updates all records at its end.
 """
 
+import time
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -254,7 +255,8 @@ def _complete_points(
     foreign = {item.made for item in foreign_items(items, owner)}
     unordered = {item.made for item in items if item.has_unknown_position}
     known = {point.made: point.sequence for point in old}
-    newest = min(max((x.sequence for x in (*points, *old)), default=0) + 1, SEQUENCE_MAX)
+    # Like the number of a new backup, this exceeds those in the other schedules.
+    newest = min(max([int(time.time()), *(x.sequence + 1 for x in (*points, *old))]), SEQUENCE_MAX)
     completed = (
         replace(
             x,

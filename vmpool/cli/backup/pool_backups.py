@@ -10,7 +10,7 @@ import msgspec
 import typer
 from rich.text import Text
 
-from shared.backup.restore_points import RestorePoint, restore_points_of
+from shared.backup.restore_points import RestorePoint, describe_ambiguous_newest, restore_points_of
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
@@ -320,6 +320,7 @@ def select_in_pool(
 
     Raises:
         NotFound: There is no such restore point, or several VMs have this name.
+        OperationError: The latest one is foreign, and an earlier one is not.
     """
     records = _backups_of(client, vm, schedule_name)
     found = sorted(
@@ -330,6 +331,9 @@ def select_in_pool(
         raise NotFound(
             f"{vm} has no backup from {restore_point}; the latest is from {found[-1][1]}"
         )
+    points = (x for record in records.values() for x in restore_points_of(record))
+    if reason := describe_ambiguous_newest([x for x in points if x.made.startswith(restore_point)]):
+        raise OperationError(f"{vm}: {reason} with --restore-point")
     return matches[-1]
 
 

@@ -27,7 +27,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, VmBackup
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
-from shared.backup.restore_points import parse_restore_points
+from shared.backup.restore_points import describe_ambiguous_newest, parse_restore_points
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
@@ -79,6 +79,8 @@ def restore(
     """
     if restore_point and restore_point not in self.backups:
         raise InvalidValue("restore_point", restore_point)
+    if not restore_point and (reason := describe_ambiguous_newest(self.points)):
+        raise OperationNotAllowed(f"{self.name_label}: {reason}")
     target_sr = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
     target_network = NULL_NETWORK if is_null(network) else network_of(pool, network).ref
     options = {

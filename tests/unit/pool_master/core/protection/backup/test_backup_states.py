@@ -10,7 +10,7 @@ from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scru
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.shell.metrics.prometheus import ReplicaCollector
 from shared.protocol.codec import datetime_from_us
-from shared.xenapi.errors import InvalidValue
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.facts import VM_UUID
 from tests.support.spec import Example
@@ -65,6 +65,17 @@ def test_invalid_details_are_refused() -> None:
     known = ({made: "untested"}, "", {made: {"sequence": "many"}})
     refusal = scheduled(TARGET).when_called("VM_backup.introduce", VM_UUID, "web", *known).refusal
     assert isinstance(refusal, InvalidValue)
+
+
+def test_a_foreign_backup_is_not_changed_and_is_not_restored_in_place_of_an_own_one() -> None:
+    example, own, foreign = scheduled(TARGET), "2020-01-01T00-00-00Z", "2020-01-02T00-00-00Z"
+    known = (dict.fromkeys((own, foreign), "untested"), "", {foreign: {"foreign": "true"}})
+    example.when_called("VM_backup.introduce", VM_UUID, "web", *known).then_apply()
+    (ref,) = example.pool.vm_backups
+    for method, *arguments in (("restore",), ("unpin", foreign), ("delete", [own, foreign])):
+        refusal = example.when_called(f"VM_backup.{method}", ref, *arguments).refusal
+        assert isinstance(refusal, OperationNotAllowed), method
+    example.when_called("VM_backup.restore", ref, foreign).then_apply()
 
 
 def begin_scrub(example: Example) -> list[BackupJobRecord]:
