@@ -1,4 +1,4 @@
-"""Pools and schedules that share a store delete only their own backups, until a takeover."""
+"""Pools and schedules that share a store delete only their own backups, until a takeover (I48)."""
 
 import json
 import shutil

@@ -1,4 +1,4 @@
-"""A restic lock is removed only if it has expired, or its holder has provably exited."""
+"""A restic lock is removed only if it has expired, or its holder has provably exited (I48)."""
 
 import json
 import shutil
