@@ -520,7 +520,8 @@ def test_a_schedule_only_reads_the_backups_of_another_pool_until_it_takes_the_st
     store.initialize()
     in_old_pool = BackedUpVm(store, xenapi.VM.get_uuid(vm), "kept", writer=Owner("old-pool", ""))
     old = [in_old_pool.back_up({number: 1}) for number in range(2)]
-    retention = ("--time", "00:00", "--keep-daily", "1", "--keep-weekly", "0")
+    time = f"{datetime.now(UTC) + timedelta(hours=12):%H:%M}"
+    retention = ("--time", time, "--keep-daily", "1", "--keep-weekly", "0")
     created = vmpool(pool, "backup", "schedule", "--to", store.name, *retention)
     assert "another pool" in " ".join(created.stderr.split())
     xenapi.pool.set_backup_schedule(own, {"time": ""})
