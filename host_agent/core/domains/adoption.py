@@ -107,7 +107,7 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
         *_obstacles_of_state(facts),
         *_obstacles_of_settings(inactive),
         *_obstacles_of_devices(inactive),
-        *_obstacles_of_disks(live, facts.files),
+        *_obstacles_of_disks(live, facts),
         *_obstacles_of_nics(live),
         *(
             ["its running devices differ from its persistent definition"]
@@ -211,6 +211,7 @@ def _disks(domain: Element, files: Mapping[str, DiskFile]) -> Iterator[FoundDisk
                 taken=file.allocated,
                 read_only=disk.find("readonly") is not None,
                 is_sharable=disk.find("shareable") is not None,
+                is_overlay=is_qcow2 and _is_overlay(file.header),
             )
 
 
@@ -218,7 +219,11 @@ def _header_field(header: bytes, start: int, length: int) -> int:
     return int.from_bytes(header[start : start + length])
 
 
-def _obstacles_of_disks(domain: Element, files: Mapping[str, DiskFile]) -> Iterator[str]:
+def _is_overlay(header: bytes) -> bool:
+    return bool(_header_field(header, 8, 8))
+
+
+def _obstacles_of_disks(domain: Element, facts: DomainFacts) -> Iterator[str]:
     for drive in domain.iterfind("devices/disk[@device='cdrom']"):
         if drive.find("source") is not None:
             yield (
@@ -231,19 +236,21 @@ def _obstacles_of_disks(domain: Element, files: Mapping[str, DiskFile]) -> Itera
             yield f"its disk {device} is not a virtio disk named in sequence (vda, vdb and so on)"
         elif not _file_of(disk):
             yield f"its disk {device} is not a file"
-        elif (file := files.get(_file_of(disk))) is None:
+        elif (file := facts.files.get(_file_of(disk))) is None:
             yield f"the file of its disk {device} cannot be read"
         elif reason := _image_obstacle(
-            _child_attribute(disk, "driver", "type") or "raw", file.header
+            _child_attribute(disk, "driver", "type") or "raw",
+            file.header,
+            is_from_pool=facts.incarnation > 0,
         ):
             yield f"its disk {device} {reason}"
 
 
-def _image_obstacle(image_format: str, header: bytes) -> str:
+def _image_obstacle(image_format: str, header: bytes, *, is_from_pool: bool) -> str:
     """Return the reason why an SR cannot hold this image, or "" if it can.
 
     An SR accepts raw images, and qcow2 images whose `header` shows no backing file, encryption or
-    external data file.
+    external data file. If a pool has created the domain, the leader decides about backing files.
     """
     if image_format not in FORMATS:
         return f"has the unsupported format {image_format}"
@@ -251,7 +258,7 @@ def _image_obstacle(image_format: str, header: bytes) -> str:
         return ""
     if not header.startswith(_QCOW2):
         return "is not qcow2, although its definition says so"
-    if _header_field(header, 8, 8):
+    if _is_overlay(header) and not is_from_pool:
         return "is an overlay on a backing file: merge them first with virsh blockpull"
     if _header_field(header, 32, 4):
         return "is encrypted"

@@ -235,6 +235,8 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
         vdi, sr = _vdi_of(pool, host, disk), _sr_at(pool, host, _split_path(disk)[0])
         if sr is not None and sr.comparison is not None:
             obstacles.append(f"the restored pool has not scanned the SR {sr.name_label} yet")
+        elif found.incarnation and disk.is_overlay and vdi is None:
+            obstacles.append(f"its disk {disk.device} has a backing file: scan its SR first")
         if vdi is not None and (error := _disk_error(pool, vdi, disk)):
             obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
     if len(found.nics) > len(DEVICES):

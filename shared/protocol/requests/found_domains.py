@@ -20,7 +20,7 @@ class FoundDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A disk of an unmanaged domain.
 
     `source` is the file's path with symbolic links resolved. `size` is the virtual size and `taken`
-    the allocated size, both in bytes.
+    the allocated size, both in bytes. `is_overlay` means that the file has a backing file.
     """
 
     device: str
@@ -30,6 +30,7 @@ class FoundDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
     taken: int = 0
     read_only: bool = False
     is_sharable: bool = False
+    is_overlay: bool = False
 
 
 class FoundNic(Struct, frozen=True, kw_only=True, omit_defaults=True):

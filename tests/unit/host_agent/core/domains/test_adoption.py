@@ -159,6 +159,11 @@ def test_an_image_that_no_sr_can_have_is_an_obstacle(image: bytes, reason: str) 
     assert reason in obstacle
 
 
+def test_the_overlay_of_a_pools_own_domain_is_left_to_the_leader() -> None:
+    domain = found(definition(), image=header(backing=512), incarnation=3)
+    assert (domain.obstacles, domain.disks[0].is_overlay) == ((), True)
+
+
 def test_libvirt_state_outside_the_definition_is_an_obstacle() -> None:
     saved = found(definition(), has_saved_memory=True, snapshots=1).obstacles
     assert [text.rpartition("virsh ")[2] for text in saved] == [

@@ -236,3 +236,11 @@ def test_a_shared_disk_is_one_vdi_for_all_its_guests() -> None:
     asked(example, found(disks=(shared,))).then_apply()
     assert list(example.pool.vdis) == [VDI]
     assert example.pool.linked_refs("SR.VDIs", SR) == (VDI,)
+
+
+def test_an_overlay_is_adopted_only_if_the_pool_has_recorded_its_chain() -> None:
+    overlay = msgspec.structs.replace(disk(f"/srv/disks/{KNOWN}"), is_overlay=True)
+    domain = found(disks=(overlay,), incarnation=3)
+    obstacle = "its disk vda has a backing file: scan its SR first"
+    asked(a_host(), domain).then_refused("OPERATION_NOT_ALLOWED", obstacle)
+    assert adopting(domain, vdi_created()).pool.vbds
