@@ -28,13 +28,12 @@ def _(pool: Pool, event: ev.DiskRecordsOutdated, recorded: RecordedEvent) -> Tou
     for vdi in list(pool.vdis.values()):
         if vdi.config.SR not in pool.srs or type_of(pool.srs[vdi.config.SR]).has_isos:
             continue
-        is_found = vdi.ref in abandoned or vdi.restore_result is RestoreResult.FOUND
         unverified = with_changes(
             vdi,
             is_unverified=True,
             is_pristine=False,
             content="",
-            restore_result=RestoreResult.FOUND if is_found else None,
+            restore_result=RestoreResult.FOUND if vdi.ref in abandoned else None,
             image_of=NULL_VM if vdi.is_incomplete else vdi.image_of,
         )
         pool.put(unverified)

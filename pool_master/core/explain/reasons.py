@@ -322,7 +322,7 @@ def _other_host_obstacles(pool: Pool, vm: Vm) -> str:
 def _disk_reasons(pool: Pool, vdi: Vdi) -> Iterator[Reason]:
     name = vdi.config.name_label or vdi.location
     if vdi.is_unverified:
-        advice = "Run `vmpool pool restore-report` to see what the disk needs."
+        advice = "Run `vmpool pool restore-report` for the required action."
         yield Reason(f"{name} has not been verified since the pool was restored", advice, ())
     elif vdi.missing:
         advice = (

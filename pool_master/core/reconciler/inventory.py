@@ -26,6 +26,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostWatchdogChanged
 from pool_master.core.log.halt_causes import HaltCause, describe_halt
 from pool_master.core.log.live_events import VmWatchdogExpired
+from pool_master.core.log.restore_events import GuestImagesSettled
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
 from pool_master.core.reconciler.guest_loads import decide_loads
@@ -254,6 +255,7 @@ def reconcile_inventory(
             drift = partial(_reconcile_unexpected_domain, pool, host, observed, context)
             events += contain_errors(pool, _error_subject(pool, host, observed), drift)
     events += _forget_vanished_domains(pool, host, inventory)
+    events += _release_images(pool, host, inventory)
     if not pool.is_reachable(host):
         events.append(ev.HostBecameLive(host=host))
         events += delete_unused_memory_images(pool, context.command_id, returned_host=host)
@@ -286,6 +288,13 @@ def _forget_vanished_domains(pool: Pool, host: HostRef, inventory: HostInventory
         # An inventory does not list TPM state.
         if int(incarnation) != VTPM_STATE
     ]
+
+
+def _release_images(pool: Pool, host: HostRef, inventory: HostInventory) -> list[ev.Event]:
+    """Return an event for each unknown guest of a restored pool that has stopped (ADR 141)."""
+    active = {x.vm_uuid for x in inventory.domains if is_domain_active(x)}
+    stopped = (uuid for uuid in pool.hosts[host].guest_images if uuid not in active)
+    return [GuestImagesSettled(vm_uuid=uuid) for uuid in stopped if pool.vm_of_uuid(uuid) is None]
 
 
 def _error_subject(pool: Pool, host: HostRef, observed: DomainObservation) -> Subject:

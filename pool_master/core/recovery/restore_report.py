@@ -21,7 +21,7 @@ from pool_master.core.rules.image_candidates import (
     owners_of,
 )
 from pool_master.core.rules.storage.disks import disks_of, layers_of, vbds_of_vdi, vdi_in
-from pool_master.core.rules.storage.lineage import lineage_of
+from pool_master.core.rules.storage.lineage import lineage_of, was_created_as_replica
 from pool_master.core.rules.storage.merges import disk_name
 from pool_master.core.schema.datamodel import StringMap, query
 from pool_master.core.schema.units import format_size
@@ -92,7 +92,8 @@ def _decisions(pool: Pool) -> Iterator[Entry]:
         for uuid in (x for x in host.guest_images if pool.vm_of_uuid(x) is None):
             text = (
                 f"The guest {uuid} on {host.name_label} was created after the pool backup. Run "
-                f"`vmpool host adopt {host.name_label} --vm {uuid}` to make it a VM again."
+                f"`vmpool host adopt {host.name_label} --vm {uuid}` to make it a VM again. If that is "
+                "refused, shut the guest down, and attach its disks to a new VM."
             )
             yield EntryKind.DECISION, uuid, text
     held = open_images(pool)
@@ -109,29 +110,36 @@ def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
     `is_held` means that the disk is one of `open_images`. The text is "" if there is nothing to
     choose, because the disk only waits for its guest's verification or for the scan of its SR.
     """
-    subject = f"After the pool restore, the {disk_name(pool, disk)} cannot be used"
-    command = f"`vmpool vdi choose {disk.uuid} IMAGE`"
-    if is_held:
-        guests = guests_with_images(pool)
-        owners = (vm for vm in owners_of(pool, disk) if vm.uuid in guests)
-        stuck = [vm for vm in owners if guest_disks(pool, vm, guests[vm.uuid]) is None]
-        if not stuck:
-            return ""
-        return (
-            f"{subject}: its guest has {', '.join(guests[stuck[0].uuid].values())} open, and no "
-            "scanned SR has all of these as disks. If their SR is newer than the pool backup, reattach it "
-            f"(docs/how-to/storage.md). Otherwise shut the VM down, and run {command}."
-        )
     candidates, doubt = assess(pool, disk)
-    if not doubt or not (candidates or is_compared(pool, disk)):
+    doubt = _guest_doubt(pool, disk) if is_held else doubt
+    if not doubt or not (is_held or candidates or is_compared(pool, disk)):
         return ""
-    texts = [_describe_candidate(pool, disk, x) for x in candidates[:CANDIDATES_LISTED_MAX]]
-    if len(candidates) > len(texts):
-        texts.append("and others, which the report lists as left over")
-    choice = f" To continue with an image, run {command}. Candidates: {'; '.join(texts)}."
+    sentences = [f"After the pool restore, the {disk_name(pool, disk)} cannot be used: {doubt}."]
     is_gone = disk.missing and not disk.is_incomplete
-    deletion = f" If it was deleted after the pool backup, run `vmpool vdi destroy {disk.uuid}`."
-    return f"{subject}, because {doubt}.{choice if texts else ''}{deletion if is_gone else ''}"
+    if is_gone or is_held:
+        sentences.append(
+            "If it has moved to an SR that is newer than the backup, reattach that SR."
+        )
+    if is_gone and not is_held:
+        sentences.append(f"If it was deleted, run `vmpool vdi destroy {disk.uuid}`.")
+    if candidates:
+        texts = [_describe_candidate(pool, disk, x) for x in candidates[:CANDIDATES_LISTED_MAX]]
+        others = ["and other found disks"] if len(candidates) > len(texts) else []
+        sentences.append(
+            f"To continue with an image, run `vmpool vdi choose {disk.uuid} IMAGE` while the VM is "
+            f"halted. Candidates: {'; '.join((*texts, *others))}."
+        )
+    return " ".join(sentences)
+
+
+def _guest_doubt(pool: Pool, disk: Vdi) -> str:
+    """Return the reason why the images of the disk's guest are not identified, or ""."""
+    guests = guests_with_images(pool)
+    for vm in owners_of(pool, disk):
+        if vm.uuid in guests and guest_disks(pool, vm, guests[vm.uuid]) is None:
+            names = ", ".join(guests[vm.uuid].values())
+            return f"not all images that its guest had open ({names}) are disks in a scanned SR"
+    return ""
 
 
 def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:
@@ -139,23 +147,29 @@ def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:
     if image.ref == disk.ref:
         facts.append("the image in the pool backup")
     elif owners := owners_of(pool, image):
-        facts.append(f"belongs to {owners[0].config.name_label}")
+        facts.append(f"a disk of '{owners[0].config.name_label}'")
     else:
-        facts.append(f"{format_size(image.physical_utilisation)} of its own")
+        facts.append(f"{format_size(image.physical_utilisation)} allocated")
+        facts += ["created as a replica"] if was_created_as_replica(image) else []
     return f"{image.uuid} ({', '.join(facts)})"
 
 
 def _adoptions(pool: Pool) -> Iterator[Entry]:
     for disk in DISKS_BY_RESULT.find(pool, RestoreResult.ADOPTED):
         sr = _sr_name(pool, pool.srs[disk.config.SR])
-        text = f"The {disk_name(pool, disk)} continues with a newer image in {sr}."
+        text = f"The {disk_name(pool, disk)} now uses the image {disk.location} in {sr}."
         yield EntryKind.ADOPTED, disk.uuid, text
 
 
 def _leftovers(pool: Pool) -> Iterator[Entry]:
-    """Yield the found disks that nothing uses, and the snapshots whose images are gone."""
+    """Yield the found disks that nothing uses, and the snapshots whose images are gone.
+
+    A found disk is left out as long as it may be the current image of an unverified disk.
+    """
+    undecided = (x for x in UNVERIFIED_DISKS.find(pool) if not is_auxiliary(pool, x))
+    candidates = {image.ref for disk in undecided for image in assess(pool, disk).candidates}
     for image in DISKS_BY_RESULT.find(pool, RestoreResult.FOUND):
-        if not (image.is_unverified or vbds_of_vdi(pool, image.ref)):
+        if not (image.is_unverified or image.ref in candidates or vbds_of_vdi(pool, image.ref)):
             sr = _sr_name(pool, pool.srs[image.config.SR])
             text = (
                 f"The found disk {image.uuid} in {sr} is {_describe_origin(pool, image)}. If it is "

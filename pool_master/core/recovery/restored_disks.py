@@ -42,6 +42,7 @@ from pool_master.core.rules.image_candidates import (
     is_auxiliary,
     is_compared,
     is_found,
+    is_unattached,
     open_images,
     owners_of,
     replica_disks_of,
@@ -56,6 +57,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vm,
     vdi_in,
 )
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
@@ -110,7 +112,7 @@ def decide_restored_disks(pool: Pool, context: Context) -> list[ev.Event]:
 def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev.Event]:
     """vmpool extension: choose the current image of a disk that a pool restore could not verify.
 
-    `image` is the disk itself, a found disk, or the disk of a replica. The two VDIs swap their
+    `image` is the disk itself, a disk without a VM, or the disk of a replica. The two VDIs swap their
     images, so no data is deleted. XenAPI reference 6.11.
     """
     name = self.config.name_label or self.uuid
@@ -118,10 +120,10 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
         raise OperationNotAllowed(f"the disk {name} needs no choice of an image")
     if pool.unconfirmed_hosts or not is_compared(pool, image):
         raise VdiNotAvailable(image.ref)
-    is_free = is_found(image) and not vbds_of_vdi(pool, image.ref)
+    is_free = is_unattached(pool, image) and not type_of(pool.srs[image.config.SR]).has_isos
     if not (is_free or image in (self, *replica_disks_of(pool, self))):
         raise OperationNotAllowed(
-            f"{image.uuid} is neither a found disk without a VM, nor a replica of the disk {name}; "
+            f"{image.uuid} is neither a disk without a VM, nor a replica of the disk {name}; "
             "`vmpool pool restore-report` lists the candidates"
         )
     if image.missing and not image.is_incomplete:
@@ -192,7 +194,7 @@ def _adopt(pool: Pool, disk: Vdi, image: Vdi, context: Context) -> list[ev.Event
             draft.add(*_discard_memory(vm), *_follow_replication(pool, vm, (disk, image), context))
             if image.config.SR != disk.config.SR:
                 draft.add(*_follow_vtpm(draft.pool, vm))
-        if is_found(image) and disk.missing and not disk.is_incomplete:
+        if disk.missing and not (disk.is_incomplete or vbds_of_vdi(pool, image.ref)):
             draft.add(sev.VdiForgotten(vdi=image.ref))
     return [*draft.events, rev.VdisVerified(vdis=(disk.ref,), are_adopted=is_other)]
 
@@ -238,7 +240,8 @@ def _settle_guest(
     """
     settled = rev.GuestImagesSettled(vm_uuid=uuid)
     if (vm := pool.vm_of_uuid(uuid)) is None:
-        return [] if any(uuid in x.unknown_domains for x in pool.hosts.values()) else [settled]
+        hosts = (host for host in pool.hosts.values() if uuid in host.guest_images)
+        return [] if any(pool.may_run_guests(host.ref) for host in hosts) else [settled]
     if (disks := guest_disks(pool, vm, images)) is None or vm.current_operations:
         return []
     draft = Draft(pool, context)
@@ -299,10 +302,13 @@ def _attach(
 
 def _is_same_disk(pool: Pool, disk: Vdi, image: Vdi) -> bool:
     """Return whether an image that a guest has in the place of `disk` is a later state of it."""
-    if disk.missing:
-        return _may_succeed(pool, disk, image) or (is_found(image) and not disk.is_a_snapshot)
-    # After a revert or a failover, a disk that other VMs have too stays as it is.
-    return _may_succeed(pool, disk, image) and len(owners_of(pool, disk)) == 1
+    is_unshared = len(owners_of(pool, disk)) == 1
+    if _may_succeed(pool, disk, image):
+        # After a revert or a failover, a disk that other VMs have too stays as it is.
+        return is_unshared or disk.missing
+    # The names of 0.2.0 have no lineage.
+    is_gone = disk.missing and not (disk.is_a_snapshot or successors_of(pool, disk))
+    return is_unshared and is_gone and is_found(image)
 
 
 def _new_config(pool: Pool, vm: Vm, disk: Vdi) -> VbdConfig:

@@ -18,7 +18,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     vdi_in,
 )
-from pool_master.core.rules.storage.lineage import lineage_of
+from pool_master.core.rules.storage.lineage import lineage_of, was_created_as_replica
 from pool_master.core.rules.storage.merges import images_above
 from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.host import GuestImages
@@ -141,8 +141,15 @@ def is_auxiliary(pool: Pool, vdi: Vdi) -> bool:
 
 
 def successors_of(pool: Pool, disk: Vdi) -> list[Vdi]:
-    """Return the found disks that have the lineage of `disk`."""
-    return [x for x in DISKS_BY_LINEAGE.find(pool, lineage_of(disk)) if is_found(x)]
+    """Return the other disks with the lineage of `disk` that were found, or that no VM has."""
+    relatives = (x for x in DISKS_BY_LINEAGE.find(pool, lineage_of(disk)) if x.ref != disk.ref)
+    return [x for x in relatives if is_found(x) or (is_unattached(pool, x) and not x.missing)]
+
+
+def is_unattached(pool: Pool, vdi: Vdi) -> bool:
+    """Return whether the VDI is a disk that belongs to no VM, and so can give its image away."""
+    is_disk = vdi.managed and not vdi.is_a_snapshot and vdi.image_of == NULL_VM
+    return is_disk and not vbds_of_vdi(pool, vdi.ref)
 
 
 def replica_disks_of(pool: Pool, disk: Vdi) -> Iterator[Vdi]:
@@ -184,11 +191,13 @@ def _doubt(pool: Pool, disk: Vdi, image: Vdi) -> str:
         return "its image is unreadable, or was still being written at the time of the pool backup"
     if image.ref == disk.ref:
         return ""
+    if was_created_as_replica(image):
+        return "the only candidate is a replica, which may be older"
     if image.config.SR != disk.config.SR and UNCOMPARED_SRS.total(pool):
         return "it has left its SR, and another SR has not been scanned since the restore"
     relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(disk))
     has_rival = any(x.ref != disk.ref and not is_auxiliary(pool, x) for x in relatives)
-    if has_rival or vbds_of_vdi(pool, image.ref):
+    if has_rival or not (is_found(image) and is_unattached(pool, image)):
         return "the only candidate may belong to another disk"
     size = max(x.config.virtual_size for x in layers_of(pool, image))
     return "the only candidate is smaller than its base" if image.config.virtual_size < size else ""

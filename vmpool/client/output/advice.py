@@ -211,7 +211,7 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "VDI_NOT_AVAILABLE": (
         "{1} cannot be used, because the pool was restored and has not found the disk's current "
-        "image yet. Run `vmpool pool restore-report` to see what it needs."
+        "image yet. Run `vmpool pool restore-report` for the required action."
     ),
     "VDI_NOT_IN_MAP": (
         "the host cannot access {1}: specify a destination SR with `vmpool vm migrate --sr`."

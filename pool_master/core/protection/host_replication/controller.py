@@ -46,7 +46,7 @@ from pool_master.core.rules.replica_queries import (
     replica_space_error,
 )
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vdi, vdi_in
-from pool_master.core.rules.storage.lineage import as_successor
+from pool_master.core.rules.storage.lineage import as_replica
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.state.derived import vms_where
@@ -376,7 +376,7 @@ def _preclone_disk(
     """
     clone = cloned_disk(pool, context, guard_vdi(pool, copy, VdiOperation.CLONE))
     # After a reversal, the replica's disk is itself a snapshot of the VM's disk.
-    clone = as_successor(clone, pool.vdis.get(copy.snapshot_of, copy))
+    clone = as_replica(clone, pool.vdis.get(copy.snapshot_of, copy))
     host = choose_storage_host(pool, replication.sr, context)
     yield accept_storage(
         context, StorageTask.CLONE, host=host, sr=replication.sr, vdi=copy.ref, new_disks=(clone,)

@@ -28,7 +28,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     vdi_in,
 )
-from pool_master.core.rules.storage.lineage import as_successor
+from pool_master.core.rules.storage.lineage import as_replica
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     CopyingReplication,
@@ -111,7 +111,7 @@ def _create_replica_disk(
         host=host,
         sr=replication.sr,
         vdi=planned.source,
-        new_disks=(as_successor(planned, pool.vdis.get(disk.snapshot_of)),),
+        new_disks=(as_replica(planned, pool.vdis.get(disk.snapshot_of)),),
     )
     added = replication.disk_added(disk.ref, created_vdi(context))
     yield replication_advanced(vm, added.step_started(context.task))

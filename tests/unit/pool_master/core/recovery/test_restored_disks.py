@@ -16,6 +16,7 @@ from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.rules.storage import lineage
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_sr
 from pool_master.core.state.protection.host_replication import IdleReplication
+from pool_master.core.state.storage import NewDisk
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, decide_transfer_cleanup
@@ -217,6 +218,7 @@ def test_a_person_chooses_between_two_versions_of_a_halted_disk() -> None:
     assert_blocked(pool)
     pool.start(OTHER_VM)
     assert candidates(pool) == [pool.disk().uuid, copy.partition(".")[0]]
+    assert not pool.report("leftover")
     # when
     choose(pool, candidates(pool)[1])
     # then: the VM starts from the chosen image, and the other one is kept
@@ -225,10 +227,13 @@ def test_a_person_chooses_between_two_versions_of_a_halted_disk() -> None:
     assert "another version of" in pool.report("leftover")[0]
 
 
-def test_only_a_found_disk_or_a_replica_can_be_chosen() -> None:
-    pool = RewoundPool(vdi_created(OTHER_VDI))
+def test_the_disk_of_another_vm_cannot_be_chosen() -> None:
+    pool = RewoundPool(vdi_created(OTHER_VDI), vm_created(OTHER_VM, OTHER_VM_UUID))
+    pool.example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=OTHER_VDI))
     pool.images[SECOND_SR] = [an_image(successor_name(pool))]
     pool.back_up().restore()
+    outcome = pool.example.when_called("VDI.choose_image", VDI, VDI)
+    assert outcome.refusal is None
     for disk, image in ((VDI, OTHER_VDI), (OTHER_VDI, OTHER_VDI)):
         refusal = pool.example.when_called("VDI.choose_image", disk, image).refusal
         assert refusal is not None
@@ -257,6 +262,7 @@ def test_a_vm_that_was_deleted_after_the_backup_can_be_deleted_again() -> None:
     pool = RewoundPool().back_up().destroy(VM).restore()
     assert_blocked(pool)
     assert f"`vmpool vdi destroy {pool.disk().uuid}`" in decisions(pool)[0]
+    pool.example.when_called("VDI.choose_image", VDI, VDI).then_refused("VDI_MISSING", SR, VDI)
     assert not decisions(pool.destroy(VM))
 
 
@@ -414,3 +420,62 @@ def test_the_disks_of_an_incomplete_replica_are_kept() -> None:
     assert rewound is not None
     assert not rewound.leftover_refs
     assert is_found(pool.example.pool.vdis[OTHER_VDI])
+
+
+def test_a_replica_from_after_the_backup_is_not_taken_for_the_disk() -> None:
+    pool = RewoundPool().back_up()
+    planned = NewDisk(vdi=OTHER_VDI, uuid=derive("replica", "image"), config=pool.disk().config)
+    pool.images[LOCAL_SR] = [an_image(f"{lineage.as_replica(planned, pool.disk()).uuid}.qcow2")]
+    assert_blocked(pool.destroy(VM).restore())  # The disk may have moved to an unknown SR.
+    assert "is a replica" in decisions(pool)[0]
+
+
+def test_an_image_that_was_rejected_once_is_not_adopted_by_the_next_restore() -> None:
+    pool = RewoundPool()
+    pool.images[SR] = [an_image(successor_name(pool))]
+    choose(pool.back_up().restore(), pool.disk().uuid)
+    pool.lost, pool.images = pool.example, {}
+    pool.back_up().call("VDI.pool_migrate", VDI, LOCAL_SR, {})
+    assert_blocked(pool.restore(dead=(2,)))
+
+
+def test_a_found_disk_that_a_vm_has_is_verified_by_the_next_restore() -> None:
+    pool = RewoundPool(sev.VbdDestroyed(vbd=VBD))
+    pool.images[SR] = [an_image(f"{derive('found', 'image')}.qcow2")]
+    (found,) = filter(is_found, pool.back_up().restore().example.pool.vdis.values())
+    pool.lost, pool.images = pool.example.and_given(vbd_created(vdi=found.ref)), {}
+    move(pool.back_up())
+    assert_is_current(pool.restore())
+
+
+def test_a_disk_of_two_vms_does_not_get_the_image_that_replaced_it_in_one() -> None:
+    pool = RewoundPool(vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(OTHER_VBD, vm=OTHER_VM))
+    move(pool.back_up())
+    pool.example.and_given(sev.VbdDestroyed(vbd=VBD), vdi_created(OTHER_VDI))
+    pool.example.and_given(vbd_created(vdi=OTHER_VDI))
+    assert_is_current(pool.start().restore())
+    assert pool.chains(OTHER_VM) == pool.chains(OTHER_VM, of=pool.lost)
+
+
+def test_the_image_in_a_reattached_sr_can_be_chosen() -> None:
+    pool = RewoundPool().back_up()
+    name = successor_name(pool)
+    pool.destroy(VM).restore()
+    assert "reattach that SR" in decisions(pool)[0]
+    pool.images[SECOND_SR] = [an_image(name)]
+    (candidate,) = candidates(pool.call("SR.scan", SECOND_SR))
+    choose(pool, candidate)
+    assert pool.start().chains() == [[name]]
+
+
+@pytest.mark.parametrize("has_host_died", [True, False])
+def test_the_disks_of_an_unknown_guest_are_released_when_it_stops(*, has_host_died: bool) -> None:
+    pool = RewoundPool().back_up().call("VM.clone", VM, "clone")
+    (clone,) = (ref for ref in pool.example.guests if ref != VM)
+    assert not pool.start(clone).restore().report("leftover")
+    if has_host_died:
+        pool.example.when_lost().then_apply()
+    else:
+        pool.lost.and_given(ev.VmHalted(vm=clone, reason="shut down"))
+        pool.report_inventory(1)
+    assert len(pool.settle().report("leftover")) == 1
