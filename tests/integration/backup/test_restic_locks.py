@@ -1,6 +1,7 @@
 """A restic lock is removed only if it has expired, or its holder has provably exited (I48)."""
 
 import json
+import os
 import shutil
 import socket
 import subprocess
@@ -12,6 +13,7 @@ import pytest
 
 from tests.support.pool import until
 from tests.support.s3 import PASSWORD, create_repository
+from vmpool.backup.targets import restic
 from vmpool.backup.targets.restic import open_restic, remove_stale_locks
 from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
 
@@ -53,6 +55,25 @@ def test_a_host_name_alone_does_not_make_a_lock_stale(
     assert (
         is_stale_lock(json.dumps({"time": time, "hostname": hostname, "pid": pid}), NOW) == is_stale
     )
+
+
+@pytest.mark.parametrize(
+    "reading",
+    ["exec tail -f /dev/null", "echo connection reset >&2; exit 1"],
+    ids=["released meanwhile, so restic retries", "network error"],
+)
+def test_a_lock_that_cannot_be_downloaded_is_not_removed_and_causes_no_error(
+    reading: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program, unlocked = tmp_path / "restic", tmp_path / "unlocked"
+    commands = f"list) echo 1234;; cat) {reading};; unlock) touch {unlocked};;"
+    program.write_text(f"#!/bin/sh\ncase $1 in {commands} esac\n")
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
+    monkeypatch.setattr(restic, "PROBE_TIMEOUT_S", 0.5)
+    remove_stale_locks("repository")
+    assert not unlocked.exists()
 
 
 @NEEDS_NAMESPACES

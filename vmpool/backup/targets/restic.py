@@ -204,14 +204,24 @@ def remove_stale_locks(repository: str) -> None:
         return {*_run(repository, "list", "locks", "--no-lock")[0].split()}
 
     locks = list_locks()
-    for lock in locks:
-        # restic does not remove an unreadable lock. A renewed lock is listed under a new ID.
-        with suppress(ResticFailed):
-            content, _ = _run(repository, "cat", "lock", lock, "--no-lock")
-            if not is_stale_lock(content, datetime.now(UTC)):
-                return
+    if any(_may_be_held(repository, lock) for lock in locks):
+        return
+    # A renewed lock is listed under a new ID.
     if locks and list_locks() <= locks:
         _run(repository, "unlock")
+
+
+def _may_be_held(repository: str, lock: str) -> bool:
+    """Return whether the lock with this ID is neither provably stale nor damaged."""
+    try:
+        content, _ = _run(repository, "cat", "lock", lock, "--no-lock")
+    except Stalled:
+        # restic keeps retrying if the holder has renewed or released the lock since the listing.
+        return True
+    except ResticFailed as error:
+        # A damaged lock must not block the removal of the others. restic 0.14 panics on a short one.
+        return error.is_transient and "panic:" not in error.reason
+    return not is_stale_lock(content, datetime.now(UTC))
 
 
 def _run(
