@@ -9,6 +9,7 @@ from typing import Any, Final
 import pytest
 from typer.testing import CliRunner
 
+from shared.backup.restore_points import RestorePoint
 from shared.backup.retention import Retention
 from tests.integration.backup.s3_backups import VM, VmOnS3
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
@@ -23,6 +24,7 @@ from vmpool.backup.targets.restic import copy_store, run_restic
 from vmpool.backup.targets.states import expired_backups, list_with_owners
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.cli.backup.command import app
+from vmpool.cli.backup.maintenance import select_for_deletion
 
 pytestmark = pytest.mark.skipif(
     not (shutil.which("qemu-nbd") and shutil.which("restic")), reason="needs QEMU and restic"
@@ -118,6 +120,27 @@ def test_a_prune_without_a_pool_refuses_a_store_of_several_pools(
     result = CliRunner().invoke(app, ["prune", "--keep-daily", "1", "--from", store.name])
     assert "several pools" in str(result.exception)
     assert days(store) == [1, 2, 3]
+
+
+def test_a_prune_without_a_pool_refuses_a_store_that_was_taken_over(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The cron job of a lost pool may still run."""
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/nowhere")
+    vm = BackedUpVm(store)
+    back_up(vm, Owner(OLD.pool))
+    store.take_over(NEW)
+    back_up(vm, NEW, NEW)
+    result = CliRunner().invoke(app, ["prune", "--keep-daily", "1", "--from", store.name])
+    assert days(store) == [1, 2, 3]
+    assert "taken over" in str(result.exception)
+
+
+def test_a_damaged_backup_of_another_pool_does_not_block_the_deletion_of_own_ones() -> None:
+    own = RestorePoint(made="own", damage="truncated")
+    foreign = RestorePoint(made="foreign", damage="truncated", foreign=True)
+    assert select_for_deletion([own, foreign], "") == ["own"]
+    assert select_for_deletion([foreign], "") == ["foreign"], "the pool explains its refusal"
 
 
 def test_the_pool_of_a_backup_of_0_2_0_on_s3_is_read_from_its_description(

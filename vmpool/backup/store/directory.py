@@ -203,6 +203,11 @@ class Store:
         return next(filter(None, stored), "") or str(uuid.uuid5(uuid.NAMESPACE_URL, self.name))
 
     @property
+    def takeover(self) -> Takeover:
+        """The last takeover of the store."""
+        return read_takeover(self.directory)
+
+    @property
     def claims_directory(self) -> Path:
         """The directory in which jobs reserve free space for their writes (see space.py).
 
@@ -595,7 +600,7 @@ class Store:
         """
         with self.read_lock(), wrap_os_error(f"{self.directory} cannot be taken over"):
             generations = (backup.generation for backup in self.backups())
-            takeover = next_takeover(owner, read_takeover(self.directory), generations)
+            takeover = next_takeover(owner, self.takeover, generations)
             write_atomically(self.directory / takeover_file(takeover), b"")
 
     def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
@@ -734,7 +739,7 @@ class DirectoryWriter:
         self._report_damaged_base(damage)
 
     def _last_takeover(self) -> Takeover:
-        return read_takeover(self._store.directory)
+        return self._store.takeover
 
     def _last_own(self, earlier: Sequence[Item]) -> Item | None:
         """Return the VM's last backup that may be the writer's. No chain spans two owners."""

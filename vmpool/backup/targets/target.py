@@ -13,7 +13,7 @@ from vmpool.backup.store.damage import Damage
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import DirectoryWriter, Store
 from vmpool.backup.store.listing import Item, Listing
-from vmpool.backup.store.ownership import Owner
+from vmpool.backup.store.ownership import Owner, Takeover
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
@@ -40,6 +40,11 @@ class BackupTarget(Protocol):
     @property
     def identity(self) -> str:
         """The identifier in the names of this target's working snapshots."""
+        ...
+
+    @property
+    def takeover(self) -> Takeover:
+        """The last takeover. Call `listing` first, because a target may use its cached listing."""
         ...
 
     def assert_available(self) -> None:

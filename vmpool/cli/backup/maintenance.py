@@ -220,6 +220,16 @@ def _set_pin(
     terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
 
 
+def select_for_deletion(points: Sequence[RestorePoint], restore_point: str) -> list[str]:
+    """Return the name of the backup `restore_point`, or of the damaged backups if that is empty.
+
+    The pool refuses a whole request that names a foreign backup. Foreign backups are therefore
+    selected only if no own backup matches.
+    """
+    found = [x for x in points if (x.made == restore_point if restore_point else x.damage)]
+    return [x.made for x in found if not x.foreign] or [x.made for x in found]
+
+
 def destroy(
     context: typer.Context,
     vm: BackedUpVm,
@@ -243,8 +253,7 @@ def destroy(
         raise UsageError("specify either --restore-point or --damaged")
 
     def choose(points: Sequence[RestorePoint]) -> list[str]:
-        names = [x.made for x in points if (x.damage if damaged else x.made == restore_point)]
-        if names:
+        if names := select_for_deletion(points, restore_point):
             warning = f"This will delete {len(names)} of {len(points)} backups of {vm}"
             confirm(f"{warning}: {abbreviate(names)}.", is_confirmed=yes)
         return names
@@ -325,7 +334,8 @@ def _find_pruning_pool(
     only pool that has backups in `listing`.
 
     Raises:
-        OperationError: The configured pool cannot be queried, and several pools have backups.
+        OperationError: The configured pool cannot be queried, and several pools have backups or the
+            store was taken over. The command may then be a periodic job of the former owner.
     """
     with suppress(ClientError):
         target = resolve_target(options_of(context), may_prompt=False)
@@ -333,11 +343,15 @@ def _find_pruning_pool(
             hold_reason = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
             return Owner(pool_uuid(client)), hold_reason
     pools = sorted({item.owner.pool for item in listing.items if item.owner})
-    if len(pools) > 1:
+    if len(pools) > 1 or store.takeover.number:
+        reason = (
+            f"has backups of several pools: {abbreviate(pools)}"
+            if len(pools) > 1
+            else f"was taken over by pool {store.takeover.owner.pool}"
+        )
         raise OperationError(
-            f"no backup was deleted, because {store.name} has backups of several pools:"
-            f" {abbreviate(pools)}. Connect to the pool whose backups to prune, with credentials that"
-            " need no prompt"
+            f"no backup was deleted, because {store.name} {reason}. Connect to the pool whose"
+            " backups to prune, with credentials that need no prompt"
         )
     return Owner(next(iter(pools), "")), ""
 
