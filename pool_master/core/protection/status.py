@@ -132,7 +132,7 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
     for name, scheduled in pool.record.schedules.items() if pool.pools else ():
         record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
         if record or is_in_backup_schedule(scheduled.settings, vm):
-            usable, problem = _backup_status(record.points if record else [], now)
+            usable, problem = _backup_status(record.own_points if record else [], now)
             due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
             yield CopyStatus(
                 backup_schedule_label(name),

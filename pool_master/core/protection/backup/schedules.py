@@ -286,10 +286,14 @@ def overdue_backups(pool: Pool, name: str, now: datetime) -> list[str]:
     )
 
 
-def _newest_minute(record: VmBackup) -> tuple[str, str]:
-    """Return the record's schedule, and the minute of its newest intact restore point or ""."""
-    newest = next((x.made for x in reversed(record.points) if not x.damage), "")
-    return record.schedule, newest[:_MINUTE_CHARACTERS]
+def _newest_minute(record: VmBackup) -> tuple[str, str] | None:
+    """Return the record's schedule, and the minute of its newest intact own backup or "".
+
+    The result is None if the record has only foreign backups.
+    """
+    points = record.own_points
+    newest = next((x.made for x in reversed(points) if not x.damage), "")
+    return (record.schedule, newest[:_MINUTE_CHARACTERS]) if points else None
 
 
 _MINUTE_CHARACTERS: Final = len("2026-12-24T02-00")
@@ -318,15 +322,16 @@ def is_backup_overdue(pool: Pool, name: str, vm: Vm, now: datetime) -> bool:
         due >= scheduled.since
         and record is not None
         and latest_backup_name(record, now) < f"{due:{RESTORE_POINT_FORMAT}}"
+        and bool(record.own_points)
     )
 
 
 def latest_backup_name(record: VmBackup | None, now: datetime) -> str:
-    """Return the name of the newest intact backup that is not dated in the future, or "".
+    """Return the name of the newest intact own backup that is not dated in the future, or "".
 
     A backup's name is its timestamp, such as 2026-12-24T02-00-00Z, so names sort by time.
     """
-    point = last_usable(record.points, now) if record else None
+    point = last_usable(record.own_points, now) if record else None
     return point.made if point else ""
 
 

@@ -108,6 +108,11 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         """The restore points, oldest first."""
         return parse_restore_points(self.backups, self.details)
 
+    @property
+    def own_points(self) -> list[RestorePoint]:
+        """The restore points without the foreign ones, which may be from another copy of the VM."""
+        return [point for point in self.points if not point.foreign]
+
 
 class BackupAction(StrEnum):
     """The kinds of backup job.

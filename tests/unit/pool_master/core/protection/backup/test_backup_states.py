@@ -78,6 +78,19 @@ def test_a_foreign_backup_is_not_changed_and_is_not_restored_in_place_of_an_own_
     example.when_called("VM_backup.restore", ref, foreign).then_apply()
 
 
+def test_a_foreign_backup_does_not_hide_that_the_own_backups_have_stopped() -> None:
+    example, own = scheduled(AT_ONE, name_label="web").after(DAY_S), "2020-01-01T00-00-00Z"
+    now = datetime_from_us(example.now_us)
+    foreign = introduce(example, foreign="true")
+    assert overdue_backups(example.pool, "", now) == [], "the schedule has never backed it up"
+
+    known = (dict.fromkeys((own, foreign), "untested"), "", {foreign: {"foreign": "true"}})
+    example.when_called("VM_backup.introduce", VM_UUID, "web", *known).then_apply()
+    assert overdue_backups(example.pool, "", now) == ["web"]
+    (copy,) = example.answer("VM.get_all_protection_statuses")
+    assert str(copy["snapshot_time"]).startswith("2020")
+
+
 def begin_scrub(example: Example) -> list[BackupJobRecord]:
     """Let the leader begin a scrub if one is due; return the work in progress."""
     example.record(decide_scrub(example.pool, context(example, "scrub"), ""))
