@@ -12,16 +12,19 @@ been cancelled. Retries after timeouts therefore cannot accumulate threads.
 """
 
 import asyncio
+import errno
 import os
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import Final, TypeVar, TypeVarTuple
+from threading import Semaphore
+from typing import Final, ParamSpec, TypeVar, TypeVarTuple
 from weakref import WeakValueDictionary
 
 import anyio
 
+P = ParamSpec("P")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -31,11 +34,18 @@ _THREADS_MAX: Final = 1_024
 _ALL_PARTITIONS: Final = object()
 # How long a cancelled caller waits for its call. An agent that stops no longer renews its lease.
 _CANCEL_GRACE_PERIOD_S: Final = 1.0
+_SHORTAGE_ERRNOS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 
 
 def is_thread_shortage(error: Exception) -> bool:
     """Return whether the error means that no thread could be started. It has no type of its own."""
     return isinstance(error, RuntimeError) and error.args == ("can't start new thread",)
+
+
+def is_resource_shortage(error: Exception) -> bool:
+    """Return whether a call has failed only for lack of a thread, a file descriptor or memory."""
+    is_refused = isinstance(error, OSError) and error.errno in _SHORTAGE_ERRNOS
+    return is_refused or is_thread_shortage(error)
 
 
 @contextmanager
@@ -45,6 +55,27 @@ def suppress_thread_shortage() -> Iterator[None]:
         yield
     except RuntimeError as error:
         if not is_thread_shortage(error):
+            raise
+
+
+class SharedExecutor(ThreadPoolExecutor):
+    """An executor that still starts all its threads after a thread shortage. Submit from one thread.
+
+    A call that was refused for lack of a thread stays in the queue. When it has run, Python 3.11
+    counts one idle thread too many, and would queue a later call behind a hung one.
+    """
+
+    _idle_semaphore: Semaphore
+    _refused_calls = 0
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        """Schedule a call. Raises RuntimeError if it needs a thread that cannot be started."""
+        while self._refused_calls and self._idle_semaphore.acquire(blocking=False):
+            self._refused_calls -= 1
+        try:
+            return super().submit(fn, *args, **kwargs)
+        except RuntimeError:
+            self._refused_calls += 1
             raise
 
 

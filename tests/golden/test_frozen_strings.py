@@ -39,7 +39,7 @@ FROZEN: Final = {
         *("stalled-replication", "data-loss", "switch-outage", "power-failure", "no-operator"),
         "speed",
         # Keys in the agent's command journal.
-        *("leased_boot_id", "no_watchdog"),
+        *("leased_boot_id", "no_watchdog", "thaw_refused"),
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
         # The subdirectory of an SR with TPM state.

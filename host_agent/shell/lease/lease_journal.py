@@ -12,12 +12,14 @@ from dataclasses import replace
 from typing import Final
 
 import anyio
+import structlog
 from msgspec import structs
 
 from host_agent.core.control.journal_state import JournalChange, TermSeen, ValueStored
 from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.notifier import Notifier
+from shared.process.threads import is_resource_shortage
 from shared.protocol.codec import decode, encode
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import LeaseGranted
@@ -29,11 +31,17 @@ BOOT_KEY: Final = "leased_boot_id"
 # Not empty if the event log is known to record that this host has no watchdog.
 # Key of stored data: do not reword.
 NO_WATCHDOG_KEY: Final = "no_watchdog"
+# Not empty from a grant that refuses a thaw until all frozen guests have certainly been killed.
+# Key of stored data: do not reword.
+THAW_REFUSED_KEY: Final = "thaw_refused"
 PROMISES_KEY: Final = "promises"
 # The key in the promises entry for the longest remaining time. All other keys are peer UUIDs.
 LONGEST_PROMISE: Final = ""
 # An agent starts at least this long after a boot, which lengthens each restored promise.
 BOOT_S_MIN: Final = 1.0
+SYNC_RETRY_DELAY_S: Final = 0.5
+
+log = structlog.get_logger(__name__)
 
 
 class LeaseJournal:
@@ -95,6 +103,15 @@ class LeaseJournal:
         """Record whether the host has a watchdog."""
         self._record_value(NO_WATCHDOG_KEY, "" if is_enabled else "yes")
 
+    @property
+    def is_thaw_refused(self) -> bool:
+        """Whether a grant has refused a thaw, and a frozen guest may be left."""
+        return bool(self._journal.state.lease_values.get(THAW_REFUSED_KEY))
+
+    def record_thaw_refusal(self, *, is_refused: bool) -> None:
+        """Record whether the frozen guests must be killed, whatever later grants allow."""
+        self._record_value(THAW_REFUSED_KEY, "yes" if is_refused else "")
+
     def record_term(self, term: int) -> None:
         """Record a leader's term, if it is the highest one so far."""
         if term > self._journal.state.highest_term:
@@ -154,19 +171,37 @@ class LeaseJournal:
     async def run(self) -> None:
         """Flush the journal after each recorded change and advance `durable`, until cancelled.
 
-        The journal is also synced to disk if `sync_promise` has requested that.
+        The journal is also synced to disk if `sync_promise` has requested that. Without a thread or
+        a file descriptor, the sync is repeated later, and the promise is not given until then.
         """
         while True:
             if not self._is_dirty:
                 await self._dirtied.wait()
-            self._is_dirty, recorded = False, self._recorded
-            await self._journal.write()
-            self.durable = recorded
-            if (synced := self._next_sync) is not None:
-                self._next_sync, self._syncing_s = None, dict(self._recorded_s)
+            self._is_dirty = False
+            await self._flush()
+            if self._next_sync is not None:
+                await self._sync(self._next_sync)
+
+    async def _flush(self) -> None:
+        recorded = self._recorded
+        await self._journal.write()
+        self.durable = recorded
+
+    async def _sync(self, synced: anyio.Event) -> None:
+        self._next_sync, self._syncing_s = None, dict(self._recorded_s)
+        while True:
+            try:
                 await self._journal.sync()
-                self._synced_s = self._syncing_s
-                synced.set()
+                break
+            except (OSError, RuntimeError) as error:
+                # After any other error, the kernel may have discarded the data.
+                if not is_resource_shortage(error):
+                    raise
+                log.warning("lease.sync_postponed", why=str(error))
+            await anyio.sleep(SYNC_RETRY_DELAY_S)
+            await self._flush()
+        self._synced_s = self._syncing_s
+        synced.set()
 
     def _record_value(self, name: str, value: str) -> None:
         if self._journal.state.lease_values.get(name, "") != value:

@@ -18,12 +18,13 @@ Safety:
   agent is alive.
 - No lease is requested while the watchdog has failed, because the leader relies on it. The agent
   keeps running, because nothing else could then stop the guests.
+- A freeze, kill or thaw that fails is repeated. No grant takes effect before its kill has succeeded.
 """
 
 import asyncio
 import functools
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Final, cast
@@ -84,6 +85,7 @@ LARGE_POOL_HEARTBEAT_INTERVAL_S: Final = 2.0
 # How often a host with a lease writes its storage heartbeat.
 LEASE_REPORT_INTERVAL_S: Final = 2.0
 WATCHDOG_POLL_INTERVAL_S: Final = 0.02
+THAW_RETRY_DELAY_S: Final = 1.0
 # Allows for a TLS handshake, and for the peer to write its promise to disk.
 PEER_TIMEOUT_S_MIN: Final = 0.5
 # How often a host in its grace period checks that its peers still know it. A restored pool waits
@@ -102,6 +104,16 @@ def read_reply(data: bytes) -> LeaseReply:
         DecodeError: `data` is not a valid response.
     """
     return decode(data, LEASE_REPLY)
+
+
+async def _try_fencing(action: Awaitable[None]) -> bool:
+    """Await a freeze, kill or thaw, and return False if the guests' processes could not be read."""
+    try:
+        await action
+    except OSError as error:
+        log.warning("lease.fencing_failed", why=str(error))
+        return False
+    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,6 +197,8 @@ class LeaseKeeper:
         """
         now = self._clock()
         self.guard = self._lease_journal.restore(now)
+        if self._lease_journal.is_thaw_refused:
+            self.fencing.may_have_frozen_guests = self.fencing.is_thaw_refused = True
         grace_s = await self._grace_without_watchdog_s()
         deadline = await self._watchdog.start()
         if deadline is None or math.isinf(deadline):
@@ -250,7 +264,7 @@ class LeaseKeeper:
         """Kill the frozen guests, and from now on kill guests instead of freezing them."""
         self.fencing.is_freezing_enabled = False
         await self._update_watchdog()
-        await self.fencing.kill_frozen_guests()
+        await _try_fencing(self.fencing.kill_frozen_guests())
 
     def kernel_watchdog(self) -> KernelWatchdog:
         """Return the device that resets the machine if the guests do not stop, or why none does."""
@@ -472,17 +486,19 @@ class LeaseKeeper:
         """Before `grant` is applied, kill any guests that the pool may have restarted elsewhere.
 
         Returns:
-            False if another call is still killing guests. The caller must then ignore the grant.
+            False if the kill has failed, or if another call is still killing guests. The caller
+            must then ignore the grant.
         """
         if self._is_killing:
             return False
-        if self.fencing.must_kill_before(self.guard, grant):
-            self._is_killing = True
-            try:
-                await self.fencing.kill_outdated_guests(self.guard, grant)
-            finally:
-                self._is_killing = False
-        return True
+        if not self.fencing.must_kill_before(self.guard, grant):
+            return True
+        self._lease_journal.record_thaw_refusal(is_refused=self.fencing.may_have_frozen_guests)
+        self._is_killing = True
+        try:
+            return await _try_fencing(self.fencing.kill_outdated_guests(self.guard, grant))
+        finally:
+            self._is_killing = False
 
     async def _handle_grant(self, grant: LeaseGranted, sent_at: float, known: _KnownPeers) -> None:
         if self._storage_heartbeat is not None:
@@ -693,12 +709,14 @@ class LeaseKeeper:
             # Shows the watchdog that the agent is still responsive. The deadline does not move.
             await self._update_watchdog()
             if isinstance(status, MustFence):
-                await self.fencing.fence(self.guard, self._clock())
+                await _try_fencing(self.fencing.fence(self.guard, self._clock()))
             await self.wait_changed(timeout_s=self._heartbeat_s)
         elif not self.fencing.may_have_frozen_guests:
+            self._lease_journal.record_thaw_refusal(is_refused=False)
             await self.wait_changed(timeout_s=math.inf)
         # A watchdog that still acts on the previous deadline would kill a thawed guest.
         elif self._watchdog.is_up_to_date() and not self._is_killing:
-            await self.fencing.thaw(self._clock())
+            if not await _try_fencing(self.fencing.thaw(self._clock())):
+                await anyio.sleep(THAW_RETRY_DELAY_S)
         else:
             await anyio.sleep(WATCHDOG_POLL_INTERVAL_S)

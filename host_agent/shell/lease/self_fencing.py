@@ -17,7 +17,11 @@ A guest with a PCI device is killed instead of frozen, because the device keeps 
 
 Safety (I1): a frozen guest executes nothing, so the leader may treat it as killed without risking
 split brain. Frozen guests that a grant does not cover are killed before the grant takes effect.
-Every valid lease therefore permits thawing, also after a restart of the agent.
+That kill can miss a guest that is just being frozen, so it is repeated instead of the thaw. The
+agent journals the refusal until then, because its successor may get a grant that allows thawing.
+
+Without file descriptors, the guests' processes cannot be found. The methods then raise OSError, and
+must be repeated. The watchdog has opened the processes in advance, and enforces the deadline.
 """
 
 import math
@@ -26,7 +30,6 @@ from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
-import anyio
 import structlog
 from msgspec import structs
 
@@ -40,7 +43,6 @@ from shared.protocol.messages import GuestsThawed, LeaseGranted
 # outlive a failed host.
 AGENT_TIMEOUT_S: Final = 15.0
 UNREPORTED_THAWS_MAX: Final = 16
-KILL_RETRY_DELAY_S: Final = 1.0
 
 # Takes VM UUIDs. Returns, by VM and mount point, the time since which each shared file system that
 # holds the guest's files has been responding.
@@ -54,6 +56,7 @@ class SelfFencing:
 
     Attributes:
         may_have_frozen_guests: whether the agent or the watchdog may have frozen a guest.
+        is_thaw_refused: whether the next `thaw` kills the frozen guests instead.
         is_freezing_enabled: False while the machine shuts down.
         heartbeat_worked_at: when the storage heartbeat last worked.
         share_heartbeats: the heartbeats on the NFS shares of further SRs.
@@ -77,8 +80,8 @@ class SelfFencing:
         self.share_heartbeats = share_heartbeats or ShareHeartbeats(list)
         self._frozen: tuple[str, ...] = ()
         self._frozen_at = math.inf
-        self._is_thaw_refused = False
-        self.may_have_frozen_guests = False
+        self._failing_since = math.inf
+        self.may_have_frozen_guests = self.is_thaw_refused = False
         self.is_freezing_enabled = True
         self.heartbeat_worked_at = self.no_peer_had_lease_at = -math.inf
         self.unreported_kills: list[str] = []
@@ -92,6 +95,15 @@ class SelfFencing:
         allowed or fails. A frozen guest is also killed once its disk locks may block a restart
         elsewhere. Kills are queued in `unreported_kills`.
         """
+        try:
+            await self._fence(guard, now)
+        except OSError:
+            # The next call must kill the guests that are not frozen, even if nothing has changed.
+            self._frozen, self._failing_since = (), min(self._failing_since, now)
+            raise
+        self._failing_since = math.inf
+
+    async def _fence(self, guard: LeaseGuard, now: float) -> None:
         frozen: tuple[str, ...] = ()
         if self._may_freeze(guard):
             self.may_have_frozen_guests = True
@@ -116,21 +128,14 @@ class SelfFencing:
         The caller must hold a valid lease that the watchdog has received. The thawed or killed
         guests are queued for reporting. Repeat the call while `may_have_frozen_guests` is set.
         """
-        frozen_s, is_refused = max(0.0, now - self._frozen_at), self._is_thaw_refused
-        self._forget_frozen_guests()
-        if is_refused:
-            # The first kill may have missed a guest, for example one that was being frozen.
-            try:
-                await self.kill_frozen_guests()
-            except OSError as error:
-                # The agent must not exit, because its successor would thaw that guest.
-                log.warning("lease.kill_failed", why=str(error))
-                self.may_have_frozen_guests = self._is_thaw_refused = True
-                await anyio.sleep(KILL_RETRY_DELAY_S)
+        frozen_s = max(0.0, now - self._frozen_at)
+        if self.is_thaw_refused:
+            await self.kill_frozen_guests()
         elif thawed := await self._hypervisor.thaw_guests():
             log.warning("lease.guests_thawed", thawed=thawed, frozen_s=round(frozen_s, 1))
             self.unreported_thaws.append(GuestsThawed(vm_uuids=thawed, frozen_s=frozen_s))
             self.changed.notify()
+        self._forget_frozen_guests()
 
     def must_kill_before(self, guard: LeaseGuard, grant: LeaseGranted) -> bool:
         """Return whether guests must be killed before `grant` is applied to `guard`.
@@ -147,7 +152,7 @@ class SelfFencing:
         These are all frozen guests and, if the host was declared dead, all others that are not
         unbound. The next `thaw` then kills any frozen guest that was missed.
         """
-        self._is_thaw_refused = self.may_have_frozen_guests
+        self.is_thaw_refused = self.may_have_frozen_guests
         await self.kill_frozen_guests()
         if guard.was_declared_dead(grant):
             killed = await self._hypervisor.destroy_all_fast(guard.surviving_guests(grant))
@@ -171,11 +176,15 @@ class SelfFencing:
 
         The result is -infinity while the lease is valid, or if freezing is not allowed. The call
         also sets `may_have_frozen_guests` if self-fencing is due by that time.
+
+        While `fence` fails, the time does not advance. This agent could not kill a frozen guest
+        whose disk locks block its restart, so the watchdog treats it as unresponsive.
         """
         if now < guard.valid_until or not self._may_freeze(guard):
+            self._failing_since = math.inf
             return -math.inf
         self.may_have_frozen_guests |= now + AGENT_TIMEOUT_S >= guard.fence_at
-        return now + AGENT_TIMEOUT_S
+        return min(now, self._failing_since) + AGENT_TIMEOUT_S
 
     def _may_freeze(self, guard: LeaseGuard) -> bool:
         return guard.may_freeze and self.is_freezing_enabled
@@ -203,7 +212,7 @@ class SelfFencing:
 
     def _forget_frozen_guests(self) -> None:
         self.may_have_frozen_guests, self._frozen, self._frozen_at = False, (), math.inf
-        self._is_thaw_refused = False
+        self.is_thaw_refused = False
 
     def _record_kills(self, killed: tuple[str, ...], reason: str = "the host has no lease") -> None:
         if killed:

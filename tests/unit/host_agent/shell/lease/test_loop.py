@@ -1,9 +1,10 @@
 """The lease keeper alone: its requests, its promises, and the orders that its watchdog gets."""
 
 import asyncio
+import errno
 import math
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from typing import Any, Final, cast
 
 import pytest
@@ -34,7 +35,7 @@ from shared.protocol.peers import addresses_digest, peers_digest
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from tests.support.agents import VM, domain
-from vmpool.simulator.memory.journal import MemoryJournalDisk, open_memory_journal
+from vmpool.simulator.memory.journal import MemoryJournal, MemoryJournalDisk, open_memory_journal
 from vmpool.simulator.world.virtual_time import virtual
 
 PEERS: Final = {"a": "address of a", "b": "address of b"}
@@ -51,6 +52,8 @@ GRANT: Final = LeaseGranted(
 NO_LEASE: Final = PeerResponse(host="b", has_lease=False, promise_s_max=900.0)
 HAS_LEASE: Final = replace(NO_LEASE, has_lease=True)
 SOON_S: Final = 0.01
+OTHER_VM: Final = "22222222-2222-2222-2222-222222222222"
+NO_DESCRIPTOR: Final = OSError(errno.EMFILE, "Too many open files")
 
 
 class Host:
@@ -69,6 +72,7 @@ class Host:
         self.questions, self.written = list[tuple[PeerRequest, Any]](), list[HeartbeatRecord]()
         self.options, self.is_enabled, self.is_broken = FencingOptions(), True, False
         self.disk, self.fabric = MemoryJournalDisk("journal"), SimulatedFabric()
+        self.has_acknowledged = True
         self.hypervisor, self.metrics = SimulatedHypervisor(self.fabric, "a"), Metrics()
 
     @asynccontextmanager
@@ -104,6 +108,9 @@ class Host:
         vars(self).update(state)
         await asyncio.sleep(seconds)
 
+    def running(self) -> list[str]:
+        return [guest.vm_uuid for guest in self.fabric.running_guests()]
+
     @property
     def left_s(self) -> float:
         """The time until the watchdog's deadline."""
@@ -136,7 +143,7 @@ class Host:
         self.deadline, self.options = deadline if self.is_enabled else None, options
 
     def is_up_to_date(self) -> bool:
-        return True
+        return self.has_acknowledged
 
     def has_failed(self) -> bool:
         return self.is_broken
@@ -406,6 +413,88 @@ async def test_no_grant_counts_and_no_guest_thaws_while_outdated_guests_are_bein
         assert (keeper.must_fence(), host.fabric.running_guests()) == (True, [])
         await host.wait(1.0)
         assert (host.left_s, keeper.fencing.unreported_kills) == (22.0, [VM])
+
+
+@virtual
+async def test_the_next_agent_kills_a_guest_that_was_frozen_during_a_refused_thaw() -> None:
+    async with (host := Host()).agent():
+        await host.wait(22.0, reply=None, has_acknowledged=False)
+        await host.wait(1.0, reply=replace(GRANT, may_thaw=False))
+    await host.hypervisor.start(domain(), paused=False)
+    await host.hypervisor.freeze_guests(UnboundGuests())
+
+    await host.wait(0.0, reply=GRANT, has_acknowledged=True)
+    async with host.agent() as keeper:
+        await host.wait(1.0)
+        assert (host.fabric.running_guests(), keeper.fencing.unreported_kills) == ([], [VM])
+        await host.hypervisor.start(domain(OTHER_VM), paused=False)
+        await host.wait(22.0, reply=None)
+
+    await host.wait(0.0, reply=GRANT)
+    async with host.agent():
+        await host.wait(1.0)
+        assert host.running() == [OTHER_VM], "the refusal does not apply to the next outage"
+
+
+@contextmanager
+def descriptor_shortage() -> Iterator[None]:
+    """Make every search for the guests' processes fail."""
+
+    async def fail(*_arguments: object) -> None:
+        raise NO_DESCRIPTOR
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("freeze_guests", "frozen_guests", "thaw_guests", "destroy_all_fast"):
+            patch.setattr(SimulatedHypervisor, name, fail)
+        yield
+
+
+@virtual
+async def test_the_watchdog_may_kill_the_guests_of_an_agent_that_cannot_find_them() -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.hypervisor.start(domain(), paused=False)
+        with descriptor_shortage():
+            await host.wait(23.0 + AGENT_TIMEOUT_S, reply=None)
+            assert -math.inf < host.options.kill_at < loop_time()
+        await host.wait(2.0)
+        assert await host.hypervisor.frozen_guests() == (VM,)
+        assert host.options.kill_at > loop_time()
+        with descriptor_shortage():
+            await keeper.disable_freezing()
+        await host.wait(1.0)
+        assert keeper.fencing.unreported_kills == [VM]
+
+
+@pytest.mark.parametrize("may_thaw", [False, True])
+@virtual
+async def test_a_thaw_or_kill_is_repeated_after_a_descriptor_shortage(may_thaw: bool) -> None:
+    async with (host := Host()).agent() as keeper:
+        await host.hypervisor.start(domain(), paused=False)
+        await host.wait(22.0, reply=None)
+        with descriptor_shortage():
+            await host.wait(3.0, reply=replace(GRANT, may_thaw=may_thaw))
+            assert keeper.may_start() is may_thaw, "a grant takes effect only after its kill"
+        await host.wait(2.0, reply=GRANT)
+        assert host.running() == [VM] * may_thaw
+        assert await host.hypervisor.frozen_guests() == ()
+
+
+@pytest.mark.parametrize("error", [NO_DESCRIPTOR, RuntimeError("can't start new thread")])
+@virtual
+async def test_a_promise_waits_for_the_resources_of_its_sync(error: Exception) -> None:
+    async def fail(_journal: MemoryJournal) -> None:
+        raise error
+
+    async with (host := Host()).agent() as keeper:
+        await host.wait(7.0, reply=None)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(MemoryJournal, "sync", fail)
+            answer = asyncio.create_task(keeper.answer_peer(PeerRequest(asker="b", promise_s=60.0)))
+            await host.wait(3.0, reply=replace(GRANT, unbound=UnboundGuests(version=(1, 2))))
+            assert not answer.done()
+            assert host.requests[-1].unbound_known == (1, 2), "other changes are still flushed"
+        await answer
+        assert "promises" in host.disk.synced_values
 
 
 @virtual

@@ -179,7 +179,8 @@ def test_a_failed_kill_of_a_missed_guest_is_repeated(monkeypatch: pytest.MonkeyP
 
         with monkeypatch.context() as patch:
             patch.setattr(SimulatedHypervisor, "frozen_guests", lambda _: fail())
-            await host.fencing.thaw(NOW)
+            with pytest.raises(OSError, match="Too many"):
+                await host.fencing.thaw(NOW)
         assert host.fencing.may_have_frozen_guests
         await host.fencing.thaw(NOW)
 
@@ -225,3 +226,17 @@ async def test_a_kill_and_a_thaw_wake_the_reporter() -> None:
         await asyncio.sleep(0)
         await change
         await asyncio.wait_for(waiting, 60.0)
+
+
+async def test_a_failed_kill_of_a_guest_that_cannot_be_frozen_is_repeated() -> None:
+    async def fail(*_arguments: object) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    host = await Host().boot(VM, LATE)
+    host.stubborn = {VM}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SimulatedHypervisor, "destroy_all_fast", fail)
+        with pytest.raises(OSError, match="Too many"):
+            await host.fencing.fence(GUARD, NOW)
+    await host.fencing.fence(GUARD, NOW)
+    assert (host.running(), host.fencing.unreported_kills) == ([], [VM])
