@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.core.metrics.host_memory import MemoryReading, SustainedUsage, default_reserve
+from host_agent.shell.lease.watchdog_guests import GONE_OR_HIDDEN
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
 from host_agent.shell.qemu.processes import find_qemu_processes
 
@@ -68,7 +69,7 @@ def read_memory(uri: str) -> MemoryReading:
     """
     guests = unmanaged_domains = 0
     for process in find_qemu_processes(uri):
-        with contextlib.suppress(OSError):  # The process has exited.
+        with contextlib.suppress(*GONE_OR_HIDDEN):
             status = _read_sizes(f"/proc/{process.pid}/status")
             resident = sum(status.get(name, 0) for name in _RESIDENT_FIELDS)
             guests += resident

@@ -21,20 +21,25 @@ from pathlib import Path
 from typing import Final
 
 import anyio.to_thread
+import structlog
 
 from host_agent.core.metrics.shortages import system_disk_shortage
 from host_agent.shell.images.space_claims import measure_space
+from host_agent.shell.lease.watchdog_guests import GONE_OR_HIDDEN
 from host_agent.shell.qemu.processes import find_guests, mount_devices, mount_of
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.storage.space_reserve import Space
 
 POLL_INTERVAL_S_MIN: Final = 0.25
 POLL_INTERVAL_S_MAX: Final = 5.0
+POLL_RETRY_DELAY_S: Final = 1.0
 # The assumed top speed of all guests together. It sets how soon the next poll is due.
 FILL_BYTES_PER_S_MAX: Final = 4 << 30
 PAUSE_ALL_DIVISOR: Final = 4
 INSTALLED_STATE_DIRECTORY: Final = Path("/var/lib/vmpool")
 LIBVIRT_DIRECTORIES: Final = tuple(Path(x, "libvirt") for x in ("/etc", "/var/lib", "/var/log"))
+
+log = structlog.get_logger(__name__)
 
 
 def state_directories(data_directory: Path) -> tuple[Path, ...]:
@@ -102,7 +107,7 @@ class SystemDiskGuard:
 
     Args:
         images: returns, for a directory, the allocated blocks of each guest's writable images on
-            its file system, by VM UUID. It may block.
+            its file system, by VM UUID. It may block, and raises OSError if it cannot see all guests.
         pause: pauses a guest if it is running.
 
     Attributes:
@@ -125,9 +130,14 @@ class SystemDiskGuard:
         """Poll until cancelled. Each pause has its own task, because it waits for the guest's I/O."""
         async with asyncio.TaskGroup() as tasks:
             while True:
-                delay_s, vm_uuids = await anyio.to_thread.run_sync(
-                    self.poll, abandon_on_cancel=True
-                )
+                try:
+                    delay_s, vm_uuids = await anyio.to_thread.run_sync(
+                        self.poll, abandon_on_cancel=True
+                    )
+                except OSError as error:
+                    # `blocked` is unchanged, and the pauses in progress continue.
+                    log.warning("system_disk.guests_not_read", why=str(error))
+                    delay_s, vm_uuids = POLL_RETRY_DELAY_S, set()
                 for vm_uuid in vm_uuids - self._pausing:
                     self._pausing.add(vm_uuid)
                     tasks.create_task(self._pause_guest(vm_uuid))
@@ -165,6 +175,9 @@ def writable_image_blocks(
 
     `disk_sources` returns the paths of a VM's disks. Other files that QEMU writes, such as UEFI
     variables, do not grow.
+
+    Raises:
+        OSError: the result would be incomplete, for example for lack of file descriptors.
     """
     devices = mount_devices()
     device = devices.get(mount_of(os.path.realpath(directory), devices))
@@ -173,10 +186,10 @@ def writable_image_blocks(
         # A source may contain symbolic links, and resolving them could block.
         names = {Path(source).name for source in disk_sources(vm_uuid)}
         descriptors: list[Path] = []
-        with contextlib.suppress(OSError):  # The process has exited.
+        with contextlib.suppress(*GONE_OR_HIDDEN):
             descriptors = list(Path(f"/proc/{pid}/fd").iterdir()) if names else []
         for descriptor in descriptors:
-            with contextlib.suppress(OSError):  # The file was closed.
+            with contextlib.suppress(*GONE_OR_HIDDEN):  # The file may have been closed.
                 file = descriptor.readlink()
                 is_here = file.name in names and devices.get(mount_of(str(file), devices)) == device
                 # The link's own mode shows whether the file is open for writing.

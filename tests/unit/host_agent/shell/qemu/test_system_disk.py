@@ -1,15 +1,19 @@
 """Guests are paused before they take the system reserve, and only if they could take it."""
 
+import asyncio
+import errno
 import os
 from pathlib import Path
 
 import pytest
 
+from host_agent.shell.qemu import system_disk
 from host_agent.shell.qemu.system_disk import (
     POLL_INTERVAL_S_MAX,
     POLL_INTERVAL_S_MIN,
     SystemDiskGuard,
     SystemDisks,
+    writable_image_blocks,
 )
 from shared.hardware.host_conditions import Failure
 from shared.storage.space_reserve import Space
@@ -74,3 +78,40 @@ def test_a_lack_of_inodes_is_reported_but_pauses_no_guest(
     worst = disks.worst_shortage()
     assert worst is not None
     assert (worst.failure, "no inodes" in worst.detail) == (Failure.FULL, True)
+
+
+def test_a_guest_whose_files_cannot_be_listed_does_not_count_as_exited(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_path: Path) -> None:
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    def guests() -> list[str]:
+        return list(writable_image_blocks("", lambda _: ["disk.qcow2"], tmp_path))
+
+    monkeypatch.setattr(system_disk, "find_guests", lambda _: {"guest": os.getpid(), "exited": 0})
+    with (tmp_path / "disk.qcow2").open("w"):
+        assert guests() == ["guest"]
+        with monkeypatch.context() as patch:
+            patch.setattr(Path, "iterdir", fail)
+            with pytest.raises(OSError, match="Too many"):
+                guests()
+
+
+async def test_a_failed_poll_is_repeated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    errors, paused = [OSError(errno.EMFILE, "Too many open files")], asyncio.Event()
+
+    def images(_directory: Path) -> dict[str, int]:
+        if errors:
+            raise errors.pop()
+        return {"guest": 1}
+
+    async def pause(_vm_uuid: str) -> None:
+        paused.set()
+
+    monkeypatch.setattr(system_disk, "POLL_RETRY_DELAY_S", 0.0)
+    guard = SystemDiskGuard(Machine(tmp_path).disks, images=images, pause=pause)
+    async with asyncio.TaskGroup() as tasks:
+        running = tasks.create_task(guard.run())
+        await paused.wait()
+        running.cancel()
