@@ -1,8 +1,11 @@
 """Selects the event loop implementation, and provides the loop's monotonic clock."""
 
 import asyncio
+import socket
 from collections.abc import Coroutine
 from typing import TypeVar
+
+from shared.process.threads import SharedExecutor
 
 T = TypeVar("T")
 
@@ -12,8 +15,17 @@ def run(coroutine: Coroutine[object, object, T]) -> T:
     try:
         import uvloop  # noqa: PLC0415 - an optional wheel
     except ImportError:
-        return asyncio.run(coroutine)
-    return uvloop.run(coroutine)
+        return asyncio.run(_run_with_threads(coroutine))
+    return uvloop.run(_run_with_threads(coroutine))
+
+
+async def _run_with_threads(coroutine: Coroutine[object, object, T]) -> T:
+    """Prepare the loop's threads for a later thread shortage, and run the coroutine."""
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(SharedExecutor(thread_name_prefix="asyncio"))
+    # libuv starts its threads at the first name lookup, and aborts the process if that fails.
+    await loop.getnameinfo(("127.0.0.1", 0), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
+    return await coroutine
 
 
 def loop_time() -> float:

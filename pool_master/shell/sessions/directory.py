@@ -11,7 +11,6 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,6 +20,7 @@ from urllib.parse import urlsplit
 import structlog
 
 from pool_master.core.state.directory import DirectoryConfig, DirectoryType
+from shared.process.threads import SharedExecutor
 
 log = structlog.get_logger(__name__)
 
@@ -29,7 +29,7 @@ SERVER_TIMEOUT_S: Final = 5
 GROUPS_MAX: Final = 1_000
 NAME_CHARACTERS_MAX: Final = 256
 OPENLDAP_CONFIG: Final = Path("/etc/ldap/ldap.conf")
-_EXECUTOR: Final = ThreadPoolExecutor(8, thread_name_prefix="directory")
+_EXECUTOR: Final = SharedExecutor(8, thread_name_prefix="directory")
 # Result codes of RFC 4511.
 _SUCCESS: Final = 0
 _SIZE_LIMIT_EXCEEDED: Final = 4

@@ -3,12 +3,13 @@
 import asyncio
 import signal
 import subprocess
+import sys
 import threading
 
 import pytest
 
 from shared.process.background import start_process
-from shared.process.threads import PartitionedThreads, is_thread_shortage
+from shared.process.threads import PartitionedThreads, SharedExecutor, is_thread_shortage
 from tests.support.pool import until
 from tests.support.thread_shortage import thread_shortage
 
@@ -72,6 +73,35 @@ async def test_a_hung_call_blocks_no_other_partition_after_a_thread_shortage() -
     await threads.run("healthy", int)
     resumed.set()
     assert await hung
+
+
+def test_a_hung_call_blocks_no_other_call_of_an_executor_after_a_thread_shortage() -> None:
+    resumed = threading.Event()
+    with SharedExecutor(4) as executor:
+        for _ in range(20):
+            with thread_shortage(), pytest.raises(RuntimeError):
+                executor.submit(int)
+        executor.submit(int).result()
+        hung = executor.submit(resumed.wait, 20.0)
+        executor.submit(resumed.set)
+        assert hung.result()
+
+
+def test_a_service_survives_a_thread_shortage_at_its_first_name_lookup() -> None:
+    program = """
+import asyncio, resource
+from shared.process import event_loop
+
+async def look_up():
+    pages = int(open("/proc/self/statm").read().split()[0])
+    limit = pages * resource.getpagesize() + (4 << 20)  # Too little for the stacks of threads.
+    resource.setrlimit(resource.RLIMIT_AS, (limit, -1))
+    await asyncio.get_running_loop().getnameinfo(("127.0.0.1", 0), 3)
+    resource.setrlimit(resource.RLIMIT_AS, (-1, -1))
+
+event_loop.run(look_up())
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
 
 
 async def test_existing_threads_remain_usable_during_a_shortage() -> None:
