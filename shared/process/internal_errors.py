@@ -10,7 +10,7 @@ exit.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from functools import partial
@@ -109,6 +109,17 @@ class InternalErrorHandler:
         while isinstance(error, ExceptionGroup):
             error = error.exceptions[0]
         self._notify(subject, error)
+
+    async def supervise(self, functions: Mapping[str, Callable[[], Awaitable[None]]]) -> None:
+        """Run each function with restarts, under its subject, until this call is cancelled.
+
+        Use this for a task that is cancelled while its task group continues. A plain
+        `run_with_restarts` would then restart a function whose cleanup fails.
+        """
+        async with restarting_task_group() as group:
+            for subject, function in functions.items():
+                group.create_task(self.run_with_restarts(subject, function), name=subject)
+            await asyncio.Event().wait()
 
     async def run_with_restarts(
         self, subject: str, function: Callable[[], Awaitable[None]]

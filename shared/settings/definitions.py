@@ -488,6 +488,11 @@ RESTARTS_UNTIL: Final = Setting(
 EVACUATED_FOR_UPDATE: Final = _internal_key(
     "moved-for-update", "host", doc="the host's VMs were migrated away while its machine is updated"
 )
+INSTALLATION: Final = _internal_key(
+    "installation",
+    "pool",
+    doc="the number, version and machines of an update's installation request that may be running",
+)
 DISK_SCOPE: Final = _internal_key(
     "scope",
     "VDI",
@@ -545,6 +550,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     BACKUPS_WITH_SECRETS,
     RESTARTS_UNTIL,
     EVACUATED_FOR_UPDATE,
+    INSTALLATION,
     DISK_SCOPE,
 )
 

@@ -76,7 +76,12 @@ from vmpool.machine.config.plan import (
 from vmpool.machine.config.service_keys import Service, ServiceKeys
 from vmpool.machine.jobs.dispatcher import RESPONSE_TIMEOUT_S, JobDispatcher, worker_command
 from vmpool.machine.jobs.ejection import report_machines_periodically
-from vmpool.machine.jobs.installation import install, pending_installation
+from vmpool.machine.jobs.installation import (
+    NOT_INSTALLED,
+    install,
+    is_installer_running,
+    pending_installation,
+)
 from vmpool.machine.jobs.new_versions import check_for_new_versions
 from vmpool.machine.jobs.shutdown import (
     TiebreakerShutdown,
@@ -152,28 +157,27 @@ async def _run() -> None:
         member, jobs = Member(store, identity, services), PeriodicJobs()
         with contextlib.suppress(OSError):  # `synchronize` retries, and logs the error.
             member.keys.files.recover()
-        internal_errors, master_tasks = InternalErrorHandler(), list[asyncio.Task[None]]()
+        internal_errors = InternalErrorHandler()
+        master_tasks: asyncio.Task[None] | None = None
         group.create_task(jobs.runner(jobs.write_states, ROOT / LOCAL)(), name="job state file")
         ballast = jobs.runner(Ballast(ROOT / LOCAL).maintain)
         group.create_task(internal_errors.run_with_restarts("ballast", ballast), name="ballast")
         redirecting = partial(_redirect_clients, store, member.machine(plan).uuid)
         group.create_task(internal_errors.run_with_restarts("clients", redirecting), name="clients")
         while True:
-            if plan.has_secrets and not master_tasks:
+            if plan.has_secrets and master_tasks is None:
                 # A task that fails, for example without free file descriptors, stops neither the
                 # others nor this process.
-                master_tasks = [
-                    group.create_task(internal_errors.run_with_restarts(name, job), name=name)
-                    for name, job in _master_tasks(store, member, plan, services, jobs).items()
-                ]
+                functions = _master_tasks(store, member, plan, services, jobs)
+                master_tasks = group.create_task(internal_errors.supervise(functions))
             interval_s = HOST_POLL_INTERVAL_S
             try:
                 plan = await asyncio.to_thread(member.synchronize)
                 await services.start()
             except Revoked as error:
                 log.warning("machine.revoked", why=str(error))
-                for task in master_tasks:
-                    task.cancel()
+                if master_tasks is not None:
+                    master_tasks.cancel()
                 await asyncio.to_thread(member.leave)
                 await services.start()
             except (DeployError, OSError) as error:
@@ -273,7 +277,7 @@ class Member:
         self._next_write_at = 0.0
         self._seen_at_ns: int | None = None
         self._logged: dict[str, tuple[str, str]] = {}
-        self._installation_number = 0
+        self._handled_requests: tuple[int, ...] = ()
         self._installation_lock = asyncio.Lock()
         self._failed: Installation | None = None
         # The masters to which the event log has been fully replicated.
@@ -397,15 +401,19 @@ class Member:
         """Install the version that the plan requests of this machine, and record any failure.
 
         This process attempts each request only once. A failure is reported in later polls of the
-        masters, and a master also stores it in its plan.
+        masters, and a master also stores it in its plan. A request that is no longer active counts
+        as failed. While an installation is running, the request is left to a later call.
         """
         request = pending_installation(plan, self.machine(plan))
-        if request is None or request.number == self._installation_number:
+        if request is None or request.number in self._handled_requests:
             return
-        self._installation_number = request.number
-        # A new leader may repeat the request during the installation.
+        if self._installation_lock.locked() or is_installer_running():
+            return
+        # A master that was off may still serve the request that this one has replaced.
+        self._handled_requests = request.number - 1, request.number
         async with self._installation_lock:
-            problem = await install(plan, request)
+            is_active = request.is_active(time.time())
+            problem = await install(plan, request) if is_active else NOT_INSTALLED
         if problem:
             log.warning("machine.installation_failed", version=request.version, why=problem)
             uuid = self.machine(plan).uuid

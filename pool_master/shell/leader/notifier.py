@@ -115,7 +115,7 @@ class Notifier:
             # New or changed recipients do not get earlier alerts.
             await self._skip_to_present(name, channel)
         serve = partial(self._serve, name, channel)
-        await self._writer.internal_errors.run_with_restarts(f"alert channel {name}", serve)
+        await self._writer.internal_errors.supervise({f"alert channel {name}": serve})
 
     async def update_secrets(
         self, changes: Mapping[str, str], actor: Actor, command_id: str

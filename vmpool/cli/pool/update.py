@@ -60,7 +60,7 @@ def update(
         typer.Option(
             "--end",
             help="Cancel the running update. Machines that are already updated keep the new "
-            "version.",
+            "version. A host that is installing finishes, and stays disabled.",
         ),
     ] = False,
     as_json: JsonFlag = False,
@@ -72,9 +72,7 @@ def update(
     """
     target, terminal = resolve_target(options_of(context)), Terminal(is_json=as_json)
     if is_cancel:
-        with open_client(target) as client:
-            client.call("pool.set_software_update", *client.call("pool.get_all"), {})
-        terminal.print_json({"cancelled": True})
+        _end_update(target, terminal)
     else:
         settings = {
             "in_place": in_place,
@@ -85,6 +83,18 @@ def update(
             _upload_and_follow(target, terminal, packages, settings)
         else:
             _update_from_repository(target, terminal, settings, is_confirmed=yes)
+
+
+def _end_update(target: Target, terminal: Terminal) -> None:
+    with open_client(target) as client:
+        client.call("pool.set_software_update", *client.call("pool.get_all"), {})
+        evacuated = [x.name for x in fetch_machines(client) if x.is_evacuated]
+    terminal.print_json({"cancelled": True})
+    for name in evacuated:
+        terminal.print_text(
+            f"If {name} is installing the update, it stays disabled. Run `vmpool host enable "
+            f"{name}` when `systemctl status vmpool-update` there shows that this has ended."
+        )
 
 
 def _update_from_repository(

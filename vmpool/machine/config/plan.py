@@ -140,8 +140,10 @@ class Installation(Struct, frozen=True, kw_only=True):
         machines: the UUIDs of the machines; empty if no installation is requested.
         version: the version to install.
         packages: space-separated SYSTEM=DIGEST pairs, of which each machine selects its own.
-        until_s: the Unix time at which the request expires.
-        errors: the reason why the installation has failed, by the UUID of the machine.
+        until_s: the Unix time after which no machine begins the installation; 0 if the request was
+            withdrawn. An installation that has begun continues.
+        errors: the reason why the installation has failed or has not begun, by the UUID of the
+            machine. A machine reports it only when no installation is running there.
     """
 
     number: int = 0
@@ -544,8 +546,23 @@ def with_consumers(plan: Plan, *, added: Iterable[str] = (), revoked: Iterable[s
 
 
 def with_installation(plan: Plan, request: Installation) -> Plan:
-    """Return the plan with `request` as its installation request, under the next sequence number."""
+    """Return the plan with `request` as its installation request, under the next sequence number.
+
+    An empty `request` withdraws the current one. The machines that have reported no error stay in
+    it, because they may still be installing.
+    """
+    if not request.machines:
+        current = plan.installation
+        machines = tuple(x for x in current.machines if x not in current.errors)
+        request = replace(current, machines=machines, until_s=0.0, errors={})
     return replace(plan, installation=replace(request, number=plan.installation.number + 1))
+
+
+def without_installation(plan: Plan) -> Plan:
+    """Return the plan without its installation request, which no machine may be working on."""
+    if not plan.installation.machines:
+        return plan
+    return replace(plan, installation=Installation(number=plan.installation.number + 1))
 
 
 def with_installation_failure(plan: Plan, failed: Installation, machine: str) -> Plan:

@@ -7,18 +7,24 @@ verifies the digest.
 The package must also be signed by a key that this machine trusts, so permission to update the pool
 does not grant root access here. apt-get runs in its own systemd unit, because the installation
 restarts this process.
+
+A machine that a request names responds with the new version or with an error, even if the request
+was withdrawn. It reports no error while an installation is running, because the update job then
+proceeds to the next machine.
 """
 
 import asyncio
 import hashlib
 import ssl
 import subprocess
-import time
 from http.client import HTTPException
 from pathlib import Path
 from typing import Final
 
+import structlog
+
 from pool_master.core.hosts.update_order import missing_package_advice
+from shared.process.supervision import exits_within
 from shared.tls.revocation_check import reject_revoked
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.product import PRODUCT
@@ -29,6 +35,8 @@ from vmpool.machine.joining.messages import PACKAGE_PATH
 
 CACHE: Final = ROOT / "var/cache/vmpool"
 UNIT: Final = "vmpool-update"
+# systemd deletes this file when the unit has ended.
+UNIT_FILE: Final = ROOT / f"run/systemd/transient/{UNIT}.service"
 INSTALL_COMMAND: Final = (
     *("systemd-run", "--wait", "--collect", "--quiet", f"--unit={UNIT}"),
     "--setenv=DEBIAN_FRONTEND=noninteractive",
@@ -40,17 +48,26 @@ INSTALL_COMMAND: Final = (
 INSTALL_TIMEOUT_S: Final = 1_500.0
 READ_BYTES: Final = 1 << 20
 LOG_TAIL_LINES: Final = 5
+NOT_INSTALLED: Final = (
+    "the request has expired or was withdrawn; check the machine's clock, and resume the update"
+)
+
+log = structlog.get_logger(__name__)
 
 
 def pending_installation(plan: Plan, machine: Machine) -> Installation | None:
-    """Return the plan's installation request if this machine must carry it out, else None.
+    """Return the plan's installation request if this machine must respond to it, else None.
 
-    A request that has failed here, has expired or names the running version is ignored.
+    A request that has failed here or names the running version is ignored.
     """
     request = plan.installation
     is_requested = machine.uuid in request.machines and machine.uuid not in request.errors
-    is_ignored = not is_requested or not request.is_active(time.time())
-    return None if is_ignored or request.version == PRODUCT["vmpool"] else request
+    return request if is_requested and request.version != PRODUCT["vmpool"] else None
+
+
+def is_installer_running() -> bool:
+    """Return whether apt-get is running for an update, even if an earlier process started it."""
+    return UNIT_FILE.exists()
 
 
 async def install(plan: Plan, request: Installation) -> str:
@@ -60,7 +77,8 @@ async def install(plan: Plan, request: Installation) -> str:
     because the installation waits for it.
 
     Returns:
-        The reason for a failure, or "" on success.
+        The reason for a failure, or "" on success. It is also "" if apt-get is still running after
+        INSTALL_TIMEOUT_S.
     """
     digests = dict(each.split("=") for each in request.packages.split())
     digest = digests.get(PRODUCT["system"])
@@ -71,16 +89,15 @@ async def install(plan: Plan, request: Installation) -> str:
         await asyncio.to_thread(_fetch, plan, digest, file)
         await asyncio.to_thread(assert_signed, file)
         process = await asyncio.create_subprocess_exec(*INSTALL_COMMAND, str(file))
-        async with asyncio.timeout(INSTALL_TIMEOUT_S):
-            code = await process.wait()
+        if not await exits_within(process, INSTALL_TIMEOUT_S):
+            log.warning("machine.installation_slow", version=request.version)
+            return ""
+        code = process.returncode
         return f"apt-get failed: {await asyncio.to_thread(_installer_log_tail)}" if code else ""
     except SignatureError as error:
         return f"the package {error}"
-    except (DeployError, OSError) as error:  # This includes TimeoutError.
-        return str(error) or (
-            f"apt-get did not finish within {INSTALL_TIMEOUT_S:.0f} s, and continues; resume the "
-            f"update when `systemctl status {UNIT}` shows that it has ended"
-        )
+    except (DeployError, OSError) as error:
+        return str(error) or type(error).__name__
     finally:
         file.unlink(missing_ok=True)
 

@@ -3,25 +3,36 @@
 The job runs on the leader's machine, and connects `RollingUpdate` to the plan, through which the
 machines receive their installation requests. The target version is in the event log, and the
 progress follows from the machines' versions. If the job is interrupted, for example by the update
-of its own machine, the next leader's machine therefore continues it. That machine first waits for
-the installation in progress, because two masters that restart together would cost the quorum.
+of its own machine, the next leader's machine therefore continues it.
+
+Safety: two masters that restart together would cost the quorum, so a job first waits until each
+machine of the previous request has responded, with the new version or with an error.
+
+- Only that response ends an installation. The expiry or withdrawal of its request does not, so the
+  wait does not depend on any wall clock.
+- The plan reaches the other masters with a delay, so each request is first recorded in the event
+  log. The record is a key of `other_config`, which masters of all versions can apply.
 """
 
+import re
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
 from pool_master.core.hosts.update_order import Machine
+from shared.settings.definitions import INSTALLATION
 from shared.xenapi.jobs import UpdateJob
 from vmpool.client.errors import ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Notice
 from vmpool.client.retry import assert_log_replicated, retry_until_success
 from vmpool.client.settings import Target
-from vmpool.machine.config.plan import Installation, with_installation
+from vmpool.machine.config.plan import Installation, Plan, with_installation, without_installation
+from vmpool.machine.jobs.installation import UNIT
 from vmpool.machine.jobs.rolling_update import (
     INSTALL_TIMEOUT_S,
     READY_TIMEOUT_S,
@@ -32,13 +43,14 @@ from vmpool.machine.jobs.rolling_update import (
 from vmpool.machine.joining.plan_store import PlanStore
 
 POLL_INTERVAL_S: Final = 2.0
+_RECORD: Final = re.compile(r"([0-9]{1,9}) (\S+) (.+)")
 
 
 def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
     """Run the remaining steps of the pool's rolling update.
 
-    The last installation request is withdrawn from the plan at the end, even after a failure, unless
-    another job must wait for it.
+    The last installation request is withdrawn at the end, even after a failure, unless another job
+    continues the update.
 
     Raises:
         ClientError: the update has stopped before all machines were updated.
@@ -53,6 +65,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
         in_place=job.in_place,
         allow_overcommit=job.allow_overcommit,
         parallel=job.parallel,
+        installing=installer.installing,
     )
     try:
         rolling.run(installer.await_previous_request)
@@ -95,7 +108,8 @@ class _Installer:
         self._target = target
         self._report = report
         self._version = version
-        self._awaited = Installation()  # The last request whose outcome this job has seen.
+        self._finished = Installation()  # The last request to which all machines have responded.
+        self._overdue = Installation()  # The last request for which the wait has timed out.
 
     def install(self, machines: Sequence[Machine]) -> None:
         """Request the installation, and wait until each machine runs the new version or has failed.
@@ -108,23 +122,61 @@ class _Installer:
         """
         try:
             # A request can arrive late, if the previous leader's machine has failed and returned.
-            self.await_previous_request()
-            self._await_version(self._request(machines), {x.address: x.name for x in machines})
+            self._await_plan_request()
+            names = {x.address: x.name for x in machines}
+            _raise_problems(self._await_responses(self._request(machines), names))
         except KeyboardInterrupt:
             raise Interrupted(f"stopped during the update of {names_of(machines)}") from None
 
     def await_previous_request(self) -> None:
-        """Wait until the machines in an earlier job's request are updated, and their masters run.
+        """Wait until no machine works on an earlier job's request, and their masters run.
 
         Raises:
-            OperationError: a machine reports a failure, or does not finish in time.
+            OperationError: a machine reports a failure of this update, or does not finish in time.
         """
+        recorded = retry_until_success(self._target, _fetch_record, timeout_s=READY_TIMEOUT_S)
+        self._store.change(partial(_with_lost_request, recorded=recorded))
+        self._await_plan_request()
+
+    def installing(self) -> set[str]:
+        """Return the addresses of the machines that may still be installing."""
         plan = self._store.read()
         request = plan.installation
-        if not self._may_be_in_progress(request):
+        if _without_errors(request) == self._finished:
+            return set()
+        uuids = {*request.machines} - request.errors.keys()
+        return {x.address for x in plan.members if x.uuid in uuids}
+
+    def withdraw_request(self) -> None:
+        """Withdraw the plan's installation request, and remove it if no machine is installing.
+
+        The request stays active if this machine's master is no longer the leader. It also stays
+        active if this job was stopped during an installation, and the pool still has an update to
+        run. A withdrawn request is removed when a job has awaited it for INSTALL_TIMEOUT_S, because
+        a machine with version 0.2.0 does not respond to it.
+        """
+        with suppress(ClientError), open_client(self._target) as client:
+            (pool,) = client.call("pool.get_all")
+            update = client.call("pool.get_software_update", pool)
+            recover = partial(_with_lost_request, recorded=_fetch_record(client))
+            request = _without_errors(self._store.change(recover).installation)
+            is_overdue = request == self._overdue and bool(request.machines)
+            if not self.installing() or (is_overdue and not request.until_s):
+                client.set_other_config_key("pool", pool, INSTALLATION.key, "")
+                self._store.change(without_installation)
+            elif request.until_s and (is_overdue or not update):
+                self._store.change(lambda plan: with_installation(plan, Installation()))
+
+    def _await_plan_request(self) -> None:
+        plan = self._store.read()
+        request = plan.installation
+        if not request.machines or _without_errors(request) == self._finished:
             return
+        is_own = request.is_active(time.time()) and request.packages == self._report.packages
         self._report.notify("Waiting for the installation in progress")
-        self._await_version(request, {x.address: x.name for x in plan.members})
+        problems = self._await_responses(request, {x.address: x.name for x in plan.members})
+        if is_own or self.installing():
+            _raise_problems(problems)
         masters = [x for x in plan.master_machines if x.uuid in request.machines]
 
         def assert_masters_run(client: PoolClient) -> None:
@@ -135,30 +187,11 @@ class _Installer:
 
         retry_until_success(self._target, assert_masters_run, timeout_s=READY_TIMEOUT_S)
 
-    def withdraw_request(self) -> None:
-        """Withdraw the plan's installation request, unless another job must wait for it.
-
-        The request remains if this machine's master is no longer the leader. It also remains if
-        this job was stopped during an installation, and the pool still has an update to run.
-        """
-        try:
-            with open_client(self._target) as client:
-                (pool,) = client.call("pool.get_all")
-                update = client.call("pool.get_software_update", pool)
-        except ClientError:
-            return
-        if update and self._may_be_in_progress(self._store.read().installation):
-            return
-        none = Installation()
-        self._store.change(lambda x: with_installation(x, none) if x.installation.machines else x)
-
-    def _may_be_in_progress(self, request: Installation) -> bool:
-        return request.is_active(time.time()) and replace(request, errors={}) != self._awaited
-
     def _request(self, machines: Sequence[Machine]) -> Installation:
-        """Put the installation request into the plan, and return it with its number."""
+        """Put the installation request into the event log and the plan, and return it."""
         self._report.send_status()
-        uuids = {each.address: each.uuid for each in self._store.read().members}
+        plan = self._store.read()
+        uuids = {each.address: each.uuid for each in plan.members}
         for machine in machines:
             if machine.address not in uuids:
                 raise OperationError(
@@ -171,10 +204,17 @@ class _Installer:
             packages=self._report.packages,
             until_s=time.time() + INSTALL_TIMEOUT_S,
         )
+        record = f"{plan.installation.number + 1} {wanted.version} {' '.join(wanted.machines)}"
+        with open_client(self._target) as client:
+            (pool,) = client.call("pool.get_all")
+            client.set_other_config_key("pool", pool, INSTALLATION.key, record)
         return self._store.change(lambda plan: with_installation(plan, wanted)).installation
 
-    def _await_version(self, request: Installation, names: Mapping[str, str]) -> None:
-        """Wait for the machines of a request. `names` has their names for errors, by address."""
+    def _await_responses(self, request: Installation, names: Mapping[str, str]) -> list[str]:
+        """Wait for the machines of a request, and describe each that has failed or timed out.
+
+        `names` has the machines' names, by address.
+        """
         pending = {x.uuid: x for x in self._store.read().members if x.uuid in request.machines}
         # One failure does not end the wait, because VMs must not return to the other hosts while
         # their agents are about to restart.
@@ -186,17 +226,50 @@ class _Installer:
                     x.address for x in fetch_machines(client) if x.is_at_version(request.version)
                 }
                 pending = {uuid: x for uuid, x in pending.items() if x.address not in done}
-            if (current := self._store.read().installation).number == request.number:
+            current = self._store.read().installation
+            # The previous leader's withdrawal of the request can arrive late.
+            is_withdrawal = current.machines == request.machines and not current.until_s
+            if current.number == request.number or is_withdrawal:
                 errors = current.errors
-            if pending.keys() <= errors.keys() or time.monotonic() >= deadline:
+            if is_withdrawal:
+                request = current
+            if pending.keys() <= errors.keys():
+                self._finished = _without_errors(request)
+                break
+            if time.monotonic() >= deadline:
+                self._overdue = _without_errors(request)
                 break
             time.sleep(POLL_INTERVAL_S)
-        self._awaited = replace(request, errors={})
         failed = {uuid: names.get(x.address, x.name) for uuid, x in pending.items()}
-        if problems := [
+        return [
             f"{name}: {errors[uuid]}"
             if uuid in errors
-            else f"{name} did not install the update in time: run `vmpool doctor` on that machine"
+            else f"{name} did not install the update in time: on that machine, check `systemctl "
+            f"status {UNIT}` and `vmpool doctor`, then resume the update"
             for uuid, name in failed.items()
-        ]:
-            raise OperationError("; ".join(problems))
+        ]
+
+
+def _fetch_record(client: PoolClient) -> Installation:
+    """Return the event log's record of the last request, as a withdrawn request; empty if none."""
+    (pool,) = client.call("pool.get_all")
+    found = _RECORD.fullmatch(INSTALLATION.value_in(client.call("pool.get_other_config", pool)))
+    if not found:
+        return Installation()
+    return Installation(number=int(found[1]), version=found[2], machines=tuple(found[3].split()))
+
+
+def _with_lost_request(plan: Plan, *, recorded: Installation) -> Plan:
+    """Return the plan with a withdrawal of the recorded request, if the plan has not received it."""
+    if recorded.number <= plan.installation.number:
+        return plan
+    return with_installation(replace(plan, installation=recorded), Installation())
+
+
+def _without_errors(request: Installation) -> Installation:
+    return replace(request, errors={})
+
+
+def _raise_problems(problems: Sequence[str]) -> None:
+    if problems:
+        raise OperationError("; ".join(problems))

@@ -19,13 +19,14 @@ Safety:
 - The progress is stored only in the pool. The next leader's machine can therefore continue, and an
   update to the older version is a rollback.
 - No machine's update starts while a replica of the event log is incomplete.
-- The update stops at the first failure, and returns the affected hosts to service.
+- The update stops at the first failure, and returns the affected hosts to service. A host that may
+  still be installing stays disabled, because its agent is about to restart.
 - The leader is updated last, because a newer master becomes the leader only when no older master is
   alive.
 """
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
@@ -69,6 +70,7 @@ class RollingUpdate:
 
     With `in_place`, hosts are not evacuated, and their guests keep running while the agent
     restarts. `allow_overcommit` is passed to `host.evacuate`. A batch has at most `parallel` hosts.
+    `installing` returns the addresses of the machines that may still be installing.
     """
 
     def __init__(
@@ -81,6 +83,7 @@ class RollingUpdate:
         in_place: bool,
         allow_overcommit: bool = False,
         parallel: int = 1,
+        installing: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._target = target
         self._version = version
@@ -89,12 +92,13 @@ class RollingUpdate:
         self._in_place = in_place
         self._allow_overcommit = allow_overcommit
         self._parallel = parallel
+        self._installing = installing
 
     def run(self, await_previous: Callable[[], None] = lambda: None) -> None:
         """Update all machines that run another version.
 
         Hosts that an interrupted update left evacuated are returned to service. With `in_place`,
-        the extended grace period is ended afterwards, even after a failure.
+        the extended grace period is ended afterwards, unless a machine may still be installing.
 
         Args:
             await_previous: waits for the installation that an interrupted update has begun.
@@ -106,7 +110,7 @@ class RollingUpdate:
             self._take_over(await_previous)
             self._update_all()
         finally:
-            if self._in_place:
+            if self._in_place and not self._installing():
                 with suppress(ClientError):  # The extension also expires automatically.
                     extend_grace_period(self._target, 0)
 
@@ -270,6 +274,14 @@ class RollingUpdate:
         """
         enabled = []
         for machine in (x for x in batch if x.is_enabled or x.is_evacuated):
+            if machine.address in self._installing():
+                self._progress.notify(
+                    f"{machine.name} stays out of service, because it may still be installing. "
+                    f"Resume the update, or run `vmpool host enable {machine.name}` when the "
+                    "installation has ended",
+                    Notice.WARNING,
+                )
+                continue
             try:
                 assert_live = partial(_assert_live, machine)
                 retry_until_success(

@@ -4,20 +4,23 @@ import time
 from collections import Counter
 from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from time import time as machine_time
 from typing import Any, Final
 
 import pytest
 from msgspec.structs import replace
 
-from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
+from pool_master.core.hosts.update_order import Machine
+from shared.settings.definitions import EVACUATED_FOR_UPDATE, INSTALLATION, RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.jobs import UpdateJob
 from tests.e2e.maintenance import plan_of
 from vmpool.client import retry
 from vmpool.client.errors import ApiError, Interrupted, OperationError
 from vmpool.client.settings import Target
-from vmpool.machine.config.plan import Installation, with_installation
+from vmpool.machine.config.plan import Installation, with_installation, with_installation_failure
 from vmpool.machine.jobs import pool_update, rolling_update
 from vmpool.machine.joining.plan_store import PlanStore
 
@@ -33,15 +36,20 @@ JOB: Final = UpdateJob(
 class ThreeMachines:
     """The API of a pool whose leader is m1. An installation takes several API calls.
 
+    The installation continues whatever happens to its request. A machine that has not begun
+    responds to an inactive request with an error.
+
     Attributes:
         restarting: the machine whose master is unreachable until it has been updated.
         crashing: the machine whose master is unreachable after its update.
+        silent: the machine that ignores all requests.
     """
 
     store: PlanStore
     updated: list[str] = field(default_factory=list)
     restarting: str = ""
     crashing: str = ""
+    silent: str = ""
     calls: Counter[str] = field(default_factory=Counter)
     is_leader: bool = True
     software_update: dict[str, str] = field(default_factory=dict)
@@ -55,7 +63,17 @@ class ThreeMachines:
 
     def requested(self) -> list[str]:
         plan = self.store.read()
-        return [x.name for x in plan.members if x.uuid in plan.installation.machines]
+        uuids = plan.installation.machines if plan.installation.is_active(machine_time()) else ()
+        return [x.name for x in plan.members if x.uuid in {*uuids} - {*plan.installation.errors}]
+
+    def advance_installations(self) -> None:
+        self.calls.update({*self.calls, *self.requested()} - {self.silent})
+        plan = self.store.read()
+        for machine in (x for x in plan.members if x.name not in {*self.calls, self.silent}):
+            failed = replace(plan.installation, errors={machine.uuid: "not installed"})
+            if machine.uuid in failed.machines:
+                record = partial(with_installation_failure, failed=failed, machine=machine.uuid)
+                self.store.change(record)
 
     def set_other_config_key(self, _class: str, _ref: str, key: str, value: str) -> None:
         self.other_config[key] = value
@@ -63,15 +81,19 @@ class ThreeMachines:
     def call(self, method: str, *arguments: object) -> Any:
         if not self.is_leader:
             raise ApiError(["HOST_IS_SLAVE", ADDRESSES["m2"]])
-        if self.store.read().installation.until_s > time.time():
-            self.calls.update(self.requested())
+        self.advance_installations()
         self.updated = [
             name for name, count in self.calls.items() if count > CALLS_PER_INSTALLATION
         ]
         assert len(self.calls) - len(self.updated) <= 1, "two machines are installing"
         if method in {"host.get_all_records", "pool.get_masters"}:
             return {name: self._host_and_master(name) for name in ADDRESSES}
+        if method == "pool.get_other_config":
+            return self.other_config
         if method == "host.enable":
+            assert arguments[0] in self.updated or arguments[0] not in self.calls, (
+                "still installing"
+            )
             self.evacuated.remove(str(arguments[0]))
         return self.software_update if method == "pool.get_software_update" else ["reference"]
 
@@ -111,10 +133,13 @@ def test_no_other_machine_is_updated_while_one_is_still_installing(
     pool.request_as_previous_leader(installing)
     pool_update.run_update(TARGET, JOB, pool.store)
     assert pool.updated[0] == installing
-    assert not pool.requested()
+    assert not pool.store.read().installation.machines
+    assert not pool.other_config[INSTALLATION.key]
 
 
-def test_an_expired_request_is_not_awaited(pool: ThreeMachines) -> None:
+def test_an_expired_request_that_was_not_begun_does_not_stop_the_update(
+    pool: ThreeMachines,
+) -> None:
     pool.request_as_previous_leader("m1", valid_s=-1)
     pool_update.run_update(TARGET, JOB, pool.store)
     assert pool.updated == ["m2", "m3", "m1"]
@@ -192,3 +217,71 @@ def test_a_failure_of_the_installation_in_progress_undoes_its_preparation(
     assert not pool.evacuated
     assert not any(pool.other_config.values())
     assert not pool.requested()
+
+
+def run_until_stopped(pool: ThreeMachines, job: UpdateJob = JOB) -> None:
+    """Run a job that is stopped when it first waits for an installation."""
+
+    def stop(_seconds: float) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "sleep", stop)
+        with pytest.raises(Interrupted):
+            pool_update.run_update(TARGET, job, pool.store)
+
+
+@pytest.mark.parametrize("loss", ["ended", "not replicated", "clock ahead", "other packages"])
+def test_an_installation_is_awaited_whatever_has_happened_to_its_request(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch, loss: str
+) -> None:
+    before = pool.store.read()
+    pool.software_update = {} if loss == "ended" else {"version": JOB.version}
+    pool.restarting = "m3"  # It is therefore first in the order, but not for the next job.
+    run_until_stopped(pool)
+    pool.restarting = ""
+    if loss == "not replicated":
+        pool.store.change(lambda _: before)
+    if loss == "clock ahead":
+        monkeypatch.setattr(time, "time", lambda: machine_time() + 1_860)
+    job = replace(JOB, packages="other") if loss == "other packages" else JOB
+    pool_update.run_update(TARGET, job, pool.store)
+    assert pool.updated == ["m3", "m2", "m1"]
+
+
+def test_the_failure_of_other_packages_does_not_stop_the_update(pool: ThreeMachines) -> None:
+    pool.request_as_previous_leader("m3")
+    (uuid,) = (request := pool.store.read().installation).machines
+    failed = replace(request, errors={uuid: "no space"})
+    pool.store.change(partial(with_installation_failure, failed=failed, machine=uuid))
+    pool_update.run_update(TARGET, replace(JOB, packages="other"), pool.store)
+    assert len(pool.updated) == len(ADDRESSES)
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+def test_an_ended_update_leaves_an_installing_host_prepared_for_its_restart(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch, *, in_place: bool
+) -> None:
+    def evacuate(_update: object, batch: list[Machine]) -> None:
+        pool.evacuated.add(batch[0].name)
+
+    monkeypatch.setattr(rolling_update.RollingUpdate, "_evacuate", evacuate)
+    job = replace(JOB, in_place=in_place)
+    run_until_stopped(pool, job)
+    assert pool.other_config[RESTARTS_UNTIL.key] if in_place else pool.evacuated == {"m2"}
+    pool_update.run_update(TARGET, job, pool.store)
+    assert not pool.evacuated
+    assert not any(pool.other_config.values())
+
+
+def test_a_machine_that_never_responds_stops_the_update_only_twice(
+    pool: ThreeMachines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pool_update, "INSTALL_TIMEOUT_S", 0.0)
+    pool.software_update, pool.silent = {"version": JOB.version}, "m3"
+    pool.request_as_previous_leader("m3")
+    for is_remembered in (True, False):
+        with pytest.raises(OperationError, match="m3 did not install the update in time"):
+            pool_update.run_update(TARGET, JOB, pool.store)
+        assert bool(pool.store.read().installation.machines) is is_remembered
+        assert not pool.requested()

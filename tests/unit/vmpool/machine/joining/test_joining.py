@@ -46,7 +46,8 @@ from vmpool.machine.config.service_keys import (
     names_in_certificate,
     new_keys,
 )
-from vmpool.machine.jobs.installation import pending_installation
+from vmpool.machine.jobs import installation
+from vmpool.machine.jobs.installation import NOT_INSTALLED, pending_installation
 from vmpool.machine.joining import plan_store as store_module
 from vmpool.machine.joining import server
 from vmpool.machine.joining.messages import JoinRequest, JoinToken, MemberRequest, MemberResponse
@@ -318,6 +319,27 @@ def test_an_installation_failure_reaches_all_masters_until_the_next_request(
     handle_member_request(store, body, own.host.sign(body).decode())
     assert pending_installation(store.read(), machine) == again.installation
     assert merge(plan, again).installation == again.installation
+
+
+async def test_a_machine_responds_to_a_withdrawn_request_only_when_it_is_not_installing(
+    store: PlanStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(installation, "UNIT_FILE", unit_file := tmp_path / "update.service")
+    member, uuid = Member(store, FIRST, SystemdServices()), store.read().machines[0].uuid
+    wanted = Installation(machines=(uuid,), version="9", until_s=1e12)
+    outdated = store.change(lambda plan: with_installation(plan, wanted))
+    withdrawn = store.change(lambda plan: with_installation(plan, Installation()))
+
+    unit_file.touch()
+    for plan in (outdated, withdrawn):
+        await member.install_pending_update(plan)
+    assert (member._failed, store.read()) == (None, withdrawn)
+
+    unit_file.unlink()
+    for plan in (withdrawn, outdated):
+        await member.install_pending_update(plan)
+    assert member._failed == store.read().installation
+    assert store.read().installation.errors == {uuid: NOT_INSTALLED}
 
 
 def test_failures_of_one_batch_at_different_masters_are_merged(store: PlanStore) -> None:
