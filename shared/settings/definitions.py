@@ -293,6 +293,13 @@ LOCK_RELEASE: Final = Setting(
     doc="how long the SR's file server retains the disk locks of a failed host; only simulations "
     "and forecasts use this value",
 )
+LIVE_PULL: Final = Setting(
+    key="live-pull",
+    values=one_of("on", "off"),
+    default="on",
+    doc="whether a running guest merges the last backing image into its disk; `off` avoids a crash "
+    "of QEMU before 10.0.10, but a disk can then take twice its size until its VM is halted",
+)
 
 # --- replicas and backups
 
@@ -510,6 +517,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     MIGRATION_NETWORK,
     MIGRATION_RATE,
     MIGRATION_STALL_TIMEOUT,
+    LIVE_PULL,
     REPLICATION_INTERVAL,
     REPLICATION_RATE,
     REPLICA_RETENTION,

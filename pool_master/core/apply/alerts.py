@@ -39,6 +39,7 @@ from pool_master.core.rules.storage.merges import (
     failure_text,
     retried_image,
 )
+from pool_master.core.rules.storage.pull_crash import describe_pull_crash
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
@@ -260,9 +261,8 @@ def _vm_halted_alert(pool: Pool, event: ev.VmHalted) -> MaybeAlert:
     if event.cause is HaltCause.OOM_KILLED:
         return _guest_alert(pool, vm.ref, catalog.VM_OOM_KILLED, f"is halted: {event.reason}")
     if event.is_crash:
-        return _guest_alert(
-            pool, vm.ref, catalog.VM_CRASHED, f"is halted: {event.reason}{_LOG_HINT}"
-        )
+        text = f"is halted: {event.reason}{_LOG_HINT}{describe_pull_crash(pool, vm)}"
+        return _guest_alert(pool, vm.ref, catalog.VM_CRASHED, text)
     spec = _vm_alert(pool, vm.ref, catalog.VM_SHUTDOWN, f"is halted: {event.reason}")
     # A guest that stopped while its host was unreachable was not shut down on purpose.
     if not pool.is_reachable(vm.resident_on):

@@ -208,10 +208,9 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
         return None
     vbds = [vbd for disk in disks for vbd in vbds_of_vdi(pool, disk.ref)]
     live = [vbd for vbd in vbds if pool.vms[vbd.config.VM].power_state in ALIVE]
-    if len(live) > 1 or (live and not _is_attached_for_writing(pool, live[0])):
-        return None
     plan = plan_merge(pool, lower, is_live=bool(live))
-    assert plan is not None, "a guest changes only the direction"
+    if plan is None or len(live) > 1 or (live and not _is_attached_for_writing(pool, live[0])):
+        return None
     is_shared = any(_has_other_vm(pool, vms, guest=vbd.config.VM) for vbd in live)
     # Replication will soon snapshot such a disk again, and finds its changes by comparing images
     # with the last replica.

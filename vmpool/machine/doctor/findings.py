@@ -10,7 +10,7 @@ Level = Literal["ok", "warning", "error"]
 class Finding:
     """The result of one check, with `advice` on how to fix the problem.
 
-    `level` is "ok", "warning" for a security risk, or "error" for a fault.
+    `level` is "ok", "warning" for a risk, or "error" for a fault.
     """
 
     level: Level

@@ -2,8 +2,15 @@
 
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.storage.pull_crash import (
+    PULL_CRASH_ADVICE,
+    PULL_CRASH_CAUSE,
+    has_pull_bug,
+)
+from shared.settings.definitions import LIVE_PULL
 from vmpool.client.errors import ClientError
 from vmpool.client.output import views as view
 from vmpool.client.pool_client import open_client
@@ -11,16 +18,18 @@ from vmpool.client.settings import CONFIG_FILE, options_from_directory, resolve_
 from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.luns import check_luns
 
+_NAMES_MAX: Final = 5
+
 
 def check_pool(directory: Path) -> Iterator[Finding]:
-    """Report degraded or disconnected hosts, and subjects that are only assumed to be groups.
+    """Report degraded, disconnected or crash-prone hosts, and subjects assumed to be groups.
 
     The pool is the one in the client configuration in `directory`. Nothing is reported if that
     configuration is missing, or if an API call fails.
     """
     if not (directory / CONFIG_FILE).exists():
         return
-    kinds = ("network", "PIF", "host", "host_metrics", "subject", "SR", "PBD")
+    kinds = ("network", "PIF", "host", "host_metrics", "subject", "SR", "PBD", "pool")
     try:
         with open_client(resolve_target(options_from_directory(directory))) as client:
             records = {kind: client.call(f"{kind}.get_all_records") for kind in kinds}
@@ -38,6 +47,8 @@ def check_pool(directory: Path) -> Iterator[Finding]:
         yield Finding("error", f"{host} is not connected to {', '.join(names)}", advice)
     yield from check_luns(records, lost)
     yield from check_conditions(hosts)
+    for pool in records["pool"].values():
+        yield from check_live_pulls(hosts, pool["other_config"])
     yield from check_assumed_groups(subjects)
 
 
@@ -48,6 +59,17 @@ def check_conditions(hosts: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding
             if condition["effect"] in {"degraded", "blocked"}:
                 text = f"on {host['name_label']}, {condition['text']}"
                 yield Finding("error", text, "see docs/how-to/runbook/host-degraded.md")
+
+
+def check_live_pulls(
+    hosts: Mapping[str, Mapping[str, Any]], settings: Mapping[str, str]
+) -> Iterator[Finding]:
+    """Report the hosts whose QEMU can crash in a live pull, unless the pool's settings forbid it."""
+    names = sorted(x["name_label"] for x in hosts.values() if has_pull_bug(x["software_version"]))
+    if names and LIVE_PULL.value_in(settings) == "on":
+        where = join_truncated(names, _NAMES_MAX)
+        text = f"monitoring tools can crash guests on {where}: {PULL_CRASH_CAUSE}"
+        yield Finding("warning", text, PULL_CRASH_ADVICE)
 
 
 def check_assumed_groups(subjects: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:

@@ -33,6 +33,7 @@ from pool_master.core.state.storage import (
 from pool_master.core.state.vm import Vm
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
+from shared.settings.definitions import LIVE_PULL
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.errors import (
     OtherOperationInProgress,
@@ -86,13 +87,15 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
     is never committed, and libvirt can pull only into the active image. Between two backing images,
     the plan is a commit, unless the chain is at rest and a pull copies less than half as much and
     has not failed repeatedly. A live merge of backing images is a pull only to complete an earlier
-    one (`_may_be_pulled`).
+    one (`_may_be_pulled`). The setting LIVE_PULL can forbid a live pull into a disk (ADR 140).
     """
     upper = only_child(pool, lower)
     if upper is None or (lower.format, upper.format) != (QCOW2, QCOW2):
         return None
     lower_bytes, upper_bytes = lower.physical_utilisation, upper.physical_utilisation
     if upper.managed:
+        if is_live and LIVE_PULL.value_in(pool.record.other_config) == "off":
+            return None
         is_cheap = lower_bytes <= max(SMALL_IMAGE_BYTES, upper_bytes / PULL_GAIN_SHARE_MIN)
         is_worthwhile = is_cheap and not upper.is_pristine
         return MergePlan(lower=lower, upper=upper, is_pull=True) if is_worthwhile else None

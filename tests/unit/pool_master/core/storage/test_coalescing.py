@@ -9,6 +9,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.evacuation_events import EvacuationAccepted
 from pool_master.core.log.ha_events import HostBecameUnreachable
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.storage.disks import LAYERS_MAX, backing_locations
 from pool_master.core.rules.storage.merges import (
@@ -54,6 +55,7 @@ from tests.support.facts import (
     HOST,
     MASTER,
     OTHER_VM,
+    POOL,
     VM,
     VM_UUID,
     condition_began,
@@ -120,6 +122,28 @@ def test_an_existing_chain_is_repaired_down_to_the_last_base(state: tuple[ev.Eve
     example = chain(*[0] * 12, is_written=True).and_given(*state)
     assert settle(example) == ()
     assert list(example.pool.vdis) == [VDI]
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_without_live_pulls_a_running_guest_keeps_one_backing_image(is_running: bool) -> None:
+    example = chain(0, 0, 0, is_written=True).and_given(*[vm_started()] * is_running)
+    example.when_called("pool.add_to_other_config", POOL, "live-pull", "off").then_apply()
+    assert settle(example) == ("0",) * is_running
+
+
+@pytest.mark.parametrize("pull", ["none", "running", "failed"])
+@pytest.mark.parametrize("version", ["7.2.22", "10.0.10"])
+def test_a_crash_during_a_pull_names_the_bug_of_an_old_qemu(version: str, pull: str) -> None:
+    host = host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,))
+    host = with_changes(host, software_version={"hypervisor": version})
+    example = chain(0, is_written=True).and_given(host, vm_started())
+    if pull != "none":
+        coalesce(example)
+    if pull == "failed":
+        report_result(example, "INTERNAL_ERROR", "QEMU has exited")
+    example.and_given(ev.VmHalted(vm=VM, reason="it crashed", cause=HaltCause.CRASHED))
+    (body,) = alerts(example, "VM_CRASHED")
+    assert ("Debian 13" in body) is (version == "7.2.22" and pull != "none")
 
 
 def test_an_image_is_committed_although_a_snapshot_depends_on_it_too() -> None:

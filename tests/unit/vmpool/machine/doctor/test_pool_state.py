@@ -1,6 +1,6 @@
-"""`vmpool doctor` lists the subjects that a pool treats as groups only by default."""
+"""`vmpool doctor` reports the risks that the pool's records show."""
 
-from vmpool.machine.doctor.pool_state import check_assumed_groups
+from vmpool.machine.doctor.pool_state import check_assumed_groups, check_live_pulls
 
 
 def test_a_subject_from_before_users_and_groups_were_told_apart_is_named() -> None:
@@ -16,3 +16,15 @@ def test_a_subject_from_before_users_and_groups_were_told_apart_is_named() -> No
     (finding,) = check_assumed_groups(subjects)
     assert finding.text.startswith("admins ")
     assert "vmpool user create admins --external" in finding.advice
+
+
+def test_the_hosts_whose_qemu_can_crash_in_a_pull_are_named_unless_pulls_are_off() -> None:
+    versions = {"a": "7.2.22", "b": "10.0.9", "c": "10.0.10", "d": "11.1.4", "e": "simulated"}
+    hosts = {
+        name: {"name_label": name, "software_version": {"hypervisor": version}}
+        for name, version in versions.items()
+    }
+    (finding,) = check_live_pulls(hosts, {})
+    assert " on a, b: " in finding.text
+    assert "Debian 13" in finding.advice
+    assert not [*check_live_pulls(hosts, {"live-pull": "off"})]
