@@ -173,10 +173,10 @@ def test_a_host_that_boots_before_the_san_retries_with_backoff() -> None:
     example = report(with_sr(1, 2), 2, is_first=True, boot_id="second")
     assert not pbd_on(example, 2).currently_attached
     attempts = sum(len(finish_plugs(example.after(10), UNREACHABLE)) for _ in range(360))
-    assert 12 < attempts < 20
+    assert 55 < attempts < 65
     (alert,) = alerts(example, NO_STORAGE)
     assert "The portal does not respond" in alert
-    assert finish_plugs(example.after(300)) == [2]
+    assert finish_plugs(example.after(60)) == [2]
     assert pbd_on(example, 2).currently_attached
     assert (alerts(example, NO_STORAGE), finish_plugs(example.after(300))) == ([], [])
 
