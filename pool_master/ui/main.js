@@ -1,1 +1,1 @@
-import"./chunk-VEPRTK2T.js";
+import"./chunk-FULBDJ7S.js";

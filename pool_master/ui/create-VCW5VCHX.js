@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-O6GEB7VH.js";import"./chunk-JNMIVIH5.js";import"./chunk-RG72L34S.js";import"./chunk-WJ3D6XFY.js";import"./chunk-OQ22MPXW.js";import"./chunk-VEPRTK2T.js";export{o as CreateVm,m as images,r as isos};

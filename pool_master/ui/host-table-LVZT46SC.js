@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-AE4T7F36.js";import"./chunk-FJD5STMA.js";import"./chunk-OIQZ76K2.js";import"./chunk-GZCAJRF7.js";import"./chunk-HTCO2XYL.js";import"./chunk-HGGETEO3.js";import"./chunk-VEPRTK2T.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-MG55WJAQ.js";import"./chunk-7ARUNY44.js";import"./chunk-FNH5XREB.js";import"./chunk-3DOXXH2V.js";import"./chunk-NE3UIEEF.js";import"./chunk-LTI7IPCE.js";import"./chunk-STLNO5XZ.js";import"./chunk-HTCO2XYL.js";import"./chunk-HGGETEO3.js";import"./chunk-VEPRTK2T.js";export{o as UsersView,m as issueToken,r as userActions};
