@@ -14,6 +14,7 @@ from pool_master.core.apply.passthrough import update_attached_pcis
 from pool_master.core.apply.plugging import end_device_operation, mark_written
 from pool_master.core.apply.storage_operation import end_storage_operation
 from pool_master.core.apply.vm import (
+    BOOTING,
     RESERVING,
     TO_NAMED_HOST,
     put_vm,
@@ -147,6 +148,8 @@ def _(pool: Pool, event: ev.OperationAccepted, recorded: ev.RecordedEvent) -> To
             named = event.host if event.destination == NULL_HOST else event.destination
             chosen_host = named if event.operation in TO_NAMED_HOST else NULL_HOST
             chosen_us = recorded.time_us
+    if vm.awaits_manual_start and event.operation in BOOTING:
+        vm = with_changes(vm, awaits_manual_start=False)
     operations = {**vm.current_operations, event.task: event.operation}
     scheduled, promised = reservation_for(pool, vm, operations)
     vm = with_changes(

@@ -111,7 +111,8 @@ def import_record(
     `pool_uuid` (the original's pool) is this pool and the original no longer exists. With
     "preserve" it always does, and with "import" it never does. "check" creates a temporary VM for a
     boot test, and "validation" one for a validation. With these two and "restore", a pool-operator
-    can name the VM's job as `job_id`.
+    can name the VM's job as `job_id`. After "restore" and "preserve", the pool does not start the
+    VM automatically until a user has started it once.
 
     Each VIF names its network by reference, or by a key of `networks`, which describes the original
     networks. If this pool has no matching network, "restore" and "validation" fail, and the other
@@ -122,7 +123,7 @@ def import_record(
     derivation = _DERIVATION_BY_MODE.get(mode) or _restore_derivation(pool, args, pool_uuid)
     created, notes, adjustments = _build_vm(pool, context, args, derivation)
     draft = Draft(pool, context)
-    draft.add(with_changes(created, job=_job_of_import(context, mode, job_id)))
+    draft.add(_with_origin(created, args, mode, job=_job_of_import(context, mode, job_id)))
     if part_policy("groups", derivation) is PartPolicy.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
         draft.add(VmGroupsSet(vm=created.vm, groups=groups))
@@ -141,9 +142,9 @@ def import_record(
         vif, changes = adjust_record(draft.pool, context, "VIF", vif)
         adjustments += label_with_device(f"VIF {vif.device}", changes)
         mac = vif.MAC if part_policy(MAC, derivation) is PartPolicy.KEPT else ""
-        is_original = derivation is Derivation.IMPORT_AS_ORIGINAL
-        if is_original and mode is not ImportMode.PRESERVE and mac in _macs_in_use(pool):
+        if mac and mode is ImportMode.RESTORE and mac in _macs_in_use(pool):
             mac = generated_mac(derive(context.command_id, MAC), int(vif.device))
+            notes.append(f"VIF {vif.device} has a new MAC address, because {vif.MAC} is in use.")
         device_context = replace(context, command_id=f"{context.command_id}/VIF/{vif.device}")
         notes += _add_vif(draft, device_context, with_changes(vif, MAC=mac), networks, mode)
     draft.add(*record_existing_vm(draft.pool, draft.pool.vms[created.vm], args.last_boot_CPU_flags))
@@ -154,6 +155,15 @@ def import_record(
         draft.add(*import_alert(created.uuid, name, notes, context.command_id))
         draft.add(*report_adjustments(created.uuid, name, adjustments, context.command_id))
     return draft.events
+
+
+def _with_origin(
+    created: ev.VmCreated, old: ImportedVm, mode: ImportMode, *, job: OwningJob | None
+) -> ev.VmCreated:
+    """Return the event with the VM's job and, for a restored VM, with its origin (I50)."""
+    is_restored = mode in {ImportMode.RESTORE, ImportMode.PRESERVE}
+    origin = old.uuid if is_restored and is_uuid(old.uuid) else ""
+    return with_changes(created, job=job, restored_from=origin, awaits_manual_start=is_restored)
 
 
 def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob | None:

@@ -77,7 +77,7 @@ from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import disk_config, vtpm_storage
 from pool_master.core.storage.sr import guard_new_disk
@@ -211,6 +211,11 @@ def _is_halted(operation: Operation) -> bool:
     return isinstance(operation.arguments, args.Incoming) and operation.arguments.is_halted
 
 
+def _new_incoming_vm(sent: SentVm, settings: VmConfig, context: Context) -> ev.VmCreated:
+    created = new_vm(context.command_id, settings, uuid=sent.uuid)
+    return with_changes(created, awaits_manual_start=sent.awaits_manual_start and sent.is_halted)
+
+
 def _create_vm(
     pool: Pool, sent: SentVm, host: HostRef, context: Context, *, terms: args.TicketTerms
 ) -> list[ev.Event]:
@@ -231,7 +236,7 @@ def _create_vm(
     settings, adjustments = adjust_vm(pool, context, Derivation.MIGRATION, sent.config)
     draft = Draft(pool, context)
     ref = created_vm(context)
-    draft.add(new_vm(context.command_id, settings, uuid=sent.uuid))
+    draft.add(_new_incoming_vm(sent, settings, context))
     notes = describe_changes(Derivation.MIGRATION, sent.config, settings)
     draft.add(*import_alert(sent.uuid, settings.name_label, notes, context.command_id))
     vifs, vif_adjustments = _create_vifs(draft.pool, ref, sent, context)

@@ -138,6 +138,7 @@ class SentVm(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cpu_vendor: str = ""
     cpu_flags: dict[str, str] = {}
     is_halted: bool = False
+    awaits_manual_start: bool = False
     authority: HostCa = HostCa()
 
 

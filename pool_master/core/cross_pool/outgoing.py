@@ -176,6 +176,7 @@ def _describe_vm(
         uuid=vm.uuid,
         incarnation=operation.incarnation,
         config=vm.config,
+        awaits_manual_start=vm.awaits_manual_start,
         pool=pool.record.name_label,
         address="" if host is None else host.address,
         disks=tuple(disks),

@@ -19,6 +19,8 @@ from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState, VmOperation
 
 AUTO_POWERON: Final = "auto_poweron"
+# The reason why the pool does not start a VM with `awaits_manual_start` (I50).
+NEEDS_MANUAL_START: Final = "it was restored from a backup, and must first be started manually"
 RESUMING: Final = operations_with(Trait.RESTORES)
 STARTING: Final = operations_with(Trait.STARTS)
 STOPPING: Final = operations_with(Trait.STOPS)

@@ -3,7 +3,7 @@
 from typing import Annotated
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.desired_state import STOPPING
+from pool_master.core.ha.desired_state import NEEDS_MANUAL_START, STOPPING
 from pool_master.core.ha.overcommit import decide_failover_plan, guard_failover_plan
 from pool_master.core.ha.planner import ALIVE, PRIORITIES, RESTART, layout_of, plan_exists
 from pool_master.core.ha.settled_pool import after_migrations
@@ -31,6 +31,7 @@ from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
     HostOffline,
     InvalidValue,
+    OperationNotAllowed,
     VmHasVusbs,
 )
 from shared.xenapi.refs import SrRef
@@ -168,8 +169,11 @@ def set_ha_restart_priority(pool: Pool, context: Context, self: Vm, value: str) 
 def set_ha_always_run(pool: Pool, context: Context, self: Vm, value: bool) -> list[ev.Event]:
     """Set ha_always_run, which makes high availability start the VM whenever it is Halted.
 
-    XenAPI reference 6.4.
+    A restored VM must have been started once. XenAPI reference 6.4.
     """
+    if value and self.awaits_manual_start:
+        name = self.config.name_label
+        raise OperationNotAllowed(f"high availability cannot start {name}: {NEEDS_MANUAL_START}")
     changes = _set_if_changed(self, "ha_always_run", value)
     return guard_failover_plan(pool, changes, context)
 

@@ -26,7 +26,7 @@ from itertools import groupby
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.desired_state import STOPPING, decide_always_run
+from pool_master.core.ha.desired_state import NEEDS_MANUAL_START, STOPPING, decide_always_run
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.schedule_events import PowerScheduleAdvanced
@@ -162,10 +162,8 @@ def _begin_action(
         return [PowerScheduleAdvanced(vm=vm.ref, order=order)]
     if vm.power_state is not PowerState.HALTED:
         return _finish_action(vm, order, context)
-    if (site := vm.site_replication) and (
-        site.is_running_remotely or site.handover_until > context.now
-    ):
-        return _finish_action(vm, order, context, f"the pool {site.pool} runs it, or is about to")
+    if reason := _reason_to_stay_halted(vm, context):
+        return _finish_action(vm, order, context, reason)
     try:
         start(pool, context, vm, start_paused=False, force=False)
     except (OperationBlocked, HaOperationWouldBreakFailoverPlan) as error:
@@ -174,6 +172,15 @@ def _begin_action(
         pass  # The error may be temporary, and the restart waits for it to clear.
     restart = ev.VmRestartScheduled(vm=vm.ref, cause=RestartCause.SCHEDULE, is_unconditional=True)
     return [restart, PowerScheduleAdvanced(vm=vm.ref, order=order)]
+
+
+def _reason_to_stay_halted(vm: Vm, context: Context) -> str:
+    """Return why a scheduled start could cause split brain, or "" if it cannot."""
+    if (site := vm.site_replication) and (
+        site.is_running_remotely or site.handover_until > context.now
+    ):
+        return f"the pool {site.pool} runs it, or is about to"
+    return NEEDS_MANUAL_START if vm.awaits_manual_start else ""
 
 
 def _track_start(pool: Pool, vm: Vm, order: PowerScheduleState, context: Context) -> list[ev.Event]:

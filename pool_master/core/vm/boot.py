@@ -164,6 +164,7 @@ def accept_restart(pool: Pool, vm: Vm, host: HostRef, context: Context) -> ev.Op
     report or host failure can restart several VMs, so each restart gets its own task. The host must
     have the VM's PCI devices.
     """
+    assert not vm.awaits_manual_start, "only a user makes the first start of a restored VM (I50)"
     context = replace(
         context,
         command_id=f"{context.command_id}/{vm.uuid}",

@@ -27,7 +27,7 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.client.api import Fields, ImportMode, StringMap, api
 from vmpool.client.disks import provisional_disk, restore_tpm
-from vmpool.client.errors import ApiError, ClientError
+from vmpool.client.errors import ClientError
 from vmpool.client.interfaces import disconnect_vifs
 from vmpool.client.lookup import find_by_uuid, pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
@@ -76,6 +76,7 @@ def restore(
     job: OwningJob | None = None,
     force: bool = False,
     is_disconnected: bool = False,
+    keeps_identity: bool = False,
 ) -> str:
     """Restore a backup as a halted VM, and return its reference. Damage raises an alert.
 
@@ -91,15 +92,17 @@ def restore(
         job: The job that owns the VM and its disks. A boot test gets only a temporary copy.
         force: Whether to restore the readable data of a damaged backup.
         is_disconnected: Whether to disconnect the VIFs.
+        keeps_identity: Whether the VM keeps its UUID and MAC addresses even if it belonged to
+            another pool. The user must have confirmed that the original cannot run any more.
 
     Raises:
         DamagedBackup: The backup is damaged, and nothing was restored.
         PartialRestore: The backup is damaged, and was restored with `force`.
-        BackupError: The pool has no network that corresponds to a network of the original VM.
+        BackupError: The pool has no network that corresponds to a network of the original VM, or
+            the VM cannot keep its identity.
     """
-    name = name or (
-        f"{backup.name} restored" if find_by_uuid(client, "VM", backup.vm) else backup.name
-    )
+    _assert_restorable(client, backup, network=network, keeps_identity=keeps_identity)
+    name = name or _default_name(client, backup)
     rollback, disks = list[Callable[[], None]](), dict[str, str]()
     salvaged: list[tuple[CheckedDisk, int]] = []
 
@@ -121,8 +124,10 @@ def restore(
         transfer_disks(client, progress, f"Restoring {backup.name}", jobs)
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         records = _build_import_records(backup, name, network=network, disks=disks)
-        vm = _import_record(client, records, backup.pool or pool_uuid(client), job=job)
+        vm = _import_record(client, records, "" if keeps_identity else backup.pool, job=job)
         rollback.append(partial(api(client).VM.destroy, vm))
+        if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
+            raise _identity_in_use(backup)
         if is_disconnected:
             disconnect_vifs(client, vm)
         _restore_tpm(client, progress, vm, backup)
@@ -131,6 +136,13 @@ def restore(
             report_damage(client, backup.vm, backup.name, dict.fromkeys(damage))
         raise _partial_restore_error(vm, name, damage, salvaged)
     return vm
+
+
+def _identity_in_use(backup: Backup) -> BackupError:
+    return BackupError(
+        f"{backup.name} cannot keep its identity, because this pool already has a VM or a guest "
+        f"with that identity ({backup.vm}). Destroy it first, or omit --keep-identity"
+    )
 
 
 def _restore_tpm(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:
@@ -215,20 +227,32 @@ def _import_record(
 ) -> str:
     """Call `VM.import_record`, and return the new VM's reference.
 
-    Raises:
-        BackupError: The pool has no network for one of the VIFs.
+    `pool` is the UUID of the original's pool, or "" for this pool. A VM can replace its original
+    only in the original's pool.
     """
+    pool = pool or pool_uuid(client)
     mode = _IMPORT_MODES[job.purpose] if job else "restore"
-    try:
-        return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
-    except ApiError as api_error:
-        if api_error.description[:2] != ["INVALID_VALUE", "network"]:
-            raise
-        name = api_error.description[2]
+    return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
+
+
+def _default_name(client: PoolClient, backup: Backup) -> str:
+    return f"{backup.name} restored" if find_by_uuid(client, "VM", backup.vm) else backup.name
+
+
+def _assert_restorable(
+    client: PoolClient, backup: Backup, *, network: str, keeps_identity: bool
+) -> None:
+    """Raise `BackupError` for problems that would otherwise appear after hours of transfers."""
+    if keeps_identity and find_by_uuid(client, "VM", backup.vm):
+        raise _identity_in_use(backup)
+    used = set() if network else {vif["network"] for vif in backup.vifs}
+    wanted = (network_identity(old) for ref, old in backup.networks.items() if ref in used)
+    missing = [x for x in wanted if api(client).network.get_counterpart(x) == NULL]
+    if names := ", ".join(x.get("name_label", "") for x in missing):
         raise BackupError(
-            f"the pool has no network {name}. Create it first, or choose another network with "
-            "--network"
-        ) from None
+            f"the pool has no network {names}, or several. Create it first, or choose a network "
+            "with --network"
+        )
 
 
 def _import_disk(

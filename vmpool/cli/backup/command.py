@@ -4,8 +4,7 @@ By default, the pool does the work and uses the targets of its backup schedules 
 With --to or --from, this process does the work in the given directory or S3 bucket.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -28,11 +27,10 @@ from vmpool.backup.jobs.operations import (
 )
 from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import DEFAULT_PATTERN, DEFAULT_PORTS, BootCriteria
-from vmpool.backup.restore.vm import PartialRestore, restore
-from vmpool.backup.store.description import Backup, Disk
+from vmpool.backup.store.description import Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
-from vmpool.backup.targets.target import BackupTarget, resolve_target
+from vmpool.backup.targets.target import BackupTarget
 from vmpool.cli.backup import maintenance
 from vmpool.cli.backup.options import (
     TARGET_METAVAR,
@@ -41,6 +39,7 @@ from vmpool.cli.backup.options import (
     FromOption,
     RestorePointOption,
     ToOption,
+    parse_source,
     reject_unused_options,
 )
 from vmpool.cli.backup.pool_backups import (
@@ -48,19 +47,16 @@ from vmpool.cli.backup.pool_backups import (
     OnlyVms,
     ScheduleOption,
     files_in_pool,
-    restore_in_pool,
     run_in_pool,
     select_in_pool,
     verify_in_pool,
 )
+from vmpool.cli.backup.restore import restore_vm
 from vmpool.cli.backup.schedule import schedule
 from vmpool.cli.backup.takeover import take_over
-from vmpool.cli.disks.contents import show_new_vm
-from vmpool.cli.disks.vdi import SrOption
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.errors import UsageError, interruptible
-from vmpool.client.lookup import find
-from vmpool.client.options import DisconnectedFlag, JsonFlag, given_options, pool_session
+from vmpool.client.options import JsonFlag, given_options, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, parse_deadline
 from vmpool.client.pool_client import PoolClient
@@ -78,20 +74,6 @@ app.command("list")(maintenance.list_backups)
 # The options of `verify` that the pool's own boot tests do not have.
 BOOT_TEST_OPTIONS: Final = ("--restore-point", "--limit", "--expect", "--port", "--timeout")
 
-NetworkOption = Annotated[
-    str,
-    typer.Option(
-        metavar="NETWORK", help="Network for the VM's NICs. Default: the original networks."
-    ),
-]
-ForceFlag = Annotated[
-    bool,
-    typer.Option(
-        "--force",
-        help="If the backup is damaged, restore the readable data, list the bad ranges, and "
-        "exit with status 1.",
-    ),
-]
 ExpectOption = Annotated[
     str,
     typer.Option(
@@ -232,76 +214,7 @@ def _print_entries(terminal: Terminal, entries: "list[Entry]") -> None:
     terminal.out.print(entry_table)
 
 
-@app.command("restore")
-def restore_vm(
-    context: typer.Context,
-    vm: BackedUpVm,
-    *,
-    source: FromOption = None,
-    restore_point: RestorePointOption = "",
-    schedule_name: ScheduleOption = "",
-    name: Annotated[str, typer.Option(metavar="NAME", help="Name of the restored VM.")] = "",
-    sr: SrOption = "",
-    network: NetworkOption = "",
-    disconnected: DisconnectedFlag = False,
-    force: ForceFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Restore a backup as a halted VM, and print its UUID.
-
-    If the original VM no longer exists, the restored VM takes over its identity.
-    """
-    terminal = Terminal(is_json=as_json)
-    reject_unused_options(context, source)
-    if source is None:
-        with pool_session(context) as client:
-            options = {"restore_point": restore_point, "name": name, "sr": sr, "network": network}
-            options["schedule_name"] = schedule_name
-            restore_in_pool(
-                client, terminal, vm, force=force, is_disconnected=disconnected, **options
-            )
-        return
-    backup = select_backup(source, vm, restore_point, force=force, progress=terminal)
-    with pool_session(context) as client:
-        sr_ref = find(client, "SR", sr) if sr else ""
-        network_ref = find(client, "network", network) if network else ""
-
-        def restore_from(store: Store, backup: Backup) -> str:
-            _warn_if_suspended(terminal, backup)
-            start = partial(restore, client, terminal, force=force, is_disconnected=disconnected)
-            return start(store, backup, name=name, sr=sr_ref, network=network_ref)
-
-        with (
-            source.read_lock(),
-            interruptible("nothing was restored"),
-            _print_partial_restore(client, terminal),
-        ):
-            ref = source.with_local_backup(backup, restore_from, force=force)
-        show_new_vm(client, terminal, ref)
-
-
-def _warn_if_suspended(terminal: Terminal, backup: Backup) -> None:
-    if backup.record.get("power_state") == "Suspended":
-        terminal.print_note(
-            f"{backup.name} was suspended, but backups do not include memory. It will boot as "
-            "after a power failure.",
-            "yellow",
-        )
-
-
-@contextmanager
-def _print_partial_restore(client: PoolClient, terminal: Terminal) -> Iterator[None]:
-    """Print the VM's UUID if the block raises `PartialRestore`, and re-raise.
-
-    The JSON output also lists all bad byte ranges.
-    """
-    try:
-        yield
-    except PartialRestore as error:
-        uuid = client.call("VM.get_uuid", error.vm)
-        terminal.print_json({"ref": error.vm, "uuid": uuid, "bad_ranges": error.bad_ranges})
-        terminal.print_text(uuid)
-        raise
+app.command("restore")(restore_vm)
 
 
 @app.command("serve")
@@ -312,7 +225,7 @@ def serve_disks(
         BackupTarget,
         typer.Option(
             "--from",
-            parser=resolve_target,
+            parser=parse_source,
             metavar=TARGET_METAVAR,
             envvar=TARGET_VARIABLE,
             help="Backup store to read from: a directory or s3://BUCKET/PATH.",

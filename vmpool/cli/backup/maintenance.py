@@ -31,6 +31,7 @@ from vmpool.cli.backup.options import (
     FromOption,
     PruneFromOption,
     RestorePointOption,
+    print_nested_stores,
     reject_unused_options,
 )
 from vmpool.cli.backup.pool_backups import (
@@ -93,6 +94,7 @@ def list_backups(
         backup_table.add_row(Text(row["name"]), row["restore_point"], *sizes, *checks, state)
     if not terminal.is_json:
         terminal.out.print(backup_table)
+    print_nested_stores(terminal, source)
     _fail_on_problems(terminal, listing.problems)
 
 

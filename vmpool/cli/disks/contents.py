@@ -77,7 +77,17 @@ def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
     The JSON output also has the VM's reference and name.
     """
     record = client.call("VM.get_record", vm)
-    query = f'field "obj_uuid" = "{record["uuid"]}"'
+    print_import_notes(client, terminal, record["uuid"])
+    if terminal.is_json:
+        fields = {name: record[name] for name in ("uuid", "name_label")}
+        terminal.print_json({"ref": vm, **fields})
+    else:
+        terminal.print_text(record["uuid"])
+
+
+def print_import_notes(client: PoolClient, terminal: Terminal, uuid: str) -> None:
+    """Print the alerts about the omitted or adjusted settings of the new VM with this UUID."""
+    query = f'field "obj_uuid" = "{uuid}"'
     notes = (
         *(catalog.VM_IMPORTED, catalog.VM_IMPORTED_WITHOUT_MEMORY),
         *(catalog.VM_SETTINGS_ADJUSTED, catalog.SETTING_HAS_NO_EFFECT),
@@ -85,11 +95,6 @@ def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
     for alert in client.call("message.get_all_records_where", query).values():
         if any(alert["name"] == x.name for x in notes):
             terminal.print_note(alert["body"])
-    if terminal.is_json:
-        fields = {name: record[name] for name in ("uuid", "name_label")}
-        terminal.print_json({"ref": vm, **fields})
-    else:
-        terminal.print_text(record["uuid"])
 
 
 def add_tpm(client: PoolClient, vm: str, *, is_wanted: bool) -> None:

@@ -23,6 +23,7 @@ from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.device_limits import attached_limits
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.network import VifConfig
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
@@ -335,6 +336,13 @@ def test_a_vm_is_taken_back_from_a_pool_that_is_lost_for_ever() -> None:
     pools.here.when_done(1).then_apply()
     pools.here.when(abandon_migration).then_apply()
     assert_halted(pools.here)
+
+
+def test_a_restored_vm_still_awaits_its_first_start_in_the_other_pool() -> None:
+    pools = TwoPools(here=resting(set_state(VM, "awaits_manual_start", value=True))).send()
+    pools.ask()
+    pools.ask()
+    assert pools.there.vm(VM_THERE).awaits_manual_start
 
 
 def test_the_destination_pool_owns_a_halted_vm_after_copying_its_disks() -> None:

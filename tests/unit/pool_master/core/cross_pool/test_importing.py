@@ -2,14 +2,19 @@
 
 from typing import Any, Final
 
-from pool_master.core.log.events import VmDestroyed
+import pytest
+
+from pool_master.core.log.events import VmDestroyed, VmHalted
 from pool_master.core.log.network_events import NetworkCreated, NetworkDestroyed, VifCreated
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from shared.xenapi.refs import NetworkRef, VifRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import network_identity
+from tests.support.controllers import alerts
 from tests.support.facts import GIB, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import record
+from tests.unit.pool_master.core.ha.power_schedules import acting
+from tests.unit.pool_master.core.ha.restarts import ENABLED, started_there
 
 DMZ: Final = NetworkRef("OpaqueRef:dmz")
 MAC: Final = "02:00:00:00:00:01"
@@ -123,3 +128,48 @@ def test_a_generated_bridge_name_does_not_match_another_network() -> None:
     network = example.pool.networks[vif.config.network].config
     assert (network.name_label, network.bridge) == ("dmz", "xapi1")
     assert "no network named dmz, so it was created" in said(example)
+
+
+def a_restored_vm(mode: str = "restore") -> tuple[Example, VmRef]:
+    """A VM that has replaced its original, with every setting that starts a VM automatically."""
+    keys = {"start-at": "13:00", "auto_poweron": "true"}
+    created = vm_created(ha_restart_priority="restart", ha_always_run=True, other_config=keys)
+    example = given(*a_pool(2), network_created(DMZ, "dmz", "xapi0"), created)
+    kept = Kept(example)
+    example.record([VmDestroyed(vm=VM), ENABLED])
+    example.when_called(*kept.back(mode)).then_apply()
+    return example, VmRef(derive_ref("c1", "VM"))
+
+
+@pytest.mark.parametrize("mode", ["restore", "preserve"])
+def test_a_restored_vm_starts_automatically_only_after_a_manual_start(mode: str) -> None:
+    example, vm = a_restored_vm(mode)
+    assert acting(example) == []
+    assert acting(example.after(3_600)) == []
+    assert "must first be started manually" in alerts(example, "VM_SCHEDULE_FAILED")[0]
+
+    example.when_called("VM.start", vm, False, False).then_apply()
+    started_there(example, vm)
+    example.when_called("VM.set_ha_always_run", vm, False).then_apply()
+    example.record([VmHalted(vm=vm, reason="by its user")])
+    assert acting(example.after(23 * 3_600)) == []
+    assert acting(example.after(3_600)) == ["start_on vm"]
+
+
+def test_high_availability_cannot_make_the_first_start_of_a_restored_vm() -> None:
+    example, vm = a_restored_vm()
+    reason = "it was restored from a backup, and must first be started manually"
+    example.when_called("VM.set_ha_always_run", vm, True).then_refused(
+        "OPERATION_NOT_ALLOWED", f"high availability cannot start vm: {reason}"
+    )
+    assert acting(example) == []
+
+
+def test_a_restored_vm_that_loses_its_mac_address_is_reported() -> None:
+    example = a_vm(other_config={"mac_seed": "its own"})
+    kept, other = Kept(example), VmRef("OpaqueRef:other")
+    vif = VifConfig(VM=other, network=DMZ, device="0", MAC=MAC)
+    successor = VifCreated(vif=VifRef("OpaqueRef:next"), uuid=derive("next", "vif"), config=vif)
+    example.record([VmDestroyed(vm=VM), vm_created(other, derive("other", "VM")), successor])
+    example.when_called(*kept.back()).then_apply()
+    assert f"VIF 0 has a new MAC address, because {MAC} is in use" in said(example)
