@@ -53,6 +53,7 @@ from pool_master.shell.leader.channels import read_channels
 from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore, PoolSecrets
 from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
+from pool_master.shell.leader.missing_secrets import StoredSecrets
 from pool_master.shell.leader.savepoints import NICE, prepare_update, savepoint_runner
 from pool_master.shell.log.follower import HistoryBroken, assert_readable_format
 from pool_master.shell.log.integrity.checkpoint_loop import (
@@ -232,7 +233,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
         calls = _shell_calls(config, bus, sessions, audit, host_queries)
-        api = Api(sessions, calls, metrics=metrics)
+        stored = _stored_secrets(config, bus, topics, api := Api(sessions, calls, metrics=metrics))
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
         transfers = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
@@ -259,8 +260,8 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 wall_clock_us=lambda: time.time_ns() // 1_000,
                 metrics=metrics,
                 fencing=_fencing(config, bus, topics),
-                alerts=_alert_settings(config, bus, topics),
-                secrets=_secrets(bus, topics),
+                alerts=stored.channels,
+                secrets=stored.secrets,
                 savepoints=_savepoint_runner(config),
                 on_leading=partial(_on_leading, config, url),
                 has_own_process=True,
@@ -268,7 +269,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_tasks=(partial(exit_on_hang, config.authority_s),),
                 host_ca=partial(_host_ca, config),
                 flooding=hosts.flooding,
-                leader_jobs=(*calls.jobs, incoming.abandon_stalled),
+                leader_jobs=(*calls.jobs, incoming.abandon_stalled, stored.report),
                 wait_for_complete_log=wait_for_log,
             )
             await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
@@ -516,6 +517,15 @@ def _secrets(bus: NatsBus, topics: Topics) -> PoolSecrets:
         backups=CredentialStore(BACKUPS, _bucket_key(bus, topics, "backups")),
         sites=CredentialStore(SITES, _bucket_key(bus, topics, "sites")),
         storage=StoragePasswords(_bucket_key(bus, topics, "chap")),
+    )
+
+
+def _stored_secrets(config: MasterConfig, bus: NatsBus, topics: Topics, api: Api) -> StoredSecrets:
+    return StoredSecrets(
+        lambda: api.leader.services.writer if api.leader.services else None,
+        _secrets(bus, topics),
+        _alert_settings(config, bus, topics),
+        api.sessions.accounts,
     )
 
 

@@ -246,6 +246,21 @@ POOL_RESTORED: Final = _MASTERS.condition(
     until="the pool no longer waits for any host",
     link=Link.HOSTS,
 )
+POOL_ACCESS_ROLLED_BACK: Final = _MASTERS.notice(
+    "POOL_ACCESS_ROLLED_BACK",
+    WARNING,
+    "A pool restore has undone all later changes of users, passwords, API tokens and machine keys.",
+    remedy="[Repeat the revocations](../how-to/runbook/restore.md#repeat-revocations).",
+)
+SECRET_MISSING: Final = _MASTERS.condition(
+    "SECRET_MISSING",
+    WARNING,
+    "The masters lack a password or key that the pool needs, usually after a pool restore. `about` "
+    "names it, for example as `backup/SCHEDULE` or `totp/USER`.",
+    remedy="[Enter it again](../how-to/runbook/restore.md#enter-the-secrets-again), as the text "
+    "describes.",
+    until="the secret is stored again, or is no longer needed",
+)
 LOG_DAMAGED: Final = _MASTERS.condition(
     "LOG_DAMAGED",
     CRITICAL,

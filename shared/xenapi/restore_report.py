@@ -12,5 +12,6 @@ class EntryKind(StrEnum):
 
     WAITING = "waiting"  # the pool is still working on it
     DECISION = "decision"  # blocked until a person acts
+    SECURITY = "security"  # an active alert about a lost secret or undone revocations
     ADOPTED = "adopted"
     LEFTOVER = "leftover"  # harmless, but takes space or is of no use

@@ -74,6 +74,11 @@ def test_xen_orchestras_form_creates_an_sr_and_its_password_is_stored_nowhere_el
         sr = api.SR.create(host, config, "0", "san", "", "lvmoiscsi", "user", True, {})
         pbds = api.SR.get_PBDs(sr)
         until(lambda: all(map(api.PBD.get_currently_attached, pbds)), what="all hosts connect")
+        configs = [*map(api.PBD.get_device_config, pbds)]
+        for password, is_as_before in (("another password", False), (PASSWORD, True)):
+            vmpool(pool, "sr", "set-password", "san", stdin=f"{password}\n")
+            same = [api.PBD.get_device_config(pbd) in configs for pbd in pbds]
+            assert same == len(pbds) * [is_as_before]
         # The tasks of these calls record their parameters, even if the calls fail.
         api.Async.SR.probe_ext(host, config, "lvmoiscsi", {})
         api.Async.SR.create(host, config, "0", "again", "", "lvmoiscsi", "user", True, {})

@@ -125,7 +125,10 @@ SUBCOMMANDS: Final = {
         "daily-forecast": "commands.ha_report:daily_forecast",
         "report": "commands.ha_report:report",
     },
-    "sr": {"create": "commands.sr_create:create"},
+    "sr": {
+        "create": "commands.sr_create:create",
+        "set-password": "commands.sr_create:set_password",
+    },
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},
     "host": {
         "adopt": "commands.adoption:adopt",

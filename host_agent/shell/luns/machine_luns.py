@@ -255,7 +255,7 @@ class MachineLuns:
     async def _connect(self, wanted: _Connection) -> MultipathDevice:
         scsi_id = wanted.address.scsi_id
         if wanted.address.chap_user and not wanted.password:
-            reason = "The pool has no CHAP password for this SR; set it with PBD.set_device_config"
+            reason = "The pool has no CHAP password for this SR; run `vmpool sr set-password`"
             raise LunError(LunFault.LOGIN, reason)
         connection = await _find_disks(wanted)
         await refresh_identities(disks_of(scsi_id))

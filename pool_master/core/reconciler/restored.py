@@ -21,6 +21,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.restore_events import DiskRecordsOutdated, GuestImagesReported
 from pool_master.core.reconciler.inventory import reconcile_inventory
+from pool_master.core.rules.access.rollback import access_rollback_alert
 from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.pci import claims_of
 from pool_master.core.rules.storage.disks import vbds_of_vdi
@@ -62,7 +63,7 @@ def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Even
             abandoned += vm.replication.new_disks
             events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound()))
     unattached = tuple(ref for ref in abandoned if not vbds_of_vdi(pool, ref))
-    return [*events, DiskRecordsOutdated(abandoned=unattached)]
+    return [*events, DiskRecordsOutdated(abandoned=unattached), access_rollback_alert(pool)]
 
 
 def decide_host_confirmation(

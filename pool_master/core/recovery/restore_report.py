@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from pool_master.core.rules.alerts import active_alerts
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.image_candidates import (
@@ -28,6 +29,7 @@ from pool_master.core.schema.units import format_size
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import RestoreResult, Sr, Vdi
+from shared.alerts import catalog
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import PbdRef
 from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
@@ -42,10 +44,16 @@ Entry = tuple[EntryKind, str, str]
 def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
     """vmpool extension: return the state of the disks and guests after the last pool restore.
 
-    Each entry has the keys kind (waiting, decision, adopted or leftover), uuid and text. At most
-    500 entries of each kind are returned. XenAPI reference 6.11.
+    Each entry has the keys kind (waiting, decision, security, adopted or leftover), uuid and text.
+    At most 500 entries of each kind are returned. XenAPI reference 6.11.
     """
-    sources = (_waits(pool), _decisions(pool), _adoptions(pool), _leftovers(pool))
+    sources = (
+        _waits(pool),
+        _decisions(pool),
+        _security_alerts(pool),
+        _adoptions(pool),
+        _leftovers(pool),
+    )
     return tuple(
         {"kind": kind.value, "uuid": uuid, "text": text}
         for entries in sources
@@ -152,6 +160,12 @@ def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:
         facts.append(f"{format_size(image.physical_utilisation)} allocated")
         facts += ["created as a replica"] if was_created_as_replica(image) else []
     return f"{image.uuid} ({', '.join(facts)})"
+
+
+def _security_alerts(pool: Pool) -> Iterator[Entry]:
+    for alert_type in (catalog.SECRET_MISSING, catalog.POOL_ACCESS_ROLLED_BACK):
+        for alert in active_alerts(pool, alert_type):
+            yield EntryKind.SECURITY, alert.uuid, alert.body
 
 
 def _adoptions(pool: Pool) -> Iterator[Entry]:

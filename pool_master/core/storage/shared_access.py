@@ -7,6 +7,8 @@ from pool_master.core.schema.datamodel import StringMap, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, Sr
 from pool_master.core.storage.pbd import assert_same_location, assert_sr_idle
+from shared.storage.drivers.ceph import KEY_SECRET
+from shared.storage.luns import CHAP_SECRET
 from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, SrHasMultiplePbds, SrOperationNotSupported
@@ -32,13 +34,19 @@ def set_shared(pool: Pool, sr: Sr, value: bool) -> list[ev.Event]:
 def set_device_config(pool: Pool, self: Pbd, value: StringMap) -> list[ev.Event]:
     """Change how the host connects to the SR.
 
-    The PBD must be unplugged, and the location must be the same as on the other hosts.
-    XenAPI reference 5.2.
+    The PBD must be unplugged, unless only the CHAP password or the Ceph key changes. The location
+    must be the same as on the other hosts. XenAPI reference 5.2.
     """
     sr = pool.srs[self.SR]
     assert_sr_idle(sr)
-    if self.currently_attached:
+    if self.currently_attached and not _is_password_change(self.device_config, value):
         raise InvalidValue("currently_attached", "true")
     type_named(sr.type).parse(value).validate()
     assert_same_location(pool, sr, value, except_pbd=self.ref)
     return [ev.FieldSet(object_class="PBD", ref=self.ref, field="device_config", value=value)]
+
+
+def _is_password_change(old: StringMap, new: StringMap) -> bool:
+    """Return whether `old` has a password, and `new` differs from it in nothing else."""
+    ids = {key: new[key] for key in (CHAP_SECRET, KEY_SECRET) if key in old and key in new}
+    return bool(ids) and new == {**old, **ids}

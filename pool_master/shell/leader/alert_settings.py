@@ -18,6 +18,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.leader.channels import Channel, Mail, RestrictedMail, RestrictedWebhook
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.settings.definitions import (
+    ALERT_SECRETS,
     MAIL_MIN_PRIORITY,
     MAIL_SERVER,
     MAIL_USER,
@@ -32,6 +33,7 @@ from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 PASSWORD: Final = "mail-password"  # noqa: S105 - a name, not a password
 WEBHOOK_URL: Final = "webhook-url"
 WEBHOOK_SECRET: Final = "webhook-secret"  # noqa: S105
+SECRET_NAMES: Final = (PASSWORD, WEBHOOK_URL, WEBHOOK_SECRET)
 # Stored with the secrets: the server and transport security for which the password was set.
 _PASSWORD_BINDING: Final = "mail-password-for"  # noqa: S105
 
@@ -63,8 +65,20 @@ class AlertSettings:
         Raises:
             BusUnavailable: the key cannot be read now.
         """
+        self._secrets = await self._read()
+
+    async def lost_names(self, config: Mapping[str, str]) -> set[str]:
+        """Return the secrets that the pool's other_config lists, but that are not stored.
+
+        Raises:
+            BusUnavailable: the key cannot be read now.
+        """
+        listed = _listed_names(config)
+        return listed - (await self._read()).keys() if listed else set()
+
+    async def _read(self) -> dict[str, str]:
         entry = await self.key.get(timeout_s=KEY_TIMEOUT_S) if self.key else None
-        self._secrets = msgspec.json.decode(entry[1], type=dict[str, str]) if entry else {}
+        return msgspec.json.decode(entry[1], type=dict[str, str]) if entry else {}
 
     async def update_secrets(
         self, changes: Mapping[str, str], config: Mapping[str, str]
@@ -72,17 +86,15 @@ class AlertSettings:
         """Change secrets, and return the sorted names of all secrets that are now set.
 
         An empty value deletes a secret. A new password is bound to the mail server in `config`, the
-        pool's other_config. A new webhook URL discards the old signing secret.
+        pool's other_config. A new webhook URL discards the old signing secret. A secret that is
+        lost counts as set until it is entered again or deleted.
 
         Raises:
             InvalidValue: a name is unknown, or a value is invalid or too long.
             OperationNotAllowed: the masters cannot store the secrets now.
         """
         for name, value in changes.items():
-            if (
-                name not in {PASSWORD, WEBHOOK_URL, WEBHOOK_SECRET}
-                or len(value) > SECRET_CHARACTERS_MAX
-            ):
+            if name not in SECRET_NAMES or len(value) > SECRET_CHARACTERS_MAX:
                 raise InvalidValue("value", name)
         current = dict(self._secrets)
         if changes.get(WEBHOOK_URL, current.get(WEBHOOK_URL)) != current.get(WEBHOOK_URL):
@@ -97,8 +109,11 @@ class AlertSettings:
                 raise InvalidValue("value", str(error)) from error
         if self.key is not None:
             await put_secrets(self.key, secrets)
+        lost = _listed_names(config) - self._secrets.keys() - changes.keys()
+        if changes.get(WEBHOOK_URL) == "":
+            lost.discard(WEBHOOK_SECRET)
         self._secrets = secrets
-        return tuple(sorted(secrets.keys() - {_PASSWORD_BINDING}))
+        return tuple(sorted(secrets.keys() - {_PASSWORD_BINDING} | lost))
 
     def channels(self, pool: Pool) -> dict[str, Channel]:
         """Return all current channels by name, from both the file and the pool's settings.
@@ -150,6 +165,10 @@ async def put_secrets(key: KeyValue, secrets: Mapping[str, Any]) -> None:
         await key.put(value, revision=revision, timeout_s=KEY_TIMEOUT_S)
     except (BusUnavailable, WrongLastSequence) as error:
         raise OperationNotAllowed(f"the masters cannot store the secrets now: {error}") from error
+
+
+def _listed_names(config: Mapping[str, str]) -> set[str]:
+    return {*ALERT_SECRETS.value_in(config).split()} & {*SECRET_NAMES}
 
 
 def _password_binding(config: Mapping[str, str]) -> str:

@@ -18,6 +18,7 @@ import msgspec
 
 from pool_master.core.log.events import Actor, MapKeySet
 from pool_master.core.protection.backup.schedules import NAME_PATTERN
+from pool_master.core.state.pool import Pool
 from pool_master.shell.leader.alert_settings import (
     KEY_TIMEOUT_S,
     SECRET_CHARACTERS_MAX,
@@ -34,6 +35,8 @@ from shared.xenapi.vm_keys import BACKUP_SECRETS, SITE_ACCOUNT, SITE_ACCOUNTS, S
 NAMES_MAX: Final = 100
 # The entry, stored with the secrets, that names the server to which they are bound.
 _SERVER: Final = "for"
+# The event log lists the empty name as this word.
+_UNNAMED: Final = "-"
 
 _Secrets = dict[str, dict[str, str]]
 
@@ -93,6 +96,19 @@ class CredentialStore:
             return {}
         return {part: value for part, value in secrets.items() if part != _SERVER}
 
+    async def lost_names(self, pool: Pool) -> list[str]:
+        """Return the names that have credentials according to the event log, but not in the store.
+
+        Raises:
+            OperationNotAllowed: the key cannot be read now.
+        """
+        listed = self._listed_names(pool)
+        return sorted(listed - (await self._read_all()).keys()) if listed else []
+
+    def _listed_names(self, pool: Pool) -> set[str]:
+        words = pool.record.other_config.get(self._kind.index_key, "").split()
+        return {"" if word == _UNNAMED else word for word in words}
+
     async def update(
         self, name: str, changes: Mapping[str, str], writer: Writer, actor: Actor, command_id: str
     ) -> None:
@@ -100,7 +116,8 @@ class CredentialStore:
 
         Replacing all existing secrets also removes their binding to a server. `name` may be empty,
         and is then listed as "-". The event log records `actor` and the names that have
-        credentials, but never the secrets. That event gets the ID `command_id`.
+        credentials, but never the secrets. That event gets the ID `command_id`. A name whose
+        credentials are lost stays listed until they are entered again or deleted.
 
         Raises:
             InvalidValue: the name or a secret is invalid, or there are too many names.
@@ -125,12 +142,13 @@ class CredentialStore:
                 raise InvalidValue("name", name)
             if self._key is not None:
                 await put_secrets(self._key, updated)
+            names = self._listed_names(writer.pool) - {name} | updated.keys()
             event = MapKeySet(
                 object_class="pool",
                 ref=writer.pool.record.ref,
                 field="other_config",
                 key=self._kind.index_key,
-                value=" ".join(name or "-" for name in sorted(updated)),
+                value=" ".join(each or _UNNAMED for each in sorted(names)),
             )
             await writer.submit(
                 Proposal(

@@ -144,7 +144,7 @@ class MasterParts:
     # Additional services that run only while this master leads.
     leader_tasks: tuple[Callable[[], Awaitable[None]], ...] = ()
     # Additional periodic jobs that run only while this master leads.
-    leader_jobs: tuple[Callable[[], Awaitable[None]], ...] = ()
+    leader_jobs: tuple[Callable[[], Awaitable[float | None]], ...] = ()
     host_ca: Callable[[], HostCa] = HostCa
     # The UUIDs of the hosts that have exceeded the rate limit, until an alert is raised for them.
     flooding: set[str] = field(default_factory=set)

@@ -22,7 +22,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.storage import Pbd, StorageOperationRecord
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavailable
@@ -189,11 +189,24 @@ class StoragePasswords:
 
     async def _find(self, login: _Login, config: Mapping[str, Any]) -> str | None:
         """Return the password that a `device_config` refers to, if it is bound to that config."""
-        secret = str(config.get(login.id_key, ""))
-        if secret not in self._cache:
+        if str(config.get(login.id_key, "")) not in self._cache:
             self._cache = await self._entries.read()
-        entry = self._cache.get(secret)
-        return entry.password if entry is not None and entry.scope == login.scope(config) else None
+        return _password_in(self._cache, login, config)
+
+    async def pbds_without_password(self, pool: Pool) -> list[Pbd]:
+        """Return the PBDs that refer to a password which the store lacks.
+
+        Raises:
+            SecretStoreUnavailable: the store does not respond.
+        """
+        uses = [
+            (x, login)
+            for x in pool.pbds.values()
+            for login in _LOGINS
+            if x.device_config.get(login.id_key)
+        ]
+        entries = await self._entries.read() if uses else {}
+        return [x for x, login in uses if _password_in(entries, login, x.device_config) is None]
 
     async def reveal(
         self, config: dict[str, str], logins: Iterable[_Login] = _LOGINS
@@ -236,6 +249,13 @@ class StoragePasswords:
 
         if self._has_store:
             await self._entries.update(delete)
+
+
+def _password_in(
+    entries: Mapping[str, StoredPassword], login: _Login, config: Mapping[str, Any]
+) -> str | None:
+    entry = entries.get(str(config.get(login.id_key, "")))
+    return entry.password if entry is not None and entry.scope == login.scope(config) else None
 
 
 def _is_other_password(key: str) -> bool:

@@ -152,6 +152,10 @@ class TotpStore:
             await self._entries.update(insert)
         return codes
 
+    async def stored_ids(self) -> set[str]:
+        """Return the IDs of all enrolments whose secrets are stored."""
+        return {*await self._entries.read()}
+
     async def discard(self, enrolment: str) -> None:
         """Delete an unused enrolment by ID. If the store is unavailable, a later `add` deletes it."""
         with suppress(SecretStoreUnavailable):

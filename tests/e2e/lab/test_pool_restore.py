@@ -98,7 +98,7 @@ def test_the_runbook_recovers_every_record_without_a_choice(machines: list[Boote
     restored = json.loads(first.vmpool("pool", "restore", "/srv/pool.tar.gz", "--yes", "--json"))
 
     kinds = [entry["kind"] for entry in restored["report"]]
-    assert {*kinds} == {"adopted", "leftover"}, restored
+    assert {*kinds} == {"adopted", "leftover", "security"}, restored
     # The next backup has every record that was written before it.
     written = {name: last_record(guest) for name, guest in guests.items()}
     first.vmpool("backup", "run", "--schedule", "nightly")

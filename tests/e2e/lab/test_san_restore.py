@@ -66,7 +66,7 @@ def test_guests_keep_every_record_after_backups_a_snapshot_a_revert_and_a_move(
         def kinds() -> set[str]:
             return {entry["kind"] for entry in pool.call("pool.get_restore_report")}
 
-        wait_until(lambda: kinds() == {"adopted", "leftover"}, "all disks are verified")
+        wait_until(lambda: kinds() == {"adopted", "leftover", "security"}, "all disks are verified")
         running.wait_until_writing()
         assert running.boot_count() == 1
         pool.call("VM.hard_shutdown", running.vm)

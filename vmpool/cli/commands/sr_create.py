@@ -1,4 +1,4 @@
-"""`vmpool sr create`: adds shared storage on a SAN, an NFS server or a Ceph cluster to the pool."""
+"""`vmpool sr create` and `set-password`: add a SAN, an NFS server or a Ceph cluster to the pool."""
 
 import getpass
 import sys
@@ -23,6 +23,7 @@ from shared.storage.luns import (
 )
 from shared.storage.sr_types import LVM_HBA, LVM_ISCSI, NFS, RBD
 from shared.xenapi.lun_uses import LunUse
+from vmpool.cli.commands.sr import SrName
 from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
@@ -122,6 +123,28 @@ def _request(name: str, config: dict[str, str], *, hba: bool, attach: bool) -> _
     if (attach and ERASE in keys) or (CLEAR_KEYS in keys and not attach):
         raise UsageError("--erase excludes --attach, and --clear-keys needs it")
     return _Request(name=name, type=chosen[0], config=config)
+
+
+def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = False) -> None:
+    """Enter an SR's CHAP password or Ceph key again, for example after a pool restore.
+
+    The password is prompted for, or read from standard input. It is not tested. Hosts stay
+    connected, and their VMs keep running.
+    """
+    terminal = Terminal(is_json=as_json)
+    with pool_session(context) as client:
+        ref = find(client, "SR", sr)
+        pbds = client.call("SR.get_PBDs", ref)
+        configs = {pbd: client.call("PBD.get_device_config", pbd) for pbd in pbds}
+        secrets = _read_secrets(next(iter(configs.values()), {}))
+        if not secrets:
+            raise UsageError(f"{sr} has neither a CHAP user nor a Ceph user, so it has no password")
+        if not all(secrets.values()):
+            raise UsageError("the password is empty, so nothing was changed")
+        for pbd, config in configs.items():
+            client.call("PBD.set_device_config", pbd, config | secrets)
+    terminal.print_json({"ref": ref})
+    terminal.print_text(f"The password of {sr} is stored. `vmpool sr plug` connects missing hosts.")
 
 
 def _read_secrets(config: dict[str, str]) -> dict[str, str]:

@@ -21,6 +21,7 @@ POLL_INTERVAL_S: Final = 1.0
 _SECTIONS: Final = {
     EntryKind.ADOPTED: ("Adopted", "green"),
     EntryKind.LEFTOVER: ("Left over", "yellow"),
+    EntryKind.SECURITY: ("Secrets and access rights", "red"),
     EntryKind.DECISION: ("Action required", "red"),
     EntryKind.WAITING: ("In progress", "yellow"),
 }
@@ -76,4 +77,4 @@ def _print_report(entries: Entries, terminal: Terminal) -> None:
     if any(x["kind"] in {EntryKind.WAITING, EntryKind.DECISION} for x in entries):
         terminal.print_text("Run `vmpool pool restore-report` to see this report again.")
     else:
-        terminal.print_text("All disks are verified, and nothing needs your action.", "green")
+        terminal.print_text("All disks are verified, and none needs your action.", "green")

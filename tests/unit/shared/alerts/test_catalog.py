@@ -39,6 +39,7 @@ from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
+from pool_master.core.log.subject_events import PasswordFileTotpEnrolled, PasswordFileTotpReset
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.protection.site_replication.recovery_site import decide_replica_retention
 from pool_master.core.protection.snapshot_schedules.runs import decide_snapshots
@@ -130,6 +131,7 @@ from tests.support.storage import (
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
+from tests.unit.pool_master.shell.leader.lost_secrets import empty_store
 from vmpool.backup.jobs import operations, site
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
@@ -475,6 +477,18 @@ def the_hosts_of_a_restored_pool_report() -> Steps:
     for number in (1, 2):
         yield example
         report(example, inventory(number), number)
+
+
+@scenario(catalog.SECRET_MISSING)
+def a_lost_second_factor_is_reset() -> Steps:
+    async def check(writer: Writer) -> None:
+        store = empty_store(writer)
+        for _ in range(2):
+            await store.report()
+
+    example = given(*a_pool(1), PasswordFileTotpEnrolled(user="root", enrolment="lost"))
+    yield run_job(example, check)
+    run_job(example.and_given(PasswordFileTotpReset(user="root")), check)
 
 
 @scenario(catalog.LOG_DAMAGED)

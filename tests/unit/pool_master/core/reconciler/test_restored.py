@@ -4,11 +4,13 @@ from typing import Any
 
 from pool_master.core.apply.ha import INCARNATIONS_SKIPPED
 from pool_master.core.log import events as ev
+from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.state.subject import SubjectConfig
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.refs import NULL_HOST, HostRef
+from shared.xenapi.refs import NULL_HOST, HostRef, SubjectRef
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -41,6 +43,15 @@ def reports(example: Example, number: int, *domains: Any, **more: Any) -> Exampl
 def residence(example: Example) -> tuple[PowerState, HostRef, int]:
     vm = example.vm()
     return vm.power_state, vm.resident_on, vm.incarnation
+
+
+def test_the_administrator_learns_which_revocations_may_be_undone() -> None:
+    config, ref = SubjectConfig(subject_identifier="billing"), SubjectRef("OpaqueRef:billing")
+    consumer = SubjectCreated(subject=ref, uuid="u", config=config, is_token=True, is_consumer=True)
+    entries = restored(consumer).answer("pool.get_restore_report")
+    (text,) = (entry["text"] for entry in entries if entry["kind"] == "security")
+    assert "as they were at 2024-04-20 12:00 UTC" in text
+    assert "`vmpool token list` (0), `vmpool consumer list` (1)" in text
 
 
 def test_a_guest_that_was_started_after_the_backup_is_taken_over() -> None:
