@@ -32,8 +32,8 @@ from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
 OLD_POOL_WARNING: Final = (
-    "All hosts of the old pool must be permanently off. If an original VM still runs, or starts "
-    "again, two VMs will have the same UUID and MAC addresses (split brain)."
+    "The old pool, and any other pool that made these backups, must be permanently off. If an "
+    "original VM runs again, two VMs will have the same UUID and MAC addresses (split brain)."
 )
 
 VmArgument = Annotated[
