@@ -120,7 +120,7 @@ def signed_headers(url: str, region: str, now: datetime) -> dict[str, str]:
         headers["x-amz-security-token"] = token
     names, lines = ";".join(headers), [f"{name}:{value}" for name, value in headers.items()]
     request = "\n".join(["GET", parts.path, parts.query, *lines, "", names, empty_hash])
-    scope = f"{now:%Y%m%d}/{region}/s3/aws4_request"
+    scope = f"{timestamp[:8]}/{region}/s3/aws4_request"
     text = "\n".join([_ALGORITHM, timestamp, scope, hashlib.sha256(request.encode()).hexdigest()])
     signature = f"AWS4{os.environ.get('AWS_SECRET_ACCESS_KEY', '')}".encode()
     for part in (*scope.split("/"), text):
