@@ -44,6 +44,7 @@ from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
+from vmpool.backup.targets.schedule_secrets import apply_secrets
 from vmpool.backup.targets.shares import share_and_location
 from vmpool.backup.targets.states import (
     PRUNE_DELAY_MAX,
@@ -81,13 +82,24 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
         if location.startswith("s3:"):
-            for name in (job.schedule, CHECK_SECRETS) if job.action == CHECK else (job.schedule,):
-                os.environ |= api(client).pool.get_backup_secrets(name, job.target)
             target = resolve_target(location)
+            _use_secrets(client, job, target.name)
         else:
             home = Path(location).parent if job.schedule else Path(location)
             target = Store(Path(location), home=home, share=job.target if share else "")
         return BackupWorker(pool, client, target, job.schedule).execute(job)
+
+
+def _use_secrets(client: PoolClient, job: BackupTargetJob, repository: str) -> None:
+    """Put the secrets of a job's schedule into the environment, and alert on a password mismatch.
+
+    A check adds no password to the repository, because the user may still discard its secrets.
+    """
+    is_check, secrets = job.action == CHECK, dict[str, str]()
+    for name in (job.schedule, CHECK_SECRETS) if is_check else (job.schedule,):
+        secrets |= api(client).pool.get_backup_secrets(name, job.target)
+    if (warning := apply_secrets(repository, secrets, may_add_key=not is_check)) and not is_check:
+        report_problems(client, [Problem(text=warning)])
 
 
 @dataclass(frozen=True, slots=True)

@@ -43,6 +43,7 @@ NO_REPOSITORY_CODE: Final = 10
 # The exit codes of restic after SIGINT and SIGTERM.
 SIGNAL_CODES: Final = (128 + signal.SIGINT, 128 + signal.SIGTERM)
 PASSWORD_VARIABLES: Final = ("RESTIC_PASSWORD", "RESTIC_PASSWORD_FILE", "RESTIC_PASSWORD_COMMAND")
+WRONG_PASSWORD: Final = "wrong password or no key found"  # noqa: S105 - a message
 LOCKED: Final = "already locked"
 LOCKED_CODE: Final = 11
 # Longer than the lifetime of a dead machine's lock (restic_locks.py).
@@ -95,6 +96,10 @@ class ResticFailed(BackupError):
 
 class NoRepository(BackupError):
     """The restic repository does not exist or is unreachable."""
+
+
+class WrongPassword(ResticFailed):
+    """No key of the repository matches the password."""
 
 
 class Terminated(BackupError):
@@ -480,4 +485,10 @@ def _classify_error(action: str, exit_code: int, stderr: str) -> BackupError:
         return TargetBusy(message)
     if exit_code == NO_REPOSITORY_CODE or NO_REPOSITORY in stderr:
         return NoRepository(message)
+    if WRONG_PASSWORD in stderr:
+        advice = (
+            "If the masters had a password in /etc/vmpool/backup.env, vmpool 0.2.0 has used that"
+            " password instead of the schedule's"
+        )
+        return WrongPassword(f"{message}. {advice}", stderr)
     return ResticFailed(message, stderr)

@@ -21,6 +21,7 @@ from shared.xenapi.vm_keys import BACKUP_SECRETS
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import foreign_items
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
+from vmpool.backup.targets.schedule_secrets import PASSWORD, PASSWORD_OVERRIDES
 from vmpool.backup.targets.states import expired_backups
 from vmpool.backup.targets.target import resolve_target
 from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms, schedule_records
@@ -197,8 +198,8 @@ def _edit_schedule(
         )
     changes = _add_implied_settings(changes, old)
     counts = confirm_edit(client, SET_SCHEDULE, pool, changes, name, is_confirmed=is_confirmed)
-    secrets = {key: os.environ[key] for key in BACKUP_SECRETS if os.environ.get(key)}
-    secrets = secrets if changes.get("target", "").startswith("s3:") else {}
+    is_s3 = changes.get("target", "").startswith("s3:")
+    secrets = _secrets_in_environment(terminal) if is_s3 else {}
     if "target" in changes:
         _check_target(client, terminal, name, old | changes, secrets=secrets)
     is_uncounted = False
@@ -216,6 +217,14 @@ def _edit_schedule(
     _print_edit_effects(terminal, old, new, counts)
     if is_uncounted and not is_confirmed and old.get("target") != new["target"]:
         _confirm_after_scan(client, terminal, name, new)
+
+
+def _secrets_in_environment(terminal: Terminal) -> Settings:
+    """Return the backup secrets to store, and warn about a password that is set in another way."""
+    for name in filter(os.environ.get, PASSWORD_OVERRIDES):
+        text = f"{name} is ignored: a schedule takes its password only from {PASSWORD}."
+        terminal.print_note(text, "yellow")
+    return {key: os.environ[key] for key in BACKUP_SECRETS if os.environ.get(key)}
 
 
 def _check_target(

@@ -1,0 +1,85 @@
+"""Gives the secrets of a backup schedule precedence over the job worker's environment.
+
+A job worker inherits the variables of /etc/vmpool/backup.env, which configure the off-site copy of
+a directory. restic prefers some of these variables to the schedule's secrets. They are therefore
+removed from the environment of a job on S3.
+
+Version 0.2.0 did not remove them, so it may have created a repository with the inherited password.
+Such a repository gets the schedule's password as a second key. No key is ever removed.
+"""
+
+import os
+from collections.abc import Mapping
+from typing import Final
+
+from vmpool.backup.errors import BackupError
+from vmpool.backup.targets.restic import (
+    PASSWORD_VARIABLES,
+    WrongPassword,
+    open_restic,
+    run_restic,
+)
+
+PASSWORD: Final = PASSWORD_VARIABLES[0]
+# restic ignores PASSWORD if one of these variables is set.
+PASSWORD_OVERRIDES: Final = PASSWORD_VARIABLES[1:]
+ACCESS_KEY: Final = "AWS_ACCESS_KEY_ID"
+
+
+def apply_secrets(repository: str, secrets: Mapping[str, str], *, may_add_key: bool) -> str:
+    """Put a schedule's secrets into this process's environment, and return a warning or "".
+
+    If only the inherited password opens the repository, the schedule's password is added to it.
+    If that fails, or without `may_add_key`, this process uses the inherited password.
+    """
+    os.environ.pop("RESTIC_REPOSITORY_FILE", None)  # restic refuses it together with --repo.
+    inherited_key = os.environ.get(ACCESS_KEY)
+    if inherited_key and secrets.get(ACCESS_KEY, inherited_key) != inherited_key:
+        os.environ.pop("AWS_SESSION_TOKEN", None)  # A token is valid only with its own key.
+    os.environ.update(secrets)
+    if not (password := secrets.get(PASSWORD)):
+        return ""
+    overrides = {name: value for name in PASSWORD_OVERRIDES if (value := os.environ.pop(name, ""))}
+    if not overrides or not _rejects_password(repository, {}):
+        return ""
+    if _rejects_password(repository, overrides):
+        return ""
+    warning = (
+        f"{repository} was encrypted with the password from {', '.join(overrides)} in the"
+        " masters' backup.env, instead of the schedule's password."
+    )
+    problem = _add_key(repository, password, overrides) if may_add_key else "it is only checked"
+    if not problem:
+        return f"{warning} The schedule's password was added, and both now open the backups"
+    os.environ.update(overrides)
+    return (
+        f"{warning} Keep a copy of that password, because the schedule's password could not be"
+        f" added: {problem}. The next job tries again"
+    )
+
+
+def _rejects_password(repository: str, environment: Mapping[str, str]) -> bool:
+    """Return whether restic reports a wrong password with these additional variables.
+
+    Other errors are left to the job, which reports them.
+    """
+    try:
+        with open_restic(repository, "cat", "config", "--no-lock", environment=environment) as run:
+            run.read_output()
+    except BackupError as error:
+        return isinstance(error, WrongPassword)
+    return False
+
+
+def _add_key(repository: str, password: str, overrides: Mapping[str, str]) -> str:
+    """Add a password to a repository that `overrides` open, and return the error or ""."""
+    if not password.isprintable():
+        return "it contains a control character"
+    try:
+        with open_restic(repository, "key", "add", writes=True, environment=overrides) as restic:
+            restic.write(f"{password}\n".encode())
+            restic.finish()
+        run_restic(repository, "cat", "config", "--no-lock")
+    except BackupError as error:
+        return str(error)
+    return ""
