@@ -218,6 +218,8 @@ class FakeRestic:
         self.commands.append(command)
         if command == "list":
             return "", ""
+        if command == "cat":
+            return json.dumps({"id": "0" * 64}), ""
         if command == "restore" or "--read-data" in options:
             action, self.while_reading = self.while_reading, list
             action()

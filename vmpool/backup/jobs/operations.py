@@ -10,6 +10,7 @@ from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupCompression, JobPurpose, SnapshotPurpose
 from vmpool.backup.errors import BackupError, BackupNotFound
+from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store
@@ -74,19 +75,23 @@ def has_backup_snapshots(client: PoolClient) -> bool:
 def backup_run(attempts: AlertingBatch, target: BackupTarget) -> Iterator[set[str]]:
     """Yield a set, to which the caller adds the UUID of each VM that it backs up in the block.
 
-    On S3, these backups share one listing, also in forked processes. After the block, a backup that
-    has lost an image in the meantime is reported through `attempts`.
+    On S3, these backups share one check of the repository and one listing, also in forked
+    processes. Damage that the check finds raises an alert. After the block, a backup that has lost
+    an image or inherited damage is reported through `attempts`.
     """
     backed_up = set[str]()
     if not isinstance(target, Bucket):
         yield backed_up
         return
-    with target.shared_listing():
+    with target.shared_listing() as problem:
+        if problem:
+            attempts.progress.notify(problem, Notice.WARNING)
+            report_problems(attempts.client, [Problem(text=problem)])
         yield backed_up
     for backup in (x.backup for vm in sorted(backed_up) for x in target.cached_items(vm)[-1:]):
         if backup:
-            with attempts.item(backup.name or backup.vm, backup.vm):
-                target.assert_undamaged(backup)
+            with attempts.item(backup.name or backup.vm, backup.vm), wrap_os_error(target.name):
+                target.confirm_new_backup(backup)
 
 
 def back_up_each(
@@ -157,6 +162,7 @@ def boot_test_each(
                 attempt = partial(run_boot_test, client, progress, store, backup, criteria)
                 return retry_on_leader_change(client, attempt, progress.notify)
 
+            target.discard_cache(backup.vm)
             try:
                 boot_test = target.with_local_backup(backup, boot)
             except (LookupError, TypeError, AttributeError) as error:

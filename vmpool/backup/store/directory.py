@@ -81,7 +81,7 @@ from vmpool.backup.store.description import (
     describe_backup,
     select_untested,
 )
-from vmpool.backup.store.file_io import read_file
+from vmpool.backup.store.file_io import discard_page_cache, read_file
 from vmpool.backup.store.images import set_backing_image
 from vmpool.backup.store.layout import (
     DELETED,
@@ -501,6 +501,11 @@ class Store:
         """
         return take_inventory(self.directory / vm).damage()
 
+    def discard_cache(self, vm: str) -> None:
+        """Evict the backups of the VM with this UUID from this machine's page cache."""
+        for file in (self.directory / vm).glob("*Z/*"):
+            discard_page_cache(file)
+
     def scrub(self, vm: str, throttle: Callable[[int], None] = lambda _size: None) -> list[Damage]:
         """Verify all data of a VM's backups, record the result, and return the damage.
 
@@ -515,6 +520,7 @@ class Store:
         """
         from vmpool.backup.store.scrub import scrub
 
+        self.discard_cache(vm)
         return scrub(self.directory / vm, throttle)
 
     def last_scrub_time(self, backup: Backup | Item) -> datetime | None:

@@ -35,6 +35,12 @@ def read_file(path: Path, bytes_max: int) -> bytes:
         return file.read(size)
 
 
+def discard_page_cache(path: Path) -> None:
+    """Evict a file from the page cache. Errors are left for the next read to report."""
+    with suppress(OSError), open_regular(path) as file:
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+
+
 @contextmanager
 def spool_file(directory: Path) -> Iterator[IO[bytes]]:
     """Yield an unnamed temporary file in a directory, and ignore errors when closing it."""

@@ -14,6 +14,8 @@ Safety:
 - A backup's snapshot is written after its images, and is deleted before them.
 - restic holds no lock between the images of a backup. A later listing therefore checks that a prune
   on another machine has not deleted any of them. The backups of a run share that listing.
+- A run first checks that the objects of all backups exist (object_check.py). Each verification
+  starts by emptying restic's cache.
 - Tags never change. restic can change tags only while no other process has a lock, and the lock of
   a dead machine takes half an hour to expire.
 - Before a prune deletes some of a VM's intact backups, it checks that a verified backup remains.
@@ -83,6 +85,7 @@ from vmpool.backup.targets.image_chains import (
     unused_images,
 )
 from vmpool.backup.targets.image_streams import MISSING, DamagedImage, upload_image, verify_image
+from vmpool.backup.targets.object_check import REPAIR_ADVICE, ObjectCheck, check_objects
 from vmpool.backup.targets.observations import abandoned_images, read_pools, write_pools
 from vmpool.backup.targets.restic import (
     REASON_CHARACTERS_MAX,
@@ -90,7 +93,9 @@ from vmpool.backup.targets.restic import (
     ResticFailed,
     Stalled,
     add_snapshot,
+    discard_cache,
     download_limit_option,
+    index_files,
     remove_stale_locks,
     retry_while_locked,
     run_restic,
@@ -134,6 +139,7 @@ READ_BACK_BYTES_MAX: Final = 64 << 30
 CHECK_START_S: Final = 3_600.0
 # Takes the place of a VM's UUID in the scrub lock of `Bucket.check`.
 _ALL_VMS: Final = "all"
+LOST_OBJECT: Final = "an object in the repository is missing or unreadable"
 README: Final = """\
 This is a VM backup that was created by vmpool. You can restore it without vmpool.
 
@@ -223,6 +229,8 @@ class Bucket:
         self._recording = Lock()
         # The backups that the last `check` has read and found intact.
         self._checked: set[tuple[str, str]] = set()
+        # The result of the check at the start of the last run, and whether any damage was known then.
+        self._objects, self._is_suspect = ObjectCheck(), False
 
     def assert_available(self) -> None:
         """Create the local staging directory. The repository is not contacted."""
@@ -332,19 +340,44 @@ class Bucket:
         return build_listing(self._item(vm, made) for made in self._names.get(vm, ())).items
 
     @contextmanager
-    def shared_listing(self) -> Iterator[None]:
-        """List the repository for all backups that are added in the block, and again after it.
+    def shared_listing(self) -> Iterator[str]:
+        """Check and list the repository for all backups that are added in the block.
+
+        The context yields a description of the damage that the check has found, or "". The affected
+        backups are recorded as damaged.
 
         restic reads all snapshots for each listing, so a listing for each VM would make a run
-        quadratic. After the block, the caller must call `assert_undamaged` for each new backup.
+        quadratic. The repository is listed again after the block, and the caller must then call
+        `confirm_new_backup` for each new backup.
         """
-        self.listing()
+        lock = partial(self._staging.snapshots_lock, fcntl.LOCK_EX)
+        self._objects = check_objects(self.name, lock)
+        items = self.listing().items
+        self._record_lost_objects()
+        self._is_suspect = bool(self._objects.problem) or any(map(self._is_damaged, items))
         self._shares_listing = True
         try:
-            yield
+            yield self._objects.problem
         finally:
             self._shares_listing = False
         self.listing()
+
+    def _record_lost_objects(self) -> None:
+        """Record the damage of the listed images and backups that the run's check has named."""
+        for image in self._images.values():
+            if image.id in self._objects.damaged:
+                file = image_file(image.made, image.key)
+                damage = Damage(backup=image.made, file=file, reason=LOST_OBJECT)
+                self._record_damage(Item(vm=image.vm, made=image.made), [damage], image.key)
+        for (vm, made), snapshot in self._snapshots.items():
+            if snapshot.id in self._objects.damaged:
+                file = f"restic snapshot {snapshot.id[:8]}"
+                damage = Damage(backup=made, file=file, reason=LOST_OBJECT)
+                self._record_damage(Item(vm=vm, made=made), [damage])
+
+    def discard_cache(self, vm: str) -> None:
+        """Empty restic's cache, which all VMs share."""
+        discard_cache(self.name)
 
     def earlier_items(self, vm: str) -> Sequence[Item]:
         """Return the backups on which a VM's next backup may be based, the oldest first."""
@@ -537,14 +570,10 @@ class Bucket:
             found = [_image_damage(ref, reason)] if reason else []
             self._record_damage(Item(vm=vm, made=ref.made), found, ref.key)
 
-    def _index_files(self) -> set[str]:
-        """Return the IDs of restic's index files. A backup adds some, and a prune replaces them."""
-        return {*run_restic(self.name, "list", "index", "--no-lock").split()}
-
     def _report_image(self, index: set[str], backup: Backup, error: DamagedImage) -> list[Damage]:
         """Record an image that a read of `backup` has found damaged, and return the damage.
 
-        `index` is the result of `_index_files` before the read.
+        `index` is the result of `index_files` before the read.
 
         Raises:
             BackupError: The backup was deleted, or a prune may have moved its data during the read.
@@ -553,7 +582,7 @@ class Bucket:
             items = self.listing(backup.vm).items
             if all(item.made != backup.made for item in items):
                 raise BackupError(f"backup {backup.made} of {backup.name} has been deleted")
-            if not index <= self._index_files():
+            if not index <= index_files(self.name):
                 raise BackupError(f"{self.name} was pruned while {backup.name} was read. Try again")
             self._record_image(backup.vm, error.ref, error.reason)
             users = (x.made for x in items if any(y.ref == error.ref for y in self._layers(x)))
@@ -612,8 +641,12 @@ class Bucket:
         return wait_for_lock(partial(self._staging.scrub_lock, vm))
 
     def _run_check(self, *options: str) -> str:
-        """Run `restic check` without a lock, and return its error message or ""."""
+        """Run `restic check` without a lock, and return its error message or "".
+
+        The cache is emptied first, so that it cannot hide from later reads what the check finds.
+        """
         try:
+            discard_cache(self.name)
             run_restic(self.name, "check", "--no-lock", *options)
         except Stalled:
             raise  # Otherwise the caller would read each backup, and wait as long for each.
@@ -712,17 +745,38 @@ class Bucket:
         Raises:
             DamagedBackup: The new backup is damaged.
         """
-        before = [x for x in self.earlier_items(backup.vm) if x.made != backup.made][-1:]
-        if self._shares_listing:
-            if not any(map(self._is_damaged, before)):
-                return
-            self.listing(backup.vm)
-        self.assert_undamaged(backup)
-        if any(map(self._is_damaged, before)) and (found := self._verify(backup)):
-            advice = f"Repair the repository {self.name}: see `restic check --read-data`"
-            raise DamagedBackup(backup.name, found, advice)
+        if self._shares_listing and not self._follows_damage(backup):
+            return
+        self.listing(backup.vm)
+        self._assert_undamaged(backup)
+        if self._follows_damage(backup):
+            self._read_back_own_data(backup)
 
-    def assert_undamaged(self, backup: Backup) -> None:
+    def confirm_new_backup(self, backup: Backup) -> None:
+        """Check a backup that was added in `shared_listing`, after the end of that block.
+
+        While the repository has any damage, the data that the backup has added is read back. restic
+        shares data between VMs, so a clone can inherit the damage of its source's backups.
+
+        Raises:
+            DamagedBackup: The new backup is damaged.
+        """
+        self._assert_undamaged(backup)
+        if self._is_suspect and not self._follows_damage(backup):
+            self._read_back_own_data(backup)
+
+    def _follows_damage(self, backup: Backup) -> bool:
+        """Return whether the predecessor of a new backup is damaged."""
+        before = [x for x in self.cached_items(backup.vm) if x.made != backup.made]
+        return any(map(self._is_damaged, before[-1:]))
+
+    def _read_back_own_data(self, backup: Backup) -> None:
+        """Raise DamagedBackup if a new backup's description or own images are unreadable."""
+        bases = {x.ref.key: "" for x in self._layers(backup) if x.ref.made != backup.made}
+        if found := self._verify(backup, reasons=bases):
+            raise DamagedBackup(backup.name, found, f"{self.name} is damaged. {REPAIR_ADVICE}")
+
+    def _assert_undamaged(self, backup: Backup) -> None:
         """Raise DamagedBackup if the last listing shows a missing or damaged image of a new backup."""
         if found := group_damage((backup.made, damage) for damage in self._damage_of(backup)):
             raise DamagedBackup(backup.name, found, "Run the backup again")
@@ -757,10 +811,14 @@ class Bucket:
     def find_bases(self, last: Item, disks: Sequence[Disk]) -> tuple[dict[str, Base], list[Damage]]:
         """Return the latest image of each of `disks` by UUID, and the damage that affects them.
 
-        `last` is the VM's last backup in the last listing. A damaged backup provides no images.
+        `last` is the VM's last backup in the last listing. A damaged backup provides no images,
+        and neither does one for which the run's check has not found all objects.
         """
         if damage := [x for x in self.damage(last.vm) if last.made in x.affected]:
             return {}, damage
+        ids = {layer.id for layer in self._layers(last)}
+        if not (self._objects.is_complete and ids.isdisjoint(self._objects.damaged)):
+            return {}, []
         chains = self.chains(last)
         known = ((disk, chains[disk.vdi]) for disk in disks if disk.vdi in chains)
         return {x.vdi: Base(chain[0].ref, can_extend(chain, x)) for x, chain in known}, []
@@ -856,7 +914,7 @@ class Bucket:
         snapshot = self._snapshots[backup.vm, backup.made]
         chains = self.chains(backup)
         with wait_for_lock(self._staging.snapshots_lock), self.staging_store() as staged:
-            record = partial(self._report_image, self._index_files() if chains else set())
+            record = partial(self._report_image, index_files(self.name) if chains else set())
             store = _RemoteStore(staged.directory, self.name, chains, record)
             if found := self._fetch(backup, store):
                 self._record_damage(backup, found)

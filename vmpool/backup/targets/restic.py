@@ -31,6 +31,7 @@ from shared.process.programs import die_with_parent, set_private_hostname
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
+from vmpool.client.errors import wrap_os_error
 
 T = TypeVar("T")
 
@@ -78,6 +79,7 @@ _DAMAGE: Final = re.compile(
     r'|(?<!"): unexpected EOF',
     re.IGNORECASE,
 )
+_REPOSITORY_ID: Final = re.compile(r'"id": *"([0-9a-f]{64})"')
 _STATUS: Final = re.compile(r'^\{"message_type":"status"')
 
 
@@ -122,12 +124,20 @@ def copy_store(store: Store, repository: str) -> None:
     """Copy a whole store to a restic repository, except for its lock files and drafts.
 
     Raises:
-        BackupError: restic is not installed, or has failed.
+        BackupError: restic is not installed or has failed, or the repository lacks an object.
     """
     # `restic forget` counts the copies by host name and path, which two stores can have in common.
     host = ("--host", f"vmpool-{store.identity}")
     # The names of lock files and temporary files begin with a dot.
     add_snapshot(repository, store.directory, *host, "--exclude", ".*", "--exclude", "*.part")
+    try:
+        # restic has skipped all data that its index lists, even if the data is lost.
+        run_restic(repository, "check", "--no-lock")
+    except ResticFailed as error:
+        raise BackupError(
+            f"the copy may be incomplete: {str(error)[: 2 * REASON_CHARACTERS_MAX]}. If objects are"
+            " lost, run `restic rebuild-index`, and `restic forget` for the damaged copies"
+        ) from error
 
 
 def add_snapshot(repository: str, directory: Path, *options: str) -> None:
@@ -137,6 +147,28 @@ def add_snapshot(repository: str, directory: Path, *options: str) -> None:
         BackupError: restic is not installed, or has failed.
     """
     run_restic(repository, "backup", *options, ".", directory=directory)
+
+
+def discard_cache(repository: str) -> None:
+    """Empty a repository's cache, so that restic then reads the same objects as a new machine.
+
+    The cache has copies of the index, the snapshots and the trees, which hide damage to the
+    originals. A running restic process downloads a deleted file again, but needs the directories.
+
+    Raises:
+        OperationError: The repository is unreadable, or a file cannot be deleted.
+    """
+    found = _REPOSITORY_ID.search(run_restic(repository, "cat", "config", "--no-lock"))
+    if found is None:
+        raise BackupError(f"the configuration of {repository} has no valid ID")
+    with wrap_os_error(f"restic's cache of {repository} cannot be emptied"):
+        for file in (_cache_directory() / found[1]).glob(f"*/*/{'[0-9a-f]' * 64}"):
+            file.unlink(missing_ok=True)
+
+
+def index_files(repository: str) -> set[str]:
+    """Return the IDs of restic's index files. A backup adds some, and a prune replaces them."""
+    return {*run_restic(repository, "list", "index", "--no-lock").split()}
 
 
 def is_transient(stderr: str) -> bool:
@@ -362,6 +394,11 @@ class ResticProcess:
         descriptor = self._errors.fileno()
         start = max(0, os.fstat(descriptor).st_size - WARNING_BYTES_MAX)
         return _join_messages(os.pread(descriptor, WARNING_BYTES_MAX, start))
+
+    def messages(self) -> Iterator[str]:
+        """Yield the message in each line of the standard error of a process that has exited."""
+        self._errors.seek(0)
+        return (_join_messages(line) for line in self._errors)
 
     @contextmanager
     def supervised(self, check: Callable[[], None] | None) -> Iterator[None]:

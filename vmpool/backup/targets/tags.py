@@ -40,6 +40,7 @@ class ResticSnapshot(Struct, frozen=True):
 
     id: str
     tags: tuple[str, ...] | None = None
+    tree: str = ""
 
     @property
     def tag_values(self) -> dict[str, str]:

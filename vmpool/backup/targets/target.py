@@ -89,6 +89,10 @@ class BackupTarget(Protocol):
         """
         ...
 
+    def discard_cache(self, vm: str) -> None:
+        """Make the next reads of a VM's backups come from the storage, as on a new machine."""
+        ...
+
     def pin(self, item: Item, *, is_pinned: bool) -> None:
         """Pin a backup, which protects it from deletion, or unpin it."""
         ...
