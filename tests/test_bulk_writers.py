@@ -32,6 +32,7 @@ EXEMPT: Final = {
     f"{AGENT}simulated/storage.py": "simulates storage",
     f"{AGENT}storage/ceph_vtpms.py": "writes a TPM's state to a small image of fixed size",
     f"{AGENT}storage/lvm/images.py": "writes to a thick volume, which owns its space",
+    "vmpool/backup/targets/schedule_secrets.py": "writes only a password to restic",
     "vmpool/cli/disks/contents.py": "exports to a file that the user names",
     "vmpool/cli/disks/ova.py": "exports to a file that the user names",
     "vmpool/cli/vm/vm_export.py": "exports to a file that the user names",

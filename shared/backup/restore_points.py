@@ -40,6 +40,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         stored: The bytes that its own images occupy in the target; 0 if unknown.
         quiescence: Whether the guest's file systems were quiesced, or why not.
         foreign: Whether another pool or schedule owns it, so that this schedule only reads it.
+        deleting: Whether the pool has begun to delete it, so that its absence raises no alert.
     """
 
     made: str
@@ -52,6 +53,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     stored: Annotated[int, Meta(ge=0)] = 0
     quiescence: Quiescence = Quiescence.UNKNOWN
     foreign: bool = False
+    deleting: bool = False
 
     @property
     def moment(self) -> datetime:

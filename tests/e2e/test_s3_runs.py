@@ -2,6 +2,7 @@
 
 import shutil
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -61,9 +62,9 @@ class Runs:
     def delete_elsewhere(self, vm: str, *, tells_pool: bool) -> None:
         """Delete a VM's backups as another process would."""
         other = Bucket(self.worker.target.name, self.log.with_name("other"))
-        other.remove(backups := other.backups(vm))
-        if tells_pool:
-            self._records(other).update(vm, deleted=[x.made for x in backups])
+        items = other.listing(vm).items
+        with self._records(other).deleting(items, vm) if tells_pool else nullcontext():
+            other.remove(items)
 
     def _records(self, target: Any) -> PoolRecords:
         return PoolRecords(self.worker.client, target, SCHEDULE)

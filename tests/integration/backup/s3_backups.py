@@ -3,8 +3,10 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Final
 
+import pytest
 from msgspec.structs import replace
 
 from host_agent.core.images.blocks import BLOCK_BYTES
@@ -13,6 +15,7 @@ from vmpool.backup.store.checksums import write_manifest
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.ownership import Owner
+from vmpool.backup.targets import restic
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.image_chains import ImageRef
 from vmpool.client.transfers import Sink
@@ -145,3 +148,12 @@ class VmOnS3:
 def send_clusters(image: bytes, sink: Sink) -> None:
     for start in range(0, len(image), BLOCK_BYTES):
         sink.write(image[start : start + BLOCK_BYTES])
+
+
+def stand_in_for_restic(directory: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> None:
+    """Replace some of restic's commands by shell scripts."""
+    cases = "".join(f"{command}) {script};;\n" for command, script in scripts.items())
+    program = directory / "stand-in"
+    program.write_text(f'#!/bin/sh\ncase $1 in\n{cases}*) exec restic "$@";;\nesac\n')
+    program.chmod(0o755)
+    monkeypatch.setattr(restic, "RESTIC", str(program))

@@ -408,7 +408,7 @@ def test_a_restic_repository_is_pinned_scrubbed_and_listed_despite_damage(
     assert "check" in whole.error
     assert [(x.error, len(x.damage)) for x in results] == [("", 1), ("", 0)]
     send(db, 2)
-    with pytest.raises(DamagedBackup, match="Repair"):
+    with pytest.raises(DamagedBackup, match="rebuild-index"):
         bucket.verify_new_backup(db.history[-1][0])
 
     (snapshot,) = (path for path in of_web if path.parent.name == "snapshots")

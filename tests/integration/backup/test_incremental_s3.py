@@ -20,7 +20,7 @@ import pytest
 from msgspec import structs
 
 from host_agent.core.images.blocks import BLOCK_BYTES
-from tests.integration.backup.s3_backups import VM, VmOnS3, send_clusters
+from tests.integration.backup.s3_backups import VM, VmOnS3, send_clusters, stand_in_for_restic
 from tests.support.backup_store import SIZE, BackedUpVm, blocks_of, export_qcow2
 from tests.support.pool import until
 from tests.support.s3 import PASSWORD, create_repository
@@ -125,15 +125,6 @@ def test_a_chain_is_served_with_and_without_fuse(
     assert served_blocks(vm, last, tmp_path / "raw") == vm.expected_blocks(last)
     assert vm.wrong_blocks_after_force(last) == set()
     assert not [path for path in vm.bucket.directory.iterdir() if path.is_dir()]
-
-
-def stand_in_for_restic(directory: Path, monkeypatch: pytest.MonkeyPatch, **scripts: str) -> None:
-    """Replace some of restic's commands by shell scripts."""
-    cases = "".join(f"{command}) {script};;\n" for command, script in scripts.items())
-    program = directory / "stand-in"
-    program.write_text(f'#!/bin/sh\ncase $1 in\n{cases}*) exec restic "$@";;\nesac\n')
-    program.chmod(0o755)
-    monkeypatch.setattr(restic, "RESTIC", str(program))
 
 
 @pytest.mark.nightly

@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 
 from shared.settings.definitions import SCRUB_RATE
-from tests.integration.backup.s3_backups import DAYS, VM, VmOnS3, made
+from tests.integration.backup.s3_backups import DAYS, VM, VmOnS3, made, stand_in_for_restic
 from tests.support.backup_store import BackedUpVm
 from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.errors import BackupError
@@ -22,6 +22,7 @@ from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import DamagedBackup
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
+from vmpool.backup.targets import restic
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import copy_store, run_restic
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -98,6 +99,7 @@ def test_a_run_does_not_base_a_backup_on_a_lost_pack(vm: VmOnS3) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.timeout(900)  # restic 0.14 retries each download of a lost object.
 @pytest.mark.parametrize("fault", [Path.unlink, truncate, flip])
 @pytest.mark.parametrize("kind", ["data", "trees", "index", "snapshots"])
 def test_the_backup_after_any_damage_to_an_object_restores_on_a_new_machine(
@@ -136,6 +138,23 @@ def test_a_lost_pack_does_not_end_the_chains_of_other_vms(vm: VmOnS3) -> None:
     backup, _ = run(other, {6: 6})
     assert (len(vm.bucket.chains(backup)["disk"]), damaged(other)) == (2, set())
     assert damaged(vm)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(
+    ("script", "message"),
+    [
+        ("echo 502 Bad Gateway >&2; exit 1", "502"),
+        (f"echo pack {'0' * 64}: does not exist >&2; exec sleep 600", "restic rebuild-index"),
+    ],
+)
+def test_a_run_fails_if_its_check_is_incomplete(
+    vm: VmOnS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str, message: str
+) -> None:
+    monkeypatch.setattr(restic, "STALL_TIMEOUT_S", 5.0)
+    stand_in_for_restic(tmp_path, monkeypatch, check=script)
+    with pytest.raises(BackupError, match=message):
+        run(vm, FIRST)
 
 
 @pytest.mark.parametrize("kind", ["snapshots", pytest.param("index", marks=pytest.mark.nightly)])

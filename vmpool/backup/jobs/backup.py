@@ -7,7 +7,7 @@ objects of a partial restore.
 
 import os
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -305,14 +305,15 @@ class BackupWorker:
         retention, owner = retention_of(schedule), self._records.owner
         listing = list_with_owners(self.target).owned_by(owner)
         expired = expired_backups(self.target, listing, retention, trusts_clock=True)
-        expired = deletable_backups(self.target, listing, expired)
+        expired = deletable_backups(self.target, listing, self._records.without_pinned(expired))
         self._records.report_unreadable()
         if api(self.client).pool.get_retention_hold(api(self.client).pool.get_all()[0]):
             return
         problems: list[Problem] = []
         postponed = set[str]()
         try:
-            with wrap_os_error(self.target.name):
+            marked = self._records.deleting(expired) if expired else nullcontext()
+            with marked, wrap_os_error(self.target.name):
                 self.target.remove(expired, owner)
         except TargetBusy:
             postponed = {item.vm for item in expired}
@@ -330,8 +331,6 @@ class BackupWorker:
             )
             problems.append(Problem(text=text))
         report_prune(self.client, problems, self.schedule)
-        if expired:
-            self._records.update()
 
     def _restore(self, job: BackupTargetJob) -> str:
         """Restore the job's backup as a new VM, and return its reference as an XML-RPC value.
@@ -430,6 +429,8 @@ class BackupWorker:
             self.target.listing(job.vms), job.vms, job.restore_point, self.target.name
         )
         retry_while_busy(partial(self.target.pin, item, is_pinned=job.action == "pin"))
+        if job.action == "unpin":
+            self._records.unpin(item)
         self._update_records(job.vms)
         return ""
 
@@ -452,12 +453,11 @@ class BackupWorker:
                 f" they may belong to another pool or schedule. {TAKEOVER_ADVICE}"
             )
         try:
-            retry_while_busy(partial(self.target.remove, items, owner))
+            with self._records.deleting(items, job.vms):
+                retry_while_busy(partial(self.target.remove, items, owner))
         except IncompletePrune as error:
             if vm_problems := [problem for problem in error.problems if problem.vm == job.vms]:
                 raise IncompletePrune(vm_problems) from error
-        finally:
-            self._records.update(job.vms, deleted=names)
         return ""
 
     def _take_over(self, _job: BackupTargetJob) -> str:

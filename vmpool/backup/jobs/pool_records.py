@@ -4,12 +4,17 @@ Several processes update the records concurrently, each from its own listing. An
 repeated, up to UPDATES_MAX times, until the records match a listing that was read after them. An
 outdated listing thus cannot hide a new backup.
 
+A backup that disappears raises an alert, unless the pool has deleted it (ADR 143). A job therefore
+marks a backup in the record before it deletes the backup. Other jobs see that mark, and so does the
+next leader. A pin likewise stays in the record until the pool unpins the backup.
+
 On S3, each listing reads the whole repository. A run therefore only adds each new backup to its
 record, and updates all records at its end.
 """
 
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
@@ -79,13 +84,12 @@ class PoolRecords:
         found = api(self.client).VM_backup.get_all_records_where(f'field "{field}" = "{value}"')
         return {x["VM_uuid"]: x for x in found.values() if x["schedule"] == self.schedule}
 
-    def update(self, vm: str = "*", deleted: Collection[str] = ()) -> None:
+    def update(self, vm: str = "*") -> None:
         """Update the records of all VMs, or of one VM by UUID, from the target's listing.
 
-        `deleted` names backups that were just deleted on purpose, so that their absence raises no
-        alert. Alerts are raised for new and cleared damage, for newest backups that have
-        disappeared, and for skipped entries. If the pool rejects the record of a VM, that raises an
-        alert instead of an error.
+        Alerts are raised for new and cleared damage, for backups and pins that have disappeared, and
+        for skipped entries. If the pool rejects the record of a VM, that raises an alert instead of
+        an error.
 
         Raises:
             ClientError: The target is unreadable as a whole, or the pool is unreachable.
@@ -100,7 +104,7 @@ class PoolRecords:
                 record, vm_items = known.get(uuid, _EMPTY_RECORD), groups.get(uuid, [])
                 try:
                     vm_listing = Listing(tuple(vm_items), listing.strays)
-                    is_changed |= self._update_vm(uuid, record, vm_listing, deleted, owner)
+                    is_changed |= self._update_vm(uuid, record, vm_listing, owner)
                 except ApiError as api_error:
                     if is_leader_unavailable(api_error):
                         raise
@@ -109,6 +113,37 @@ class PoolRecords:
             report_problems(self.client, problems)
             if not is_changed:
                 return
+
+    @contextmanager
+    def deleting(self, items: Sequence[Item], vm: str = "*") -> Iterator[None]:
+        """Mark backups while the block deletes them, and then update the records of `vm`."""
+        self._set_flags(items, deleting=True)
+        try:
+            yield
+        finally:
+            self.update(vm)
+            self._set_flags(items, deleting=False)
+
+    def unpin(self, item: Item) -> None:
+        """Remove the pin of a backup from the pool's record."""
+        self._set_flags([item], pinned=False)
+
+    def without_pinned(self, items: Sequence[Item]) -> list[Item]:
+        """Return the items that are not pinned in the pool's records."""
+        points = ((vm, x) for vm, record in self.fetch().items() for x in restore_points_of(record))
+        pinned = {(vm, point.made) for vm, point in points if point.pinned}
+        return [item for item in items if (item.vm, item.made) not in pinned]
+
+    def _set_flags(self, items: Sequence[Item], **flags: bool) -> None:
+        """Set fields of the `RestorePoint` of each item that the pool's records contain."""
+        for vm, vm_items in Listing(tuple(items)).by_vm().items():
+            record, names = self.fetch(vm).get(vm, _EMPTY_RECORD), {x.made for x in vm_items}
+            points = (x for x in restore_points_of(record) if x.made in names)
+            details = record["details"] | {x.made: replace(x, **flags).details for x in points}
+            if details != record["details"]:
+                api(self.client).VM_backup.introduce(
+                    vm, record["name_label"], record["backups"], self.schedule, details
+                )
 
     def _report_foreign(self, count: int, known: Iterable[VmBackupRecord]) -> None:
         """Raise an alert about `count` backups of other owners, unless the pool knows any."""
@@ -149,19 +184,12 @@ class PoolRecords:
         except ApiError:
             self.update(backup.vm)  # This raises an alert if the pool rejects the record.
 
-    def _update_vm(
-        self,
-        vm: str,
-        record: VmBackupRecord,
-        listing: Listing,
-        deleted: Collection[str],
-        owner: Owner,
-    ) -> bool:
+    def _update_vm(self, vm: str, record: VmBackupRecord, listing: Listing, owner: Owner) -> bool:
         """Update the VM_backup `record` of the VM with this UUID, and return whether it changed.
 
-        Alerts are raised for new damage, for cleared damage, and if the newest backups have
-        disappeared. `listing` contains this VM's backups, and `deleted` names the backups that were
-        deleted on purpose.
+        Alerts are raised for new damage, for cleared damage, and for backups and pins that have
+        disappeared. `listing` contains this VM's backups. If another job has changed the record since
+        it was fetched, nothing is done, and the result is True.
         """
         name = vm_name_of(listing.items) or record["name_label"]
         damage = self.target.damage(vm) if listing.items else []
@@ -174,21 +202,21 @@ class PoolRecords:
         old = restore_points_of(record)
         points = _complete_points(points, listing.items, old, owner)
         states = {item.made: _boot_state(item) for item in listing.items}
-        missing = [
-            x for x in old if x.made not in deleted and (not points or x.order > points[-1].order)
-        ]
-        # The owner of a foreign backup may delete it at any time.
-        if missing := [x for x in missing if x.made not in states and not x.foreign]:
-            points += self._handle_missing(vm, name, missing, listing.strays)
+        missing = [x for x in old if x.made not in states and not _may_disappear(x, old)]
+        points += _hidden_points(vm, missing, listing.strays)
         states = {
             point.made: states.get(point.made, BackupState.UNTESTED.value) for point in points
         }
         details = {point.made: point.details for point in points}
-        if (states, details) == (record["backups"], record["details"]) and name == record[
-            "name_label"
-        ]:
+        is_current = (states, details) == _content(record) and name == record["name_label"]
+        pinned = {point.made for point in points if point.pinned}
+        unpinned = [x.made for x in listing.items if x.made in pinned and not x.is_pinned]
+        if is_current and not unpinned:
             return False
+        if _content(self.fetch(vm).get(vm, _EMPTY_RECORD)) != _content(record):
+            return True
         # Alerts come first: after a crash they are repeated, but not lost.
+        self._report_losses(vm, name or vm, missing, unpinned)
         newly_damaged = {x.made for x in points if x.damage} - {x.made for x in old if x.damage}
         if found := [each for each in damage if not newly_damaged.isdisjoint(each.affected)]:
             report_damage(self.client, vm, name or vm, found)
@@ -198,7 +226,26 @@ class PoolRecords:
         if any(x.damage for x in old) and not any(x.damage for x in points):
             self._report_cleared(vm, name or vm)
         api(self.client).VM_backup.introduce(vm, name, states, self.schedule, details)
-        return True
+        return not is_current
+
+    def _report_losses(
+        self, vm: str, name: str, missing: Sequence[RestorePoint], unpinned: Sequence[str]
+    ) -> None:
+        """Raise alerts for a VM's `missing` backups, and for the backups that have lost their pin."""
+        texts = []
+        if missing:
+            names = abbreviate(f"{x.made} (pinned)" if x.pinned else x.made for x in missing)
+            texts.append(
+                f"backups of {name} have disappeared from {self.target.name}, although the pool has"
+                f" not deleted them: {names}. Check the storage, and who else deletes from it"
+            )
+        if unpinned:
+            texts.append(
+                f"backups of {name} have lost their pin in {self.target.name}:"
+                f" {abbreviate(unpinned)}. The pool still keeps them. Run `vmpool backup pin` or"
+                " `vmpool backup unpin` for each"
+            )
+        report_problems(self.client, (Problem(text=text, vm=vm) for text in texts))
 
     def _report_cleared(self, vm: str, name: str) -> None:
         """Raise a VM_BACKUP_DAMAGE_CLEARED alert for the VM with this UUID and name.
@@ -225,28 +272,41 @@ class PoolRecords:
                 alerts.append(_Alert(text, vm))
         _report_daily(self.client, catalog.VM_BACKUP_DAMAGED, alerts)
 
-    def _handle_missing(
-        self, vm: str, name: str, missing: list[RestorePoint], strays: Iterable[Problem]
-    ) -> list[RestorePoint]:
-        """Return the restore points to retain for backups that the target no longer lists.
 
-        `missing` are the VM's newest backups according to the pool, and `strays` the entries that
-        the listing has skipped. If a skipped entry may hide the backups, they are returned as
-        damaged, so that a restore does not fall back to an older backup. Otherwise they were
-        deleted outside the pool: an alert is raised, and the result is empty.
-        """
-        if stray := next((x for x in strays if x.may_hide_backup and x.vm in {"", vm}), None):
-            reason = stray.text[:DAMAGE_CHARACTERS_MAX]
-            return [replace(point, damage=reason, unreadable=True) for point in missing]
-        text = f"the newest backup of {name}, {missing[-1].made}, has disappeared from {self.target.name}"
-        report_problems(self.client, [Problem(text=text, vm=vm)])
-        return []
+def _content(record: VmBackupRecord) -> tuple[object, object]:
+    return record["backups"], record["details"]
+
+
+def _may_disappear(point: RestorePoint, known: Sequence[RestorePoint]) -> bool:
+    """Return whether the absence of one of a VM's `known` restore points is expected.
+
+    The retention of another pool deletes foreign backups, but neither pinned ones nor the newest.
+    """
+    if point.foreign:
+        return not point.pinned and any(x.foreign and x.order > point.order for x in known)
+    return point.deleting
+
+
+def _hidden_points(
+    vm: str, missing: Iterable[RestorePoint], strays: Iterable[Problem]
+) -> list[RestorePoint]:
+    """Return the restore points to retain for a VM's backups that the target no longer lists.
+
+    `strays` are the entries that the listing has skipped. If such an entry may hide the backups,
+    they are returned as damaged, so that a restore does not fall back to an older backup.
+    """
+    if stray := next((x for x in strays if x.may_hide_backup and x.vm in {"", vm}), None):
+        reason = stray.text[:DAMAGE_CHARACTERS_MAX]
+        return [replace(point, damage=reason, unreadable=True) for point in missing]
+    return []
 
 
 def _complete_points(
     points: Sequence[RestorePoint], items: Sequence[Item], old: Sequence[RestorePoint], owner: Owner
 ) -> list[RestorePoint]:
-    """Return the restore points of one VM's `items` with `foreign` set, the oldest first.
+    """Return the restore points of one VM's `items` with all flags set, the oldest first.
+
+    The pins of the owner's backups and the deletion marks are kept from `old`.
 
     The timestamp of an item with an unknown position does not order it, because the clock may have
     been set back. Such an item keeps its position in `old`, the pool's record. If it is not there,
@@ -257,10 +317,14 @@ def _complete_points(
     known = {point.made: point.sequence for point in old}
     # Like the number of a new backup, this exceeds those in the other schedules.
     newest = min(max([int(time.time()), *(x.sequence + 1 for x in (*points, *old))]), SEQUENCE_MAX)
+    pinned = {point.made for point in old if point.pinned} - foreign
+    deleting = {point.made for point in old if point.deleting}
     completed = (
         replace(
             x,
             foreign=x.made in foreign,
+            pinned=x.pinned or x.made in pinned,
+            deleting=x.made in deleting,
             sequence=known.get(x.made, newest) if x.made in unordered else x.sequence,
         )
         for x in points

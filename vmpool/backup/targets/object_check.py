@@ -1,4 +1,4 @@
-"""Checks that the objects of a restic repository exist, before new backups depend on them (I49).
+"""Checks that the objects of a restic repository exist, before new backups use them (ADR 143).
 
 An incremental image needs its bases. restic also skips the upload of all data that its index lists,
 so even a full image can refer to a pack that a lifecycle rule or a storage fault has removed.
@@ -28,6 +28,7 @@ from vmpool.backup.targets.restic import (
     FAILED_DOWNLOAD,
     REASON_CHARACTERS_MAX,
     ResticFailed,
+    Stalled,
     discard_cache,
     index_files,
     is_transient,
@@ -135,7 +136,7 @@ def _inspect(repository: str) -> _Findings:
     """Run `restic check` with an emptied cache, and repeat it if a prune has disturbed it.
 
     Raises:
-        ResticFailed: The check has failed without evidence of damage.
+        BackupError: The check has stalled, or has failed without evidence of damage.
     """
 
     def attempt() -> _Findings:
@@ -144,6 +145,11 @@ def _inspect(repository: str) -> _Findings:
         with open_restic(repository, "check", "--no-lock", "--with-cache") as restic:
             try:
                 restic.read_output()
+            except Stalled as error:
+                # restic 0.14 retries the download of each lost tree for about a minute.
+                if any(map(_LOST_PACK.match, restic.messages())):
+                    raise BackupError(f"{repository} has lost packs. {REPAIR_ADVICE}") from error
+                raise
             except ResticFailed:
                 if not index <= index_files(repository):
                     raise TargetBusy(f"{repository} was pruned during its check") from None

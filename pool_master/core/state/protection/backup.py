@@ -96,8 +96,8 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         dict[str, dict[str, str]],
         runtime(
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
-            " damage, unreadable, stored (bytes), quiescence and foreign (another pool or schedule"
-            " owns it); a missing key means 0, false, empty or unknown"
+            " damage, unreadable, stored (bytes), quiescence, foreign (another pool or schedule"
+            " owns it) and deleting; a missing key means 0, false, empty or unknown"
         ),
     ] = NO_ENTRIES
     scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH

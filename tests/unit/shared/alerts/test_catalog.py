@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from host_agent.shell.qemu.system_disk import SystemDisks
 from pool_master.core.alerts.resolution import HAS_ENDED, decide_resolved_alerts
-from pool_master.core.api.classes import method_table
 from pool_master.core.devices.limits import decide_limits, request_limits
 from pool_master.core.ha.bindings import decide_unbound
 from pool_master.core.ha.fence_devices import (
@@ -89,6 +88,7 @@ from shared.xenapi.refs import VdiRef, VmRef, derive
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support import load
 from tests.support.controllers import active_alerts, context_of, run_until_stable
+from tests.support.example_client import client_of
 from tests.support.facts import (
     GIB,
     HOST,
@@ -141,7 +141,6 @@ from vmpool.backup.store.damage import report_damage
 from vmpool.cli.vm.actions import storage_errors
 from vmpool.client.alerts import AlertingBatch, alert_schedule_failure, create_alert, resolve_alert
 from vmpool.client.errors import OperationError
-from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
 from vmpool.machine.log_store import monitor
 from vmpool.machine.log_store.resync import RepairError
@@ -167,24 +166,6 @@ def scenario(*types: AlertType) -> Callable[[Scenario], Scenario]:
         return function
 
     return register
-
-
-class ExampleClient:
-    """The part of `PoolClient` that calls an example's API methods."""
-
-    def __init__(self, example: Example) -> None:
-        self._example = example
-
-    def call(self, method: str, *arguments: Any) -> Any:
-        if method == "host.get_servertime":
-            return f"{now(self._example):%Y%m%dT%H:%M:%SZ}"
-        if method_table()[method][1].evaluate is None:
-            return call(self._example, method, *arguments)
-        return self._example.answer(method, *arguments)
-
-
-def client_of(example: Example) -> PoolClient:
-    return cast("PoolClient", ExampleClient(example))
 
 
 def now(example: Example) -> datetime:

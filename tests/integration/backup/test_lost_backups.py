@@ -1,0 +1,146 @@
+"""A backup or a pin that disappears from a store raises an alert, unless the pool has removed it."""
+
+import shutil
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+import pytest
+from msgspec import structs
+
+from shared.backup.restore_points import RestorePoint, restore_points_of
+from shared.xenapi.jobs import BackupTargetJob
+from tests.sim.sites_client import target_of
+from tests.support.backup_store import BackedUpVm
+from tests.support.example_client import client_of
+from tests.support.facts import POOL, VM_UUID, a_pool, vm_created
+from tests.support.spec import given
+from vmpool.backup.jobs.backup import BackupWorker
+from vmpool.backup.jobs.pool_records import PoolRecords
+from vmpool.backup.store.directory import Store
+from vmpool.backup.store.listing import Item, Listing
+from vmpool.backup.store.ownership import Owner
+
+pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="needs qemu-img")
+KEEP_ONE: Final = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A schedule whose store has three full backups of one VM."""
+
+    records: PoolRecords
+    vm: BackedUpVm
+    items: tuple[Item, ...]
+
+    @property
+    def worker(self) -> BackupWorker:
+        return BackupWorker(target_of("pool"), self.records.client, self.vm.store)
+
+    def execute(self, action: str, item: Item) -> None:
+        job = BackupTargetJob(id="", name="", lane="", action=action, vms=item.vm)
+        self.worker.execute(structs.replace(job, restore_point=item.made))
+
+    def points(self) -> list[RestorePoint]:
+        return restore_points_of(self.records.fetch()[self.vm.uuid])
+
+    def alerts(self, text: str = "") -> list[str]:
+        messages = self.records.client.call("message.get_all_records").values()
+        return [x["body"] for x in messages if text in x["body"]]
+
+
+def new_schedule(directory: Path, writer: Owner | None = None) -> Schedule:
+    client = client_of(given(*a_pool(1), vm_created()))
+    client.call("pool.set_backup_schedule", POOL, {"target": str(directory)})
+    (store := Store(directory)).initialize()
+    records = PoolRecords(client, store, "")
+    vm = BackedUpVm(store, VM_UUID, writer=writer or records.owner)
+    for number in range(3):
+        vm.back_up({number: 1}, full=True)
+    records.update()
+    return Schedule(records, vm, store.listing().items)
+
+
+@pytest.fixture
+def schedule(tmp_path: Path) -> Schedule:
+    return new_schedule(tmp_path)
+
+
+@pytest.mark.parametrize("index", range(3))
+def test_any_backup_that_disappears_is_named_in_an_alert(schedule: Schedule, index: int) -> None:
+    schedule.execute("pin", lost := schedule.items[index])
+    shutil.rmtree(schedule.vm.store.path(lost))
+    schedule.records.update()
+    (alert,) = schedule.alerts()
+    assert f"{lost.made} (pinned)" in alert
+    assert len(schedule.points()) == 2
+
+
+@pytest.mark.parametrize(("index", "alerts"), [(0, 0), (2, 1)])
+def test_another_pool_may_delete_its_older_backups(tmp_path: Path, index: int, alerts: int) -> None:
+    schedule = new_schedule(tmp_path, Owner("another-pool", ""))
+    schedule.vm.store.remove([schedule.items[index]])
+    schedule.records.update()
+    assert len(schedule.alerts("disappeared")) == alerts
+
+
+def test_the_deletions_of_the_pool_raise_no_alert(schedule: Schedule) -> None:
+    schedule.execute("delete", schedule.items[2])
+    schedule.worker._prune(KEEP_ONE)
+    assert ([x.made for x in schedule.points()], schedule.alerts()) == (
+        [schedule.items[1].made],
+        [],
+    )
+
+
+def test_a_job_that_runs_during_a_deletion_raises_no_alert(schedule: Schedule) -> None:
+    first, second, _ = schedule.items
+    with schedule.records.deleting([first, second]):
+        for item in (first, second):
+            schedule.vm.store.remove([item])
+            schedule.records.update()
+    assert schedule.alerts() == []
+
+
+class SlowStore(Store):
+    """A store whose next listing starts only after `meanwhile` has run."""
+
+    meanwhile: Callable[[], object]
+
+    def listing(self, vm: str = "*") -> Listing:
+        action, self.meanwhile = self.meanwhile, list
+        action()
+        return super().listing(vm)
+
+
+def test_a_job_that_has_read_the_records_before_a_deletion_raises_no_alert(
+    schedule: Schedule,
+) -> None:
+    slow = SlowStore(schedule.vm.store.directory)
+    slow.meanwhile = lambda: schedule.execute("delete", schedule.items[0])
+    replace(schedule.records, target=slow).update()
+    assert (len(schedule.points()), schedule.alerts()) == (2, [])
+
+
+def test_a_postponed_deletion_does_not_hide_a_later_loss(schedule: Schedule) -> None:
+    with schedule.records.deleting(schedule.items[:1]):
+        pass
+    shutil.rmtree(schedule.vm.store.path(schedule.items[0]))
+    schedule.records.update()
+    assert schedule.alerts("disappeared")
+
+
+def test_a_backup_that_has_lost_its_pin_is_kept_until_the_pool_unpins_it(
+    schedule: Schedule,
+) -> None:
+    schedule.execute("pin", first := schedule.items[0])
+    schedule.vm.store.pin(first, is_pinned=False)
+    schedule.records.update()
+    schedule.worker._prune(KEEP_ONE)
+    assert [x.pinned for x in schedule.points()] == [True, False]
+    assert schedule.alerts("lost their pin")
+
+    schedule.execute("unpin", first)
+    schedule.worker._prune(KEEP_ONE)
+    assert len(schedule.points()) == 1

@@ -1,0 +1,26 @@
+"""An API client for the pool of an `Example`, which needs no process."""
+
+from typing import Any, cast
+
+from pool_master.core.api.classes import method_table
+from shared.protocol.codec import datetime_from_us
+from tests.support.spec import Example
+from vmpool.client.pool_client import PoolClient
+
+
+class ExampleClient:
+    """The part of `PoolClient` that calls an example's API methods."""
+
+    def __init__(self, example: Example) -> None:
+        self._example = example
+
+    def call(self, method: str, *arguments: Any) -> Any:
+        if method == "host.get_servertime":
+            return f"{datetime_from_us(self._example.now_us):%Y%m%dT%H:%M:%SZ}"
+        if method_table()[method][1].evaluate is None:
+            return self._example.when_called(method, *arguments).then_apply()
+        return self._example.answer(method, *arguments)
+
+
+def client_of(example: Example) -> PoolClient:
+    return cast("PoolClient", ExampleClient(example))
