@@ -157,6 +157,19 @@ def test_a_run_fails_if_its_check_is_incomplete(
         run(vm, FIRST)
 
 
+@pytest.mark.nightly
+def test_a_prune_during_the_check_is_not_taken_for_damage(
+    vm: VmOnS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot = first_backup(vm)["snapshots"]
+    prune = f"rm {snapshot}; echo key does not exist >&2; exit 1"
+    stand_in_for_restic(
+        tmp_path, monkeypatch, check=f'[ -e {snapshot} ] || exec restic "$@"; {prune}'
+    )
+    monkeypatch.setattr(restic, "LOCK_RETRY_DELAY_S", 0)
+    assert run(vm, {2: 3})[1] == ""
+
+
 @pytest.mark.parametrize("kind", ["snapshots", pytest.param("index", marks=pytest.mark.nightly)])
 def test_a_scrub_does_not_verify_a_backup_from_the_cache(vm: VmOnS3, kind: str) -> None:
     flip(first_backup(vm)[kind])

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.targets.restic import WrongPassword, run_restic
-from vmpool.backup.targets.schedule_secrets import apply_secrets
+from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
 
 pytestmark = pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")
 FILE: Final = "RESTIC_PASSWORD_FILE"
@@ -25,6 +25,11 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return str(tmp_path / "repository")
 
 
+def start_job(repository: str, secrets: dict[str, str]) -> str:
+    """Prepare the environment and the repository as a job does, and return the warning."""
+    return ensure_own_key(repository, apply_secrets(secrets))
+
+
 def key_count(repository: str) -> int:
     """Open the repository with the current environment, and return its number of keys."""
     return len(run_restic(repository, "list", "keys", "--no-lock").split())
@@ -33,7 +38,7 @@ def key_count(repository: str) -> int:
 @pytest.mark.parametrize("name", [FILE, "RESTIC_PASSWORD_COMMAND", "RESTIC_REPOSITORY_FILE"])
 def test_an_inherited_variable_does_not_override_the_schedule(repository: str, name: str) -> None:
     os.environ[name] = "/bin/hostname"
-    assert apply_secrets(repository, {"RESTIC_PASSWORD": PASSWORD}, may_add_key=True) == ""
+    assert start_job(repository, {"RESTIC_PASSWORD": PASSWORD}) == ""
     assert key_count(repository) == 1
 
 
@@ -41,7 +46,7 @@ def test_a_new_repository_gets_the_password_of_the_schedule(
     repository: str, tmp_path: Path
 ) -> None:
     os.environ[FILE] = str(tmp_path / "password")
-    assert apply_secrets(f"{repository}-new", OWN, may_add_key=True) == ""
+    assert start_job(f"{repository}-new", OWN) == ""
     assert FILE not in os.environ
 
 
@@ -49,10 +54,10 @@ def test_a_repository_with_the_inherited_password_opens_with_both_afterwards(
     repository: str, tmp_path: Path
 ) -> None:
     os.environ[FILE] = str(tmp_path / "password")
-    assert "could not be added" in apply_secrets(repository, OWN, may_add_key=False)
+    assert "could not be added" in start_job(repository, {"RESTIC_PASSWORD": "two\nlines"})
     assert key_count(repository) == 1
 
-    assert "both now open" in apply_secrets(repository, OWN, may_add_key=True)
+    assert "both now open" in start_job(repository, OWN)
     assert (FILE in os.environ, key_count(repository)) == (False, 2)
     os.environ["RESTIC_PASSWORD"] = PASSWORD
     assert key_count(repository) == 2
@@ -62,13 +67,13 @@ def test_a_schedule_without_a_password_uses_the_inherited_one(
     repository: str, tmp_path: Path
 ) -> None:
     os.environ[FILE] = str(tmp_path / "password")
-    assert apply_secrets(repository, {}, may_add_key=True) == ""
+    assert start_job(repository, {}) == ""
     assert key_count(repository) == 1
 
 
 def test_a_wrong_password_is_not_added(repository: str) -> None:
     os.environ["RESTIC_PASSWORD_COMMAND"] = "echo wrong"
-    assert apply_secrets(repository, OWN, may_add_key=True) == ""
+    assert start_job(repository, OWN) == ""
     with pytest.raises(WrongPassword, match=r"backup\.env"):
         key_count(repository)
 
@@ -78,5 +83,5 @@ def test_a_session_token_is_used_only_with_its_own_access_key(
     repository: str, key: str, token: str | None
 ) -> None:
     os.environ.update(AWS_ACCESS_KEY_ID="inherited", AWS_SESSION_TOKEN="token")
-    apply_secrets(repository, {"AWS_ACCESS_KEY_ID": key}, may_add_key=True)
+    start_job(repository, {"AWS_ACCESS_KEY_ID": key})
     assert os.environ.get("AWS_SESSION_TOKEN") == token

@@ -43,8 +43,8 @@ from vmpool.backup.store.listing import Problem
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.targets.bucket import Bucket
-from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
-from vmpool.backup.targets.schedule_secrets import apply_secrets
+from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, WrongPassword, copy_store
+from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
 from vmpool.backup.targets.shares import share_and_location
 from vmpool.backup.targets.states import (
     PRUNE_DELAY_MAX,
@@ -82,24 +82,30 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
         if location.startswith("s3:"):
-            target = resolve_target(location)
-            _use_secrets(client, job, target.name)
-        else:
-            home = Path(location).parent if job.schedule else Path(location)
-            target = Store(Path(location), home=home, share=job.target if share else "")
+            worker = BackupWorker(pool, client, resolve_target(location), job.schedule)
+            return _execute_on_s3(worker, job)
+        home = Path(location).parent if job.schedule else Path(location)
+        target = Store(Path(location), home=home, share=job.target if share else "")
         return BackupWorker(pool, client, target, job.schedule).execute(job)
 
 
-def _use_secrets(client: PoolClient, job: BackupTargetJob, repository: str) -> None:
-    """Put the secrets of a job's schedule into the environment, and alert on a password mismatch.
+def _execute_on_s3(worker: "BackupWorker", job: BackupTargetJob) -> str:
+    """Execute a job with the secrets of its schedule, and return the result for its task.
 
-    A check adds no password to the repository, because the user may still discard its secrets.
+    A repository that has only the inherited password gets the schedule's too, with an alert. A check
+    accepts such a repository unchanged, because the user may still discard the new secrets.
     """
     is_check, secrets = job.action == CHECK, dict[str, str]()
     for name in (job.schedule, CHECK_SECRETS) if is_check else (job.schedule,):
-        secrets |= api(client).pool.get_backup_secrets(name, job.target)
-    if (warning := apply_secrets(repository, secrets, may_add_key=not is_check)) and not is_check:
-        report_problems(client, [Problem(text=warning)])
+        secrets |= api(worker.client).pool.get_backup_secrets(name, job.target)
+    overrides = apply_secrets(secrets)
+    if is_check and overrides:
+        with suppress(WrongPassword):
+            return worker.execute(job)
+        os.environ.update(overrides)
+    elif warning := ensure_own_key(worker.target.name, overrides):
+        report_problems(worker.client, [Problem(text=warning)])
+    return worker.execute(job)
 
 
 @dataclass(frozen=True, slots=True)

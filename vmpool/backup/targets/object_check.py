@@ -139,9 +139,13 @@ def _inspect(repository: str) -> _Findings:
         BackupError: The check has stalled, or has failed without evidence of damage.
     """
 
+    def list_metadata() -> set[str]:
+        snapshots = run_restic(repository, "list", "snapshots", "--no-lock").split()
+        return index_files(repository).union(snapshots)
+
     def attempt() -> _Findings:
         discard_cache(repository)
-        findings, index = _Findings(), index_files(repository)
+        findings, before = _Findings(), list_metadata()
         with open_restic(repository, "check", "--no-lock", "--with-cache") as restic:
             try:
                 restic.read_output()
@@ -151,7 +155,7 @@ def _inspect(repository: str) -> _Findings:
                     raise BackupError(f"{repository} has lost packs. {REPAIR_ADVICE}") from error
                 raise
             except ResticFailed:
-                if not index <= index_files(repository):
+                if not before <= list_metadata():
                     raise TargetBusy(f"{repository} was pruned during its check") from None
                 for message in restic.messages():
                     findings.add(message)

@@ -26,21 +26,28 @@ PASSWORD_OVERRIDES: Final = PASSWORD_VARIABLES[1:]
 ACCESS_KEY: Final = "AWS_ACCESS_KEY_ID"
 
 
-def apply_secrets(repository: str, secrets: Mapping[str, str], *, may_add_key: bool) -> str:
-    """Put a schedule's secrets into this process's environment, and return a warning or "".
+def apply_secrets(secrets: Mapping[str, str]) -> dict[str, str]:
+    """Put a schedule's secrets into this process's environment.
 
-    If only the inherited password opens the repository, the schedule's password is added to it.
-    If that fails, or without `may_add_key`, this process uses the inherited password.
+    Returns:
+        The inherited variables that were removed because they would override the password.
     """
     os.environ.pop("RESTIC_REPOSITORY_FILE", None)  # restic refuses it together with --repo.
     inherited_key = os.environ.get(ACCESS_KEY)
     if inherited_key and secrets.get(ACCESS_KEY, inherited_key) != inherited_key:
         os.environ.pop("AWS_SESSION_TOKEN", None)  # A token is valid only with its own key.
     os.environ.update(secrets)
-    if not (password := secrets.get(PASSWORD)):
-        return ""
-    overrides = {name: value for name in PASSWORD_OVERRIDES if (value := os.environ.pop(name, ""))}
-    if not overrides or not _rejects_password(repository, {}):
+    names = PASSWORD_OVERRIDES if secrets.get(PASSWORD) else ()
+    return {name: value for name in names if (value := os.environ.pop(name, ""))}
+
+
+def ensure_own_key(repository: str, overrides: Mapping[str, str]) -> str:
+    """Add the schedule's password to a repository that only `overrides` open.
+
+    `overrides` is the result of `apply_secrets`. If the password cannot be added, they are put back
+    into the environment. The result is a warning for the user, or "" if there was nothing to do.
+    """
+    if not (overrides and _rejects_password(repository, {})):
         return ""
     if _rejects_password(repository, overrides):
         return ""
@@ -48,14 +55,13 @@ def apply_secrets(repository: str, secrets: Mapping[str, str], *, may_add_key: b
         f"{repository} was encrypted with the password from {', '.join(overrides)} in the"
         " masters' backup.env, instead of the schedule's password."
     )
-    problem = _add_key(repository, password, overrides) if may_add_key else "it is only checked"
-    if not problem:
-        return f"{warning} The schedule's password was added, and both now open the backups"
-    os.environ.update(overrides)
-    return (
-        f"{warning} Keep a copy of that password, because the schedule's password could not be"
-        f" added: {problem}. The next job tries again"
-    )
+    if problem := _add_key(repository, os.environ[PASSWORD], overrides):
+        os.environ.update(overrides)
+        return (
+            f"{warning} Keep a copy of that password, because the schedule's password could not be"
+            f" added: {problem}. The next job tries again"
+        )
+    return f"{warning} The schedule's password was added, and both now open the backups"
 
 
 def _rejects_password(repository: str, environment: Mapping[str, str]) -> bool:
