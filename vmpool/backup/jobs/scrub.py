@@ -71,10 +71,13 @@ def _recording_error(target: BackupTarget, vm: str, found: Sequence[Damage]) -> 
     affected = {made for damage in found for made in damage.affected}
     if not affected or not affected.difference(*(x.affected for x in target.damage(vm))):
         return ""
-    return (
+    text = (
         f"the damage cannot be recorded in {target.name}, which may be full or read-only."
         " Make it writable, and scrub again"
     )
+    if isinstance(target, Bucket):
+        text += ". If its index is damaged, first run a backup, which rebuilds the index"
+    return text
 
 
 def _scrub_directory(store: Store, throttle: Callable[[int], None], vm: str) -> list[Damage]:
