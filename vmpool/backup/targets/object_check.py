@@ -1,4 +1,4 @@
-"""Checks that the objects of a restic repository exist, before new backups use them (ADR 143).
+"""Checks that the objects of a restic repository exist, before new backups use them (I49).
 
 An incremental image needs its bases. restic also skips the upload of all data that its index lists,
 so even a full image can refer to a pack that a lifecycle rule or a storage fault has removed.
