@@ -39,7 +39,7 @@ from pool_master.core.state.protection.host_replication import (
 )
 from pool_master.core.state.protection.replication import FailoverRequest, SiteReplication
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
-from pool_master.core.state.storage import MergeRetry, Pbd, Vdi
+from pool_master.core.state.storage import MergeRetry, Pbd, PendingComparison, Sr, Vdi
 from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation, ValidationState
 from pool_master.core.state.vm import PendingLimits, Vm
@@ -62,6 +62,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     ),
     MergeRetry: ("ended_at",),
     Pbd: ("scan_due", "plug_due", "access_since"),
+    PendingComparison: ("due",),
     PendingLimits: ("not_before",),
     PoolRecord: ("ha_restarts_held_until", "ha_paused_until", "conditions_settle_at"),
     RecordedCondition: ("since_us",),
@@ -228,6 +229,7 @@ class _Step:
 
 _NESTED: Final[dict[type, tuple[str, ...]]] = {
     Evacuation: ("migration_failures",),
+    Sr: ("comparison",),
     Host: ("evacuated", "reported_conditions"),
     PoolRecord: ("schedules", "forecast", "validation"),
     Vdi: ("merge_retry",),

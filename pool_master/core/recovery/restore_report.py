@@ -30,7 +30,6 @@ from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import RestoreResult, Sr, Vdi
 from shared.alerts import catalog
-from shared.xenapi.enums import Role
 from shared.xenapi.refs import PbdRef
 from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
 
@@ -40,7 +39,7 @@ _MISSING_DISKS: Final = Index[Vdi]("vdis", lambda x: x.missing and not x.is_inco
 Entry = tuple[EntryKind, str, str]
 
 
-@call(query, of="pool", role=Role.POOL_OPERATOR)
+@call(query, of="pool")
 def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
     """vmpool extension: return the state of the disks and guests after the last pool restore.
 

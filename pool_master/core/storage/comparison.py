@@ -69,9 +69,9 @@ def compare_sr(
     alerts = []
     if comparison.found_count:
         body = (
-            f"The SR {sr.name_label} has {comparison.found_count} images that the restored event "
-            "log does not know. All are kept. Run `vmpool pool restore-report` to see which ones "
-            "were adopted, and which ones are left over."
+            f"The SR {sr.name_label} has images that the restored event log does not know "
+            f"({comparison.found_count} in total). All are kept. Run `vmpool pool restore-report` "
+            "to see which ones were adopted, and which ones are left over."
         )
         identity, kind = f"{scan.identity}/found", catalog.RESTORE_FOUND_IMAGES
         alerts.append(new_alert_event(identity, kind, body, cls=MessageClass.SR, obj_uuid=sr.uuid))

@@ -1,6 +1,7 @@
 """`vmpool pool restore-report`: what a restored pool has adopted, and what needs a person."""
 
 import time
+from contextlib import suppress
 from typing import Any, Final
 
 import typer
@@ -45,21 +46,19 @@ def await_report(context: typer.Context, terminal: Terminal) -> Entries | None:
     leader has responded within LEADER_TIMEOUT_S.
     """
     terminal.print_text("Waiting for a leader, the hosts' reports and the scans of the SRs.", "dim")
-    started, entries, problem = time.monotonic(), None, ""
+    started, entries = time.monotonic(), None
     while time.monotonic() - started < (LEADER_TIMEOUT_S if entries is None else REPORT_TIMEOUT_S):
-        try:
+        with suppress(ClientError):  # `pool restore-report` shows the error if it persists.
             target = resolve_target(options_of(context), may_prompt=False)
             with open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
                 entries = client.call("pool.get_restore_report")
-        except ClientError as error:
-            problem = str(error)
         if entries is not None and all(x["kind"] != EntryKind.WAITING for x in entries):
             break
         time.sleep(POLL_INTERVAL_S)
     if entries is None:
         terminal.print_text(
-            f"There is no report yet: {problem}. Start the masters if they are not running, and then "
-            "run `vmpool pool restore-report`.",
+            "There is no report yet, because no leader has responded. Start the masters if they are "
+            "not running, and then run `vmpool pool restore-report`.",
             "yellow",
         )
     else:

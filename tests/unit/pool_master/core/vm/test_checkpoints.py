@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
+from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.storage.suspend_images import suspend_image_size
@@ -139,7 +140,8 @@ def test_the_guest_is_resumed_with_the_disks_of_the_revert_and_not_with_those_of
     told = [command.action for _, command in plan_all_commands(example.pool)]
     (action,) = [action for action in told if isinstance(action, ResumeDomain)]
     (disk,) = action.disks
-    assert (disk.device, disk.source) == ("vda", f"/srv/disks/{derive('c11', 'VDI/0')}.qcow2")
+    name = in_lineage(derive("c11", "VDI/0"), a_disk().pool.vdis[VDI])
+    assert (disk.device, disk.source) == ("vda", f"/srv/disks/{name}.qcow2")
 
 
 def test_a_snapshot_that_is_shut_down_loses_its_memory_and_its_vm_is_halted_after_a_revert() -> (

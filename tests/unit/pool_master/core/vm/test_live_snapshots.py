@@ -10,6 +10,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.storage.disks import backing_locations, layers_of
+from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
@@ -104,7 +105,7 @@ def sharing(*more: ev.Event) -> Example:
 
 
 def overlay_of(command: str, number: int = 0) -> str:
-    return f"{derive(command, f'overlay/{number}')}.qcow2"
+    return f"{in_lineage(derive(command, f'overlay/{number}'), a_disk().pool.vdis[VDI])}.qcow2"
 
 
 def test_before_a_guest_writes_to_an_overlay_the_log_has_it() -> None:

@@ -3,6 +3,7 @@
 import pytest
 
 from pool_master.core.balancing.affinity_moves import decide_moves
+from pool_master.core.recovery.restored_disks import decide_restored_disks
 from pool_master.shell.leader.reconcile_loop import CONTROLLERS
 
 
@@ -13,5 +14,6 @@ def test_a_slow_search_for_moves_delays_the_next_one(wasted_s: float, interval_s
 
 
 def test_no_other_controller_is_delayed() -> None:
-    others = (each for each in CONTROLLERS if each.decide is not decide_moves)
+    optional = (decide_moves, decide_restored_disks)
+    others = (each for each in CONTROLLERS if each.decide not in optional)
     assert all(each.interval_after(3_600) == each.every_s for each in others)
