@@ -284,7 +284,6 @@ def test_clones_and_reverts_keep_restrictions_and_grant_no_privileges(
     own = (
         "affinity",
         "other_config:preferred-hosts",
-        "other_config:balance",
         "HVM_shadow_multiplier",
     )
     assert settings_of(teams, vm) == {k: v for k, v in settings.items() if k not in own}

@@ -19,7 +19,6 @@ from pool_master.core.rules.access.protected_settings import (
     role_of_actor,
     role_of_task,
 )
-from pool_master.core.rules.access.scopes import preserve_scopes
 from pool_master.core.rules.allowed.storage_operations import vdi_operation_error
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
@@ -80,8 +79,9 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
     deleted. To keep such a disk, detach it before the revert.
 
-    The VM keeps its allowed-hosts, its VIFs if any of them is locked, the rate limits that an
-    operator has set, and the settings that the caller may not set.
+    The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
+    keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
+    settings that the caller may not set.
 
     XenAPI reference 1.4. Until all new disks are complete, only the VM's power state changes.
     """
@@ -249,11 +249,11 @@ def _revert_records(
         role: the caller's role. Settings that it may not change keep their current values, and an
             alert lists them.
     """
-    current, saved = vm.config, preserve_scopes(pool, snapshot.config, vm.config)
+    current = vm.config
     config = with_changes(
         apply_part_policies(
             Derivation.REVERT,
-            saved,
+            snapshot.config,
             pool=pool,
             identity=identity,
             name=current.name_label,

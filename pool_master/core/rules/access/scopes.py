@@ -1,9 +1,9 @@
 """Scopes, which limit a subject's role to some VMs.
 
 A scope is a list of selectors: `tag:web`, `folder:/shop` or `group:UUID`. A folder includes its
-subfolders. Only a pool-admin may move a VM into or out of a selector that is in some subject's
-scope (I32), and a revert does neither. A disk without a VM matches the selector in its
-`other_config:scope`.
+subfolders, but a tag does not include nested tags (ADR 145). Only a pool-admin may move a VM into
+or out of a selector that is in some subject's scope (I32), and a revert does neither. A disk
+without a VM matches the selector in its `other_config:scope`.
 """
 
 from collections.abc import Collection, Iterable
@@ -135,20 +135,6 @@ def _config_after(config: Any, event: ev.FieldSet | ev.MapKeySet | ev.MapKeyRemo
         return with_changes(config, **{event.field: event.value})
     value = event.value if isinstance(event, ev.MapKeySet) else ""
     return with_changes(config, other_config={**config.other_config, event.key: value})
-
-
-def preserve_scopes(pool: Pool, config: VmConfig, current: VmConfig) -> VmConfig:
-    """Return the settings to revert a VM to, with the tags and folder that grant access unchanged.
-
-    `config` holds the snapshot's settings, and `current` the VM's present settings.
-    """
-    granted = granted_selectors(pool)
-    tags = [tag for tag in config.tags if WITH_TAG + tag not in granted or tag in current.tags]
-    tags += [tag for tag in current.tags if WITH_TAG + tag in granted and tag not in tags]
-    old, folder = (each.other_config.get(FOLDER, "") for each in (config, current))
-    if granted & ({*_folder_selectors(old)} ^ {*_folder_selectors(folder)}):
-        config = _with_folder(config, folder)
-    return with_changes(config, tags=tuple(tags))
 
 
 def create_in_scope(pool: Pool, created: ev.VmCreated, scope: tuple[str, ...]) -> list[ev.Event]:

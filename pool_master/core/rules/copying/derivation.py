@@ -20,17 +20,23 @@ from pool_master.core.state.with_changes import with_changes
 from shared.alerts import catalog
 from shared.settings.definitions import (
     ALLOWED_HOSTS,
+    BACKUP_EXPECT,
+    FILESYSTEM_FULL,
+    MAINTENANCE,
     NEEDS,
     PCI_ADDRESSES,
     PCI_GROUPS,
     PCI_REQUESTS_MAX,
     PREFERRED_HOSTS,
     READY_ADDRESS,
+    RTO,
     START_AT,
     STOP_AT,
+    VM_BALANCE,
 )
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import NULL_HOST, NULL_SR, derive
+from shared.xenapi.vm_keys import FOLDER
 
 
 class Derivation(StrEnum):
@@ -66,6 +72,10 @@ PCI_LIST: Final = f"other_config:{PCI_ADDRESSES.key}"
 PCI_GROUP_LIST: Final = f"other_config:{PCI_GROUPS.key}"
 START: Final = f"other_config:{START_AT.key}"
 STOP: Final = f"other_config:{STOP_AT.key}"
+_VM_POLICIES: Final = tuple(
+    f"other_config:{setting.key}"
+    for setting in (BACKUP_EXPECT, FILESYSTEM_FULL, MAINTENANCE, RTO, VM_BALANCE)
+)
 # The columns are the members of `Derivation`, in order. Clones follow XenAPI reference 1.2. A
 # migrated guest keeps its identity. A new generation ID shows Windows domain controllers that they
 # were rolled back. A clone gets no TPM, because a secret that two VMs share is no longer secret. A
@@ -95,19 +105,23 @@ TABLE: Final[Mapping[str, str]] = {
     "PCI_bus":                       "none  kept  own   none  none  none  none  none",
     PCI_LIST:                        "none  kept  own   none  none  none  none  none",
     PCI_GROUP_LIST:                  "kept  kept  own   here  here  none  none  none",
+    # Organization: backup schedules and scopes select VMs by these.
+    "tags":                          "kept  kept  own   kept  kept  kept  kept  kept",
+    f"other_config:{FOLDER}":        "kept  kept  own   kept  kept  kept  kept  kept",
     # Policies: automatic actions of the pool, and restrictions that users have set.
     "ha_restart_priority":           "kept  none  own   none  kept  none  none  kept",
     "ha_always_run":                 "none  none  own   none  none  none  none  none",
-    "other_config:auto_poweron":     "kept  kept  kept  none  kept  none  kept  kept",
+    "other_config:auto_poweron":     "kept  kept  own   none  kept  none  kept  kept",
     "groups":                        "none  none  own   none  here  none  none  none",
-    "order":                         "none  kept  kept  kept  kept  kept  kept  kept",
-    "start_delay":                   "none  kept  kept  kept  kept  kept  kept  kept",
-    "shutdown_delay":                "none  kept  kept  kept  kept  kept  kept  kept",
+    "order":                         "none  kept  own   kept  kept  kept  kept  kept",
+    "start_delay":                   "none  kept  own   kept  kept  kept  kept  kept",
+    "shutdown_delay":                "none  kept  own   kept  kept  kept  kept  kept",
     f"other_config:{NEEDS.key}":     "none  kept  own   kept  kept  none  kept  kept",
     START:                           "none  kept  own   none  kept  none  kept  kept",
     STOP:                            "none  kept  own   none  kept  none  kept  kept",
     "snapshot_schedule":             "none  none  own   none  here  none  none  none",
     "quiesce":                       "kept  kept  own   kept  kept  kept  kept  kept",
+    **dict.fromkeys(_VM_POLICIES,    "kept  kept  own   kept  kept  kept  kept  kept"),
     "blocked_operations":            "none  none  own   none  kept  none  kept  kept",
     "replication":                   "none  none  own   none  none  none  none  none",
     "pending_changes":               "none  none  none  none  none  none  none  none",

@@ -65,10 +65,10 @@ VALUES: Final[dict[str, Any]] = {
     "other_config:stop-at": "19:00",
     "blocked_operations": {"clean_reboot": "not now"},
     "other_config:default_template": "true",
+    "tags": ("web",),
     # Settings, which have no row.
     "VCPUs_max": 7,
     "other_config:mine": "kept",
-    "tags": ("web",),
 }
 EMPTY: Final[tuple[Any, ...]] = (None, "", NULL, False, 0, (), [], {}, NO_GENERATION_ID)
 
@@ -209,6 +209,24 @@ def is_as_said(fate: PartPolicy, part: str, old: Any, new: Any) -> bool:
 def test_every_derivation_is_covered() -> None:
     """Migration to another pool is in test_cross_pool.py, as it takes two logs."""
     assert {*WAYS} == {*Derivation} - {Derivation.MIGRATION}
+
+
+def test_a_revert_keeps_the_settings_that_organize_and_protect_the_vm() -> None:
+    keys = {
+        "folder": "/shop",
+        "auto_poweron": "true",
+        "balance": "off",
+        "backup-expect": "login:",
+        "filesystem-full-percent": "80",
+        "rto-s": "60",
+    }
+    example, snapshot = snapshotted(a_vm(frozenset({"tags"})))
+    changes = {"tags": ["prod"], "order": 2, "start_delay": 30, "shutdown_delay": 40}
+    for field, value in (changes | {"other_config": {"mac_seed": "seed", **keys}}).items():
+        example.when_called(f"VM.set_{field}", VM, value).then_apply()
+    current = example.vm().config
+    example.when_called("VM.revert", snapshot).then_apply()
+    assert example.vm().config == current
 
 
 def test_a_revert_keeps_the_power_schedule_and_restores_other_keys() -> None:
