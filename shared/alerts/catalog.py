@@ -702,6 +702,13 @@ VMSS_SNAPSHOT_FAILED: Final = _VMS.condition(
     until="the schedule takes another snapshot of the VM, is disabled, or no longer includes the "
     "VM",
 )
+VMSS_WITHOUT_VMS: Final = _VMS.condition(
+    "VMSS_WITHOUT_VMS",
+    WARNING,
+    "A [snapshot schedule](../how-to/schedules.md) was due, but has no VMs.",
+    remedy="Add VMs to the schedule, or disable it.",
+    until="the schedule has a VM, or is disabled",
+)
 VMSS_SNAPSHOT_MISSED_EVENT: Final = _VMS.notice(
     "VMSS_SNAPSHOT_MISSED_EVENT",
     WARNING,
@@ -809,6 +816,32 @@ VM_BACKUP_OVERDUE: Final = _BACKUPS.condition(
     remedy="Check whether the backup is still running, or has failed.",
     resolved_by=(VM_BACKED_UP,),
     until="no backup of the schedule is overdue",
+    link=Link.BACKUPS,
+)
+VM_BACKUP_SCHEDULE_EMPTY: Final = _BACKUPS.condition(
+    "VM_BACKUP_SCHEDULE_EMPTY",
+    WARNING,
+    "The tags and VMs that a backup schedule [selects](../how-to/back-up-vms.md#select-vms) match "
+    "no VM. `about` is the name of the schedule.",
+    remedy="Correct the schedule's selection, tag the VMs, or remove the schedule.",
+    until="the schedule covers a VM, or is removed",
+    link=Link.BACKUPS,
+)
+VM_BACKUP_UNSCHEDULED: Final = _BACKUPS.condition(
+    "VM_BACKUP_UNSCHEDULED",
+    WARNING,
+    "A VM has [lost its last backup schedule](../how-to/back-up-vms.md#select-vms), for example "
+    "with a tag. `about` is the name of that schedule.",
+    remedy="Add the VM to a schedule. Dismiss the alert if the VM needs no backups.",
+    until="that schedule, or any schedule with a time, covers the VM",
+    link=Link.BACKUPS,
+)
+VM_BACKUP_MANY_UNSCHEDULED: Final = _BACKUPS.notice(
+    "VM_BACKUP_MANY_UNSCHEDULED",
+    WARNING,
+    "Further VMs have lost their last backup schedule while 50 `VM_BACKUP_UNSCHEDULED` alerts "
+    "were active.",
+    remedy="In the web UI, check which VMs **Backups** shows as not scheduled.",
     link=Link.BACKUPS,
 )
 VM_BACKUP_TOO_SLOW: Final = _BACKUPS.condition(

@@ -1,4 +1,4 @@
-"""Bulk actions in the web UI's tables of users, replicas and jobs."""
+"""Bulk actions in the web UI's tables of VMs, users, replicas and jobs."""
 
 import shutil
 from pathlib import Path
@@ -20,6 +20,27 @@ def run_confirmed_action(page: Any, label: str) -> None:
     """Run the bulk action with this label on the selected rows, and confirm it."""
     region(page, "Selection").get_by_role("button", name=label).click()
     page.get_by_role("dialog").get_by_role("button", name=label).click()
+
+
+def test_selected_vms_that_a_filter_hides_are_not_affected(
+    page: Any, xenapi: Any, make_vm: MakeVm
+) -> None:
+    tags = {"payroll": "keep", "scratch": "trial/a", "sandbox": "/trial/b"}
+    vms = {name: make_vm(name, tags=[tag]) for name, tag in tags.items()}
+    open_view(page, "VMs")
+    for name in vms:
+        page.get_by_label(f"Select {name}").check()
+    bar = region(page, "Selected VMs")
+
+    page.get_by_role("link", name="trial 2").click()
+    bar.get_by_text("2 selected").wait_for()
+    page.get_by_role("searchbox").fill("scratch")
+    bar.get_by_text("1 selected").wait_for()
+    bar.get_by_role("button", name="Start", exact=True).click()
+
+    bar.get_by_text("Start: 1 of 1 done").wait_for()
+    started = [name for name, vm in vms.items() if xenapi.VM.get_power_state(vm) != "Halted"]
+    assert started == ["scratch"]
 
 
 def test_only_the_selected_users_are_removed(page: Any, xenapi: Any) -> None:

@@ -18,6 +18,7 @@ from pool_master.core.apply.condition_alerts import AlertKey, reported_in
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
+from pool_master.core.protection.backup.coverage import covering_schedules, has_automatic_backups
 from pool_master.core.protection.status import active_replications, destination_pool
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import ACTIVE_ALERTS, has_object, resolve
@@ -29,6 +30,7 @@ from pool_master.core.state.alert import Alert
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.host import Host, is_emulating
 from pool_master.core.state.pool import Pool, stale_key
+from pool_master.core.state.schedule import VMSS_VMS_LINK
 from pool_master.core.state.sr_access import KeyState
 from pool_master.core.state.storage import Pbd, Sr, Vdi
 from pool_master.core.state.vm import Vm
@@ -182,6 +184,11 @@ def _is_back_or_unprotected(pool: Pool, vm: Vm, _alert: Alert) -> bool:
     return vm.downtime is None and (vm.power_state in ALIVE or not is_protected)
 
 
+def _has_vms_or_is_disabled(pool: Pool, alert: Alert, _now: datetime) -> bool:
+    vmss = pool.snapshot_schedules.get(VmssRef(pool.uuids.get(("VMSS", alert.obj_uuid), "")))
+    return not (vmss and vmss.config.enabled) or bool(pool.linked_refs(VMSS_VMS_LINK, vmss.ref))
+
+
 def _has_later_snapshot(pool: Pool, alert: Alert, _now: datetime) -> bool:
     vmss = pool.snapshot_schedules.get(VmssRef(pool.uuids.get(("VMSS", alert.obj_uuid), "")))
     vm = pool.vm_of_uuid(alert.about)
@@ -227,6 +234,10 @@ def _is_backup_unscheduled(pool: Pool, alert: Alert, now: datetime) -> bool:
     vm = pool.vm_of_uuid(alert.obj_uuid)
     is_excluded = vm is not None and not is_in_backup_schedule(schedule.settings, vm)
     return is_excluded and _is_old(alert, now)
+
+
+def _is_scheduled_again(pool: Pool, vm: Vm, alert: Alert) -> bool:
+    return has_automatic_backups(pool, vm) or alert.about in covering_schedules(pool, vm)
 
 
 def _is_damage_forgotten(pool: Pool, alert: Alert, now: datetime) -> bool:
@@ -299,12 +310,15 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.VM_LIMITS_NOT_APPLIED: _of_vm(lambda _pool, vm, _: vm.pending_limits is None),
     catalog.VM_RESIZE_POSTPONED: _of_vm(lambda _pool, vm, _: not vm.pending_size),
     catalog.VMSS_SNAPSHOT_FAILED: _has_later_snapshot,
+    catalog.VMSS_WITHOUT_VMS: _has_vms_or_is_disabled,
     catalog.VM_FAILOVER_NEEDS_APPROVAL: _of_vm(_needs_no_approval),
     catalog.VM_REPLICATION_OVERDUE: _of_vm(_is_replica_current),
     catalog.SITE_REPLICAS_REFUSED: _of_sr(_accepts_replicas),
     catalog.SITE_CLOCK_SKEW: _is_site_unused,
     catalog.VM_BACKUP_FAILED: _is_backup_unscheduled,
     catalog.VM_BACKUP_OVERDUE: _is_schedule_removed,
+    catalog.VM_BACKUP_SCHEDULE_EMPTY: _is_schedule_removed,
+    catalog.VM_BACKUP_UNSCHEDULED: _of_vm(_is_scheduled_again),
     catalog.VM_BACKUP_DAMAGED: _is_damage_forgotten,
     catalog.VM_BACKUP_SCRUB_OVERDUE: _is_schedule_removed,
     catalog.VM_BACKUP_TOO_SLOW: _is_schedule_removed,

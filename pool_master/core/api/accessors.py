@@ -15,6 +15,7 @@ from pool_master.core.api.ignored_settings import with_notice
 from pool_master.core.devices.limits import with_limit_tracking
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.coverage import with_coverage_alerts
 from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
 from pool_master.core.rules.networks.migration_network import validate_migration_network
 from pool_master.core.rules.scheduling.dependencies import validate_needs
@@ -86,14 +87,16 @@ def class_model(
     """Build an API class from its explicit methods and the accessors for its fields.
 
     An explicit method replaces the accessor of the same name. Range checks, the failover plan
-    check, the tracking of rate limits and the notice about ignored settings are added where they
-    apply. `options` holds further arguments for `ClassModel`.
+    check, the tracking of rate limits, and the alerts about ignored settings and lost backup
+    schedules are added where they apply. `options` holds further arguments for `ClassModel`.
     """
     model = ClassModel(name=name, doc=doc, fields=fields, **options)
     names = {method.name for method in methods}
     implied = (method for method in _accessors(model) if method.name not in names)
     wrapped = (with_limit_tracking(name, with_plan_check(name, x)) for x in (*methods, *implied))
-    checked = (with_ranges(with_notice(model, x), fields) for x in wrapped)
+    checked = (
+        with_ranges(with_notice(model, with_coverage_alerts(name, x)), fields) for x in wrapped
+    )
     return replace(model, methods=tuple(checked))
 
 

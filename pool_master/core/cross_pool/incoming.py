@@ -50,6 +50,7 @@ from pool_master.core.migration.hand_over import (
     disks_in_ceph,
     phase_of,
 )
+from pool_master.core.protection.backup.coverage import has_automatic_backups, unscheduled_alerts
 from pool_master.core.rules.access.revocation import changed_subjects
 from pool_master.core.rules.capacity.placement import host_error, requirements_of
 from pool_master.core.rules.copying.adjustments import (
@@ -237,8 +238,7 @@ def _create_vm(
     draft = Draft(pool, context)
     ref = created_vm(context)
     draft.add(_new_incoming_vm(sent, settings, context))
-    notes = describe_changes(Derivation.MIGRATION, sent.config, settings)
-    draft.add(*import_alert(sent.uuid, settings.name_label, notes, context.command_id))
+    draft.add(*_report_lost_settings(draft.pool, sent, draft.pool.vms[ref], context))
     vifs, vif_adjustments = _create_vifs(draft.pool, ref, sent, context)
     adjustments += vif_adjustments
     draft.add(*report_adjustments(sent.uuid, settings.name_label, adjustments, context.command_id))
@@ -281,6 +281,18 @@ def _check_uuid_is_free(pool: Pool, uuid: str, host: HostRef) -> None:
         raise OperationNotAllowed(
             "the destination host has not yet removed a stale domain of the VM; try again later"
         )
+
+
+def _report_lost_settings(pool: Pool, sent: SentVm, vm: Vm, context: Context) -> list[ev.Event]:
+    """Return the alerts about the settings and schedules that the arriving VM no longer has."""
+    notes = describe_changes(Derivation.MIGRATION, sent.config, vm.config)
+    if sent.has_snapshot_schedule:
+        notes.append("Its snapshot schedule was not carried over.")
+    loses_backups = sent.has_automatic_backups and not has_automatic_backups(pool, vm)
+    return [
+        *import_alert(vm.uuid, vm.config.name_label, notes, context.command_id),
+        *unscheduled_alerts(pool, context, [(vm, None)] if loses_backups else []),
+    ]
 
 
 def _allocated_sizes(sent: SentVm, vdis: dict[int, sev.VdiCreated]) -> dict[VdiRef, int]:

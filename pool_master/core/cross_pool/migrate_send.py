@@ -125,6 +125,8 @@ class SentVm(Struct, frozen=True, kw_only=True, omit_defaults=True):
         address: the address of the source host.
         cpu_flags: the VM's last_boot_CPU_flags.
         authority: the certificate authority of the source pool's hosts.
+        has_automatic_backups: a backup schedule with a time covers the VM in the source pool.
+        has_snapshot_schedule: the VM has a snapshot schedule there, which does not migrate.
     """
 
     uuid: str
@@ -140,6 +142,8 @@ class SentVm(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_halted: bool = False
     awaits_manual_start: bool = False
     authority: HostCa = HostCa()
+    has_automatic_backups: bool = False
+    has_snapshot_schedule: bool = False
 
 
 class MigrationRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -42,6 +42,7 @@ from pool_master.core.migration.hand_over import (
     phase_of,
     roll_back_migration,
 )
+from pool_master.core.protection.backup.coverage import has_automatic_backups
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.rules.storage.disks import vbds_of_vm, vms_of_vdi
@@ -69,7 +70,7 @@ from shared.xenapi.errors import (
     VmMigrateFailed,
     XenApiError,
 )
-from shared.xenapi.refs import NULL_HOST, TaskRef, VdiRef
+from shared.xenapi.refs import NULL_HOST, TaskRef, VdiRef, is_null
 
 _STAGES: Final = {
     Phase.PREPARE: Stage.PREPARE,
@@ -192,6 +193,8 @@ def _describe_vm(
         cpu_vendor="" if host is None else host.cpu_info.get("vendor", ""),
         cpu_flags=vm.last_boot_CPU_flags,
         is_halted=arguments.is_halted,
+        has_automatic_backups=has_automatic_backups(pool, vm),
+        has_snapshot_schedule=not is_null(vm.snapshot_schedule),
     )
 
 

@@ -18,6 +18,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import assert_pool_operator, is_test_vm, set_state
+from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.derived import vms_where
@@ -35,6 +36,7 @@ from shared.limits.names import is_uuid
 from shared.xenapi.enums import Role, SnapshotPurpose, SnapshotState, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR
+from shared.xenapi.tags import matches_tags
 from shared.xenapi.vm_keys import SITE_NAME
 
 
@@ -197,13 +199,13 @@ def is_backing_up(pool: Pool, name: str) -> bool:
 
 
 def is_in_backup_schedule(schedule: BackupSchedule, vm: Vm) -> bool:
-    """Return whether the schedule selects this VM by UUID or by tag, or selects all VMs.
+    """Return whether the schedule selects this VM by UUID or by tag, or selects all VMs."""
+    return is_subject_to_backups(vm) and _selects(schedule, vm)
 
-    Templates, snapshots, control domains and test VMs are never included.
-    """
-    if vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain:
-        return False
-    return not is_test_vm(vm) and _selects(schedule, vm)
+
+def is_subject_to_backups(vm: Vm) -> bool:
+    """Return whether schedules can cover the VM: no template, snapshot, control domain or test VM."""
+    return is_guest(vm) and not is_test_vm(vm)
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
@@ -211,7 +213,7 @@ def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
     if schedule.VMs and vm.uuid in schedule.VMs.split(","):
         return True
     is_for_all = not (schedule.VMs or schedule.tags)
-    return is_for_all or not {*schedule.tags.split(",")}.isdisjoint(vm.config.tags)
+    return is_for_all or matches_tags(vm.config.tags, schedule.tags.split(","))
 
 
 def _snapshots_with_vms(pool: Pool, name: str) -> Iterator[tuple[Vm, Vm]]:

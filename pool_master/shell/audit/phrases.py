@@ -155,6 +155,9 @@ def _storage_phrase(event: StorageOperationAccepted, cause: str, vms: Sequence[s
 
 
 def _backup_phrase(event: ev.BackupJobAccepted, vms: Sequence[str]) -> Phrase:
+    if event.action is BackupAction.RUN and not event.vms:
+        # The job selects the schedule's VMs later, and there may be none.
+        return Phrase("run", "ran", f"the backup schedule {event.schedule}".rstrip())
     verb, past, template = _BACKUP_PHRASES[event.action]
     is_listed = 0 < len(vms) == len(event.vms) <= VMS_LISTED_MAX
     rest = template.format(

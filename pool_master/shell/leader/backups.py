@@ -1,4 +1,4 @@
-"""Starts scheduled backups and scrubs, and raises alerts about overdue and slow ones."""
+"""Starts scheduled backups and scrubs, and raises alerts about empty, overdue and slow ones."""
 
 from collections.abc import Callable
 from datetime import date, datetime, timedelta
@@ -6,9 +6,11 @@ from typing import Final
 
 import structlog
 
+from pool_master.core.apply.backup import settings_of
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.coverage import covers_any_vm, describe_empty_schedule
 from pool_master.core.protection.backup.schedules import (
     backup_that_resolves_alert,
     last_due,
@@ -63,6 +65,7 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                 )
                 context = _context(writer, f"backup/{name}/{due}", "Scheduled backup", now)
                 await _submit_if_due(writer, context, name, decide_scheduled_backup)
+            await _check_selection(writer, name)
             await _check_overdue_backups(writer, name, now, reported)
             await _check_run_duration(writer, name, now)
             await _run_scrub_schedule(writer, name, now)
@@ -76,6 +79,18 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                 await raise_alert(
                     writer, catalog.VM_BACKED_UP, command_id, text, about=name, priority=NOTE
                 )
+
+
+async def _check_selection(writer: Writer, name: str) -> None:
+    """Raise an alert if the schedule's tags and VMs match no VM, or resolve it.
+
+    A schedule for all VMs gets no alert in an empty pool, where no VM can lack its backup.
+    """
+    kind, schedule = catalog.VM_BACKUP_SCHEDULE_EMPTY, settings_of(writer.pool.record, name)
+    if schedule and (schedule.tags or schedule.VMs) and not covers_any_vm(writer.pool, schedule):
+        await _raise_once(writer, kind, name, f"{describe_empty_schedule(schedule)}.", occasion="")
+    else:
+        await resolve_alerts(writer, kind, lambda alert: alert.about == name)
 
 
 async def _check_overdue_backups(

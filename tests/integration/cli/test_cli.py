@@ -429,6 +429,20 @@ def test_tags_select_vms(pool: RunningPool) -> None:
     assert json_output(pool, "vm", "remove-tag", "tagged", "b")["tags"] == ["a"]
 
 
+def test_nested_tags_widen_lists_but_neither_scopes_nor_failovers(pool: RunningPool) -> None:
+    with pool.session() as xenapi:
+        uuid = "0b1f7f0e-5c1e-4d0a-9d53-3d6f1c1b7a11"
+        xenapi.VM.prepare_replica(uuid, vm_record("nested", tags=["prod/web"]), "rome", False)
+        assert [x["name"] for x in json_output(pool, "vm", "list", "--tag", "prod")] == ["nested"]
+        errors = vmpool(pool, "site", "failover", "--tag", "prod", code=1).stderr
+        assert "nested tags prod/web are not selected" in errors
+        assert "no matching replicas" in errors
+        scope = ("--role", "vm-operator", "--scope", "tag:prod")
+        errors = vmpool(pool, "user", "create", "narrow", "--external", *scope).stderr
+        assert "does not include the nested tags prod/web" in errors
+        xenapi.VM.destroy(xenapi.VM.get_by_uuid(uuid))
+
+
 def test_a_reset_needs_a_confirmation_and_reports_each_vm(pool: RunningPool) -> None:
     for name in ("hung", "off"):
         create_vm(pool, name)

@@ -11,6 +11,7 @@ import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
 import { activeAlerts, allAlerts, severityOf } from "./alert-lists";
 import { AlertActions, AlertText, groupAlerts, textOf } from "./alert-rows";
+import { query } from "../model/search";
 import { formatCount, parseTime } from "../model/view";
 
 /** Alerts with identical text, newest first. They share a row. */
@@ -97,9 +98,11 @@ export function AlertsView() {
  * A button that dismisses all alerts, including those that are not displayed. It is hidden if there
  * are fewer than two alerts, while the history is shown, and without permission.
  */
+/** Not offered during a search, because it would also dismiss the alerts that the search hides. */
 function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
+  if (query.value) return null;
   return (
     <button
       type="button"

@@ -1,6 +1,7 @@
 // Computes when backup and snapshot schedules run next. The result is only displayed; the leader decides when jobs run.
 
 import type { Vm, Vmss } from "../api/records";
+import { matchesTag } from "../model/tags";
 import { zoneOffset } from "../time";
 
 const MINUTE_MS = 60_000;
@@ -21,7 +22,7 @@ export type BackupSchedule = Record<string, string>;
 export const includesVm = ({ tags, VMs }: BackupSchedule, vm: Vm): boolean =>
   !(tags || VMs) ||
   !!VMs?.split(",").includes(vm.uuid) ||
-  vm.tags.some((tag) => tags?.split(",").includes(tag));
+  !!tags?.split(",").some((tag) => matchesTag(vm.tags, tag));
 
 /**
  * Return the next moment at which the clock in `zone` shows `minutes` after midnight plus a multiple of `periodHours`

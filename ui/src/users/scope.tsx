@@ -3,6 +3,8 @@
 import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
 import { Checkbox, Select, type Option } from "../form";
+import { matchesTag } from "../model/tags";
+import { formatNames } from "../model/view";
 import { Notice } from "../severity";
 import { lookUp } from "../untrusted";
 
@@ -53,9 +55,11 @@ export function ScopeFields({ scope }: { scope: string[] }) {
   const keptTags = scope
     .filter((selector) => selector.startsWith("tag:"))
     .map((selector) => selector.slice("tag:".length));
-  const unusedTags = [
-    ...new Set([...keptTags, kind.value === "tag" ? name.value.trim() : ""]),
-  ].filter((tag) => tag && !tags.includes(tag));
+  const scopeTags = [...new Set([...keptTags, kind.value === "tag" ? name.value.trim() : ""])];
+  const unusedTags = scopeTags.filter((tag) => tag && !tags.includes(tag));
+  const nestedTags = tags.filter(
+    (tag) => !scopeTags.includes(tag) && scopeTags.some((each) => matchesTag([tag], each)),
+  );
   return (
     <>
       {scope.map((selector) => (
@@ -101,6 +105,13 @@ export function ScopeFields({ scope }: { scope: string[] }) {
             ))}
           </datalist>
         </label>
+      )}
+      {nestedTags.length > 0 && (
+        <Notice role="status" tone="warning">
+          The scope does not include nested tags:{" "}
+          {formatNames(nestedTags.map((tag) => ({ name_label: tag })))}. To include their VMs, add
+          each of these tags.
+        </Notice>
       )}
       {unusedTags.map((tag) => (
         <Notice key={tag} role="status" tone="warning">

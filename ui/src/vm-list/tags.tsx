@@ -2,6 +2,7 @@
 
 import { computed } from "@preact/signals";
 import type { Vm } from "../api/records";
+import { levelsOf, matchesTag } from "../model/tags";
 import { formatCount, compareNames, guests, linkTo, route } from "../model/view";
 import { clip } from "../untrusted";
 
@@ -29,8 +30,7 @@ const tree = computed(() => {
 
 function add(root: Branch, tag: string, vm: Vm): void {
   let branch = root;
-  for (const name of tag.split("/", DEPTH_MAX)) {
-    if (!name) continue;
+  for (const name of levelsOf(tag).slice(0, DEPTH_MAX)) {
     let next = branch.branches.get(name);
     if (!next) {
       next = {
@@ -50,7 +50,7 @@ function add(root: Branch, tag: string, vm: Vm): void {
 /** Return the VMs that have the selected tag or one of its descendants, or all VMs if no tag is selected. */
 export function filterByTag(vms: Vm[]): Vm[] {
   const { tag } = route.value;
-  return tag ? vms.filter((vm) => vm.tags.some((each) => `${each}/`.startsWith(`${tag}/`))) : vms;
+  return tag ? vms.filter((vm) => matchesTag(vm.tags, tag)) : vms;
 }
 
 /** With more tags than this, only the path to the selected tag and its children are expanded. */

@@ -30,6 +30,8 @@ const SECTIONS = {
   templates: "Templates",
 };
 
+const taggedVms = computed(() => filterByTag(guests.value));
+
 export function VmsView() {
   const section = currentSection(SECTIONS);
   const tabs = <SectionTabs sections={SECTIONS} />;
@@ -77,7 +79,7 @@ export function VmsView() {
         <Tags />
         {isEmpty ? <NoVms /> : <VmTable />}
       </div>
-      <BulkActions />
+      <BulkActions listed={filterBySearch(taggedVms.value)} />
     </>
   );
 }
@@ -142,7 +144,7 @@ function VmTable() {
     <Table
       label="VMs"
       class="vm-table"
-      rows={filterByTag(guests.value)}
+      rows={taggedVms.value}
       columns={columns.value}
       keyOf={(vm) => vm.ref}
       nameOf={(vm) => vm.name_label}

@@ -1,6 +1,6 @@
 // Bulk actions on the VMs selected in the table, with limited concurrency and a combined result.
 
-import { computed, signal } from "@preact/signals";
+import { signal } from "@preact/signals";
 import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
@@ -10,7 +10,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList } from "../form";
 import { AffectedVms } from "../vm-list/affected-vms";
-import { formatCount, pluralize, guests, hosts, formatNames } from "../model/view";
+import { formatCount, pluralize, hosts, formatNames } from "../model/view";
 import {
   COMMON_ACTIONS,
   FORCED_ACTIONS,
@@ -27,9 +27,6 @@ const CONCURRENCY = 10;
 const FAILURES_SHOWN = 10;
 
 export const selectedRefs = signal<ReadonlySet<Ref>>(new Set());
-
-/** The selected VMs that still exist. */
-const selectedVms = computed(() => guests.value.filter((vm) => selectedRefs.value.has(vm.ref)));
 
 interface BulkResult {
   title: string;
@@ -141,8 +138,9 @@ async function remove(vms: Vm[]): Promise<void> {
   if (input) await runBulk("Delete", vms, (vm) => deleteVm(vm.ref, input.choice));
 }
 
-export function BulkActions() {
-  const vms = selectedVms.value;
+/** The actions for the selected VMs among `listed`. A selected VM that a filter hides is not affected. */
+export function BulkActions({ listed }: { listed: Vm[] }) {
+  const vms = listed.filter((vm) => selectedRefs.value.has(vm.ref));
   if (vms.length === 0 && !outcome.value) return null;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
   const eligibleVms = (operation: string) =>

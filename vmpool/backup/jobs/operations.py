@@ -9,6 +9,7 @@ from shared.alerts import catalog
 from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupCompression, JobPurpose, SnapshotPurpose
+from shared.xenapi.tags import matches_tags
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
@@ -218,7 +219,7 @@ def find_named_vms(
 
 
 def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecord]:
-    """Return the records, by reference, of all VMs or of those with one of `tags`.
+    """Return the records, by reference, of all VMs or of those in or below one of `tags`.
 
     Templates, snapshots, control domains and the temporary VMs of tests are excluded.
 
@@ -230,7 +231,7 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecor
         for ref, vm in api(client).VM.get_all_records_where(NO_SNAPSHOTS).items()
         if not (vm["is_a_template"] or vm["is_a_snapshot"] or vm["is_control_domain"])
         and vm["job"].get("purpose") not in {JobPurpose.BOOT_TEST, JobPurpose.VALIDATION}
-        and (not tags or not set(tags).isdisjoint(vm["tags"]))
+        and (not tags or matches_tags(vm["tags"], tags))
     }
     if not found:
         raise NotFound(f"no VM has the tag {' or '.join(tags)}" if tags else "there are no VMs")

@@ -33,7 +33,11 @@ OnlyVms = Annotated[
 ]
 OnlyTags = Annotated[
     list[str] | None,
-    typer.Option("--tag", metavar="TAG", help="Back up only the VMs with this tag (repeatable)."),
+    typer.Option(
+        "--tag",
+        metavar="TAG",
+        help="Back up only the VMs with this tag or a nested one (repeatable).",
+    ),
 ]
 KeepHourlyOption = Annotated[
     int, typer.Option(metavar="N", min=0, help="Number of hourly backups to keep.")

@@ -215,6 +215,10 @@ def _edit_schedule(
     client.call(SET_SCHEDULE, pool, changes, name)
     new = client.call("pool.get_backup_schedules", pool).get(name, {})
     _print_edit_effects(terminal, old, new, counts)
+    if new.get("tags") or new.get("VMs"):
+        count = len(client.call("VM_backup.get_scheduled_VMs", name))
+        text = f"The schedule covers {count or 'no'} VM{'s' if count > 1 else ''}."
+        terminal.print_note(text, "" if count else "yellow")
     if is_uncounted and not is_confirmed and old.get("target") != new["target"]:
         _confirm_after_scan(client, terminal, name, new)
 

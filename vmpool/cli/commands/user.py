@@ -10,6 +10,7 @@ import typer
 from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
+from shared.xenapi.tags import omitted_tags
 from shared.xenapi.vm_keys import IN_GROUP, WITH_TAG
 from vmpool.client.errors import ApiError, NotFound, UsageError, undo_on_error
 from vmpool.client.options import JsonFlag, pool_session
@@ -245,12 +246,19 @@ def resolve_scope(client: PoolClient, scope: list[str]) -> list[str]:
 
 
 def warn_of_unused_tags(client: PoolClient, terminal: Terminal, scope: list[str] | None) -> None:
-    """Print a warning for each tag in a scope that no VM has, because it may be misspelled."""
+    """Print a warning for each tag in a scope that no VM has, and for omitted nested tags."""
     tags = [each.removeprefix(WITH_TAG) for each in scope or () if each.startswith(WITH_TAG)]
     if not tags:
         return
-    vms = read_tables(client, {"vm": ("tags", "is_a_snapshot")})["vm"].values()
-    used = {tag for vm in vms if not vm["is_a_snapshot"] for tag in vm["tags"]}
+    records = read_tables(client, {"vm": ("tags", "is_a_snapshot")})["vm"].values()
+    vms = [vm for vm in records if not vm["is_a_snapshot"]]
+    used = {tag for vm in vms for tag in vm["tags"]}
+    if omitted := sorted({tag for vm in vms for tag in omitted_tags(vm["tags"], tags)}):
+        terminal.print_note(
+            f"Warning: the scope does not include the nested tags {', '.join(omitted)}. To include "
+            "their VMs, add each of these tags to the scope.",
+            "yellow",
+        )
     for tag in (tag for tag in tags if tag not in used):
         terminal.print_note(
             f"Warning: no VM has the tag {tag!r}, so it gives access to no VM yet. Check the "

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from shared.alerts import catalog
+from shared.xenapi.tags import omitted_tags
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
 from vmpool.backup.site.failover import RESPONSE_TIMEOUT_S, Failover, open_failover
@@ -37,7 +38,9 @@ VmNames = Annotated[
 ]
 TagsOption = Annotated[
     list[str] | None,
-    typer.Option("--tag", metavar="TAG", help="Select the replicas with this tag (repeatable)."),
+    typer.Option(
+        "--tag", metavar="TAG", help="Select the replicas with exactly this tag (repeatable)."
+    ),
 ]
 RestorePointOption = Annotated[
     str,
@@ -262,6 +265,7 @@ def select_replicas(
     A replica of another pool's VM is selected if it is in `names`, has one of `tags`, or
     `select_all` is set. A name is invalid if it does not identify such a replica. If there are
     several selectors, an invalid name is only printed and recorded as a failure in `attempts`.
+    Nested tags only cause a warning, because a failover shuts VMs down (ADR 145).
 
     Raises:
         UsageError: No selector was given.
@@ -275,7 +279,7 @@ def select_replicas(
     for name in names:
         with batch.item(name):
             names_by_ref[find(client, "VM", name)] = name
-    found = []
+    found, omitted = [], set[str]()
     fields = ["name_label", "held_replica", "is_a_snapshot", "tags"]
     for ref, record in read_tables(client, {"vm": fields})["vm"].items():
         is_replica = "source" in record["held_replica"] and not record["is_a_snapshot"]
@@ -284,6 +288,14 @@ def select_replicas(
                 raise NotFound(f"{record['name_label']} is not a replica of another pool's VM")
         elif is_replica and (ref in names_by_ref or select_all or {*tags} & {*record["tags"]}):
             found.append((ref, client.call("VM.get_record", ref)))
+        elif is_replica:
+            omitted.update(omitted_tags(record["tags"], tags))
+    if omitted:
+        terminal.print_note(
+            f"Warning: replicas with the nested tags {', '.join(sorted(omitted))} are not selected. "
+            "To select them, name each of these tags with --tag.",
+            "yellow",
+        )
     if not found:
         raise NotFound("no matching replicas found")
     return found

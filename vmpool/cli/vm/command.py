@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
+from shared.xenapi.tags import matches_tags
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from vmpool.cli.vm.actions import (
     disks_outside,
@@ -62,7 +63,9 @@ ForceFlag = Annotated[
 TagFilter = Annotated[
     list[str] | None,
     typer.Option(
-        "--tag", metavar="TAG", help="List only the VMs with one of these tags (repeatable)."
+        "--tag",
+        metavar="TAG",
+        help="List only the VMs with this tag or a nested one, such as TAG/web (repeatable).",
     ),
 ]
 _SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
@@ -105,7 +108,7 @@ def list_vms(
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
         if tag:
-            vms = {ref: vm for ref, vm in vms.items() if not {*tag}.isdisjoint(vm["tags"])}
+            vms = {ref: vm for ref, vm in vms.items() if matches_tags(vm["tags"], tag)}
         all_rows = view.vm_rows(vms, *fetch_hosts(client))
         storage_failures = storage_errors(client)
     rows = tuple(

@@ -15,6 +15,7 @@ from pool_master.core.apply.backup import settings_of, vm_backup_ref
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.coverage import covers_any_vm, describe_empty_schedule
 from pool_master.core.protection.backup.schedules import (
     last_due,
     resolve_target,
@@ -32,7 +33,7 @@ from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmRef, is_null
-from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 # PATH_MAX on Linux.
 PATH_CHARACTERS_MAX: Final = 4_096
@@ -43,10 +44,16 @@ def run(pool: Pool, context: Context, VMs: tuple[VmRef, ...], schedule: str = ""
     """Back up these VMs to the schedule's target now, or all its VMs if the list is empty.
 
     The default schedule is the unnamed one, or else the first. If a VM cannot be backed up, the
-    other VMs are still processed, and the task fails at the end. XenAPI reference 5.11.
+    other VMs are still processed, and the task fails at the end. An empty list is refused if the
+    schedule covers no VM. XenAPI reference 5.11.
     """
-    vms = (vm_of(pool, ref).uuid for ref in VMs)
-    return _accept_job(pool, context, BackupAction.RUN, schedule or _default_schedule(pool), vms)
+    name, vms = schedule or _default_schedule(pool), (vm_of(pool, ref).uuid for ref in VMs)
+    events = _accept_job(pool, context, BackupAction.RUN, name, vms)
+    settings = pool.record.schedules[name].settings
+    if events and not VMs and not covers_any_vm(pool, settings):
+        reason = describe_empty_schedule(settings)
+        raise OperationNotAllowed(f"{backup_schedule_label(name)}: {reason}")
+    return events
 
 
 def _default_schedule(pool: Pool) -> str:

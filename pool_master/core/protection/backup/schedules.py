@@ -76,6 +76,8 @@ def set_backup_schedule(
     schedule keeps its zone, and a new schedule gets the pool's zone.
 
     `tags` and `VMs` (UUIDs) are comma-separated lists. If both are empty, all VMs are backed up.
+    A tag includes its nested tags: `prod` also selects the VMs with the tag `prod/web`.
+
     `keep_hourly`, `keep_daily`, `keep_weekly` and `keep_monthly` are the numbers of hours, days,
     weeks and months for which the last backup is retained. `verify` is the number of VMs whose
     backups are boot-tested in each run. `compression` is none or zstd, and applies to the new

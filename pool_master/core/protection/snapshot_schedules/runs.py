@@ -27,6 +27,7 @@ from pool_master.core.protection.snapshot_schedules.methods import (
     is_schedulable,
     recurrence_of,
 )
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.clock import occurrence_id
 from pool_master.core.rules.internal_errors import contain_errors, fail_with_internal_error
 from pool_master.core.rules.storage.disks import merge_error, vbds_of_vdi
@@ -95,7 +96,7 @@ def decide_snapshots(pool: Pool, context: Context) -> list[ev.Event]:
 
 
 def _start_run_if_due(pool: Pool, vmss: Vmss, context: Context) -> list[ev.Event]:
-    """Return the event that starts a due run, with an alert if earlier due times were missed.
+    """Return the event that starts a due run, with an alert if it has no VMs or missed a run.
 
     No run starts while the schedule is disabled or already running, or before the leader has
     compared its clock with the other machines.
@@ -111,7 +112,14 @@ def _start_run_if_due(pool: Pool, vmss: Vmss, context: Context) -> list[ev.Event
         context, command_id=f"{_COMMAND_ID_PREFIX}/{vmss.uuid}/{occurrence}", label=LABEL
     )
     events: list[ev.Event] = [accept_run(vmss, run_context, due)]
-    if (first := times.next(vmss.due)) < due and pool.linked_refs(VMSS_VMS_LINK, vmss.ref):
+    if not pool.linked_refs(VMSS_VMS_LINK, vmss.ref):
+        if not active_alert(pool, catalog.VMSS_WITHOUT_VMS, vmss.uuid):
+            text = (
+                "the schedule has no VMs, so it takes no snapshots. Add VMs with "
+                "`vmpool schedule add-vm`, or disable the schedule."
+            )
+            events.append(_alert(vmss, run_context, catalog.VMSS_WITHOUT_VMS, text))
+    elif (first := times.next(vmss.due)) < due:
         text = (
             f"the scheduled snapshots since {format_time(first, times.time_zone)} were missed, "
             "because the pool had no leader or the previous run was still in progress. One run "

@@ -942,6 +942,15 @@ def an_unknown_zone_is_no_longer_used() -> Steps:
     run(call(example, "VM.remove_from_other_config", VM, "start-at"), decide_unknown_zones)
 
 
+@scenario(catalog.VMSS_WITHOUT_VMS)
+def a_snapshot_schedule_gets_its_first_vm() -> Steps:
+    hourly = {"name_label": "often", "type": "snapshot", "frequency": "hourly"}
+    example = call(a_disk(hosts=1), "VMSS.create", hourly)
+    yield run(example.after(HOUR_S), decide_snapshots)
+    yield run(example.after(HOUR_S), decide_snapshots)
+    call(example, "VM.set_snapshot_schedule", VM, *example.pool.snapshot_schedules)
+
+
 def a_failed_snapshot() -> Example:
     hourly = {"name_label": "often", "type": "snapshot", "frequency": "hourly"}
     example = call(a_disk(hosts=1), "VMSS.create", hourly)
@@ -1086,6 +1095,21 @@ def a_backup_schedule_succeeds_again() -> Steps:
     alert_schedule_failure(client_of(example), "", "no such share")
     yield check_backups(example.after(2 * DAY_S))
     check_backups(back_up(example.after(60)))
+
+
+@scenario(catalog.VM_BACKUP_SCHEDULE_EMPTY, catalog.VM_BACKUP_UNSCHEDULED)
+def a_vm_gets_the_tag_of_its_former_schedule() -> Steps:
+    example = call(a_backed_up_vm(), "pool.set_backup_schedule", POOL, {"tags": "prod"})
+    yield check_backups(example)
+    check_backups(call(example, "VM.add_tags", VM, "prod/web"))
+
+
+@scenario(catalog.VM_BACKUP_SCHEDULE_EMPTY)
+def a_schedule_is_removed_after_its_only_vm() -> Steps:
+    example = call(a_backed_up_vm(), "pool.set_backup_schedule", POOL, {"VMs": VM_UUID})
+    assert not active_alerts(check_backups(example), catalog.VM_BACKUP_SCHEDULE_EMPTY.name)
+    yield check_backups(example.and_given(ev.VmDestroyed(vm=VM)))
+    call(example, "pool.set_backup_schedule", POOL, {})
 
 
 def end_backup_tasks(example: Example) -> Example:

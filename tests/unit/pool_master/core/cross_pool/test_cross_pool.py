@@ -15,6 +15,7 @@ from pool_master.core.cross_pool.migrate_send import (
     Stage,
 )
 from pool_master.core.cross_pool.outgoing import build_request, refusal_response
+from pool_master.core.log.backup_events import BackupScheduleSet
 from pool_master.core.log.codec import without_secrets
 from pool_master.core.log.events import FieldSet, TaskDestroyed, VmDestroyed, VmHalted
 from pool_master.core.log.vtpm_events import VtpmCreated
@@ -25,6 +26,7 @@ from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.device_limits import attached_limits
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.network import VifConfig
+from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.task import Operation
 from shared.protocol.certificate import HostCa
@@ -517,3 +519,12 @@ def test_a_vm_does_not_migrate_to_a_pool_of_an_earlier_build() -> None:
     refusal = resting().when_called(*SEND[:2], ticket, *SEND[3:]).refusal
     assert refusal is not None
     assert "before vmpool 0.2.0" in refusal.parameters[0]
+
+
+@pytest.mark.parametrize("has_schedule_there", [True, False])
+def test_a_vm_that_arrives_without_its_backups_is_reported(*, has_schedule_there: bool) -> None:
+    daily = BackupScheduleSet(name="", schedule=BackupSchedule(target="/backups", time="02:00"))
+    pools = TwoPools(leaving(daily), receiving(daily) if has_schedule_there else receiving())
+    pools.send().ask()
+    names = [alert.name for alert in pools.there.pool.alerts.values()]
+    assert ("VM_BACKUP_UNSCHEDULED" in names) is not has_schedule_there

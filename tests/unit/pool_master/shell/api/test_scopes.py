@@ -132,6 +132,11 @@ def test_only_a_pool_admin_changes_the_fields_that_define_scopes(teams: Teams) -
     assert vms_of(anna) == {web, db}
 
 
+def test_a_scope_does_not_include_nested_tags(teams: Teams) -> None:
+    teams.pool.call("VM.add_tags", teams.db, "web/db")
+    assert vms_of(teams.user("anna", Role.VM_OPERATOR, WEB)) == {teams.web}
+
+
 def test_a_revert_changes_nobodys_rights(teams: Teams) -> None:
     call, anna = teams.pool.call, teams.user("anna", Role.VM_OPERATOR, WEB, "folder:/shop")
     call("VM.add_to_other_config", teams.web, "folder", "/shop")
