@@ -1,1 +1,1 @@
-import"./chunk-FULBDJ7S.js";
+import"./chunk-CPX5JWBV.js";

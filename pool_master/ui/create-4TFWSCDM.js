@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-VKBNOJOB.js";import"./chunk-2XJ6ESNE.js";import"./chunk-FDQO3EQ5.js";import"./chunk-J7H2TT3Y.js";import"./chunk-NZL2E6NB.js";import"./chunk-FULBDJ7S.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-CQ2KLUEC.js";import"./chunk-VRAQHHPX.js";import"./chunk-AUFWV75M.js";import"./chunk-3MWEGJTF.js";import"./chunk-MR726KL4.js";import"./chunk-HGGETEO3.js";import"./chunk-FULBDJ7S.js";export{o as HostTable};

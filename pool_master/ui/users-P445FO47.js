@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-GFUDLRD3.js";import"./chunk-2ZVXIB6Z.js";import"./chunk-D5ICUOX4.js";import"./chunk-NH5QLVO4.js";import"./chunk-72WQ7NWP.js";import"./chunk-QLBMU55I.js";import"./chunk-7G42CHYB.js";import"./chunk-MR726KL4.js";import"./chunk-HGGETEO3.js";import"./chunk-FULBDJ7S.js";export{o as UsersView,m as issueToken,r as userActions};
