@@ -642,7 +642,7 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
         assert edited(*options) == settings
     vmpool(pool, "backup", "run")
     until(lambda: not xenapi.task.get_jobs(), what="the backup is made")
-    assert "ran the backup schedule" in vmpool(pool, "audit", "--type", "BackupJobAccepted").stdout
+    assert "run the backup schedule" in vmpool(pool, "audit", "--type", "BackupJobAccepted").stdout
     assert len(xenapi.VM.get_snapshots(vm)) == 1
     with open_tables(*tmp_path.glob("*/*Z/*.qcow2")) as tables:
         assert tables.is_compressed
