@@ -96,14 +96,15 @@ const HOUR_MS = 3_600_000;
  * undefined. The object is the record of the schedule's last intact backup, or the VM if it has
  * none. Nothing is overdue for a deleted VM, for an on-demand schedule, or while the history is
  * shown. Only schedules that include the VM count, and the first overdue one is used. Backups dated
- * more than an hour in the future are ignored.
+ * more than an hour in the future are ignored, as are those of other owners.
  */
 function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | undefined {
   if (!vm || pastRecords.value) return undefined;
   for (const [name, schedule] of schedules()) {
     const horizon = new Date(Date.now() + HOUR_MS).toISOString().replaceAll(":", "-");
     const last = retained.find(
-      ({ record, damage, made }) => record.schedule === name && !damage && made < horizon,
+      ({ record, damage, isForeign, made }) =>
+        record.schedule === name && !damage && !isForeign && made < horizon,
     );
     if (schedule.time && includesVm(schedule, vm) && (last?.made ?? "") < lastDueTime(schedule))
       return last?.record.ref ?? vm.ref;
@@ -139,10 +140,17 @@ const selectedKeys = signal<Record<string, string>>({});
 const selectPoint = (uuid: string, key: string) =>
   (selectedKeys.value = { ...selectedKeys.value, [uuid]: key });
 
-/** Return a VM's selected restore point, which is the newest by default, or undefined if it has none. */
+/**
+ * Return a VM's selected restore point, or undefined if it has none. The default is the newest own
+ * backup, or else the newest of another owner.
+ */
 function selectedPoint(uuid: string): RestorePoint | undefined {
   const retained = restorePointsOf(uuid);
-  return retained.find((point) => keyOf(point) === lookUp(selectedKeys.value, uuid)) ?? retained[0];
+  return (
+    retained.find((point) => keyOf(point) === lookUp(selectedKeys.value, uuid)) ??
+    retained.find((point) => !point.isForeign) ??
+    retained[0]
+  );
 }
 
 /** Return the label, severity and tooltip of a restore point's damage or boot test result. */
@@ -449,7 +457,10 @@ async function restore(row: Row, { made, record }: RestorePoint): Promise<void> 
     title: `Restore ${name}`,
     detail:
       `The backup of ${formatBackupTime(made)} is restored as ` +
-      `${row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.`,
+      `${row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.` +
+      (row.vm
+        ? ""
+        : " If another pool created the backup, the VM gets a new UUID and new MAC addresses."),
     confirmLabel: "Restore",
     text: {
       label: "Name of the new VM",

@@ -67,12 +67,13 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
     )
     .sort((a, b) => b.sequence - a.sequence || (a.made < b.made ? 1 : a.made > b.made ? -1 : 0));
 
+/** The name of each VM's last intact backup. Backups of other owners do not protect the VM. */
 const lastBackups = computed(
   () =>
     new Map(
       [...backupsByVm.value.keys()].map((uuid) => [
         uuid,
-        restorePointsOf(uuid).find(({ damage }) => !damage)?.made,
+        restorePointsOf(uuid).find(({ damage, isForeign }) => !damage && !isForeign)?.made,
       ]),
     ),
 );
