@@ -16,6 +16,7 @@ from tests.support.backup_store import BackedUpVm
 from tests.support.example_client import client_of
 from tests.support.facts import POOL, VM_UUID, a_pool, vm_created
 from tests.support.spec import given
+from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.store.directory import Store
@@ -144,3 +145,39 @@ def test_a_backup_that_has_lost_its_pin_is_kept_until_the_pool_unpins_it(
     schedule.execute("unpin", first)
     schedule.worker._prune(KEEP_ONE)
     assert len(schedule.points()) == 1
+
+
+def test_a_backup_that_has_lost_its_pin_cannot_be_deleted(schedule: Schedule) -> None:
+    schedule.execute("pin", first := schedule.items[0])
+    schedule.vm.store.pin(first, is_pinned=False)
+    with pytest.raises(BackupError, match="vmpool backup unpin"):
+        schedule.execute("delete", first)
+    assert schedule.vm.store.path(first).exists()
+
+
+def test_the_mark_of_an_interrupted_deletion_does_not_hide_the_loss_of_a_pinned_backup(
+    schedule: Schedule,
+) -> None:
+    schedule.records._set_flags(schedule.items[:1], deleting=True)
+    schedule.execute("pin", schedule.items[0])
+    shutil.rmtree(schedule.vm.store.path(schedule.items[0]))
+    schedule.records.update()
+    assert schedule.alerts("(pinned)")
+
+
+def test_a_restore_does_not_default_to_a_foreign_backup_that_the_pool_has_not_seen(
+    schedule: Schedule,
+) -> None:
+    schedule.vm.writer = Owner("another-pool", "")
+    foreign = schedule.vm.back_up({9: 1})
+    job = BackupTargetJob(id="", name="", lane="", action="restore", vms=VM_UUID)
+    with pytest.raises(BackupError, match=f"{foreign.made}.*{schedule.items[-1].made}"):
+        schedule.worker._selected_backup(job)
+    named = structs.replace(job, restore_point=foreign.made)
+    assert schedule.worker._selected_backup(named).made == foreign.made
+
+
+def test_a_restore_defaults_to_a_foreign_backup_if_there_is_no_own_one(tmp_path: Path) -> None:
+    schedule = new_schedule(tmp_path, Owner("another-pool", ""))
+    job = BackupTargetJob(id="", name="", lane="", action="restore", vms=VM_UUID)
+    assert schedule.worker._selected_backup(job).made == schedule.items[-1].made

@@ -13,9 +13,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from msgspec import structs
+
 from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
-from shared.backup.restore_points import restore_points_of
+from shared.backup.restore_points import describe_ambiguous_newest, restore_points_of
 from shared.backup.retention import retention_of
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.enums import JobPurpose
@@ -39,7 +41,7 @@ from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
 from vmpool.backup.store.description import Backup, select_untested
 from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
-from vmpool.backup.store.listing import Problem
+from vmpool.backup.store.listing import Problem, foreign_items
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.targets.bucket import Bucket
@@ -52,6 +54,7 @@ from vmpool.backup.targets.states import (
     expired_backups,
     list_with_owners,
     overdue_backups,
+    restore_points,
 )
 from vmpool.backup.targets.target import BackupTarget, resolve_target
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -417,14 +420,28 @@ class BackupWorker:
         Raises:
             BackupNotFound: There is no such backup, or the newest backup that the pool knows has
                 disappeared from the target.
-            BackupError: The backup's description is unreadable.
+            BackupError: The backup's description is unreadable, or a restore needs a restore point.
         """
         known = self._records.fetch(job.vms).get(job.vms)
         if known and not job.restore_point:
             # The newest backup that the pool knows must not have disappeared.
             newest = restore_points_of(known)[-1].made
             select_item(self.target.listing(job.vms), job.vms, newest, self.target.name)
-        return select_backup(self.target, job.vms, job.restore_point, force=job.force)
+        backup = select_backup(self.target, job.vms, job.restore_point, force=job.force)
+        if job.action == "restore" and not job.restore_point:
+            self._assert_unambiguous(backup)
+        return backup
+
+    def _assert_unambiguous(self, newest: Backup) -> None:
+        """Raise `BackupError` if a VM's newest backup is foreign, and an earlier one is not.
+
+        The pool has checked only its records, which lack the backups since the last scan.
+        """
+        items = list_with_owners(self.target, newest.vm).items
+        foreign = {item.made for item in foreign_items(items, self._records.owner)}
+        points = [structs.replace(x, foreign=x.made in foreign) for x in restore_points(items, ())]
+        if reason := describe_ambiguous_newest(points):
+            raise BackupError(f"{newest.name}: {reason}")
 
     def _update_records(self, vm: str) -> None:
         """Update the pool's record of the backups of the VM with this UUID."""
@@ -446,7 +463,7 @@ class BackupWorker:
         Backups that no longer exist are ignored. The result for the task is always "".
 
         Raises:
-            BackupError: A backup is not the schedule's own.
+            BackupError: A backup is not the schedule's own, or is pinned only in the pool's record.
             IncompletePrune: The deletion has failed for this VM. Problems of other VMs are ignored.
         """
         names = job.restore_point.split(",")
@@ -457,6 +474,12 @@ class BackupWorker:
             raise BackupError(
                 f"the backups {abbreviate(others)} in {self.target.name} were not deleted, because"
                 f" they may belong to another pool or schedule. {TAKEOVER_ADVICE}"
+            )
+        unpinned = self._records.without_pinned(items)
+        if kept := [x.made for x in items if not x.is_pinned and x not in unpinned]:
+            raise BackupError(
+                f"nothing was deleted, because the pool has pinned {abbreviate(kept)}: run"
+                " `vmpool backup unpin` first"
             )
         try:
             with self._records.deleting(items, job.vms):

@@ -284,7 +284,7 @@ def _may_disappear(point: RestorePoint, known: Sequence[RestorePoint]) -> bool:
     """
     if point.foreign:
         return not point.pinned and any(x.foreign and x.order > point.order for x in known)
-    return point.deleting
+    return point.deleting and not point.pinned
 
 
 def _hidden_points(
