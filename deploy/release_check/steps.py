@@ -133,6 +133,9 @@ CAMPAIGN: Final = """
 .venv/bin/vmpool sim --seeds 500 --resume $TMPDIR/seeds --seed {seed}500 --faults swarm \
 --require-situations && exit $first
 """
+RESTORE_CAMPAIGN: Final = """
+.venv/bin/vmpool sim --restore --seeds 500 --resume $TMPDIR/seeds --seed {seed}000
+"""
 FAULTS: Final = (PYTHON, "-m", "bench.faults", "--seed={seed}")
 
 STEPS: Final = (
@@ -254,6 +257,13 @@ STEPS: Final = (
         minutes=45,
         minutes_max=120,
         command=("sh", "-c", CAMPAIGN),
+    ),
+    Step(
+        "sim-restores",
+        "500 fresh seeds with a pool restore",
+        minutes=25,
+        minutes_max=120,
+        command=("sh", "-c", RESTORE_CAMPAIGN),
     ),
     Step(
         "examples",

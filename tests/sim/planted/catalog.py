@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from tests.sim.planted import agent_bugs, master_bugs, replication_bugs, san_bugs
+from tests.sim.planted import agent_bugs, master_bugs, replication_bugs, restore_bugs, san_bugs
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.scenarios.player import play
 from vmpool.simulator.scenarios.reader import load_scenario
@@ -22,9 +22,15 @@ class Bug:
     kinds: tuple[str, ...] = BASIC_FAULTS
     scenario: str = ""
     is_protected: bool = False  # by high availability: hosts then end guests
+    restores_pool: bool = False
 
 
+STALE_DISKS: Final = Bug(
+    name="trusts_the_disks_of_a_restored_log", seen_by="47 ", kinds=(), restores_pool=True
+)
 BUGS: Final = (
+    STALE_DISKS,
+    Bug(name="collects_found_disks_as_garbage", seen_by="47 ", kinds=(), restores_pool=True),
     Bug(
         name="runs_commands_of_a_former_life",
         seen_by="1 ",
@@ -243,7 +249,9 @@ def seeds_that_see(bug: Bug) -> list[str]:
     """Run its seeds until one sees the bug; gives what was found in it."""
     if bug.scenario:
         return seen_in(bug.scenario, bug.name)
-    config = SimulationConfig(kinds=bug.kinds, is_protected=bug.is_protected)
+    config = SimulationConfig(
+        kinds=bug.kinds, is_protected=bug.is_protected, restores_pool=bug.restores_pool
+    )
     found: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
         put_in(patch, bug.name)
@@ -258,7 +266,7 @@ def seeds_that_see(bug: Bug) -> list[str]:
 
 
 def put_in(patch: pytest.MonkeyPatch, name: str) -> None:
-    modules = (agent_bugs, master_bugs, replication_bugs, san_bugs)
+    modules = (agent_bugs, master_bugs, replication_bugs, restore_bugs, san_bugs)
     next(getattr(module, name) for module in modules if hasattr(module, name))(patch)
 
 

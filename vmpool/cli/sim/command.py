@@ -110,6 +110,12 @@ HaFlag = Annotated[
 SanFlag = Annotated[
     bool, typer.Option("--san", help="Put the disks on a SAN in every seed, not only in some.")
 ]
+RestoreFlag = Annotated[
+    bool,
+    typer.Option(
+        "--restore", help="Lose all masters in every seed, and restore an older pool backup."
+    ),
+]
 SituationsFlag = Annotated[
     bool,
     typer.Option(
@@ -152,6 +158,7 @@ def sim(
     fault_rate: FaultRate = 0,
     ha: HaFlag = False,
     san: SanFlag = False,
+    restore: RestoreFlag = False,
     timeline: TimelineFile = None,
     resume: LedgerFile = None,
     require_situations: SituationsFlag = False,
@@ -179,26 +186,32 @@ def sim(
         only=parse_fault_numbers(only),
         is_protected=ha,
         uses_san=san,
+        restores_pool=restore,
         operations=operations,
         fault_rate=fault_rate,
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
-    summary = _run(range(seed, seed + seeds), reporter, terminal, jobs=jobs, resume=resume)
-    if require_situations:
-        assert_all_situations(summary)
+    _run(seeds, reporter, terminal, jobs=jobs, resume=resume, require_situations=require_situations)
 
 
 def _run(
-    seeds: range, reporter: ResultReporter, terminal: Terminal, *, jobs: int, resume: Path | None
-) -> "Summary":
-    """Run the seeds, and print and return the results. Exit with code 1 if a seed has failed."""
-    started_at = time.monotonic()
+    count: int,
+    reporter: ResultReporter,
+    terminal: Terminal,
+    *,
+    jobs: int,
+    resume: Path | None,
+    require_situations: bool,
+) -> None:
+    """Run `count` seeds, and print the results. Exit with code 1 if a seed has failed."""
+    started_at, seeds = time.monotonic(), range(reporter.first_seed, reporter.first_seed + count)
     summary = run_campaign(seeds, reporter.config, jobs, terminal, resume)
     reporter.show(summary, terminal, took_s=time.monotonic() - started_at)
     if summary.failed or summary.failed_before:
         raise typer.Exit(EXIT_REFUSED)
-    return summary
+    if require_situations:
+        assert_all_situations(summary)
 
 
 def assert_all_situations(summary: "Summary") -> None:
@@ -218,7 +231,8 @@ def reject_conflicting_options(context: typer.Context) -> None:
     """Raise a `UsageError` if an option would have no effect in combination with another.
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
-    --hosts or --masters, and --only with --seeds. Only options on the command line count.
+    --hosts or --masters, --restore with --from-log or --operations, and --only with --seeds. Only
+    options on the command line count.
     """
     given = given_options(context)
     others = [x for x in given if x not in SCENARIO_OPTIONS]
@@ -229,6 +243,9 @@ def reject_conflicting_options(context: typer.Context) -> None:
             raise UsageError(
                 f"--{kind} cannot be combined with --from-log, which has its own {kind}"
             )
+    for option in ("--from-log", "--operations"):
+        if "--restore" in given and option in given:
+            raise UsageError(f"--restore needs a new pool: omit {option}")
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")
 

@@ -443,10 +443,17 @@ class _PoolOperations:
             case ev.VmUnpaused(vm=vm):
                 after = transition(RUNNING, PAUSED, to=RUNNING)
             case ev.VmMigrated(vm=vm, host=host):
-                after = transition(RUNNING, to=RUNNING, host=host)
+                after = _migration(host, is_restored=self._checks.is_restored)
             case _:
                 return
         yield vm, written_at, applied_at, after, f"{type(event).__name__} without a client call"
+
+
+def _migration(host: str, *, is_restored: bool) -> Transition:
+    """Return the move of a running VM. A restored pool can also find a paused VM on another host."""
+    states = (RUNNING, PAUSED) if is_restored else (RUNNING,)
+    moves = [transition(x, to=x, host=host) for x in states]
+    return lambda state: tuple(after for move in moves for after in move(state))
 
 
 def is_caused_by_client(recorded: ev.RecordedEvent, history: History) -> bool:

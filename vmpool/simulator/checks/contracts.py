@@ -114,6 +114,8 @@ class Contracts:
         self._commands: dict[str, HostCommand] = {}
         self._start_commands: dict[tuple[str, str, int], dict[str, None]] = {}
         self._stop_commands: dict[tuple[str, str], dict[int, None]] = {}
+        # The newest incarnation that a restart has named, by host and VM.
+        self._restarted: dict[tuple[str, str], int] = {}
         self._journals = {host.name: _JournalContent() for host in cluster.hosts}
         self._reachable_since: dict[str, float] = {}
         self._leaseless_since: dict[str, float] = {}
@@ -141,6 +143,11 @@ class Contracts:
     @property
     def _now(self) -> float:
         return self._cluster.loop.time()
+
+    def rewind(self, pool: Pool) -> None:
+        """Continue with the state of a restored pool, whose stream of published events is empty."""
+        self._pool = pool
+        self._published.clear()
 
     # --- leases
 
@@ -363,7 +370,8 @@ class Contracts:
     def _on_domain_removed(self, name: str, domain: SimulatedDomain) -> None:
         """Check that a running domain was removed only by a command for its incarnation."""
         vm_uuid, incarnation = domain.config.vm_uuid, domain.config.incarnation
-        if incarnation not in self._stop_commands.get((name, vm_uuid), {}):
+        is_replaced = incarnation < self._restarted.get((name, vm_uuid), 0)
+        if not is_replaced and incarnation not in self._stop_commands.get((name, vm_uuid), {}):
             text = f"{vm_uuid} of incarnation {incarnation} on {name} is destroyed without a command for it"
             self._fail(NO_STOP_WITHOUT_CAUSE, text)
 
@@ -393,7 +401,8 @@ class Contracts:
             named[command.incarnation] = None
             if isinstance(command.action, RestartDomain):
                 # A restart also stops all older incarnations.
-                named |= dict.fromkeys(range(command.incarnation))
+                guest = name, command.vm_uuid
+                self._restarted[guest] = max(self._restarted.get(guest, 0), command.incarnation)
 
     def _read_journal(self, host: Host) -> None:
         """Read the newly flushed changes of a host's command journal.

@@ -21,6 +21,7 @@ from host_agent.shell.simulated.storage import (
     read_content,
 )
 from pool_master.core.ha.planner import ALIVE
+from pool_master.core.log import events as ev
 from pool_master.core.rules.storage.disks import children_of, layers_of, vbds_of_vdi
 from pool_master.core.rules.storage.merges import merges_in_flight
 from pool_master.core.rules.storage.sr_types import type_of
@@ -55,6 +56,13 @@ class DiskChecks:
         cluster.store.on_changed = self._on_domains_changed
         cluster.store.on_started = self._on_domain_started
         cluster.store.on_restored = self._on_domain_restored
+        checks.listeners.append(self._on_event)
+
+    def _on_event(self, recorded: ev.RecordedEvent) -> None:
+        if isinstance(recorded.event, ev.PoolRestored | ev.HostConfirmedAfterRestore):
+            stored = self._cluster.storage
+            partial = [key for key in stored if self._is_partial(key)]
+            self._checks.unrecorded_imports |= {read_content(stored, key) for key in partial}
 
     def _on_domains_changed(self, vms: list[str]) -> None:
         self._next_on_changed(vms)
@@ -110,7 +118,7 @@ class DiskChecks:
 
         Missing suspend images, missing base images and overdue merges are also reported.
         """
-        pool, stored = self._checks.pool, self._cluster.storage
+        pool, stored = self._checks.pool, self._keys_in_known_srs()
         # The capture of a host that has died stays until its disk's next snapshot (ADR 130).
         present = {key.partition("|")[2] for key in stored if not key.endswith(CAPTURED)} - {MARKER}
         known = {vdi.location for vdi in pool.vdis.values() if not vdi.missing}
@@ -133,6 +141,7 @@ class DiskChecks:
                 f"the disk {name} is in the event log, but not on the storage"
                 for name in sorted(known - present)
             ),
+            *(f"the disk {name} is not verified" for name in self._unverified_disks()),
             *(f"an interrupted operation has left the volume {name}" for name in leftovers),
             *(f"the suspend image of {vm_uuid} is missing" for vm_uuid in lost),
             *(f"the base image of {name} is missing" for name in self._images_without_base()),
@@ -141,6 +150,23 @@ class DiskChecks:
                 f"the disk {name} is partially imported, but logged as complete"
                 for name in partial & known
             ),
+        ]
+
+    def _keys_in_known_srs(self) -> list[str]:
+        """Return all storage keys, except those in SRs that are newer than a restored backup."""
+        stored = self._cluster.storage
+        if not self._checks.is_restored:
+            return list(stored)
+        known = {None, *(sr.uuid.encode() for sr in self._checks.pool.srs.values())}
+        return [x for x in stored if stored.get(f"{x.partition('|')[0]}|{MARKER}") in known]
+
+    def _unverified_disks(self) -> list[str]:
+        """Return the disks that a restore still blocks, except those of guests without a VM."""
+        pool, store = self._checks.pool, self._cluster.store
+        configs = (x.config for host in store.hosts() for x in store.domains(host))
+        held = {y.location for x in configs if not pool.vm_of_uuid(x.vm_uuid) for y in x.disks}
+        return [
+            x.location for x in pool.vdis.values() if x.is_unverified and x.location not in held
         ]
 
     def merge_tasks(self) -> set[TaskRef]:
@@ -158,7 +184,8 @@ class DiskChecks:
         chains = [layers_of(pool, disk) for disk in pool.vdis.values() if disk.managed]
         # A merge waits while a disk is incomplete, or while the image is in use through more than
         # one disk.
-        blocked = {x.ref for chain in chains if chain[0].missing for x in chain}
+        unusable = (chain for chain in chains if chain[0].missing or chain[0].is_unverified)
+        blocked = {x.ref for chain in unusable for x in chain}
         users = Counter(x.ref for chain in chains for x in chain * self._count_users(chain[0]))
         owners = defaultdict[VdiRef, set[VmRef]](set)
         for chain in chains:
@@ -205,14 +232,16 @@ class DiskChecks:
     def _is_partial(self, key: str) -> bool:
         """Return whether the image with this storage key was only partially written.
 
-        The result is False if the image or one of its base images is missing.
+        The result is False if the image or one of its base images is missing, or if a restore has
+        lost the record of the import.
         """
         stored = self._cluster.storage
         if key.endswith(f"|{MARKER}"):
             return False
         # A missing image is reported by `_images_without_base`.
         with suppress(VdiMissing):
-            return is_partial(read_content(stored, key))
+            content = read_content(stored, key)
+            return is_partial(content) and content not in self._checks.unrecorded_imports
         return False
 
     def _images_without_base(self) -> list[str]:

@@ -56,6 +56,10 @@ class FencingChecks:
         # Each HA timeout in the event log, with the time at which it was set.
         self._timeouts: list[tuple[float, int]] = [(-math.inf, TIMEOUT_S_MIN)]
 
+    def rewind(self, pool: Pool) -> None:
+        """Continue with the state of a restored pool."""
+        self._pool = pool
+
     def record_timeout(self, *, since: float) -> None:
         """Record the pool's HA timeout if HA is enabled and the timeout has changed.
 

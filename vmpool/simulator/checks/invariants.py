@@ -54,6 +54,9 @@ class Checks(LogChecks):
         self.contracts = Contracts(cluster, self.pool, self.fail)
         self.contracts.on_self_fenced = self.fencing.check_kill
         self.listeners: list[Callable[[ev.RecordedEvent], None]] = []
+        self.rewind_listeners: list[Callable[[], None]] = []
+        # The content of the imports that failed after a restored backup, unknown to the pool.
+        self.unrecorded_imports: set[str] = set()
         # Is set after each log record, change of a domain and LVM command. Waiters clear it.
         self.changed = asyncio.Event()
         self._cluster = cluster
@@ -71,6 +74,14 @@ class Checks(LogChecks):
         """Record a violation, and mark it in the timeline."""
         super().fail(invariant, text)
         self.observer.timeline.mark(POOL, "violation", f"{invariant}: {text}")
+
+    def rewind(self, position: int) -> None:
+        """Continue from a restored log, and notify `rewind_listeners`."""
+        super().rewind(position)
+        self.fencing.rewind(self.pool)
+        self.contracts.rewind(self.pool)
+        for listener in self.rewind_listeners:
+            listener()
 
     # --- the hypervisors
 
@@ -226,6 +237,7 @@ class Checks(LogChecks):
                 f"{x.config.incarnation}"
                 for host, x in self._domains()
                 if x.domid < 0 and host in members
+                if not self.is_restored or self.pool.vm_of_uuid(x.config.vm_uuid)
             ),
             *(
                 f"{host} still has {x.config.vm_uuid} frozen"

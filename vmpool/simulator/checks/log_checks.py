@@ -118,6 +118,7 @@ class LogChecks:
     ) -> None:
         self.violations: list[str] = []
         self.history = history
+        self.is_restored = False
         self.pool = Pool()
         self.tail: Tail = EMPTY_TAIL
         self.data: list[bytes] = []
@@ -143,10 +144,34 @@ class LogChecks:
         self.tail = Tail(position=origin.record.position, head=unseal(origin.record.data).head)
         self.data.append(origin.record.data)
         self._unchecked_vms = dict.fromkeys(islice(self.pool.vms, EXISTING_VMS_CHECKED_MAX))
+        self._record_initial_states()
+
+    def _record_initial_states(self) -> None:
         self.initial_states = {
             vm.ref: (vm.power_state.value, "" if vm.resident_on == NULL_HOST else vm.resident_on)
             for vm in self.pool.vms.values()
         }
+
+    def rewind(self, position: int) -> None:
+        """Continue from the first `position` records, which a pool restore has left of the log.
+
+        The history of calls begins again, so check its responses first. The log must have no origin.
+        """
+        self.is_restored, self.pool, self.tail = True, Pool(), EMPTY_TAIL
+        del self.data[position:]
+        for data in self.data:
+            followed = verify_next(self.tail, self.tail.position + 1, data)
+            assert not isinstance(followed, ChainBreak), followed
+            self.tail, record = followed
+            if record is not None:
+                touched = [each for x in events_of(record) for each in apply(self.pool, x)]
+                self.pool.record_changes(touched)
+        last = self.pool.sequence
+        self._accepted = {task: x for task, x in self._accepted.items() if x.sequence <= last}
+        self._ends = {task: x for task, x in self._ends.items() if x.sequence <= last}
+        self.recorded, self.origins, self._reserved = [], [], {}
+        self.history.calls, self.history.known_at, self.history.begins_after = [], [], last
+        self._record_initial_states()
 
     def fail(self, invariant: str, text: str) -> None:
         """Record a violation of `invariant` (its number and title) with the current time."""
@@ -454,7 +479,8 @@ class LogChecks:
     def _drift(self) -> list[str]:
         """Describe each guest on which the pool state and the hosts disagree.
 
-        Control domains are ignored, and a crashed domain counts as paused.
+        Control domains are ignored, and a crashed domain counts as paused. After a restore, the
+        pool need only list the guests that are newer than its backup as unknown domains.
         """
         names = {host.ref: host.name_label for host in self.pool.hosts.values()}
         states = {PowerState.RUNNING: DomainState.RUNNING, PowerState.PAUSED: DomainState.PAUSED}
@@ -463,8 +489,11 @@ class LogChecks:
             for vm in self.pool.vms.values()
             if vm.power_state in states and not vm.is_control_domain
         }
+        unknown = {(x.name_label, y) for x in self.pool.hosts.values() for y in x.unknown_domains}
         actual = {
-            guest._replace(state=PRESERVED.get(guest.state, guest.state)) for guest in self.guests()
+            guest._replace(state=PRESERVED.get(guest.state, guest.state))
+            for guest in self.guests()
+            if not (self.is_restored and (guest.host, guest.vm_uuid) in unknown)
         }
         return [
             *(f"only the pool has {x}" for x in sorted(expected - actual)),

@@ -20,7 +20,6 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.clock_events import ClockStepped
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state.alert import AlertRaised
-from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
     ConfiguredReplication,
@@ -29,6 +28,7 @@ from pool_master.core.state.protection.host_replication import (
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.protocol.messages import DomainState
+from shared.xenapi.errors import VdiMissing
 from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.invariants import Checks
@@ -71,11 +71,11 @@ class ReservedVms:
     """
 
     replication: "ReplicationChecks"
-    pool: Pool
+    checks: Checks
 
     def __contains__(self, ref: object) -> bool:
         """Return whether `ref` is a snapshot of a replicated VM, or such a VM during its setup."""
-        vm = self.pool.vms.get(VmRef(str(ref)))
+        vm = self.checks.vm(str(ref))
         is_unready = vm is not None and vm.uuid not in self.replication.written
         return is_unready and ref in self.replication
 
@@ -100,6 +100,8 @@ class ReplicationChecks:
         self._next_on_started = cluster.store.on_started
         cluster.store.on_started = self._on_domain_started
         checks.listeners.append(self._on_event)
+        # The references are those of the lost log. The check of I47 protects the data itself.
+        checks.rewind_listeners.append(self._unique_data.clear)
 
     def __contains__(self, name: object) -> bool:
         """Return whether a UUID or reference belongs to the replicated VMs.
@@ -199,7 +201,7 @@ class ReplicationChecks:
                 )
             case sev.VdiMoved(vdi=old, to=new) if old in self._unique_data:
                 self._unique_data[new] = self._unique_data.pop(old)
-            case sev.VdisSwapped():
+            case sev.VdisSwapped(vdi=vdi) if not self._checks.pool.vdis[vdi].is_unverified:
                 self._exchanged.append(recorded.event)
             case AlertRaised(name=catalog.VM_FAILED_OVER.name, obj_uuid=vm_uuid, body=body):
                 exchanged, self._exchanged = self._exchanged, []
@@ -270,7 +272,10 @@ class ReplicationChecks:
         """
         location, storage = self._checks.pool.vdis[vdi].location, self._cluster.storage
         keys = [key for key in storage if key.endswith(f"|{location}")]
-        return number_in(read_content(storage, keys[0])) if keys else -1
+        try:
+            return number_in(read_content(storage, keys[0])) if keys else -1
+        except VdiMissing:
+            return -1
 
     def _reachable_numbers(self, vm: Vm) -> Iterator[int]:
         """Yield the write number in each snapshot of the VM whose hosts are all reachable.

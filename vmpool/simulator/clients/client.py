@@ -378,6 +378,10 @@ class Watcher:
         self._checks = checks
         self._session = Session(world, random.Random(f"watcher/{world.random.random()}"))
 
+    def reset(self) -> None:
+        """Discard the records and the token, so that the next poll reads everything."""
+        self.records, self.token = {}, ""
+
     async def watch(self) -> None:
         """Apply events until the task is cancelled, or `event.from` fails, which is a violation."""
         while True:
@@ -397,7 +401,10 @@ class Watcher:
 
         Adding a known object, or changing or deleting an unknown one, is a violation of I10.
         """
-        batch = await self._session.call("event.from", ["*"], self.token, timeout_s)
+        token = self.token
+        batch = await self._session.call("event.from", ["*"], token, timeout_s)
+        if token != self.token:  # The watcher was reset during the call.
+            return
         events = batch["events"]
         events.reverse()
         while events:  # Each event is freed once it is applied.

@@ -5,17 +5,32 @@ After maintenance the operator enables the host again. A failure to do so is a v
 
 import asyncio
 import random
+from collections.abc import Callable
 from typing import Any, Final
 
+from pool_master.core.rules.alerts import active_alerts
+from pool_master.core.rules.image_candidates import (
+    assess,
+    open_images,
+    owners_of,
+    replica_disks_of,
+    successors_of,
+)
+from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
+from shared.alerts import catalog
 from shared.settings.ha_timeout import TIMEOUT_KEY
-from shared.xenapi.refs import NULL
+from shared.xenapi.refs import NULL, VdiRef
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.clients.client import Refused, Session
+from vmpool.simulator.faults.pool_restore import PoolRestore
 from vmpool.simulator.faults.schedule import HostRecovery, Maintenance, Protection, TimeoutChanges
 from vmpool.simulator.world.cluster import Cluster
 from vmpool.simulator.world.port import ConnectionDropped
 
 POLL_INTERVAL_S: Final = 0.5
+CHOICE_INTERVAL_S: Final = 3.0
 ENABLE_TIMEOUT_S: Final = 60.0
 EVACUATION_TIMEOUT_S: Final = 20.0
 UNFINISHED_STATUSES: Final = ("pending", "cancelling")
@@ -77,6 +92,38 @@ class Operator:
             await session.call("host.fence" if action.fences else "host.restart_hypervisor", host)
         except (Refused, ConnectionDropped) as error:
             self._checks.log(f"operator: {error!r}")
+
+    async def finish_restore(self, action: PoolRestore) -> None:
+        """Follow the runbook after a pool restore, until every host has reported or is dead."""
+        session = Session(self._cluster, random.Random(f"restore/{action}"))
+        while hosts := self._checks.pool.unconfirmed_hosts:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            for host in (self._checks.pool.hosts[x] for x in hosts if action.declares_dead):
+                if not self._cluster.store.has_power(host.name_label):
+                    try:
+                        await session.call("host.declare_dead", host.ref, "it is off")
+                    except (Refused, ConnectionDropped) as error:
+                        self._checks.log(f"operator: {error!r}")
+
+    async def choose_images(self, is_current: Callable[[VdiRef], bool]) -> None:
+        """Act on the alerts about the disks that a restore has blocked, until cancelled.
+
+        The operator prefers a candidate that `is_current`, and destroys a disk that has none.
+        """
+        session = Session(self._cluster, random.Random("choices"))
+        while True:
+            await asyncio.sleep(CHOICE_INTERVAL_S)
+            for alert in active_alerts(self._checks.pool, catalog.RESTORE_NEEDS_DECISION):
+                pool = self._checks.pool
+                for disk in [x for x in pool.vdis.values() if x.uuid == alert.obj_uuid]:
+                    image = _select_image(pool, disk, is_current)
+                    try:
+                        if image is None:
+                            await session.call("VDI.destroy", disk.ref)
+                        else:
+                            await session.call("VDI.choose_image", disk.ref, image)
+                    except (Refused, ConnectionDropped) as error:
+                        self._checks.log(f"operator: {error!r}")
 
     async def change_protection(self, action: Protection) -> None:
         """Randomly toggle HA and change VMs' restart priorities for `action.lasts` seconds."""
@@ -143,6 +190,8 @@ class Operator:
                 self._checks.log(f"operator: {error!r}")
                 if error.code == "OTHER_OPERATION_IN_PROGRESS":
                     task = error.description[-1]  # The response with the task may have been lost.
+                elif error.code == "HANDLE_INVALID" and self._checks.is_restored:
+                    task = ""  # The task is newer than the pool backup.
             else:
                 return
             if self._cluster.loop.time() > self._enable_deadline(began_at):
@@ -160,3 +209,15 @@ class Operator:
         if not grace_period_s:
             return began_at + ENABLE_TIMEOUT_S
         return max(began_at, self.faults_end_at) + grace_period_s + ENABLE_TIMEOUT_S
+
+
+def _select_image(pool: Pool, disk: Vdi, is_current: Callable[[VdiRef], bool]) -> VdiRef | None:
+    """Return a candidate that stems from the disk, preferably beside its VM's verified disks."""
+    owners = owners_of(pool, disk)
+    held = open_images(pool, except_vms=owners)
+    related = (disk, *successors_of(pool, disk), *replica_disks_of(pool, disk))
+    siblings = [vdi_in(pool, vbd) for vm in owners for vbd in disks_of(pool, vm)]
+    srs = [x.config.SR for x in siblings if not x.is_unverified]
+    usable = [x for x in assess(pool, disk).candidates if x in related and x.ref not in held]
+    best = max(usable, key=lambda x: (x.config.SR in srs, is_current(x.ref)), default=None)
+    return None if best is None else best.ref

@@ -43,6 +43,7 @@ class TransferClient(DiskClient):
     def __init__(self, cluster: Cluster, checks: Checks, name: str, *, vms_max: int) -> None:
         super().__init__(cluster, checks, name, vms_max=vms_max)
         self._cluster, self._observer = cluster, checks.observer
+        self._unrecorded_imports = checks.unrecorded_imports
         # The content of each snapshot VDI, by reference.
         self._contents: dict[str, str] = {}
         # The VM that is backed up repeatedly, and its latest snapshot.
@@ -99,7 +100,7 @@ class TransferClient(DiskClient):
         is_snapshot = self._rng.random() < 0.7
         if vdi := await self._random_disk(SNAPSHOTS if is_snapshot else NON_SNAPSHOTS):
             content = content_from_bytes(await self._transfer(EXPORT_PATH, vdi))
-            if is_partial(content) and content != ZEROS:
+            if is_partial(content) and content not in {ZEROS, *self._unrecorded_imports}:
                 self._checks.fail(
                     ONE_DISK_WRITER, f"the export of {vdi} contains a partial import: {content}"
                 )

@@ -22,6 +22,7 @@ from vmpool.simulator.faults.messaging import (
     ServerSlow,
     StreamStall,
 )
+from vmpool.simulator.faults.pool_restore import PoolRestore
 from vmpool.simulator.faults.san import (
     ControllerFailover,
     LateWrite,
@@ -162,6 +163,13 @@ DEATH_SHARE: Final = 0.6
 DEATH_OFFSETS_S: Final = ((-25.0, 10.0), (-25.0, 10.0), (10.0, 60.0))
 # The share of those faults to which an operator reacts.
 RECOVERY_SHARE: Final = 0.4
+# The shares of the other faults that seeds with a pool restore retain. With all faults, few
+# operations would change the disks after the pool backup.
+FAULTS_SHARES_WITH_RESTORE: Final = (0.0, 0.1, 0.25, 0.5)
+# As fractions of the fault phase: the time of the pool backup, its age when the masters are lost,
+# and the time from then until the restore.
+RESTORE_PERIODS: Final = ((0.0, 0.25), (0.02, 0.35), (0.02, 0.15))
+ABSENT_HOST_SHARE: Final = 0.35
 CONTROLLER_FAILOVER_S_MAX: Final = 180.0
 MASTER_RATES: Final = (0.99, 1.01)
 GUEST_ACTIONS: Final = ("power_off", "reboot", "crash")
@@ -228,6 +236,8 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
             *(() if config.has_degraded_hosts(seed) else (*DEPENDENCY_FAULTS, *HOST_RECOVERY)),
         )
         faults = draw.draw_exactly(tuple(x for x in kinds if x not in others), wanted)
+    if config.restores_pool:
+        faults = _add_pool_restore(faults, seed, config)
     if config.is_installed(seed):
         faults = [part for fault in faults for part in expand_to_machine(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)
@@ -331,6 +341,27 @@ def _san_faults(seed: int, config: SimulationConfig) -> list[Fault]:
         lasts = round(min(hang.lasts * rng.uniform(0.6, 1.2), config.duration_s(seed) - at), 3)
         when: dict[str, Any] = {"at": at, "lasts": max(lasts, 0.0), "host": hang.host}
         faults.append(rng.choice((CableCut(**when), CableCut(**when), AgentCrash(**when))))
+    return faults
+
+
+def _add_pool_restore(faults: list[Fault], seed: int, config: SimulationConfig) -> list[Fault]:
+    """Return the disk workload and a part of the other `faults`, plus a restore of the pool.
+
+    Sometimes a host loses its power between the backup and the restore, and returns after it.
+    """
+    rng, duration_s = random.Random(f"pool restore/{seed}"), config.duration_s(seed)
+    share = rng.choice(FAULTS_SHARES_WITH_RESTORE)
+    workloads = DiskUse | CopyUse if rng.random() < REPLICATION_SHARE else DiskUse
+    faults = [x for x in faults if isinstance(x, workloads) or rng.random() < share]
+    at, age_s, downtime_s = (round(rng.uniform(*x) * duration_s, 3) for x in RESTORE_PERIODS)
+    lasts = round(age_s + downtime_s, 3)
+    faults.append(
+        PoolRestore(at=at, lasts=lasts, downtime_s=downtime_s, declares_dead=rng.random() < 0.5)
+    )
+    if rng.random() < ABSENT_HOST_SHARE:
+        off_at, on_at = rng.uniform(at, at + lasts), rng.uniform(at + lasts, duration_s)
+        when: dict[str, Any] = {"at": round(off_at, 3), "lasts": round(on_at - off_at, 3)}
+        faults.append(PowerCut(host=rng.randint(1, config.hosts), **when))
     return faults
 
 

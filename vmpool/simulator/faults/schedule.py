@@ -25,6 +25,7 @@ from vmpool.simulator.faults.messaging import (
     inject_messaging_fault,
     messaging_disruption,
 )
+from vmpool.simulator.faults.pool_restore import PoolRestore
 from vmpool.simulator.faults.san import SanFault, inject_san_fault
 from vmpool.simulator.memory.broker import LinkFaults
 from vmpool.simulator.world.cluster import Cluster, Host, Machine, MasterNode
@@ -396,7 +397,14 @@ class TransferTrouble(HypervisorTrouble):
 # The schedule entries that need the pool state: workloads, operator actions, and the faults that
 # wait for a state.
 Action = (
-    Maintenance | HostRecovery | Protection | TimeoutChanges | DiskUse | CopyUse | TriggeredFault
+    Maintenance
+    | HostRecovery
+    | Protection
+    | TimeoutChanges
+    | DiskUse
+    | CopyUse
+    | TriggeredFault
+    | PoolRestore
 )
 RunAction = Callable[[Action], Coroutine[None, None, None]]
 

@@ -326,6 +326,14 @@ class MemoryBroker:
         stream.last_sequence -= len(lost)
         stream.seen = {key: value for key, value in stream.seen.items() if value[1] not in lost}
 
+    def reset(self, name: str, messages: list[StoredMessage]) -> None:
+        """Drop all messages and keys, and let stream `name` begin with these messages."""
+        self.streams = {x.name: Stream(x.name, x.pattern) for x in self.streams.values()}
+        self.keys.clear()
+        self._revisions.clear()
+        self.streams[name].messages = {x.sequence: x for x in messages}
+        self.streams[name].last_sequence = len(messages)
+
     # --- keys -------------------------------------------------------------------------------------
 
     def get(self, bucket_key: tuple[str, str], reader: Client) -> tuple[int, bytes] | None:

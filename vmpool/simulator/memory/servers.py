@@ -264,6 +264,13 @@ class ReplicatedBroker(MemoryBroker):
         self._kill_leader_if_armed(bucket_key[0])
         return written
 
+    def reset(self, name: str, messages: list[StoredMessage]) -> None:
+        """Replace the content of all servers, including the disconnected ones."""
+        super().reset(name, messages)
+        self._visible_end.clear()
+        for server in self.nats:
+            server.last_known, server.keys = dict.fromkeys(self.streams, 0), {}
+
     # --- faults of servers ------------------------------------------------------------------
 
     def kill_on_next_store(self, stream: str) -> Callable[[], None]:

@@ -22,6 +22,7 @@ from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.fencing import SHORT_OUTAGES_ARE_HARMLESS
 from vmpool.simulator.checks.log_checks import ONE_GUEST_PER_IOMMU_GROUP
 from vmpool.simulator.checks.san import SAN_INVARIANTS
+from vmpool.simulator.checks.stale_data import NO_STALE_DATA
 from vmpool.simulator.checks.vm_replication import (
     DATA_LOSS_IS_BOUNDED,
     NEWEST_COMPLETE_REPLICA,
@@ -57,6 +58,7 @@ INVARIANTS: Final = (
     *SAN_INVARIANTS,
     ONE_GUEST_PER_IOMMU_GROUP,
     CLIENTS_ARE_BLOCKLISTED,
+    NO_STALE_DATA,
 )
 
 

@@ -30,7 +30,9 @@ from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.overdue_restarts import RestartChecks
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.checks.san import SanChecks
+from vmpool.simulator.checks.stale_data import StaleDataChecks
 from vmpool.simulator.checks.vm_replication import ReplicationChecks, ReservedVms
+from vmpool.simulator.clients.backup_client import BackupClient
 from vmpool.simulator.clients.client import (
     MIGRATING_OPERATIONS,
     Client,
@@ -47,6 +49,7 @@ from vmpool.simulator.clients.transfer_client import TransferClient
 from vmpool.simulator.faults.dependencies import Impairment
 from vmpool.simulator.faults.draw import draw_faults, expand_to_machine
 from vmpool.simulator.faults.fault import Fault
+from vmpool.simulator.faults.pool_restore import PoolRestore, run_pool_restore
 from vmpool.simulator.faults.san import PathLoss
 from vmpool.simulator.faults.schedule import (
     Action,
@@ -82,6 +85,10 @@ HEALTHY_POLL_INTERVAL_S: Final = 1.0
 READY_DELAY_S: Final = 4.0
 READY_TIMEOUT_S: Final = 30.0
 CLIENTS: Final = 3
+# With a pool restore, the clients pause longer, so that guests and disks last from the pool backup
+# until the restore.
+VM_PAUSE_FACTOR_WITH_RESTORE: Final = 8
+DISK_PAUSE_FACTOR_WITH_RESTORE: Final = 3
 # The shortest delay that a pool accepts, so that path losses can outlast it.
 STORAGE_LOSS_DELAY_S: Final = 60
 # Restarts must be on time during these entries of a schedule. Any other fault may delay them.
@@ -201,14 +208,17 @@ class Simulation:
             client.excluded = self.replication_checks
             if config.has_triggered_faults(seed):  # Many of these faults wait for a migration.
                 client.likely_operations = MIGRATING_OPERATIONS
-        self.clients[0].excluded = ReservedVms(self.replication_checks, self.checks.pool)
+        self.clients[0].excluded = ReservedVms(self.replication_checks, self.checks)
         self.operator = Operator(self.cluster, self.checks, timeout_s=config.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
+        self.checks.rewind_listeners.append(self.watcher.reset)
         self.recovered_s = 0.0
 
     def _slow_down(self, client: DiskClient) -> None:
-        """Spread a disk client's operations over the long run of a seed with degraded hosts."""
+        """Spread a disk client's operations over a long run with degraded hosts or a restore."""
         client.pause_s *= self._degraded_scale
+        if self.config.restores_pool:
+            client.pause_s *= DISK_PAUSE_FACTOR_WITH_RESTORE * self.config.time_scale(self.seed)
         self._extend_patience(client)
 
     def _extend_patience(self, client: Client) -> None:
@@ -329,6 +339,36 @@ class Simulation:
 
     async def _run_phases(self) -> None:
         await self.create_pool()
+        if self.config.restores_pool:
+            await self._run_phases_with_backups()
+        else:
+            await self._run_faults()
+        await self._check_new_vm_starts()
+        await self.watcher.check()
+        self.checks.check_masters(full=True)
+        self._stop_if_violated()
+
+    async def _run_phases_with_backups(self) -> None:
+        """Run the faults while guests write and VMs are backed up, and then use every disk (I47)."""
+        data_checks = StaleDataChecks(self.cluster, self.checks, self.replication_checks)
+        backups = BackupClient(self.cluster, self.checks, data_checks)
+        backups.excluded = self.replication_checks
+        self.disk_clients.append(backups)
+        self._slow_down(backups)
+        for client in self.clients:
+            client.pause_s *= VM_PAUSE_FACTOR_WITH_RESTORE
+        async with asyncio.TaskGroup() as group:
+            writing = group.create_task(data_checks.run())
+            choosing = group.create_task(self.operator.choose_images(data_checks.is_current))
+            await backups.populate()
+            group.create_task(backups.use_disks(lasts=self.duration_s))
+            await self._run_faults()
+            await backups.use_every_disk()
+            writing.cancel()
+            choosing.cancel()
+
+    async def _run_faults(self) -> None:
+        """Run the clients and the faults, and wait until the pool has recovered."""
         watching = asyncio.ensure_future(self.watcher.watch())
         until = self.operator.faults_end_at = self.loop.time() + self.duration_s
         self.checks.observer.timeline.mark(POOL, "faults begin")
@@ -342,10 +382,6 @@ class Simulation:
                 await recovered
         finally:
             watching.cancel()
-        await self._check_new_vm_starts()
-        await self.watcher.check()
-        self.checks.check_masters(full=True)
-        self._stop_if_violated()
 
     async def _check_restarts(self) -> None:
         """Check during the fault phase that no protected VM stays down beside a healthy host."""
@@ -370,6 +406,9 @@ class Simulation:
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
         elif isinstance(action, TriggeredFault):
             await run_triggered_fault(self.cluster, self.checks, action, expand=self._expand)
+        elif isinstance(action, PoolRestore):
+            await run_pool_restore(self.cluster, self.checks, action)
+            await self.operator.finish_restore(action)
         elif isinstance(action, HostRecovery):
             await self.operator.recover(action)
         elif isinstance(action, Protection):
@@ -412,7 +451,11 @@ class Simulation:
         healthy_since, merging = None, self.disk_checks.merge_tasks()
         while True:
             # A VM's images are merged one after another, so each new merge restarts the timeout.
-            if (merges := self.disk_checks.merge_tasks()) - merging:
+            # Replication causes merges for as long as its client is stuck.
+            is_stuck = self.checks.is_restored and not all(
+                x.is_done for x in self.replication_clients
+            )
+            if (merges := self.disk_checks.merge_tasks()) - merging and not is_stuck:
                 deadline = self.loop.time() + timeout_s
             merging = merges
             problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()

@@ -11,6 +11,8 @@ from typing import Final
 from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MIN
 
 FAULT_PHASE_S: Final = 40.0
+# The time that the loss of the masters and the restore of the pool add to the fault phase.
+RESTORE_S: Final = 30.0
 S_PER_HOUR: Final = 3_600.0
 # The fault kinds, in groups. Adding a group does not change the faults that existing seeds draw
 # from the other groups.
@@ -141,6 +143,7 @@ class SimulationConfig:
         log_timeout_s: The HA timeout of the pool in `log`.
         is_protected: Whether HA is enabled and protects every VM.
         uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
+        restores_pool: Whether every seed loses all masters, and restores an older pool backup.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
             and `log` is not, the pool starts with generated VMs.
         fault_rate: The faults per hour, or 0 for the default number.
@@ -156,6 +159,7 @@ class SimulationConfig:
     log_timeout_s: int = TIMEOUT_S_DEFAULT
     is_protected: bool = False
     uses_san: bool = False
+    restores_pool: bool = False
     operations: int = 0
     fault_rate: int = 0
     only: tuple[int, ...] = ()
@@ -195,9 +199,10 @@ class SimulationConfig:
     def has_degraded_hosts(self, seed: int) -> bool:
         """Return whether a seed has a long run with faults of its hosts' dependencies.
 
-        One new pool in five has, provided that the kind "degraded-hosts" is enabled.
+        One new pool in five has, provided that the kind "degraded-hosts" is enabled, and that the
+        pool is not restored.
         """
-        is_new = not (self.log or self.is_populated)
+        is_new = not (self.log or self.is_populated or self.restores_pool)
         is_drawn = random.Random(f"degraded hosts/{seed}").random() < DEGRADED_SHARE
         return is_new and is_drawn and DEGRADED_HOSTS[0] in self.kinds_of(seed)
 
@@ -230,7 +235,7 @@ class SimulationConfig:
 
     def has_ceph_guests(self, seed: int) -> bool:
         """Return whether guests with disks in Ceph are running when a seed's faults begin."""
-        return self.has_ceph_disks(seed) and seed % 7 == 6
+        return self.has_ceph_disks(seed) and (seed % 7 == 6 or self.restores_pool)
 
     def has_san(self, seed: int) -> bool:
         """Return whether a seed's pool has an SR on a SAN.
@@ -306,10 +311,12 @@ class SimulationConfig:
     def duration_s(self, seed: int) -> float:
         """Return the duration of a seed's fault phase.
 
-        The default duration is multiplied by `time_scale`. Any other is used as it is.
+        The default duration is multiplied by `time_scale`, and extended for a pool restore. Any
+        other is used as it is.
         """
-        is_default = self.fault_phase_s == FAULT_PHASE_S
-        return self.fault_phase_s * self.time_scale(seed) if is_default else self.fault_phase_s
+        if self.fault_phase_s != FAULT_PHASE_S:
+            return self.fault_phase_s
+        return FAULT_PHASE_S * self.time_scale(seed) + (RESTORE_S if self.restores_pool else 0.0)
 
     def command(self, seed: int) -> str:
         """Return the `vmpool sim` command line that reproduces a seed with this configuration."""
@@ -335,4 +342,6 @@ class SimulationConfig:
             words.append("--ha")
         if self.uses_san and not self.log:
             words.append("--san")
+        if self.restores_pool:
+            words.append("--restore")
         return " ".join(words)

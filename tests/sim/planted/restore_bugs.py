@@ -1,0 +1,34 @@
+"""Planted bugs in the verification of disks after a pool restore (I47)."""
+
+from typing import Any
+
+import pytest
+
+from pool_master.core.log.restore_events import DiskRecordsOutdated
+from pool_master.core.log.storage_events import VdiCreated
+from pool_master.core.state.storage import StorageTask
+from pool_master.core.storage import sr
+from pool_master.core.storage.comparison import compare_sr
+from pool_master.core.storage.operations import begin_storage
+from pool_master.shell.log import restore
+
+Patch = pytest.MonkeyPatch
+
+
+def trusts_the_disks_of_a_restored_log(patch: Patch) -> None:
+    decide = restore.decide_pool_restore  # type: ignore[attr-defined]
+
+    def trusting(*values: Any, **options: Any) -> Any:
+        return [x for x in decide(*values, **options) if not isinstance(x, DiskRecordsOutdated)]
+
+    patch.setattr(restore, "decide_pool_restore", trusting)
+
+
+def collects_found_disks_as_garbage(patch: Patch) -> None:
+    def collecting(pool: Any, record: Any, scan: Any, observed: Any) -> Any:
+        events = compare_sr(pool, record, scan, observed)
+        kind, where = StorageTask.DESTROY, {"host": scan.host, "sr": scan.sr}
+        found = [x.vdi for x in events if isinstance(x, VdiCreated) and x.managed]
+        return [*events, *(begin_storage(x, "VDI.destroy", kind, vdi=x, **where) for x in found)]
+
+    patch.setattr(sr, "compare_sr", collecting)

@@ -1,0 +1,29 @@
+"""Simulated pools that lose all masters, and are restored from an older pool backup."""
+
+import pytest
+
+from tests.sim.planted.catalog import STALE_DISKS, seeds_that_see
+from vmpool.simulator.faults.draw import draw_faults
+from vmpool.simulator.faults.pool_restore import PoolRestore
+from vmpool.simulator.runs.simulation import simulate
+from vmpool.simulator.world.config import SimulationConfig
+
+CONFIG = SimulationConfig(restores_pool=True)
+
+
+@pytest.mark.parametrize("seed", [3, 6, 10], ids=["directories", "ceph", "san"])
+def test_invariants_hold_across_a_restore(seed: int) -> None:
+    outcome = simulate(seed, CONFIG)
+    assert not outcome.violations, str(outcome)
+
+
+def test_a_pool_that_trusts_its_restored_log_is_caught() -> None:
+    seen = seeds_that_see(STALE_DISKS)
+    assert any(text.startswith(STALE_DISKS.seen_by) for text in seen), seen
+
+
+def test_only_seeds_that_ask_for_it_restore_the_pool_within_their_fault_phase() -> None:
+    for seed in range(1, 50):
+        (restore,) = (x for x in draw_faults(seed, CONFIG) if isinstance(x, PoolRestore))
+        assert restore.downtime_s < restore.lasts < CONFIG.duration_s(seed) - restore.at
+        assert not any(isinstance(x, PoolRestore) for x in draw_faults(seed, SimulationConfig()))
