@@ -94,6 +94,11 @@ def open_images(pool: Pool, *, except_vms: Sequence[Vm] = ()) -> frozenset[VdiRe
     return frozenset(refs)
 
 
+@cached
+def _all_open_images(pool: Pool) -> frozenset[VdiRef]:
+    return open_images(pool)
+
+
 def _images_named(pool: Pool, name: str) -> list[Vdi]:
     """Return the VDIs with this image, or with this temporary overlay for a reset at boot."""
     return _BY_LOCATION.find(pool, name) or _BY_BOOT_IMAGE.find(pool, name)
@@ -197,7 +202,8 @@ def _doubt(pool: Pool, disk: Vdi, image: Vdi) -> str:
         return "it has left its SR, and another SR has not been scanned since the restore"
     relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(disk))
     has_rival = any(x.ref != disk.ref and not is_auxiliary(pool, x) for x in relatives)
-    if has_rival or not (is_found(image) and is_unattached(pool, image)):
+    is_free = is_found(image) and is_unattached(pool, image)
+    if has_rival or not is_free or image.ref in _all_open_images(pool):
         return "the only candidate may belong to another disk"
     size = max(x.config.virtual_size for x in layers_of(pool, image))
     return "the only candidate is smaller than its base" if image.config.virtual_size < size else ""

@@ -301,6 +301,15 @@ def test_the_images_of_an_unknown_guest_are_neither_merged_nor_deleted() -> None
     assert pool.example.pool.vdis[found.ref].parent == found.parent
 
 
+def test_a_halted_vm_does_not_adopt_an_image_that_an_unknown_guest_has_open() -> None:
+    pool = RewoundPool().back_up()
+    pool.example.and_given(sev.VbdDestroyed(vbd=VBD), vm_created(OTHER_VM, uuid=OTHER_VM_UUID))
+    pool.example.and_given(vbd_created(OTHER_VBD, vm=OTHER_VM))
+    pool.start(OTHER_VM).call("VM.snapshot", OTHER_VM, "snapshot", []).restore()
+    assert_blocked(pool)
+    assert "the only candidate may belong to another disk" in decisions(pool)[0]
+
+
 def test_a_disk_that_was_added_to_a_running_vm_stays_with_it() -> None:
     pool = RewoundPool().back_up()
     added = vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1")
