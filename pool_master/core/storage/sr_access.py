@@ -213,9 +213,18 @@ class _Decision:
         found = found if lun.is_supported else [0]
         if not found or any(x.host == self._host for x in self._records):
             return
+        if lun.is_supported and self._is_attaching():
+            return  # Other hosts may be preempting the key of its last boot, so it gets a new one.
         own = self._issue(self._request.key if self._request.key in found else max(found))
         if self._request.holds_lock:
             self._draft.add(own.event(aev.SrMetadataLocked, frees=self._request.frees))
+
+    def _is_attaching(self) -> bool:
+        """Return whether the host's PBD is not attached, and the host uses nothing in the SR."""
+        sr = SrRef(self._pool.uuids.get(("SR", self._sr_uuid), ""))
+        pbd, request = pbd_of(self._pool, sr, self._host), self._request
+        is_idle = not (request.active or request.holds_lock)
+        return is_idle and pbd is not None and not pbd.currently_attached
 
     def _issue(self, key: int, *, was_lost: bool = False) -> SrAccess:
         boot_id = self._pool.hosts[self._host].machine.boot_id

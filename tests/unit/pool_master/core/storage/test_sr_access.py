@@ -802,6 +802,17 @@ def test_a_restored_pool_adopts_the_key_that_the_host_uses_with_its_volumes() ->
     assert access.volumes == {DISK: True}
 
 
+def test_a_restored_pool_does_not_adopt_a_key_that_other_hosts_are_preempting() -> None:
+    san = San()
+    old = san.keys[1]
+    san.restore()
+    san.confirm(1, 2, 3)
+    (pbd,) = (x for x in san.pool.pbds.values() if x.host == host_ref(1))
+    san.given(sev.PbdDetached(pbd=pbd.ref))
+    assert san.ask(2).preempt == (old,)
+    assert san.ask(1).key not in {0, old}
+
+
 def test_a_key_that_was_lost_while_no_agent_used_it_raises_no_alert() -> None:
     san = San()
     old = san.keys.pop(1)
