@@ -40,6 +40,7 @@ from pool_master.core.rules.networks.vifs import new_vif, vifs_of
 from pool_master.core.rules.storage.disks import (
     assert_verified,
     disks_of,
+    hosts_with_access,
     merge_error,
     vbds_of_vdi,
     vbds_of_vm,
@@ -212,10 +213,13 @@ def complete_revert(
         if vms_of_vdi(pool, old.ref) != {vm.ref}:
             events += _return_other_snapshots(pool, vm, old.ref)
             continue
-        if vdi_operation_error(pool, old, VdiOperation.DESTROY):
+        # The disk may have moved out of the snapshot's SR.
+        hosts = hosts_with_access(pool, [old.config.SR])
+        if not hosts or vdi_operation_error(pool, old, VdiOperation.DESTROY):
             continue
         identity = f"{operation.identity}/old/{number}"
-        kind, host, sr = StorageTask.DESTROY, operation.host, old.config.SR
+        kind, sr = StorageTask.DESTROY, old.config.SR
+        host = operation.host if operation.host in hosts else hosts[0]
         events.append(begin_storage(identity, "VDI.destroy", kind, host=host, sr=sr, vdi=old.ref))
     return events
 
