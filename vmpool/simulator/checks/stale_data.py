@@ -79,6 +79,7 @@ class StaleDataChecks:
             for vm_uuid in list(self._open_disks):
                 self._observe(vm_uuid)
                 self._write(vm_uuid)
+            self._record_late_writes()
             self._check_last_values()
 
     # --- the guests
@@ -158,6 +159,16 @@ class StaleDataChecks:
     def _vdi_at(self, key: str) -> VdiRef:
         name, vdis = key.partition("|")[2], self._checks.pool.vdis.values()
         return next((x.ref for x in vdis if x.location == name), NULL_VDI)
+
+    def _record_late_writes(self) -> None:
+        """Record the queued writes that reach the SAN after their guest has stopped executing."""
+        for vm_uuid, disks in self._open_disks.items():
+            for disk in disks.values():
+                is_last = self._last_values.get(disk.value) == vm_uuid
+                if is_last and self._cluster.san.volumes_among([disk.key]):
+                    value = self._read(disk.key)
+                    if value and value != disk.value and value not in self._stale_by_vm[vm_uuid]:
+                        self._record_value(vm_uuid, disk)
 
     def _check_last_values(self) -> None:
         images = (data for key, data in self._cluster.storage.items() if not key.endswith(MARKER))

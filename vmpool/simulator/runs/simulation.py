@@ -75,6 +75,9 @@ from vmpool.simulator.world.timeline import Timeline
 # Within this time after the last fault, every operation must end, and the pool and its hosts must
 # converge. See `recovery_timeout_s`.
 RECOVERY_TIMEOUT_S: Final = 90.0
+# After a restore, merges extend the recovery only for this long. Replication would cause new ones
+# forever if its client were stuck.
+MERGES_TIMEOUT_S: Final = 300.0
 STABLE_PERIOD_S: Final = 2.0
 START_TIMEOUT_S: Final = 10.0
 CHECK_INTERVAL_S: Final = 2.0
@@ -451,11 +454,8 @@ class Simulation:
         healthy_since, merging = None, self.disk_checks.merge_tasks()
         while True:
             # A VM's images are merged one after another, so each new merge restarts the timeout.
-            # Replication causes merges for as long as its client is stuck.
-            is_stuck = self.checks.is_restored and not all(
-                x.is_done for x in self.replication_clients
-            )
-            if (merges := self.disk_checks.merge_tasks()) - merging and not is_stuck:
+            is_overdue = self.checks.is_restored and self.loop.time() > until + MERGES_TIMEOUT_S
+            if (merges := self.disk_checks.merge_tasks()) - merging and not is_overdue:
                 deadline = self.loop.time() + timeout_s
             merging = merges
             problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
