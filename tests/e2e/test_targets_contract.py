@@ -238,6 +238,22 @@ def test_a_copy_matches_the_disks_even_if_its_base_was_destroyed(
         assert len(target.bases()) <= 1
 
 
+@pytest.mark.parametrize("target", ["folder"], indirect=True)
+def test_a_base_that_a_user_has_taken_over_and_changed_is_not_used(
+    source: Source, target: Written
+) -> None:
+    source.write(0)
+    target.copy()
+    (base,) = target.bases()
+    source.client.call("VM.set_name_label", base, "mine")
+    for vbd in disks_by_device(source.client, base).values():
+        source.client.call("VDI.set_read_only", vbd["VDI"], False)
+    Source(source.pool, source.client, base).write(1)
+    held = source.write(1)
+    target.copy()
+    assert target.last() == held
+
+
 @with_writers
 def test_only_what_has_changed_is_sent_and_all_of_it_under_the_rate_limit(
     source: Source, target: Written, monkeypatch: pytest.MonkeyPatch

@@ -171,7 +171,7 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
         attack.anna.call("VDI.create", {**NEW_DISK, "SR": pool.sr}),
     )
     attack.attach_borrowed(snapshot)
-    attack.anna.call("VBD.create", _drive(snapshot, spare, 9))
+    pool.call("VBD.create", _drive(snapshot, spare, 9))
 
     if by == "pool":
         pool.call("VM.replicate_to_pool", vm, "", 0, [1])

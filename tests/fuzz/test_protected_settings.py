@@ -179,6 +179,8 @@ def test_a_record_parameter_gives_exactly_the_settings_of_the_role(
 ) -> None:
     user = teams.user(f"creator {role}", role)
     for method, (_, message) in method_table().items():
+        if not role.includes(message.least_role):
+            continue
         for _, class_name in record_parameters(message):
             for setting in SETTINGS.get(class_name, ()):
                 vm = call_with(teams, user, method, new_records(teams, class_name, setting))
@@ -232,8 +234,6 @@ def test_no_method_changes_the_protected_settings_of_an_existing_vm(teams: Teams
     expected, record = protect(teams, vm), teams.pool.record("VM", vm)
     network = teams.pool.call("network.create", {"name_label": "other"})
     own = {"VM": vm, "VIF": record["VIFs"][0], "snapshot": snapshot, "network": network}
-    user.call("VM.prepare_replica", record["uuid"], NEW_VM, "rome", True)
-    user.call("VM.promote_replica", vm)
     for method, (model, message) in method_table().items():
         is_callable = message.decide and Role.VM_ADMIN.includes(message.least_role)
         if is_callable and model.name in {"VM", "VIF"} and method != "VM.destroy":

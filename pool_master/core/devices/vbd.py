@@ -9,6 +9,7 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of, vm_of
@@ -85,6 +86,8 @@ def create(
     else:
         vdi = vdi_of(pool, config.VDI)
         validate_disk(pool, config, vdi)
+        if config.mode is VbdMode.RW:
+            assert_disk_writable(pool, context.actor, vdi, context.label)
         is_mixed = config.type is VbdType.DISK and is_validation(vm.job) != is_validation(vdi.job)
         if is_mixed and pool.in_flight(Validation):
             # The test guest overwrites its disks, and the cleanup deletes the validation's disks.
@@ -195,14 +198,17 @@ def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:
 
 
 @call(command, role=Role.VM_ADMIN, waits=True)
-def set_mode(pool: Pool, self: Vbd, value: VbdMode) -> list[ev.Event]:
+def set_mode(pool: Pool, context: Context, self: Vbd, value: VbdMode) -> list[ev.Event]:
     """Set the mode, RO or RW. The device must be detached. XenAPI reference 5.4."""
     vbd = _require_detached(pool, self, "set_mode")
     if value is VbdMode.RW:
         if vbd.config.type is VbdType.CD:
             raise VbdCdsMustBeReadonly
-        if not has_no_disk(vbd) and pool.vdis[vbd.config.VDI].config.read_only:
-            raise VdiReadonly(vbd.config.VDI)
+        if not has_no_disk(vbd):
+            vdi = pool.vdis[vbd.config.VDI]
+            if vdi.config.read_only:
+                raise VdiReadonly(vdi.ref)
+            assert_disk_writable(pool, context.actor, vdi, context.label)
     return [_set(vbd, "mode", value.value)]
 
 

@@ -12,6 +12,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
@@ -99,6 +100,7 @@ def decide_import(pool: Pool, request: DiskTransfer, context: Context) -> list[e
 
 def _import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Event]:
     vdi = vdi_of(pool, request.vdi)
+    assert_disk_writable(pool, context.actor, vdi, context.label)
     guard_vdi(pool, vdi, VdiOperation.DATA_DESTROY)
     _check_format(request, (RAW,) if type_of(pool.srs[vdi.config.SR]).has_isos else IMPORT_FORMATS)
     if is_disk_of_replica(pool, vdi) and (error := replica_reserve_error(pool, vdi.config.SR)):

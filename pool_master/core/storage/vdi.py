@@ -6,6 +6,7 @@ from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
@@ -323,13 +324,15 @@ def set_name_description(self: Vdi, value: str) -> list[ev.Event]:
 
 
 @call(command, role=Role.VM_ADMIN)
-def set_read_only(pool: Pool, self: Vdi, value: bool) -> list[ev.Event]:
+def set_read_only(pool: Pool, context: Context, self: Vdi, value: bool) -> list[ev.Event]:
     """Set whether the VDI is read-only.
 
-    Guests that already have it attached are not affected. ISOs are always read-only.
+    Guests that already have it attached are not affected. ISOs are always read-only. Only a
+    pool-operator can make a snapshot writable, and never one that backups or replicas are based on.
     """
     if not value:
         assert_holds_vm_disks(pool, self.config.SR)
+        assert_disk_writable(pool, context.actor, self, context.label)
     return [_field_set(self, "read_only", value)]
 
 

@@ -52,6 +52,7 @@ from pool_master.core.protection.site_replication.accounts import (
 )
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.recovery.clock import ConfirmTime, decide_time_confirmation
+from pool_master.core.rules.access.managed_copies import assert_vtpm_writable
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
@@ -237,6 +238,8 @@ class ShellCalls:
             return await self.nbd.get_nbd_info(pool, request, caller.session)
         if isinstance(request, SrProbe):
             return await probe_storage(self._hosts, pool, request, services.storage_passwords)
+        if isinstance(request, VtpmSetContents) and (vtpm := pool.vtpms.get(request.self)):
+            assert_vtpm_writable(pool, caller.actor, pool.vms[vtpm.VM])
         for kind, handler in _HOST_QUERY_HANDLERS:
             if isinstance(request, kind):
                 result = await handler(self._hosts, pool, request)

@@ -13,7 +13,8 @@ Safety:
 - A restore point becomes visible only in `Writer.complete`, so a failed transfer leaves the
   previous one intact.
 - The previous base is deleted only after the new restore point is complete.
-- If the pool cannot compare a disk with the target's base, the whole disk is sent.
+- If the pool cannot compare a disk with the target's base, the whole disk is sent. The same applies
+  if the base is no longer in a working snapshot or a replica, because it may then have changed.
 - Working snapshots are found by their target, so a later transfer also deletes the snapshots of a
   killed process.
 """
@@ -34,6 +35,7 @@ from vmpool.backup.transfer.snapshots import (
     SnapshotDisk,
     describe_snapshot,
     find_working_snapshots,
+    managed_disks,
     srs_of,
     take_snapshot,
     wait_for_snapshot,
@@ -123,7 +125,8 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
                 Notice.WARNING,
             )
         writer.begin(snapshot, cleanup)
-        jobs = [(disk.size, partial(_send_disk, writer, disk)) for disk in snapshot.disks]
+        send = partial(_send_disk, writer, managed_disks(client, vm))
+        jobs = [(disk.size, partial(send, disk)) for disk in snapshot.disks]
         progress_label = f"Copying {snapshot.vm['name_label']}"
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
         result = writer.complete()
@@ -184,12 +187,18 @@ def _working_snapshot(
         raise
 
 
-def _send_disk(writer: Writer[object], disk: SnapshotDisk, new_monitor: MonitorFactory) -> None:
-    """Send a disk as a delta, falling back to a full copy. An up-to-date disk is skipped."""
+def _send_disk(
+    writer: Writer[object], bases: set[str], disk: SnapshotDisk, new_monitor: MonitorFactory
+) -> None:
+    """Send a disk as a delta, falling back to a full copy. An up-to-date disk is skipped.
+
+    `bases` are the UUIDs of the disks against which a delta may be computed.
+    """
     point = writer.resume_point(disk)
     if point.base == disk.uuid:
         return
-    if point != NO_RESUME_POINT and point.partial_disk in {"", disk.uuid}:
+    is_base_intact = not point.base or point.base in bases
+    if point != NO_RESUME_POINT and is_base_intact and point.partial_disk in {"", disk.uuid}:
         try:
             writer.write(disk, point, new_monitor)
         except ApiError as api_error:

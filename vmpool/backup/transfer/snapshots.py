@@ -20,7 +20,7 @@ from vmpool.client.api import (
     task_api,
 )
 from vmpool.client.disks import snapshots_of
-from vmpool.client.errors import ApiError
+from vmpool.client.errors import ApiError, ignore_deleted
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
@@ -120,7 +120,8 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
     """Read the records that a transfer needs, given the references of a VM and its snapshot.
 
     Raises:
-        BackupError: The pool is deleting the snapshot, so some of its disks may be missing.
+        BackupError: The pool is deleting the snapshot, or a user has taken it over, so some of its
+            disks may be missing.
     """
     record, snapshot_record = (
         api(client).VM.get_record(vm),
@@ -133,10 +134,15 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         disks.append(
             SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
         )
-    # This check must follow the reading of the disks. The pool marks a working snapshot before it
-    # deletes the snapshot's first disk.
+    # These checks must follow the reading of the disks. A working snapshot changes its state before
+    # it loses its first disk.
     working = working_snapshot_of(api(client).VM.get_record(snapshot))
-    if working is not None and working.state is SnapshotState.DELETING:
+    if working is None:
+        raise BackupError(
+            f"{record['name_label']} was not transferred, because a user has renamed or deleted "
+            "its working snapshot: repeat the transfer"
+        )
+    if working.state is SnapshotState.DELETING:
         raise BackupError(
             f"{record['name_label']} was not transferred, because its backups or replication were "
             "turned off"
@@ -158,6 +164,20 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
 def working_snapshot_of(record: VmRecord) -> WorkingSnapshot | None:
     """Return the owner and state of a working snapshot, or None for any other VM record."""
     return decode_state(record["working_snapshot"], WorkingSnapshot)
+
+
+def managed_disks(client: PoolClient, vm: str) -> set[str]:
+    """Return the UUIDs of the disks in a VM's working snapshots and complete replicas.
+
+    The pool refuses writes to these disks (I51). Any other disk may have changed since its transfer.
+    """
+    uuids = set[str]()
+    for snapshot in snapshots_of(client, vm):
+        if snapshot["working_snapshot"] or snapshot["held_replica"]:
+            with ignore_deleted():
+                vbds = disks_by_device(client, snapshot["ref"]).values()
+                uuids.update(api(client).VDI.get_uuid(vbd["VDI"]) for vbd in vbds)
+    return uuids
 
 
 def find_working_snapshots(client: PoolClient, vm: str, *wanted: WorkingSnapshot) -> list[str]:

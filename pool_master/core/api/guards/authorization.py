@@ -15,11 +15,12 @@ from itertools import chain
 from typing import Any
 
 from pool_master.core.api.accessors import NO_RECORDS
+from pool_master.core.api.guards.managed_copies import guard_managed_copies
 from pool_master.core.api.guards.protected_limits import assert_limits_intact, assert_limits_outlast
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
-from pool_master.core.protection.site_replication.recovery_site import BLOCKED_OPERATIONS
+from pool_master.core.rules.access.managed_copies import MANAGED_COPY_ROLE
 from pool_master.core.rules.access.protected_settings import (
     RESTRICTIONS,
     ProtectedSetting,
@@ -27,7 +28,6 @@ from pool_master.core.rules.access.protected_settings import (
     reset_settings,
     role_of_actor,
 )
-from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
 from pool_master.core.rules.copying.inheritance import current_vm, inherited_vifs
 from pool_master.core.rules.device_limits import LIMIT_ROLE
@@ -58,7 +58,7 @@ def decide_authorized(
 
     Raises:
         PermissionDenied: The call would change a protected setting, bypass a VIF lock or a rate
-            limit, unblock the start of a replica, or obtain a template's PCI devices.
+            limit, change a replica or working snapshot, or obtain a template's PCI devices.
     """
     assert api_method.decide is not None
     role, method = role_of_actor(context.actor), context.label.removeprefix("Async.")
@@ -69,21 +69,23 @@ def decide_authorized(
     draft.add(*api_method.decide(pool, request, context))
     source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
     touched = dict.fromkeys(chain.from_iterable(draft.touched))
+    releases: list[Event] = []
     for class_name, ref in touched:
         old, new = (each.tables.get(class_name, NO_RECORDS).get(ref) for each in (pool, draft.pool))
         for setting in _violations(pool, draft.pool, role, old=old, new=new, source=source):
             text = f"the call would set {setting.name}, which requires the role {setting.role}"
             raise PermissionDenied(method, f"{text}: use the default, or ask an administrator")
         if isinstance(old, Vm) and isinstance(new, Vm) and not role.includes(Role.POOL_OPERATOR):
-            _assert_replica_blocked(old, new, method)
             _assert_no_devices_from_template(old, new, method)
         if class_name == "VIF" and not role.includes(VIF_LOCK_ROLE) and (vif := new or old):
             _assert_vif_locks_intact(pool, draft.pool, vif.config.VM, method)
         if not role.includes(LIMIT_ROLE):
             assert_limits_intact(pool, draft.pool, old=old, new=new, method=method)
+        if not role.includes(MANAGED_COPY_ROLE):
+            releases += guard_managed_copies(pool, draft.pool, old=old, new=new, method=method)
     if not role.includes(LIMIT_ROLE):
         assert_limits_outlast(pool, draft.events, method)
-    return [*draft.events, *_adjustment_alert(draft, request, adjustments)]
+    return [*draft.events, *releases, *_adjustment_alert(draft, request, adjustments)]
 
 
 def _violations(
@@ -141,25 +143,6 @@ def _assert_vif_locks_intact(before: Pool, after: Pool, ref: VmRef, method: str)
             method,
             f"{before.vms[ref].config.name_label} has a locked VIF, so adding, removing or moving"
             f" its VIFs requires the role {VIF_LOCK_ROLE}: ask an administrator",
-        )
-
-
-def _assert_replica_blocked(old: Vm, new: Vm, method: str) -> None:
-    """Refuse to change the `blocked_operations` that keep a replica from starting (I28).
-
-    The check is skipped for VM.prepare_replica, and if the call changes or removes the replica's
-    source.
-    """
-    if not source_of(old) or source_of(new) != source_of(old):
-        return
-    if method == "VM.prepare_replica":
-        return  # This method writes the entries itself.
-    before, after = old.config.blocked_operations, new.config.blocked_operations
-    if any(x in before and before[x] != after.get(x) for x in BLOCKED_OPERATIONS):
-        raise PermissionDenied(
-            method,
-            f"{old.config.name_label} is a replica of a VM in pool {source_of(old)}, so unblocking"
-            f" its start requires the role {Role.POOL_OPERATOR}: ask an administrator for a failover",
         )
 
 

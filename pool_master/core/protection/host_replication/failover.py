@@ -27,6 +27,7 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import SLOWED_CLOCK_RATE, Context
+from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import renew_generation_id
@@ -107,6 +108,8 @@ def add_replica(
         raise OperationNotAllowed("only a snapshot of an existing VM can be replicated")
     if error := vtpm_failover_error(pool, pool.vms[snapshot.snapshot_of]):
         raise error
+    for copy in disks.values():  # A failover writes to them.
+        assert_disk_writable(pool, context.actor, vdi_of(pool, copy), context.label)
     # A date in the future would make this replica outrank all later ones.
     moment = min(snapshot.snapshot_time, context.now)
     return create_replica(pool, context, snapshot, disks, new_name=new_name, snapshot_time=moment)

@@ -109,7 +109,7 @@ def replicate_to_pool(
     return [ev.VmSiteReplicationConfigured(vm=self.ref, replication=replication)]
 
 
-@call(command, role=Role.VM_ADMIN)
+@call(command, role=Role.POOL_OPERATOR)
 def report_site_replica(
     context: Context,
     self: Vm,
@@ -152,7 +152,7 @@ def report_site_replica(
     )
 
 
-@call(command, role=Role.VM_ADMIN)
+@call(command, role=Role.POOL_OPERATOR)
 def switch_over(
     pool: Pool, context: Context, self: Vm, *, is_running_remotely: bool = False
 ) -> list[ev.Event]:

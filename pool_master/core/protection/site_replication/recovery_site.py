@@ -87,7 +87,7 @@ RETENTION_EVENTS_MAX: Final = 1_000
 ALERT_INTERVAL: Final = timedelta(days=1)
 
 
-@call(command, role=Role.VM_ADMIN)
+@call(command, role=Role.POOL_OPERATOR)
 def prepare_replica(
     pool: Pool,
     context: Context,
@@ -158,7 +158,7 @@ def _check_replica(vm: Vm) -> None:
 # --- Disks
 
 
-@call(operation, operation=VmOperation.REVERTING, role=Role.VM_ADMIN, errors=("SR_FULL",))
+@call(operation, operation=VmOperation.REVERTING, role=Role.POOL_OPERATOR, errors=("SR_FULL",))
 def set_replica_disks(
     pool: Pool, context: Context, self: Vm, disks: dict[str, dict[str, str]]
 ) -> list[ev.Event]:
@@ -254,7 +254,7 @@ def get_resume_points(self: Vm) -> dict[str, StringMap]:
 @call(
     operation,
     operation=VmOperation.SNAPSHOT,
-    role=Role.VM_ADMIN,
+    role=Role.POOL_OPERATOR,
     result=created_vm,
     errors=("SR_FULL",),
 )
@@ -505,7 +505,7 @@ def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list
     return decide_clone(pool, context, self, new_name=new_name, job=job)
 
 
-@call(command, role=Role.VM_ADMIN)
+@call(command, role=Role.POOL_OPERATOR)
 def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the replica of another pool's VM into a VM that can be started.
 
