@@ -17,7 +17,7 @@ from tests.e2e.sdk.transfers import CONTENT, SIZE, ask, attach, get, new_disk, p
 from tests.support.cli import vmpool
 from tests.support.disks import assert_same_disks
 from tests.support.installer import installer_iso
-from tests.support.ovf import ovf
+from tests.support.ovf import VM, item, ovf
 from tests.support.pool import RunningPool
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -165,3 +165,26 @@ def test_an_ova_preserves_the_hardware_identity(
         (disk,) = disks_of(xenapi, vm)
         xenapi.VM.destroy(vm)
         xenapi.VDI.destroy(disk)
+
+
+def test_both_importers_isolate_unknown_networks_and_keep_nics_disconnected(
+    pool: RunningPool, xenapi: Any, tmp_path: Path
+) -> None:
+    dmz = xenapi.network.create({"name_label": "dmz", "other_config": {"stands-for": "VLAN 66"}})
+    nics = item(10, 8, Connection="VLAN 66", AutomaticAllocation="false")
+    description = ovf(VM + nics + item(10, 9, Connection="wlan"))
+    file = tmp_path / "vm.ova"
+    file.write_bytes(tar_file("vm.ovf", description) + tar_file("a.img", DISK) + END)
+    output = vmpool(pool, "vm", "import", str(file))
+    assert "internal network" in " ".join(output.stderr.split())
+
+    by_cli = xenapi.VM.get_by_uuid(output.stdout.strip())
+    (wlan,) = xenapi.network.get_by_name_label("wlan")
+    for vm in (by_cli, imported(pool, xenapi, file.name, file.read_bytes())):
+        vifs = map(xenapi.VIF.get_record, xenapi.VM.get_VIFs(vm))
+        assert [(x["network"], x["disconnected"]) for x in vifs] == [(dmz, True), (wlan, False)]
+        (disk,) = disks_of(xenapi, vm)
+        xenapi.VM.destroy(vm)
+        xenapi.VDI.destroy(disk)
+    for network in (dmz, wlan):
+        xenapi.network.destroy(network)

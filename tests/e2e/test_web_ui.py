@@ -15,6 +15,7 @@ from deploy.package.signing import SigningKey
 from pool_master.core.schema.default_records import disk_record
 from pool_master.shell.server.oidc_login import session_handoff_page
 from shared.xenapi.varstored import encode_variables
+from shared.xenapi.xva import END, tar_file
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.life_cycle import DEAF
 from tests.e2e.sdk.transfers import attach, new_disk
@@ -32,6 +33,8 @@ from tests.support.browser import (
 )
 from tests.support.input_devices import HAS_FOCUS
 from tests.support.jobs import fail_jobs, jobs_of
+from tests.support.ovf import VM as OVF_HARDWARE
+from tests.support.ovf import item, ovf
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.secure_boot import old_variables
 from tests.support.small_package import small_package
@@ -418,6 +421,52 @@ def test_a_new_vm_gets_a_second_cd_and_no_suspend_image(page: Any, xenapi: Any) 
     xenapi.VM.destroy(vm)
     for vdi in vdis:
         xenapi.VDI.destroy(vdi)
+
+
+@pytest.mark.parametrize("nic_count", [0, 1])
+def test_a_new_vm_gets_only_the_networks_of_its_template(
+    page: Any, xenapi: Any, make_vm: Any, nic_count: int
+) -> None:
+    gold, dmz = make_vm("gold"), xenapi.network.create({"name_label": "dmz"})
+    for device in range(nic_count):
+        xenapi.VIF.create({"VM": gold, "network": dmz, "device": str(device)})
+    xenapi.VM.set_is_a_template(gold, True)
+
+    page.get_by_role("button", name="New VM").click()
+    dialog = page.get_by_role("dialog")
+    dialog.locator("[name=network] option", has_text="dmz").wait_for(state="attached")
+    dialog.get_by_label("Name", exact=True).fill("from gold")
+    dialog.get_by_role("combobox", name="Template").select_option(label="gold")
+    dialog.get_by_label("Memory (GiB)").fill("0.25")
+    dialog.get_by_label("Start after creation").uncheck()
+    dialog.get_by_role("button", name="Create", exact=True).click()
+    page.get_by_role("complementary", name="from gold").wait_for()
+
+    (vm,) = xenapi.VM.get_by_name_label("from gold")
+    assert [xenapi.VIF.get_network(vif) for vif in xenapi.VM.get_VIFs(vm)] == [dmz] * nic_count
+    for each in (vm, gold):
+        xenapi.VM.destroy(each)
+    xenapi.network.destroy(dmz)
+
+
+def test_an_import_reports_the_network_that_it_has_created(
+    page: Any, xenapi: Any, tmp_path: Path
+) -> None:
+    description = ovf(OVF_HARDWARE + item(10, 9, Connection="wlan"))
+    file = tmp_path / "foreign.ova"
+    file.write_bytes(tar_file("vm.ovf", description) + tar_file("a.img", bytes(1 << 20)) + END)
+    page.get_by_role("link", name="Storage", exact=True).click()
+    form = open_form(page, "Import files")
+    form.locator("input[type=file]").set_input_files(file)
+    form.get_by_role("button", name="Import", exact=True).click()
+    page.get_by_text("no network named wlan").first.wait_for()
+
+    (wlan,) = xenapi.network.get_by_name_label("wlan")
+    vm = xenapi.VIF.get_VM(xenapi.network.get_VIFs(wlan)[0])
+    disk = xenapi.VBD.get_VDI(xenapi.VM.get_VBDs(vm)[0])
+    xenapi.VM.destroy(vm)
+    xenapi.VDI.destroy(disk)
+    xenapi.network.destroy(wlan)
 
 
 def test_a_new_vms_disk_goes_to_the_storage_that_is_chosen(

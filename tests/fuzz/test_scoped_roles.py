@@ -17,9 +17,10 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.api.guards.scoped_access import SCOPED_PERMISSIONS
 from pool_master.core.state.pool import TABLE_OF_CLASS
 from pool_master.shell.http.calls import Success
+from shared.xenapi.enums import Role
 from tests.fuzz.scope_attacks import LEFT_OUT, Attack, at_once, calls_of
 from tests.fuzz.site_attacks import CALLS, all_of_http, asked
-from tests.support.scopes import two_teams
+from tests.support.scopes import WEB, two_teams
 
 PARAMETERS: Final = ("ref", "uuid", "vm", "vdi")
 
@@ -113,3 +114,12 @@ def test_no_route_changes_or_discloses_foreign_objects(
 
 def test_every_method_that_scoped_roles_may_call_exists() -> None:
     assert SCOPED_PERMISSIONS - {*method_table(), *HTTP_ROLES} == set()
+
+
+def test_a_scoped_user_can_import_a_nic_but_cannot_create_its_network() -> None:
+    with two_teams() as teams:
+        anna = teams.user("anna", Role.VM_ADMIN, WEB)
+        known = teams.pool.record("network", teams.network)["name_label"]
+        anna.call("VM.import_VIF", teams.web, "1", {"name_label": known})
+        refusal = anna.refusal("VM.import_VIF", teams.web, "2", {"name_label": "dmz"})
+        assert "creating the network dmz" in refusal[-1]

@@ -134,6 +134,7 @@ class NewNetwork(TypedDict):
 class NetworkRecord(TypedDict):
     """The record of a network."""
 
+    uuid: str
     name_label: str
     bridge: str
     job: StringMap

@@ -4,11 +4,10 @@ A VM gets one NIC by default, because installers and cloud images expect a netwo
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
-from itertools import count
+from collections.abc import Iterable
 from typing import Final
 
-from shared.xenapi.vm_keys import network_identity
+from shared.xenapi.vm_keys import STANDS_FOR, network_identity
 from vmpool.client.api import NetworkRecord
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
@@ -56,11 +55,9 @@ def default_network(client: PoolClient) -> str:
     return str(max(sorted(hosts, key=bridges.__getitem__), key=rank))
 
 
-def create_vifs(
-    client: PoolClient, vm: str, networks: Iterable[str], *, devices: Sequence[str] = ()
-) -> None:
-    """Create a VIF for a new VM in each network, numbered by `devices`, or else from 0."""
-    for number, network in zip(devices or count(), networks, strict=False):
+def create_vifs(client: PoolClient, vm: str, networks: Iterable[str]) -> None:
+    """Create a VIF for a new VM in each network, numbered from 0."""
+    for number, network in enumerate(networks):
         client.call("VIF.create", {"VM": vm, "network": network, "device": str(number)})
 
 
@@ -78,10 +75,13 @@ def matching_network(destination: PoolClient, network: NetworkRecord, pool: str)
         pool: The name of the destination pool, for the error message.
 
     Raises:
-        OperationError: No network matches.
+        OperationError: No network matches, or several do.
     """
     found = str(destination.call("network.get_counterpart", network_identity(network)))
     if found == NULL:
         name = network["name_label"] or network["bridge"]
-        raise OperationError(f"{pool} has no network {name}: create a network with that name there")
+        raise OperationError(
+            f"{pool} has no network {name}, or several: create the network there, or choose one "
+            f"there with `vmpool network set NETWORK {STANDS_FOR}={network['uuid']}`"
+        )
     return found

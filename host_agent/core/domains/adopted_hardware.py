@@ -41,7 +41,7 @@ _MANAGED_DISK_SETTINGS: Final = (
     *("driver", "source", "backingStore", "target", "readonly", "shareable", "boot", "alias"),
     *("name", "type", "cache", "error_policy", "rerror_policy"),
 )
-_MANAGED_NIC_TAGS: Final = ("mac", "source", "boot", "alias")
+_MANAGED_NIC_TAGS: Final = ("mac", "source", "link", "boot", "alias")
 
 
 def hardware_of(definition: Element) -> str:

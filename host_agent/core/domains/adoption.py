@@ -137,7 +137,7 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
         description=inactive.findtext("description") or "",
         hardware=hardware_of(inactive),
         disks=tuple(_disks(live, facts.files)),
-        nics=tuple(_nics(live)),
+        nics=tuple(_nics(live, inactive)),
         obstacles=tuple(dict.fromkeys(obstacles)),
         changes=tuple(_changes(inactive)),
     )
@@ -270,13 +270,24 @@ def _image_obstacle(image_format: str, header: bytes, *, is_from_pool: bool) -> 
 # --- network interfaces
 
 
-def _nics(domain: Element) -> Iterator[FoundNic]:
-    for nic in domain.iterfind("devices/interface"):
+def _nics(live: Element, inactive: Element) -> Iterator[FoundNic]:
+    """Yield the NICs of `live`. A NIC is disconnected if its link is down in either definition."""
+    disconnected = {
+        _mac_of(nic)
+        for nic in (*live.iterfind("devices/interface"), *inactive.iterfind("devices/interface"))
+        if _child_attribute(nic, "link", "state") == "down"
+    }
+    for nic in live.iterfind("devices/interface"):
         yield FoundNic(
-            mac=_child_attribute(nic, "mac", "address").lower(),
+            mac=_mac_of(nic),
             bridge=_child_attribute(nic, "source", "bridge"),
             network=_child_attribute(nic, "source", "network"),
+            is_disconnected=_mac_of(nic) in disconnected,
         )
+
+
+def _mac_of(nic: Element) -> str:
+    return _child_attribute(nic, "mac", "address").lower()
 
 
 def _obstacles_of_nics(domain: Element) -> Iterator[str]:
@@ -287,6 +298,11 @@ def _obstacles_of_nics(domain: Element) -> Iterator[str]:
         for rule in _NIC_RULES:
             if nic.find(rule) is not None:
                 yield f"its interface {mac} has an unsupported {rule} setting"
+        # Without these settings, the guest would reach other VLANs or other guests.
+        if _child_attribute(nic, "source", "portgroup"):
+            yield f"its interface {mac} is in a port group"
+        if _child_attribute(nic, "port", "isolated") == "yes":
+            yield f"its interface {mac} is an isolated port"
 
 
 # --- everything else
@@ -366,4 +382,4 @@ def _devices(domain: Element) -> list[str]:
         f"{_child_attribute(disk, 'target', 'dev')} {_file_of(disk)}"
         for disk in _plain_disks(domain)
     ]
-    return sorted([*disks, *(nic.mac for nic in _nics(domain))])
+    return sorted([*disks, *map(_mac_of, domain.iterfind("devices/interface"))])

@@ -13,6 +13,7 @@ from typing import Annotated, Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.devices.vbd import create as create_vbd
 from pool_master.core.devices.vif import create as create_vif
+from pool_master.core.devices.vif import created_vif
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -66,9 +67,9 @@ from pool_master.core.vm.creation import (
 from pool_master.core.vm.hardware_identity import record_existing_vm
 from shared.backup.managed_state import OwningJob
 from shared.limits.names import is_uuid
-from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role
+from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role, VifLockingMode
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
-from shared.xenapi.refs import NULL_VMSS, VmGroupRef, VmssRef, derive
+from shared.xenapi.refs import NULL_NETWORK, NULL_VMSS, NetworkRef, VmGroupRef, VmssRef, derive
 
 _DERIVATION_BY_MODE: Final = {
     ImportMode.IMPORT: Derivation.IMPORT_AS_COPY,
@@ -138,8 +139,7 @@ def import_record(
         adjustments += label_with_device(f"VBD {vbd.userdevice}", changes)
         draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
     for old_vif in VIFs:
-        vif = with_changes(old_vif, VM=created.vm)
-        vif, changes = adjust_record(draft.pool, context, "VIF", vif)
+        vif, changes = _adjust_vif(draft.pool, context, with_changes(old_vif, VM=created.vm))
         adjustments += label_with_device(f"VIF {vif.device}", changes)
         mac = vif.MAC if part_policy(MAC, derivation) is PartPolicy.KEPT else ""
         if mac and mode is ImportMode.RESTORE and mac in _macs_in_use(pool):
@@ -174,6 +174,18 @@ def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob
     if mode not in _JOB_BY_MODE:
         raise InvalidValue("mode", mode)
     return owning_job(_JOB_BY_MODE[mode], job_id)
+
+
+def _adjust_vif(pool: Pool, context: Context, old: VifConfig) -> tuple[VifConfig, list[Adjustment]]:
+    """Return a VIF's settings as the caller may create them, and the changes that were made.
+
+    A disabled VIF becomes disconnected if the caller's role cannot set its locking mode.
+    """
+    vif, changes = adjust_record(pool, context, "VIF", old)
+    is_enabled = (
+        old.locking_mode is VifLockingMode.DISABLED and vif.locking_mode != old.locking_mode
+    )
+    return with_changes(vif, disconnected=vif.disconnected or is_enabled), changes
 
 
 def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig, number: int) -> list[ev.Event]:
@@ -309,10 +321,51 @@ def _add_vif(
         name = requested.get("name_label", "")
         if mode in {ImportMode.RESTORE, ImportMode.VALIDATION}:
             raise InvalidValue("network", name)
-        draft.add(*create_network(draft.pool, context, NetworkConfig(name_label=name)))
-        network = created_network(context)
-        yield (
-            f"The pool had no network named {name}, so it was created as an internal network "
-            "that connects only VMs."
-        )
+        network, remark = _internal_network(draft, context, name)
+        yield remark
     draft.add(*create_vif(draft.pool, context, with_changes(vif, network=network)))
+
+
+def _internal_network(draft: Draft, context: Context, name: str) -> tuple[NetworkRef, str]:
+    """Return the substitute for an unmatched network, and a remark for the import alert.
+
+    The substitute is added to `draft` as an internal network named `name`. If that name is empty or
+    ambiguous, it gets a suffix, by which later imports find the same substitute.
+    """
+    taken = {network.config.name_label for network in draft.pool.networks.values()}
+    label = name if name and name not in taken else f"{name or 'Unnamed network'} (imported)"
+    reason = f"The pool had no network named {name}, so it was created"
+    if label != name:
+        reason = f'No single network of the pool matches "{name}", so {label} is used'
+        if (found := counterpart(draft.pool, {"name_label": label})) in draft.pool.networks:
+            return found, f"{reason}."
+        reason += ". It was created"
+    draft.add(*create_network(draft.pool, context, NetworkConfig(name_label=label)))
+    return created_network(context), (
+        f"{reason} as an internal network that connects only VMs. To use another network, replace "
+        "the NIC."
+    )
+
+
+@call(command, role=Role.VM_ADMIN, result=created_vif)
+def import_VIF(
+    pool: Pool,
+    context: Context,
+    vm: Vm,
+    device: str,
+    *,
+    network: dict[str, str],
+    disconnected: bool = False,
+) -> list[ev.Event]:
+    """vmpool extension: create and return a VIF in the counterpart of a foreign network.
+
+    `network` describes that network as for network.get_counterpart. If no network corresponds, an
+    internal network is created, which an alert about the VM reports. A scoped role cannot create
+    networks, so its call then fails. XenAPI reference 6.10.
+    """
+    if created_vif(context) in pool.vifs:
+        return []
+    draft = Draft(pool, context)
+    vif = VifConfig(VM=vm.ref, device=device, network=NULL_NETWORK, disconnected=disconnected)
+    notes = [*_add_vif(draft, context, vif, {NULL_NETWORK: network}, ImportMode.IMPORT)]
+    return [*draft.events, *import_alert(vm.uuid, vm.config.name_label, notes, context.command_id)]

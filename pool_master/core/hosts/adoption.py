@@ -441,6 +441,7 @@ def _vif_events(
             VM=vm.ref,
             MAC=nic.mac,
             MTU=network.config.MTU,
+            disconnected=nic.is_disconnected,
         )
         events.append(new_vif(context.command_id, config))
     return events

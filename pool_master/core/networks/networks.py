@@ -9,7 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.networks.mtu import decide_mtu
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import owning_job
-from pool_master.core.rules.networks.network_mapping import counterpart
+from pool_master.core.rules.networks.network_mapping import DISCOVERED_NAME_PREFIX, counterpart
 from pool_master.core.rules.networks.pifs import pif_ids, pifs_of
 from pool_master.core.schema.datamodel import command, query, record_of
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif
@@ -90,7 +90,7 @@ def get_counterpart(pool: Pool, old: dict[str, str]) -> NetworkRef:
     """vmpool extension: return the network that corresponds to a foreign or deleted one.
 
     `old` describes that network by its uuid, name_label and bridge, and the value of stands-for in
-    its other_config. The result is null if no network corresponds. XenAPI reference 6.10.
+    its other_config. The result is null unless exactly one network corresponds. XenAPI reference 6.10.
     """
     return counterpart(pool, old)
 
@@ -186,7 +186,7 @@ def create_discovered_network(reported: HostNetwork, context: Context) -> nev.Ne
         network=NetworkRef(derive_ref(context.command_id, purpose)),
         uuid=derive(context.command_id, purpose),
         config=NetworkConfig(
-            name_label=f"Pool-wide network associated with {reported.device or reported.bridge}",
+            name_label=DISCOVERED_NAME_PREFIX + (reported.device or reported.bridge),
             bridge=reported.bridge,
             MTU=reported.mtu,
             managed=False,

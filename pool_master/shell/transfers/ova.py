@@ -17,7 +17,6 @@ from typing import Any, Final, cast
 from urllib.parse import unquote
 
 from pool_master.core.log.context import Context
-from pool_master.core.rules.networks.network_mapping import counterpart
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.default_records import (
     IMPORTED_RECORD,
@@ -232,20 +231,16 @@ class OvaImport:
     async def _create_vm(self, vm: OvfVm, disks: list[str], context: Context) -> str:
         """Create a VM with its VBDs, VIFs and TPM, and return its reference.
 
-        `disks` are the VDI references to attach, and `context` determines the VM's reference. A NIC
-        whose network has no match by name gets the pool's first network. The TPM is omitted if the
-        pool does not support TPMs.
+        `disks` are the VDI references to attach, and `context` determines the VM's reference. The
+        TPM is omitted if the pool does not support TPMs.
         """
         call = self.caller.call
         ref = str(await call("VM.create", self._vm_record(vm), command_id=context.command_id))
         for number, vdi in zip(vm.disk_devices or count(), disks, strict=False):
             device = {"VM": ref, "VDI": vdi, "userdevice": str(number)}
             await call("VBD.create", OWNED_BOOT_VBD | device)
-        for number, name in zip(vm.nic_devices or count(), vm.networks, strict=False):
-            network = counterpart(self.caller.pool, {"name_label": name})
-            if network not in self.caller.pool.networks:
-                network = next(iter(self.caller.pool.networks), network)
-            await call("VIF.create", {"VM": ref, "network": network, "device": str(number)})
+        for arguments in vm.vif_arguments:
+            await call("VM.import_VIF", ref, *arguments)
         if vm.has_vtpm:
             with suppress(FeatureRestricted):
                 await call("VTPM.create", ref, False)

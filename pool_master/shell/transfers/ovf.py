@@ -115,6 +115,7 @@ class OvfVm:
     Attributes:
         memory: the size in bytes, or 0 if the file does not specify it.
         networks: the network name for each NIC.
+        disconnected_nics: the indexes in `networks` of the NICs whose link is down.
         disk_type: the value for VM.platform, or "" for the default. The same applies to `nic_type`.
         has_current_hardware: whether vmpool has exported the VM with the current hardware version.
         has_viridian: whether such a VM has Hyper-V enlightenments.
@@ -132,6 +133,7 @@ class OvfVm:
     memory: int
     disks: tuple[OvfDisk, ...]
     networks: tuple[str, ...] = ()
+    disconnected_nics: tuple[int, ...] = ()
     cores_per_socket: int = 1
     has_uefi: bool = False
     has_secure_boot: bool = False
@@ -155,6 +157,15 @@ class OvfVm:
         topology = {CORES_PER_SOCKET: cores} if cores else {}
         sleep_states = {} if self.has_current_hardware else NO_SLEEP_STATES
         return {**self.device_platform, **dict(self.identity), **topology, **sleep_states}
+
+    @property
+    def vif_arguments(self) -> list[tuple[str, dict[str, str], bool]]:
+        """For each NIC, the arguments of VM.import_VIF that follow the VM."""
+        devices = self.nic_devices or tuple(map(str, range(len(self.networks))))
+        return [
+            (devices[index], {"name_label": name}, index in self.disconnected_nics)
+            for index, name in enumerate(self.networks)
+        ]
 
     @property
     def device_platform(self) -> dict[str, str]:
@@ -206,8 +217,18 @@ def render_ovf(vm: OvfVm) -> str:
             3 + number, DISK, name, resource=resource, parent=3, address_on_parent=number - 1
         )
         items.append(disk)
-    for number, name in enumerate(vm.networks, 4 + len(disks)):
-        items.append(_item(number, NIC, "Network adapter", connection=name, subtype="E1000"))
+    for index, name in enumerate(vm.networks):
+        number, is_connected = 4 + len(disks) + index, index not in vm.disconnected_nics
+        items.append(
+            _item(
+                number,
+                NIC,
+                "Network adapter",
+                connection=name,
+                is_connected=is_connected,
+                subtype="E1000",
+            )
+        )
     if vm.has_vtpm:
         items.append(_item(4 + len(disks) + len(vm.networks), OTHER, "Virtual TPM", subtype=VTPM))
     settings = _SETTING.format(FIRMWARE, "efi") if vm.has_uefi else ""
@@ -246,6 +267,7 @@ def _item(
     address: int | None = None,
     address_on_parent: int | None = None,
     connection: str = "",
+    is_connected: bool | None = None,
     resource: str = "",
     parent: int | None = None,
     subtype: str = "",
@@ -261,7 +283,7 @@ def _item(
         "Address": address,
         "AddressOnParent": address_on_parent,
         "AllocationUnits": units or None,
-        "AutomaticAllocation": "true" if connection else None,
+        "AutomaticAllocation": None if is_connected is None else str(is_connected).lower(),
         "Connection": connection or None,
         "ElementName": name,
         "HostResource": resource or None,

@@ -219,6 +219,7 @@ class _SystemReader:
             memory=_quantity(memory, _DEFAULT_UNIT) if memory else 0,
             disks=tuple(self._read_disks()),
             networks=tuple(_network_name(each) for each in self._items if each.kind == NIC),
+            disconnected_nics=self._disconnected_nics(),
             has_uefi=has_uefi,
             has_secure_boot=has_uefi and _is_true(secure),
             has_vtpm=any(map(_is_vtpm, self._items)),
@@ -231,6 +232,26 @@ class _SystemReader:
             left_out=tuple(self._omitted_items()),
         )
         return _clamp_to_ranges(_with_identity(vm, self._xen_settings(OWN_SECTION)))
+
+    def _disconnected_nics(self) -> tuple[int, ...]:
+        """Return the indexes of the NICs that the file describes as disconnected.
+
+        Besides the standard element, VMware and VirtualBox each have their own setting.
+        """
+        nics = [each for each in self._items if each.kind == NIC]
+        adapters = self._system.iterfind("Machine/Hardware/Network/Adapter")
+        cables = dict(enumerate(x.get("cable") for x in adapters if _is_true(x.get("enabled"))))
+
+        def link_settings(index: int) -> list[str | None]:
+            config = {x.get("key"): x.get("value") for x in nics[index].element.iter("Config")}
+            standard = nics[index].text("AutomaticAllocation")
+            return [standard, config.get("connectable.startConnected"), cables.get(index)]
+
+        return tuple(
+            index
+            for index in range(len(nics))
+            if any(text and not _is_true(text) for text in link_settings(index))
+        )
 
     def _device_types(self, platform: dict[str, str], *, is_windows: bool) -> dict[str, str]:
         """Return the disk and NIC types for VM.platform, or {} for the defaults.

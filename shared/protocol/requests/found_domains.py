@@ -39,6 +39,7 @@ class FoundNic(Struct, frozen=True, kw_only=True, omit_defaults=True):
     mac: str
     bridge: str = ""
     network: str = ""
+    is_disconnected: bool = False
 
 
 class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):

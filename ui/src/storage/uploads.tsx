@@ -1,10 +1,12 @@
 // Imports files by drag and drop, file picker or URL. The pool detects each file's format.
 
 import { signal, useSignal } from "@preact/signals";
+import { VM_IMPORTED } from "../alerts/catalog";
 import { records } from "../api/live";
 import type { Ref } from "../api/records";
-import { reportError, guardUnload } from "../api/tasks";
+import { reportError, guardUnload, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
+import { call } from "../api/xenapi";
 import { Field, Form, Select, type FormValues } from "../form";
 import { navigate, isCreating, pool } from "../model/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
@@ -31,17 +33,27 @@ async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
   for (const [source, name] of entries) {
     const query = { name, sr_id: sr, ...(source instanceof File ? {} : { url: source }) };
     try {
+      const earlierNotes = await fetchImportNotes();
       const createdRef = await guardUnload(
         upload(`Import ${name}`, "import_file", query, source instanceof File ? source : ""),
       );
       const vm = records.vm.peek().get(createdRef);
       if (vm) navigate({ vm: vm.uuid });
       else imported.value = [...imported.value, name];
+      const notes = [...(await fetchImportNotes())].filter(([ref]) => !earlierNotes.has(ref));
+      for (const [, { body }] of notes) showNotice(`Import ${name}`, body);
     } catch (error) {
       reportError(`Import ${name}`, error);
     }
     importing.value = importing.value.filter((_, index) => index !== importing.value.indexOf(name));
   }
+}
+
+/** Return the pool's notes on imported VMs by reference, such as the networks that it has created. */
+async function fetchImportNotes(): Promise<Map<Ref, { body: string }>> {
+  const query = `field "name" = "${VM_IMPORTED}"`;
+  const notes = await call<Record<Ref, { body: string }>>("message.get_all_records_where", query);
+  return new Map(Object.entries(notes));
 }
 
 const fileNameOf = (url: string) =>

@@ -3,7 +3,7 @@
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { watchDetails, records } from "../api/live";
-import type { Ref, Sr, Vdi } from "../api/records";
+import { isFullyLoaded, type Ref, type Sr, type Vdi, type Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { runAndReport, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
@@ -19,7 +19,7 @@ import {
   type FormValues,
 } from "../form";
 import { NumberField } from "../number-field";
-import { navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
+import { formatNames, navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
 import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
 import { createVm, templateDiskSize, getsNewDisk } from "./changes";
 
@@ -105,13 +105,7 @@ export function CreateVm() {
           )}
         </div>
         {getsNewDisk(template) && <StorageSelect source={source.value} />}
-        {/* The key recreates the list when the networks have loaded, which selects the first one. */}
-        <Select
-          label="Network"
-          name="network"
-          key={records.network.value.size}
-          options={[...optionsOf(records.network.value.values()), ["", "No network"]]}
-        />
+        <NetworkSelect template={template} />
         <Field label="Description" name="description" />
         <Checkbox name="start" defaultChecked>
           Start after creation
@@ -190,6 +184,33 @@ function Source({ selected }: { selected: Signal<string> }) {
           placeholder="ssh-ed25519 …"
         />
       )}
+    </>
+  );
+}
+
+/**
+ * The network selector. A VM keeps the interfaces of its template. Only a built-in template
+ * preselects a network, because another template may contain a guest that must not reach it.
+ */
+function NetworkSelect({ template }: { template: Vm | undefined }) {
+  const networks = optionsOf(records.network.value.values());
+  const hasInterfaces = !!template?.VIFs.length;
+  const isBare = !!template && isFullyLoaded(template) && template.is_default_template;
+  const none: [string, string] = ["", hasInterfaces ? "None" : "No network"];
+  const inherited = (template?.VIFs ?? []).flatMap((ref) => {
+    const network = records.network.value.get(records.vif.value.get(ref)?.network ?? "");
+    return network ? [network] : [];
+  });
+  return (
+    <>
+      {/* The key recreates the list when its options change, which selects the first one. */}
+      <Select
+        label={hasInterfaces ? "Additional network" : "Network"}
+        name="network"
+        key={`${networks.length} ${isBare} ${hasInterfaces}`}
+        options={isBare ? [...networks, none] : [none, ...networks]}
+      />
+      {hasInterfaces && <p class="detail">Networks of the template: {formatNames(inherited)}</p>}
     </>
   );
 }

@@ -20,6 +20,7 @@ from pool_master.shell.transfers.ovf import (
     identity_entries,
     render_ovf,
 )
+from shared.xenapi.enums import VifLockingMode
 from shared.xenapi.virtual_hardware import has_current_enlightenments, has_current_hardware
 from vmpool.cli.disks.vmdk import VmdkWriter
 from vmpool.client.disks import disk_vbds
@@ -89,6 +90,11 @@ def _describe_vm(
         cores_per_socket=int(cores) if cores.isdecimal() else int(record["VCPUs_max"]),
         disks=disks,
         networks=tuple(client.call("network.get_name_label", vif["network"]) for vif in vifs),
+        disconnected_nics=tuple(
+            index
+            for index, vif in enumerate(vifs)
+            if vif["disconnected"] or vif["locking_mode"] == VifLockingMode.DISABLED
+        ),
         has_uefi=record["HVM_boot_params"].get("firmware") == "uefi",
         has_secure_boot=platform.get("secureboot") == "true",
         has_vtpm=bool(record["VTPMs"]),

@@ -10,12 +10,12 @@ from typing import Any
 
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm
 from shared.storage.disk_images import VMDK
+from shared.xenapi.errors import PermissionDenied
 from vmpool.cli.disks.contents import DiskFile, attach, import_disk
 from vmpool.cli.disks.ovf_package import OvfPackage
 from vmpool.client.disks import create_disk, restore_tpm
 from vmpool.client.errors import ApiError, undo_on_error
 from vmpool.client.input_file import read_chunks
-from vmpool.client.interfaces import create_vifs
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
@@ -125,21 +125,19 @@ def _read_to_end(image: DiskFile) -> None:
 
 
 def _create_nics(client: PoolClient, terminal: Terminal, vm: str, ovf_vm: OvfVm) -> None:
-    """Create a NIC on each named network.
+    """Create the VM's NICs. The pool chooses their networks, and creates those that it lacks.
 
-    Unknown names fall back to the pool's first network, and a note is printed. If the pool has no
-    networks, no NIC is created.
+    A user with a scoped role cannot create networks. Such a NIC is omitted with a warning.
     """
-    networks = {
-        record["name_label"]: ref
-        for ref, record in reversed(client.call("network.get_all_records").items())
-    }
-    if not networks:
-        return
-    first, names = [*networks][-1], ovf_vm.networks
-    if others := sorted({*names} - {*networks}):
-        terminal.print_note(
-            f"The pool has no network named {' or '.join(others)}. Using {first} instead."
-        )
-    refs = [networks[name if name in networks else first] for name in names]
-    create_vifs(client, vm, refs, devices=ovf_vm.nic_devices)
+    for device, network, is_disconnected in ovf_vm.vif_arguments:
+        try:
+            client.call("VM.import_VIF", vm, device, network, is_disconnected)
+        except ApiError as error:
+            if error.code != PermissionDenied.code:
+                raise
+            terminal.print_note(
+                f"NIC {device} was not imported, because the pool has no network "
+                f"{network['name_label']}, and your role cannot create it. Add a NIC with "
+                "`vmpool vm add-nic VM NETWORK`.",
+                "yellow",
+            )

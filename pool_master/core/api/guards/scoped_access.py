@@ -13,6 +13,7 @@ from pool_master.core.api.accounts.roles import CONSOLE_METHOD, HTTP_ROLES
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.rules.access.replicator import IMPORT_DISK
 from pool_master.core.rules.access.rights import PUBLIC, Rights, ids_in, pool_wide_role
 from pool_master.core.rules.access.roles import assert_role
@@ -47,7 +48,7 @@ _SCOPED_METHODS: Final = {
     "message": "get get_since",
     "task": "create destroy cancel set_progress set_result set_error_info set_status",
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
-        create_working_snapshot
+        create_working_snapshot import_VIF
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
@@ -249,6 +250,9 @@ def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list
             case sev.StorageOperationAccepted() if method in _DISK_CREATING_METHODS:
                 disks = tuple(_disk_in_scope(rights, method, each) for each in event.new_disks)
                 amended.append(with_changes(event, new_disks=disks))
+            case NetworkCreated():
+                text = f"creating the network {event.config.name_label} requires a role for the"
+                raise PermissionDenied(method, f"{text} whole pool: choose an existing network")
             case sev.VbdDestroyed() if method == "VBD.destroy":
                 amended += [
                     event,

@@ -57,13 +57,13 @@ def test_disk_and_nic_tuning_is_preserved_or_reported_as_a_change() -> None:
     )
     tuned = tuned.replace(
         "<model type='e1000e'/>",
-        "<model type='virtio'/><driver name='vhost' queues='4'/><mtu size='9000'/><link state='down'/>",
+        "<model type='virtio'/><driver name='vhost' queues='4'/><mtu size='9000'/><rom bar='off'/>",
     )
     domain = found(tuned)
     assert domain.changes == (
         "writes to vda with cache none instead of writethrough",
         "loses settings of vda: iotune, iothread",
-        f"loses settings of {MAC.upper()}: link",
+        f"loses settings of {MAC.upper()}: rom",
     )
     devices = started(domain.hardware).find("devices")
     assert devices is not None
@@ -209,3 +209,23 @@ def test_user_hardware_that_could_exhaust_the_host_is_dropped() -> None:
     assert len(started(many).findall("devices/video")) == 4
     kept = "<domain><devices><watchdog model='i6300esb' action='poweroff'/></devices></domain>"
     assert started(kept).find("devices/watchdog[@action='poweroff']") is not None
+
+
+def test_a_link_that_is_down_now_or_at_the_next_start_is_reported() -> None:
+    down = definition().replace("</interface>", "<link state='down'/></interface>")
+    for domain in (found(down, later=definition()), found(definition(), later=down)):
+        assert [nic.is_disconnected for nic in domain.nics] == [True]
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("<source network", "<source portgroup='dmz' network"),
+        ("</interface>", "<port isolated='yes'/></interface>"),
+    ],
+)
+def test_an_interface_that_would_lose_its_isolation_prevents_the_adoption(
+    old: str, new: str
+) -> None:
+    (obstacle,) = found(definition().replace(old, new)).obstacles
+    assert obstacle.startswith("its interface")

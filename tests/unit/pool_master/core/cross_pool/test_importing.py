@@ -7,6 +7,8 @@ import pytest
 from pool_master.core.log.events import VmDestroyed, VmHalted
 from pool_master.core.log.network_events import NetworkCreated, NetworkDestroyed, VifCreated
 from pool_master.core.state.network import NetworkConfig, VifConfig
+from pool_master.core.state.subject import Actor, ActorKind
+from shared.xenapi.enums import Role
 from shared.xenapi.refs import NetworkRef, VifRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import network_identity
 from tests.support.controllers import alerts
@@ -173,3 +175,38 @@ def test_a_restored_vm_that_loses_its_mac_address_is_reported() -> None:
     example.record([VmDestroyed(vm=VM), vm_created(other, derive("other", "VM")), successor])
     example.when_called(*kept.back()).then_apply()
     assert f"VIF 0 has a new MAC address, because {MAC} is in use" in said(example)
+
+
+def networks_of_vifs(example: Example) -> list[str]:
+    return [
+        example.pool.networks[x.config.network].config.name_label
+        for x in example.pool.vifs.values()
+    ]
+
+
+def test_a_nic_of_an_unknown_network_gets_an_internal_one_and_keeps_its_link_state() -> None:
+    example = a_vm(other_config={"mac_seed": "seed"})
+    for device in ("1", "2"):
+        example.when_called("VM.import_VIF", VM, device, {"name_label": "wlan"}, True).then_apply()
+    _, first, second = (vif.config for vif in example.pool.vifs.values())
+    assert networks_of_vifs(example) == ["dmz", "wlan", "wlan"]
+    assert (first.network, first.disconnected) == (second.network, True)
+    assert "no network named wlan, so it was created as an internal network" in said(example)
+
+
+def test_nics_of_an_ambiguous_network_share_one_internal_network() -> None:
+    example = a_vm(other_config={"mac_seed": "seed"})
+    example.record([network_created(NetworkRef("OpaqueRef:twin"), "dmz", "br1")])
+    for device in ("1", "2"):
+        example.when_called("VM.import_VIF", VM, device, {"name_label": "dmz"}).then_apply()
+    assert networks_of_vifs(example) == ["dmz", "dmz (imported)", "dmz (imported)"]
+    assert len({vif.config.network for vif in example.pool.vifs.values()}) == 2
+
+
+def test_a_disabled_nic_is_disconnected_if_the_importer_may_not_disable_it() -> None:
+    example = a_vm()
+    method, vm, vbds, (vif,), *rest = Kept(example).back("import")
+    example.actor = Actor(ActorKind.USER, "user", role=Role.VM_ADMIN)
+    example.when_called(method, vm, vbds, [vif | {"locking_mode": "disabled"}], *rest).then_apply()
+    (copy,) = made_by(example, 1)["VIFs"]
+    assert record(example, "VIF", copy)["disconnected"]

@@ -244,3 +244,8 @@ def test_an_overlay_is_adopted_only_if_the_pool_has_recorded_its_chain() -> None
     obstacle = "its disk vda has a backing file: scan its SR first"
     asked(a_host(), domain).then_refused("OPERATION_NOT_ALLOWED", obstacle)
     assert adopting(domain, vdi_created()).pool.vbds
+
+
+def test_a_disconnected_nic_stays_disconnected() -> None:
+    example = adopting(found(nics=(FoundNic(mac=MAC, network="default", is_disconnected=True),)))
+    assert [vif.config.disconnected for vif in example.pool.vifs.values()] == [True]

@@ -241,3 +241,13 @@ def test_the_largest_manifest_is_parsed_quickly(filling: bytes) -> None:
 def test_an_unknown_kind_of_checksum_is_refused() -> None:
     with pytest.raises(OvfError, match="unsupported checksum algorithm"):
         read_manifest(b"SHAKE_128(a.img)= 00")
+
+
+def test_each_products_way_to_disconnect_a_nic_is_read() -> None:
+    nics = [item(10, 10 + n, Connection="lan", AutomaticAllocation=n != 1) for n in range(4)]
+    nics[2] = nics[2].replace("</Item>", setting("connectable.startConnected", "false") + "</Item>")
+    adapters = '<Adapter enabled="false" cable="false"/>' + '<Adapter enabled="true"/>' * 3
+    adapters += '<Adapter enabled="true" cable="false"/>'
+    machine = f"<vbox:Machine><Hardware><Network>{adapters}</Network></Hardware></vbox:Machine>"
+    (found,) = read_ovf(ovf(VM + "".join(nics), after=machine))
+    assert found.disconnected_nics == (1, 2, 3)

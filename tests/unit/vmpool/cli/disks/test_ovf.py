@@ -20,6 +20,7 @@ VM: Final = OvfVm(
     memory=2 * GIB,
     disks=(OvfDisk(file="a.vmdk", capacity=10 * GIB), OvfDisk(file="b.vmdk", capacity=GIB)),
     networks=("lan", "lan", "dmz"),
+    disconnected_nics=(1,),
     has_uefi=True,
     has_secure_boot=True,
 )
