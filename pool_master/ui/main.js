@@ -1,1 +1,1 @@
-import"./chunk-CPX5JWBV.js";
+import"./chunk-VKBNQCSE.js";

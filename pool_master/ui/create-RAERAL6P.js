@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-XN4WCGLM.js";import"./chunk-OO7E5MM2.js";import"./chunk-2EU7ZMSX.js";import"./chunk-L7ZJBKOC.js";import"./chunk-J45S2MGB.js";import"./chunk-CPX5JWBV.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-4MNAPHP6.js";import"./chunk-DAAJPV3E.js";import"./chunk-J3NGARAM.js";import"./chunk-I5BJADHB.js";import"./chunk-DKLYUXEH.js";import"./chunk-HGGETEO3.js";import"./chunk-CPX5JWBV.js";export{o as HostTable};
