@@ -200,7 +200,9 @@ def _build_import_records(
     record = {**backup.record, "uuid": backup.vm, "name_label": name}
     vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
     vifs = [{**vif, "network": network or vif["network"]} for vif in backup.vifs]
-    return record, vbds, vifs, {ref: network_identity(old) for ref, old in backup.networks.items()}
+    # The pool would also map a chosen network, if it is one of the original networks.
+    mapped = {} if network else backup.networks
+    return record, vbds, vifs, {ref: network_identity(old) for ref, old in mapped.items()}
 
 
 def _partial_restore_error(
