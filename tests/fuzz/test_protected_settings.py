@@ -212,6 +212,14 @@ def test_default_values_and_records_that_were_read_are_accepted(teams: Teams) ->
     assert (settings_of(teams, from_ovf), "order" in reported(teams, from_ovf)) == ({}, True)
 
 
+def test_the_copy_of_a_disabled_vif_is_disconnected(teams: Teams) -> None:
+    user, original = teams.user("copier", Role.VM_ADMIN), teams.new_vm("quarantined")
+    (vif,) = teams.pool.record("VM", original)["VIFs"]
+    teams.pool.call("VIF.set_locking_mode", vif, "disabled")
+    record = {**user.call("VIF.get_record", vif), "VM": user.call("VM.create", NEW_VM)}
+    assert teams.pool.record("VIF", user.call("VIF.create", record))["disconnected"]
+
+
 def parameters_for(teams: Teams, message: ApiMethod, own: dict[str, str]) -> list[Any]:
     """Return parameters that name the user's objects, and that clear or change a setting."""
     chance = random.Random(message.name)

@@ -67,7 +67,7 @@ from pool_master.core.vm.creation import (
 from pool_master.core.vm.hardware_identity import record_existing_vm
 from shared.backup.managed_state import OwningJob
 from shared.limits.names import is_uuid
-from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role, VifLockingMode
+from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
 from shared.xenapi.refs import NULL_NETWORK, NULL_VMSS, NetworkRef, VmGroupRef, VmssRef, derive
 
@@ -139,7 +139,8 @@ def import_record(
         adjustments += label_with_device(f"VBD {vbd.userdevice}", changes)
         draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
     for old_vif in VIFs:
-        vif, changes = _adjust_vif(draft.pool, context, with_changes(old_vif, VM=created.vm))
+        vif = with_changes(old_vif, VM=created.vm)
+        vif, changes = adjust_record(draft.pool, context, "VIF", vif)
         adjustments += label_with_device(f"VIF {vif.device}", changes)
         mac = vif.MAC if part_policy(MAC, derivation) is PartPolicy.KEPT else ""
         if mac and mode is ImportMode.RESTORE and mac in _macs_in_use(pool):
@@ -174,18 +175,6 @@ def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob
     if mode not in _JOB_BY_MODE:
         raise InvalidValue("mode", mode)
     return owning_job(_JOB_BY_MODE[mode], job_id)
-
-
-def _adjust_vif(pool: Pool, context: Context, old: VifConfig) -> tuple[VifConfig, list[Adjustment]]:
-    """Return a VIF's settings as the caller may create them, and the changes that were made.
-
-    A disabled VIF becomes disconnected if the caller's role cannot set its locking mode.
-    """
-    vif, changes = adjust_record(pool, context, "VIF", old)
-    is_enabled = (
-        old.locking_mode is VifLockingMode.DISABLED and vif.locking_mode != old.locking_mode
-    )
-    return with_changes(vif, disconnected=vif.disconnected or is_enabled), changes
 
 
 def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig, number: int) -> list[ev.Event]:

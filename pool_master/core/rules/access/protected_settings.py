@@ -27,7 +27,7 @@ from shared.settings.definitions import (
     READY_ADDRESS,
     VM_BALANCE,
 )
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import Role, VifLockingMode
 from shared.xenapi.refs import NULL, TaskRef
 
 Record = TypeVar("Record", bound=Struct)
@@ -136,7 +136,11 @@ def forbidden_changes(role: Role, new: Struct, old: Struct | None = None) -> lis
 def reset_settings(
     record: Record, settings: Iterable[ProtectedSetting], old: Struct | None = None
 ) -> tuple[Record, list[Adjustment]]:
-    """Reset settings to their values in `old`, or to their defaults, and describe the changes."""
+    """Reset settings to their values in `old`, or to their defaults, and describe the changes.
+
+    A new VIF that loses the locking mode `disabled` is disconnected instead, so that the copy of an
+    isolated VM stays isolated.
+    """
     adjustments = []
     for setting in settings:
         value = stored = setting.value_in(old)
@@ -146,6 +150,8 @@ def reset_settings(
         reason = f"setting it requires the role {setting.role}"
         shown = None if value == setting.default else value
         adjustments.append(Adjustment(setting.name, reason, setting.value_in(record), shown))
+        if old is None and setting.value_in(record) is VifLockingMode.DISABLED:
+            record = structs.replace(record, disconnected=True)
         record = structs.replace(record, **{setting.field: stored})
     return record, adjustments
 

@@ -18,6 +18,7 @@ from pool_master.core.cross_pool.outgoing import build_request, refusal_response
 from pool_master.core.log.backup_events import BackupScheduleSet
 from pool_master.core.log.codec import without_secrets
 from pool_master.core.log.events import FieldSet, TaskDestroyed, VmDestroyed, VmHalted
+from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.hand_over import incoming_permits
@@ -25,16 +26,18 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.device_limits import attached_limits
 from pool_master.core.rules.managed_state import set_state
-from pool_master.core.state.network import VifConfig
+from pool_master.core.rules.networks.vifs import traffic_filter
+from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.savepoint import decode_pool, encode_pool
+from pool_master.core.state.subject import Actor, ActorKind
 from pool_master.core.state.task import Operation
 from shared.protocol.certificate import HostCa
 from shared.protocol.devices import DeviceLimit
 from shared.protocol.messages import VTPM_STATE, MigrateDomain
 from shared.protocol.storage import CreateDisks, DiskConfig
 from shared.protocol.vtpm import VTPM
-from shared.xenapi.enums import PowerState, VmOperation
+from shared.xenapi.enums import PowerState, Role, VifLockingMode, VmOperation
 from shared.xenapi.errors import (
     OtherOperationInProgress,
     VmMigrateContactRemoteServiceFailed,
@@ -214,6 +217,24 @@ def test_an_incoming_vm_with_invalid_identifiers_is_refused(
     answer = pools.answer(replace(request, sent=replace(request.sent, **sent)))
     assert answer.error[0] == error
     assert VM_THERE not in pools.there.pool.vms
+
+
+@pytest.mark.parametrize("role", [Role.VM_POWER_ADMIN, Role.POOL_OPERATOR])
+def test_a_disabled_vif_passes_no_traffic_in_the_other_pool(role: Role) -> None:
+    lan = NetworkRef("OpaqueRef:lan")
+    created = NetworkCreated(network=lan, uuid="lan", config=NetworkConfig(bridge="xapi0"))
+    pools = TwoPools(here=resting(), there=receiving(created)).send()
+    pools.there.actor = Actor(ActorKind.USER, "user", role=role)
+    assert pools.operation is not None
+    request = build_request(pools.here.pool, pools.operation)
+    assert request.sent is not None
+    vif = replace(
+        a_vif("0", "02:00:00:00:00:01"), network=lan, locking_mode=VifLockingMode.DISABLED
+    )
+    assert not pools.answer(replace(request, sent=replace(request.sent, vifs=(vif,)))).error
+    (arrived,) = pools.there.pool.vifs.values()
+    is_blocked, *_ = traffic_filter(created.config, arrived.config)
+    assert is_blocked
 
 
 def test_the_destination_host_gets_the_source_pools_ca_before_the_transfer() -> None:

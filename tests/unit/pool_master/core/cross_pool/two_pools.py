@@ -28,7 +28,6 @@ from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import HostIsLive, XenApiError
 from shared.xenapi.refs import NULL_HOST, SrRef, TaskRef, derive_ref
 from tests.support.facts import (
-    ALICE,
     HOST,
     HOST_2,
     HOST_3,
@@ -127,7 +126,8 @@ class TwoPools:
     def answer(self, request: MigrationRequest) -> MigrationResponse:
         """The leader there decides."""
         now = datetime_from_us(self.there.now_us)
-        context = Context(command_id=request.identity, now=now, actor=ALICE, label="migration")
+        actor = self.there.actor
+        context = Context(command_id=request.identity, now=now, actor=actor, label="migration")
         pool = self.there.pool
         try:
             self.there.record(decide_request(pool, request, HOST_3, context))
