@@ -107,7 +107,7 @@ class _Comparison:
         for name in self._images:
             if (below := self._backing(name)) is not None:
                 self._children.setdefault(below, []).append(name)
-        self._ignore_unused_overlays()
+        self._detach_unused_overlays()
         # The VDI of each image with a complete chain, as far as the steps have come.
         self._refs = {"": NULL_VDI}
 
@@ -122,18 +122,21 @@ class _Comparison:
         is_merged = skipped is not None and below is not None and skipped.backing == below
         return skipped.location if skipped and is_merged else below
 
-    def _ignore_unused_overlays(self) -> None:
-        """Leave out the images on top of disks that are known to be current.
+    def _detach_unused_overlays(self) -> None:
+        """Keep the images on top of a disk that is known to be current from displacing it.
 
-        These are the disks that were created after the restore, and the images that guests have
-        open. An interrupted snapshot leaves one empty overlay on such an image.
+        Those on a disk from after the restore belong to current operations, and are left out. An
+        interrupted snapshot leaves one empty overlay on an image that a guest has open. It is cut
+        from its chain, and so becomes an incomplete found disk, which a person can destroy.
         """
         opened = {name for x in guests_with_images(self._pool).values() for name in x.values()}
         for name, children in list(self._children.items()):
             vdi, (child, *others) = self._known.get(name), children
-            is_unused = not (others or child in self._children or child in self._known)
-            if (vdi and not vdi.is_unverified) or (name in opened and is_unused):
+            is_disk = child in self._known and not self._known[child].is_incomplete
+            if vdi and not vdi.is_unverified:
                 self._forget_above(name)
+            elif name in opened and not (others or is_disk or child in self._children):
+                del self._children[name]
 
     def _forget_above(self, name: str) -> None:
         waiting = self._children.pop(name, [])

@@ -330,8 +330,11 @@ def test_a_disk_that_was_replaced_in_a_running_vm_keeps_its_data() -> None:
 
 def test_the_overlay_of_an_interrupted_snapshot_does_not_displace_the_guests_image() -> None:
     pool = RewoundPool().start().back_up()
-    pool.images[SR] = [an_image(successor_name(pool), pool.disk().location)]
+    pool.images[SR] = [an_image(name := successor_name(pool), pool.disk().location)]
     assert_is_current(pool.restore())
+    # The host refuses to merge a chain with such an overlay, so it must be possible to remove it.
+    (leftover,) = pool.report("leftover")
+    assert f"vmpool vdi destroy {name.partition('.')[0]}" in leftover
 
 
 def test_the_overlay_of_a_disk_that_is_reset_at_boot_is_not_its_successor() -> None:
