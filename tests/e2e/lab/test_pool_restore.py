@@ -4,6 +4,7 @@ All masters of an installed pool lose their data, and the guests keep running (I
 """
 
 import json
+import shutil
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -16,7 +17,14 @@ from tests.e2e.lab.pools import START_S_MAX, client_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.ceph import needs_ceph, running_ceph
 from tests.support.lab.machines import clean_machines
-from tests.support.lab.recorder import CONSOLES, Recorder, install_recorder, new_recorder, polling
+from tests.support.lab.recorder import (
+    CONSOLES,
+    KERNELS,
+    Recorder,
+    install_recorder,
+    new_recorder,
+    polling,
+)
 from tests.support.pool import until
 
 pytestmark = [*BOOTED, pytest.mark.timeout(1800)]
@@ -81,7 +89,8 @@ def change_disks(machines: list[BootedMachine], guests: dict[str, Recorder]) -> 
 
 def test_the_runbook_recovers_every_record_without_a_choice(machines: list[BootedMachine]) -> None:
     first = machines[0]
-    guests = {name: new_recorder(first, name) for name in NAMES}
+    shutil.copytree(first.directory / KERNELS, first.shared / "vms/kernel", dirs_exist_ok=True)
+    guests = {name: new_recorder(first, name, kernels="/srv/vms/kernel") for name in NAMES}
     first.vmpool("vtpm-create", f"vm-uuid={guests['moved'].vm_uuid}")
     for name, guest in guests.items():
         start(first, name, guest)
