@@ -52,14 +52,20 @@ def machines(
         yield machines
 
 
+def create_local_sr(machines: list[BootedMachine], name: str) -> None:
+    """Create the SR "local" on the host of a running VM."""
+    with client_of(machines) as client:
+        (vm,) = client.call("VM.get_by_name_label", name)
+        host, local = client.call("VM.get_resident_on", vm), {"location": "/var/lib/local-disks"}
+        client.call("SR.create", host, local, "0", "local", "", "file", "user", False, {})
+
+
 def move_to_local_storage(machines: list[BootedMachine], name: str) -> None:
     with client_of(machines) as client:
         (vm,) = client.call("VM.get_by_name_label", name)
         (vbd,) = client.call("VM.get_VBDs", vm)
-        disk, host = client.call("VBD.get_VDI", vbd), client.call("VM.get_resident_on", vm)
-        local = {"location": "/var/lib/local-disks"}
-        sr = client.call("SR.create", host, local, "0", "local", "", "file", "user", False, {})
-    machines[0].vmpool("vdi", "migrate", disk, "--sr", sr)
+        disk = client.call("VBD.get_VDI", vbd)
+    machines[0].vmpool("vdi", "migrate", disk, "--sr", "local")
 
 
 def last_record(guest: Recorder) -> int:
@@ -94,6 +100,7 @@ def test_the_runbook_recovers_every_record_without_a_choice(machines: list[Boote
     first.vmpool("vtpm-create", f"vm-uuid={guests['moved'].vm_uuid}")
     for name, guest in guests.items():
         start(first, name, guest)
+    create_local_sr(machines, "moved")
     (first.shared / "backups").mkdir()
     first.vmpool("backup", "schedule", "nightly", "--to=/srv/backups", "--verify=0")
     first.vmpool("backup", "run", "--schedule", "nightly")
