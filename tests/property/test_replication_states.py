@@ -31,6 +31,7 @@ TABLE: Final[dict[str, dict[Any, Any]]] = {
     "stopped": {IDLE: {STOPPED}, COPYING: {STOPPED}, STOPPED: {STOPPED}},
     "failed_over": {IDLE: {IDLE}, COPYING: {IDLE}, STOPPED: {STOPPED}},
     "redirected": {IDLE: {IDLE}, COPYING: {IDLE}},
+    "rewound": {IDLE: {IDLE}, COPYING: {IDLE}},
     "marked_overdue": {IDLE: {IDLE}, COPYING: {COPYING}},
     "copy_started": {IDLE: {COPYING}},
     **{x: {IDLE: {IDLE}} for x in ("precloned", "swapped", "displaced", "with_common_base")},
@@ -93,6 +94,8 @@ def check_objects(old: Any, name: str, new: Any, *, choice: bool) -> None:
         released = {old.replica}  # A user now decides when it is deleted.
     elif name == "with_common_base":
         released = {old.base}  # There is none after a failover.
+    elif name == "rewound":
+        released = set(old.new_disks)  # The VM may have failed over to them.
     assert tracked(old) - tracked(new) <= released
     may_delete_replica = name == "copy_completed" or (name == "stopped" and not choice)
     if isinstance(old, ConfiguredReplication) and not may_delete_replica:
@@ -115,8 +118,9 @@ def test_every_history_follows_the_table_and_loses_nothing(old: Any, data: st.Da
         new = take(old, name, EPOCH + timedelta(seconds=second), choice=choice)
         assert type(new) in TABLE[name][type(old)]
         check_objects(old, name, new, choice=choice)
-        # An object of a running step must not be deleted before that step has ended.
-        assert new.task == old.task or name.startswith(("step_", "sr_"))
+        # An object of a running step must not be deleted before that step has ended. A restore of
+        # the pool ends all steps.
+        assert new.task == old.task or name.startswith(("step_", "sr_", "rewound"))
         # Only a complete replica is newer, and it has the time at which its copy began (I26).
         if name == "copy_completed":
             assert (new.snapshot_time, new.is_overdue) == (old.started_at, False)
