@@ -89,6 +89,7 @@ SOURCES: Final[dict[str, Source]] = {
     "HOST": _values("host"),
     "SR": _values("SR"),
     "VDI": _values("VDI", is_a_snapshot=False),
+    "IMAGE": _values("VDI", "uuid"),
     "NETWORK": _values("network"),
     "GROUP": _values("VM_group"),
     "PCI_GROUP": _values("PCI_group"),

@@ -216,7 +216,7 @@ CASES = (
 )
 # Each has a test of its own below.
 OTHERS = ("HOST_OFFLINE", "OTHER_OPERATION_IN_PROGRESS", "VM_SHUTDOWN_TIMEOUT")
-LOOKING = re.compile(r"(\S+[ -])?(list|show|status|doctor|plan)\b")
+LOOKING = re.compile(r"(\S+[ -])?(list|show|status|doctor|plan|restore-report)\b")
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.code}: {case.named}")
