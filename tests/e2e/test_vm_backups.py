@@ -14,6 +14,7 @@ from urllib.parse import urlencode
 
 import pytest
 
+from host_agent.shell.simulated.actions import HAS_AGENT
 from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
@@ -94,6 +95,8 @@ def messages(xenapi: Any, name: str) -> list[str]:
 def test_each_backup_restores_its_point_in_time_with_or_without_vmpool(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
+    # A guest agent that responds in time would pass the boot test that must fail.
+    xenapi.VM.add_to_platform(vm, HAS_AGENT, "false")
     store = tmp_path / "backups"
     made = []
     where = ("--to", str(store))
