@@ -95,10 +95,8 @@ def messages(xenapi: Any, name: str) -> list[str]:
 def test_each_backup_restores_its_point_in_time_with_or_without_vmpool(
     pool: RunningPool, xenapi: Any, vm: str, tmp_path: Path
 ) -> None:
-    # A guest agent that responds in time would pass the boot test that must fail.
-    xenapi.VM.add_to_platform(vm, HAS_AGENT, "false")
-    store = tmp_path / "backups"
-    made = []
+    xenapi.VM.add_to_platform(vm, HAS_AGENT, "false")  # An agent could pass every boot test.
+    store, made = tmp_path / "backups", list[Any]()
     where = ("--to", str(store))
     for content, new in ((CONTENT, ["--new"]), (LATER, [])):
         assert put(pool, content, vdi=disk_of(xenapi, vm)) == (200, b"")
