@@ -15,6 +15,7 @@ from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL, VdiRef
+from shared.xenapi.start_blocks import handover_block_reason
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE, typed
 from tests.support.scopes import WEB, Teams, two_teams
 from vmpool.simulator.clients.client import NEW_VM
@@ -125,6 +126,15 @@ def test_a_vm_admin_cannot_promote_a_replica_or_run_the_protocol_between_sites(
     for request in requests:
         assert user.refusal(*request)[0] == DENIED, request
     assert user.refusal("VM.start", vm, False, False)[0] == "OPERATION_BLOCKED"
+
+
+def test_a_vm_admin_cannot_unblock_a_vm_during_its_switchover(teams: Teams) -> None:
+    user, blocks = teams.user("admin", Role.VM_POWER_ADMIN), {"start": handover_block_reason("b")}
+    teams.pool.call("VM.set_blocked_operations", teams.web, blocks)
+    assert user.refusal("VM.remove_from_blocked_operations", teams.web, "start")[0] == DENIED
+    assert user.refusal("VM.set_blocked_operations", teams.web, {"start": "mine"})[0] == DENIED
+    user.call("VM.add_to_blocked_operations", teams.web, "suspend", "mine")
+    teams.pool.call("VM.remove_from_blocked_operations", teams.web, "start")
 
 
 @pytest.mark.parametrize("is_complete", [False, True])

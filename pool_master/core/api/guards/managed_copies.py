@@ -6,6 +6,7 @@ added later. Users can read, clone and label any managed copy.
 - A site replica belongs to another pool. Users can neither change nor delete any part of it.
 - The other managed copies are snapshots of this pool's VMs. Users cannot change their disks and
   drives. They can delete them, because they could otherwise not delete their own VMs.
+- A VM that is being handed over to another pool becomes a replica. Users cannot unblock its start.
 """
 
 from collections.abc import Iterator
@@ -13,6 +14,7 @@ from typing import Any, Final
 
 from pool_master.core.log.events import Event
 from pool_master.core.rules.access.managed_copies import (
+    MANAGED_COPY_ROLE,
     is_managed_copy,
     is_site_replica,
     managed_copy_with_disk,
@@ -25,6 +27,8 @@ from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
 from shared.xenapi.enums import SnapshotState, VdiOperation, VmOperation
+from shared.xenapi.errors import PermissionDenied
+from shared.xenapi.start_blocks import StartBlock, decode_start_block
 
 # The settings on which no job and no failover depends.
 _LABELS: Final = ("name_label", "name_description", "tags", "other_config")
@@ -53,7 +57,20 @@ def guard_managed_copies(
         return _guard_disk(before, after, copy, old=old, new=new, method=method)
     for copy in _changed_copies(before, after, old, new):
         raise refusal(before, copy, method)
+    if isinstance(old, Vm) and new is not None and _handover_blocks(old) - _handover_blocks(new):
+        raise PermissionDenied(
+            method,
+            f"{old.config.name_label} is being handed over to another pool, so unblocking its start"
+            f" requires the role {MANAGED_COPY_ROLE}: wait for the switchover, or ask an"
+            " administrator",
+        )
     return []
+
+
+def _handover_blocks(vm: Vm) -> set[VmOperation]:
+    """Return the operations that a switchover has blocked."""
+    blocks = vm.config.blocked_operations
+    return {x for x in blocks if decode_start_block(blocks[x]) is StartBlock.HANDOVER}
 
 
 def _guard_disk(
