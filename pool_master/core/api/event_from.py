@@ -4,8 +4,8 @@ As in XenAPI, several changes of an object are merged into one event with its la
 
 A token is a position in the event log, so it stays valid across sessions and leader changes (I10).
 It consists of two zero-padded numbers joined by a comma, because clients compare tokens as strings
-of this form. The first is the event sequence number. The second is 0 or, for a user with a scoped
-role, a fingerprint of the user's grants (visibility.py).
+of this form. The first is the event sequence number. The second is 0, or a fingerprint of the
+pool's last restore and of the grants of a user with a scoped role (visibility.py).
 """
 
 import re
@@ -90,19 +90,30 @@ def parse_subscription(names: Sequence[str]) -> Subscription:
     return Subscription(False, frozenset(classes), frozenset(objects))
 
 
+def token_fingerprint(pool: Pool, grants: int = 0) -> int:
+    """Return the second number of the tokens for a user whose grants have this fingerprint.
+
+    A restored log uses the sequence numbers of the lost events again, so each restore changes the
+    result.
+    """
+    restore_id = pool.record.restore_id
+    return max(grants, FINGERPRINT_MIN) + restore_id if restore_id else grants
+
+
 def token_of(sequence: int, fingerprint: int = 0) -> str:
-    """Return the event.from token for an event sequence number and a grants fingerprint."""
+    """Return the event.from token for an event sequence number and a `token_fingerprint`."""
     return f"{sequence:020d},{fingerprint:020d}"
 
 
 def sequence_of(token: str, fingerprint: int = 0) -> int:
     """Return the event sequence number in a token, or -1 for the empty token.
 
-    `fingerprint` is that of the caller's grants, or 0 if the caller has no scoped role.
+    `fingerprint` is the caller's `token_fingerprint`.
 
     Raises:
         EventFromTokenParseFailure: the token is malformed.
-        EventsLost: the token was issued for other grants, which may show other VMs.
+        EventsLost: the token was issued before a restore, or for other grants, which may show
+            other VMs.
     """
     if token == "":
         return -1

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from pool_master.core.api.accounts.session import EventGetTables
 from pool_master.core.api.classes import CLASS_BY_NAME
-from pool_master.core.api.event_from import token_of
+from pool_master.core.api.event_from import token_fingerprint, token_of
 from pool_master.core.schema.marshal import column_builder
 from pool_master.core.schema.streaming import (
     RECORDS_PER_PART,
@@ -70,7 +70,7 @@ def tables_of(
     parts = (Member(name, Streamed(True, table(name, x))) for name, x in request.fields.items())
     tables = Streamed(True, parts)
     is_small = cost <= RECORDS_PER_PART and redact is None
-    token = token_of(pool.sequence, fingerprint)
+    token = token_of(pool.sequence, fingerprint or token_fingerprint(pool))
     return map_with({"tables": finish(collect(tables)) if is_small else tables, "token": token})
 
 

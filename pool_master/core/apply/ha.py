@@ -290,6 +290,7 @@ def _(
     Every VM also skips INCARNATIONS_SKIPPED incarnation numbers.
     """
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
+    record = with_changes(record, restore_id=max(event.incarnation_min, record.restore_id + 1))
     touched = pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()
     pool.sr_access.clear()

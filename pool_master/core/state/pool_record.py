@@ -180,6 +180,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     coordinator_bias: Annotated[bool, rw("avoid the master's host in placement; stored only")] = (
         True
     )
+    # Identifies the last restore of the event log. It is 0 if the log was never restored.
+    restore_id: int = 0
 
     @property
     def migration_defaults(self) -> StringMap:

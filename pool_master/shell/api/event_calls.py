@@ -34,6 +34,7 @@ from pool_master.core.api.event_from import (
     is_recent,
     parse_subscription,
     sequence_of,
+    token_fingerprint,
     token_of,
     valid_ref_counts,
 )
@@ -186,7 +187,7 @@ class EventCalls:
             request,
             visible.classes,
             redact=partial(redact_in_parts, rights),
-            fingerprint=_token_fingerprint(caller.session, pool),
+            fingerprint=_session_fingerprint(caller.session, pool),
         )
 
     async def _rights_in(
@@ -208,7 +209,7 @@ class EventCalls:
         The events may be streamed. There are none after a timeout.
         """
         pool, read = services.writer.pool, _read_of(caller)
-        since = sequence_of(poll.token, _token_fingerprint(caller.session, pool))
+        since = sequence_of(poll.token, _session_fingerprint(caller.session, pool))
         if user := restricted_view_of(caller.session, pool):
             before = await self._visibility.at_sequence(
                 user, since, writer=services.writer, read=read
@@ -268,7 +269,7 @@ class EventCalls:
         return {
             "events": Streamed(False, _redacted_parts(rights, changes, poll.fields)),
             "valid_ref_counts": {x: WireInt(counts.get(x, 0)) for x in valid_ref_counts(pool)},
-            "token": token_of(now.sequence, _token_fingerprint(caller.session, pool)),
+            "token": token_of(now.sequence, _session_fingerprint(caller.session, pool)),
         }
 
     async def _wait_for_changes(
@@ -348,7 +349,7 @@ class EventCalls:
 
         recorded = await services.writer.submit(caller.proposal(decide))
         return token_of(
-            recorded[0].sequence - 1, _token_fingerprint(caller.session, services.writer.pool)
+            recorded[0].sequence - 1, _session_fingerprint(caller.session, services.writer.pool)
         )
 
     # --- event.register and event.next, the older interface without tokens
@@ -366,7 +367,7 @@ class EventCalls:
                 sequence = view.sequence
         current = self._sessions.event_registration(caller.session.ref)
         classes = current.classes if current else ()
-        fingerprint = _token_fingerprint(caller.session, pool)
+        fingerprint = _session_fingerprint(caller.session, pool)
         token = current.token if current else token_of(sequence, fingerprint)
         if caller.api_method.name == "register":
             classes = tuple(dict.fromkeys((*classes, *request.classes)))
@@ -402,16 +403,11 @@ def _read_of(caller: Caller) -> Read:
     return caller.read
 
 
-def _token_fingerprint(session: Session, pool: Pool) -> int:
-    """Return a hash of the user's name and scoped roles, which ties event tokens to them.
-
-    The result is 0 if the user can see all objects.
-    """
-    return (
-        grants_fingerprint(session.auth_user_name, session.grants)
-        if restricted_view_of(session, pool)
-        else 0
-    )
+def _session_fingerprint(session: Session, pool: Pool) -> int:
+    """Return the fingerprint that ties event tokens to the log, and to the user's scoped roles."""
+    if restricted_view_of(session, pool):
+        return token_fingerprint(pool, grants_fingerprint(session.auth_user_name, session.grants))
+    return token_fingerprint(pool)
 
 
 def event_batch(
@@ -436,7 +432,8 @@ def _batch_members(
         if sum(record_cost(change.object_class) for change in changes) <= RECORDS_PER_PART:
             events = [_event_record(pool, change, fields) for change in changes]
     counts = {name: WireInt(count) for name, count in valid_ref_counts(pool).items()}
-    return {"events": events, "valid_ref_counts": counts, "token": token_of(pool.sequence)}
+    token = token_of(pool.sequence, token_fingerprint(pool))
+    return {"events": events, "valid_ref_counts": counts, "token": token}
 
 
 def _event_parts(pool: Pool, found: Iterable[list[Change]], fields: Fields) -> Iterator[Part]:

@@ -24,6 +24,7 @@ from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
 from pool_master.core.api.event_from import (
     parse_subscription,
     sequence_of,
+    token_fingerprint,
 )
 from pool_master.core.api.pool import CreateJoinToken, IsJoinTokenRevoked
 from pool_master.core.api.tables import tables_of
@@ -203,9 +204,10 @@ class ShellCalls:
                 reasons, sequence = reasons_of(past, request.ref), past.sequence
             return await self._audit.explain(reasons, sequence)
         if isinstance(request, EventFrom):
-            subscription, since = parse_subscription(request.classes), sequence_of(request.token)
+            subscription = parse_subscription(request.classes)
 
             def evaluate(pool: Pool, _request: Any) -> Any:
+                since = sequence_of(request.token, token_fingerprint(pool))
                 return event_batch(pool, subscription, since, request.fields)
 
         elif isinstance(request, EventGetTables):

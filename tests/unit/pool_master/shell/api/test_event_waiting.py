@@ -9,9 +9,11 @@ import pytest
 
 from pool_master.core.api.event_from import token_of
 from pool_master.core.log import events as ev
+from pool_master.core.reconciler.restored import decide_pool_restore
 from pool_master.shell.api.event_calls import BATCH_DELAY_S, EventCalls
 from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.log.changes import ANY, ChangeNotifier
+from shared.xenapi.errors import EventsLost
 from tests.support.facts import VM, a_pool, vm_created
 from tests.support.spec import Example, given, request_for
 from vmpool.simulator.world.virtual_time import run_virtual
@@ -57,7 +59,26 @@ def rename(example: Example, changes: ChangeNotifier) -> None:
     changes.wake(ANY)
 
 
+async def test_a_token_is_refused_after_each_restore_of_the_same_backup() -> None:
+    tokens: list[str] = []
+    for restored_at_ms in (None, 1_000, 2_000):
+        example = given(*a_pool(1), vm_created())
+        if restored_at_ms:
+            example.and_given(*decide_pool_restore(example.pool, incarnation_min=restored_at_ms))
+        for token in tokens:
+            with pytest.raises(EventsLost):
+                await event_from(example, ChangeNotifier(), "VM", token)
+        tokens.append((await event_from(example, ChangeNotifier(), "VM", ""))["token"])
+        rename(example, ChangeNotifier())
+        assert len((await event_from(example, ChangeNotifier(), "VM", tokens[-1]))["events"]) == 1
+
+
 async def wait_for_a_change(example: Example, changes: ChangeNotifier, subscribed: str) -> None:
+    batch = await event_from(example, changes, subscribed, token_of(example.pool.sequence))
+    assert batch["events"]
+
+
+async def event_from(example: Example, changes: ChangeNotifier, subscribed: str, token: str) -> Any:
     sessions = SimpleNamespace(logout_event=lambda _ref: asyncio.Event())
     writer = SimpleNamespace(pool=example.pool, is_open=True)
     services, session = (
@@ -65,14 +86,8 @@ async def wait_for_a_change(example: Example, changes: ChangeNotifier, subscribe
         SimpleNamespace(ref="s", grants={}, quota_owner="rita"),
     )
     api = EventCalls(cast("Any", sessions), cast("Any", None))
-    request = request_for(
-        "event.from",
-        classes=(subscribed,),
-        token=token_of(example.pool.sequence),
-        timeout=TIMEOUT_S,
-    )
+    request = request_for("event.from", classes=(subscribed,), token=token, timeout=TIMEOUT_S)
     with ExitStack() as resources:
         read = Read(LargeReads(), cast("Any", session), resources)
         caller = SimpleNamespace(session=session, read=read)
-        batch = await api.execute(cast("Any", caller), request, cast("Any", services))
-    assert batch["events"]
+        return await api.execute(cast("Any", caller), request, cast("Any", services))
