@@ -31,9 +31,15 @@ from typing import Any, Final
 
 from shared.process.backoff import Backoff
 from shared.xenapi.positions import position_of, sequence_in
-from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, UsageError
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    OperationError,
+    Unreachable,
+    UsageError,
+    is_leader_unavailable,
+)
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import GlobalOptions, Target, options_from_directory, resolve_target
 
 __all__ = ["ApiError", "ClientError", "Event", "PositionNotFound", "Unreachable", "follow"]

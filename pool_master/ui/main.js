@@ -1,1 +1,1 @@
-import"./chunk-VKBNQCSE.js";
+import"./chunk-MC4B3SNB.js";

@@ -5,10 +5,9 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ClientError, Interrupted, OperationError
+from vmpool.client.errors import ClientError, Interrupted, OperationError, is_leader_unavailable
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 
 
 @dataclass(frozen=True, slots=True)

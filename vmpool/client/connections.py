@@ -64,17 +64,18 @@ class Session:
         """Call an API method that returns a session reference, and store that in `handle`."""
         self.handle = str(self._invoke(method, parameters))
 
-    def call(self, method: str, parameters: Sequence[Any]) -> Any:
+    def call(self, method: str, parameters: Sequence[Any], *, key: str = "") -> Any:
         """Call an API method in this session, and return its result.
 
-        Integers are returned as numbers, and dates as strings in XenAPI's format.
+        Integers are returned as numbers, and dates as strings in XenAPI's format. `key` is the
+        idempotency key of an `Async.` call.
 
         Raises:
             ApiError: The pool returned an error.
             OSError, HTTPException: The connection failed. The call may or may not have been
                 executed.
         """
-        return self._invoke(method, (self.handle, *parameters))
+        return self._invoke(method, (self.handle, *parameters), key)
 
     def set_timeout(self, response_timeout_s: float) -> None:
         """Set the response timeout for all subsequent calls."""
@@ -86,7 +87,7 @@ class Session:
         """Close the connection without logging out."""
         self._connection.close()
 
-    def _invoke(self, method: str, parameters: Sequence[Any]) -> Any:
+    def _invoke(self, method: str, parameters: Sequence[Any], key: str = "") -> Any:
         """Call a method with exactly these parameters, without adding the session reference."""
         encoded = encode_parameter(parameters)
         call = {
@@ -95,26 +96,27 @@ class Session:
             "params": encoded,
             "id": next(self._request_ids),
         }
-        response = self._post_with_retry(orjson.dumps(call))
+        headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
+        response = self._post_with_retry(orjson.dumps(call), headers)
         if (error := response.get("error")) is not None:
             raise ApiError([str(word) for word in (error["message"], *error.get("data", ()))])
         return response["result"]
 
-    def _post_with_retry(self, body: bytes) -> dict[str, Any]:
+    def _post_with_retry(self, body: bytes, headers: dict[str, str]) -> dict[str, Any]:
         """Send a request. Retry once if the server has closed a reused connection."""
         is_new = self._connection.sock is None
         try:
-            return self._post(body)
+            return self._post(body, headers)
         except (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError):
             # The server closes idle connections. The retry is safe, because the server executes a
             # duplicate request only once.
             self._connection.close()
             if is_new:
                 raise
-        return self._post(body)
+        return self._post(body, headers)
 
-    def _post(self, body: bytes) -> dict[str, Any]:
-        self._connection.request("POST", "/jsonrpc", body, {"Content-Type": "application/json"})
+    def _post(self, body: bytes, headers: dict[str, str]) -> dict[str, Any]:
+        self._connection.request("POST", "/jsonrpc", body, headers)
         response = self._connection.getresponse()
         content = response.read()
         if response.status != http.client.OK:

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+NO_LEADER_CODES: Final = ("HOST_STILL_BOOTING", "HOST_IS_SLAVE")
 # The XenAPI errors whose last parameter can be a sentence, with their number of parameters.
 _PARAMETER_COUNTS: Final = {
     "BACKUP_FAILED": 1,
@@ -72,6 +73,13 @@ class NoResponse(Unreachable):
 
 class Interrupted(ClientError):
     """The user pressed Ctrl-C, or SIGTERM arrived. The text describes the resulting state."""
+
+
+def is_leader_unavailable(error: ClientError) -> bool:
+    """Return whether an error only means that the leader cannot be reached at present."""
+    return isinstance(error, Unreachable) or (
+        isinstance(error, ApiError) and error.code in NO_LEADER_CODES
+    )
 
 
 @contextmanager

@@ -9,9 +9,14 @@ from typing import TypeVar
 
 from shared.xenapi.jobs import AnyJob, QueuedJob, decode_job
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ApiError, ClientError, Interrupted, Unreachable
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    Unreachable,
+    is_leader_unavailable,
+)
 from vmpool.client.pool_client import PoolClient, open_client
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import Target
 
 JobT = TypeVar("JobT", bound=QueuedJob)

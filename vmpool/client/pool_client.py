@@ -4,6 +4,8 @@ A XenAPI error is raised as `ApiError`, and a connection failure as `Unreachable
 follows a standby master's HOST_IS_SLAVE redirect to the leader.
 """
 
+import os
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from functools import partial
@@ -12,7 +14,14 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from shared.protocol.version import PROTOCOL_VERSION_METHOD, earlier_build_error
-from vmpool.client.errors import ApiError, ClientError, NoResponse, OperationError, Unreachable
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    NoResponse,
+    OperationError,
+    Unreachable,
+    is_leader_unavailable,
+)
 from vmpool.client.second_factor import needs_code
 from vmpool.client.settings import Target
 
@@ -32,6 +41,8 @@ REFERENCE_PREFIX: Final = "OpaqueRef:"
 NULL: Final = "OpaqueRef:NULL"
 # During a leader change, a master may redirect to one that is no longer the leader.
 REDIRECTS_MAX: Final = 3
+LEADER_WAIT_TIMEOUT_S: Final = 60.0
+LEADER_RETRY_DELAY_S: Final = 0.5
 
 
 class PoolClient:
@@ -87,20 +98,42 @@ class PoolClient:
         """Call an API method, and return its result.
 
         If the session has expired or the leader has changed, log in again and retry once. A fixed
-        target does not follow a leader change.
+        target does not follow a leader change. An `Async.` call is also repeated if the leader
+        fails before it responds, and still starts only one task.
 
         Raises:
             ApiError: The pool returned an error.
             Unreachable: The connection failed. The call may or may not have been executed.
         """
         with self._lock:
+            if method.startswith("Async."):
+                return self._start_task(method, parameters)
             return self._call(method, parameters)
 
-    def _call(self, method: str, parameters: Iterable[Any]) -> Any:
+    def _start_task(self, method: str, parameters: Iterable[Any]) -> Any:
+        """Send an `Async.` call until a leader responds, always with the same idempotency key.
+
+        The last error is raised if there is no leader for LEADER_WAIT_TIMEOUT_S.
+        """
+        if self._session is None:
+            self.login()  # Nothing has been sent yet, so a failure need not be waited out.
+        key, deadline = os.urandom(16).hex(), 0.0
+        while True:
+            try:
+                return self._call(method, parameters, key)
+            except ClientError as error:
+                deadline = deadline or time.monotonic() + LEADER_WAIT_TIMEOUT_S
+                is_final = self._target.is_fixed or not is_leader_unavailable(error)
+                if is_final or time.monotonic() > deadline:
+                    raise
+            self.disconnect()
+            time.sleep(LEADER_RETRY_DELAY_S)
+
+    def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> Any:
         if self._session is None:
             self.login()
         try:
-            return self._request(method, parameters)
+            return self._request(method, parameters, key)
         except ApiError as refusal:
             match refusal.code:
                 case "SESSION_INVALID":
@@ -110,7 +143,7 @@ class PoolClient:
                     self._login_at(leader_url(self.server, _first_parameter(refusal)))
                 case _:
                     raise
-            return self._request(method, parameters)
+            return self._request(method, parameters, key)
 
     def session_subject(self) -> str:
         """Return the logged-in user's subject reference, which is null for password file users."""
@@ -225,10 +258,10 @@ class PoolClient:
                     session.call("session.logout", ())
             session.close()
 
-    def _request(self, method: str, parameters: Iterable[Any]) -> Any:
+    def _request(self, method: str, parameters: Iterable[Any], key: str) -> Any:
         try:
             with _translate_errors(self.server):
-                return self._session.call(method, tuple(parameters))
+                return self._session.call(method, tuple(parameters), key=key)
         except Unreachable:
             self.disconnect()
             raise

@@ -8,30 +8,25 @@ from collections.abc import Callable, Container, Mapping
 from typing import Any, Final, TypeVar
 
 from shared.settings.ha_timeout import TIMEOUT_S_MAX
-from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable
-from vmpool.client.pool_client import PoolClient, open_client
+from vmpool.client.errors import ApiError, OperationError, Unreachable, is_leader_unavailable
+from vmpool.client.pool_client import (
+    LEADER_RETRY_DELAY_S,
+    LEADER_WAIT_TIMEOUT_S,
+    PoolClient,
+    open_client,
+)
 from vmpool.client.settings import Target
 from vmpool.client.tables import read_tables
 
 POLL_INTERVAL_S: Final = 1.0
 # Longer than a lease with the grace period of the longest HA timeout.
 LEASE_WAIT_TIMEOUT_S: Final = TIMEOUT_S_MAX + 120.0
-LEADER_WAIT_TIMEOUT_S: Final = 60.0
-LEADER_RETRY_DELAY_S: Final = 0.5
-NO_LEADER_CODES: Final = ("HOST_STILL_BOOTING", "HOST_IS_SLAVE")
 # The number of leader changes that one operation tolerates.
 LEADER_CHANGES_MAX: Final = 5
 # Long enough for the largest disks, but finite, because an unattended update must end.
 TRANSFER_WAIT_TIMEOUT_S: Final = 24 * 3_600.0
 
 T = TypeVar("T")
-
-
-def is_leader_unavailable(error: ClientError) -> bool:
-    """Return whether an error only means that the leader cannot be reached at present."""
-    return isinstance(error, Unreachable) or (
-        isinstance(error, ApiError) and error.code in NO_LEADER_CODES
-    )
 
 
 def retry_on_leader_change(

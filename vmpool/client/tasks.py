@@ -11,10 +11,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
-from vmpool.client.errors import ApiError, ClientError, Interrupted, NotFound, Unreachable
-from vmpool.client.pool_client import PoolClient
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    NotFound,
+    Unreachable,
+    is_leader_unavailable,
+)
+from vmpool.client.pool_client import LEADER_RETRY_DELAY_S, LEADER_WAIT_TIMEOUT_S, PoolClient
 from vmpool.client.progress import Meter, Progress
-from vmpool.client.retry import LEADER_RETRY_DELAY_S, LEADER_WAIT_TIMEOUT_S, is_leader_unavailable
 
 EVENT_TIMEOUT_S: Final = 20.0
 # Shown if a guest has not reacted for EVENT_TIMEOUT_S. A guest without an operating system never
@@ -45,7 +51,10 @@ class TaskResult:
 
 
 def start_task(client: PoolClient, method: str, *parameters: Any) -> str:
-    """Call an API method asynchronously, and return the task's reference."""
+    """Call an API method asynchronously, and return the task's reference.
+
+    A leader change neither loses the call nor starts a second task (see `PoolClient.call`).
+    """
     return str(client.call(f"Async.{method}", *parameters))
 
 

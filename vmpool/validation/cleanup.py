@@ -18,9 +18,8 @@ from contextlib import contextmanager
 from typing import Final
 
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ApiError, ignore_deleted
+from vmpool.client.errors import ApiError, ignore_deleted, is_leader_unavailable
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.tasks import start_task
 
 TIMEOUT_S: Final = 180.0

@@ -23,9 +23,14 @@ from shared.backup.managed_state import OwningJob
 from shared.process.control_characters import sanitize_text
 from shared.xenapi.validation import CheckResult, Outcome
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    OperationError,
+    is_leader_unavailable,
+)
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import Target
 from vmpool.validation.checks import Check, CheckFailed, CheckSkipped, Context, Series
 

@@ -24,6 +24,7 @@ from hashlib import sha256
 from typing import Any, Final
 
 from pool_master.core.api.accounts.session import Session
+from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from shared.xenapi.enums import PowerState, TaskStatus
@@ -34,6 +35,7 @@ RETRY_WINDOW: Final = timedelta(minutes=1)
 # Precedes the digest of an idempotency key in a command ID.
 KEY_PREFIX: Final = "/key:"
 START_METHODS: Final = ("VM.start", "VM.start_on")
+_TASKS_BY_KEY: Final = Index[Task]("tasks", lambda task: _key_digest(task.command_id))
 
 
 def id_with_call_digests(
@@ -60,9 +62,14 @@ def find_task_by_idempotency_key(pool: Pool, command_id: str) -> TaskRef | None:
     deleted the task, a retry is a new call with its own ID, so the objects that it creates do not
     replace those of the first call.
     """
+    key = _key_digest(command_id)
+    return next(iter(_TASKS_BY_KEY.refs(pool, key)), None) if key else None
+
+
+def _key_digest(command_id: str) -> str:
+    """Return the part of a command ID after KEY_PREFIX; "" if it has no idempotency key."""
     _, prefix, key = command_id.rpartition(KEY_PREFIX)
-    same = (task.ref for task in pool.tasks.values() if task.command_id.endswith(prefix + key))
-    return next(same, None) if prefix else None
+    return key if prefix else ""
 
 
 def _digest(value: Any) -> str:

@@ -25,9 +25,8 @@ from tests.support.consumers import actual_inventory, rows, running, stored_inve
 from tests.support.pool import WAIT_TIMEOUT_S, until
 from tests.support.vms import vm_record
 from vmpool import events
-from vmpool.client.errors import ApiError, Unreachable
+from vmpool.client.errors import ApiError, Unreachable, is_leader_unavailable
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import GlobalOptions, resolve_target
 from vmpool.events import PositionNotFound, follow
 

@@ -33,6 +33,8 @@ const ERROR_MESSAGES: Record<string, string> = {
   INVALID_VALUE: "Invalid value for {0}: {1}.",
   MAC_DOES_NOT_EXIST: "No host has unused network interfaces with these names.",
   MEMORY_CONSTRAINT_VIOLATION: "The memory size is below the minimum for a guest.",
+  MESSAGE_METHOD_UNKNOWN:
+    "The leader runs an older version of vmpool. Finish the update of the pool, and try again.",
   NETWORK_CONTAINS_VIF: "The network is used by VMs or snapshots.",
   NO_HOSTS_AVAILABLE:
     "No host can run this VM. It requires an enabled host with enough free memory.",

@@ -41,11 +41,10 @@ from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.alerts import create_alert
 from vmpool.client.api import VmBackupRecord, api
-from vmpool.client.errors import ApiError
+from vmpool.client.errors import ApiError, is_leader_unavailable
 from vmpool.client.lookup import pool_uuid
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 
 UPDATES_MAX: Final = 3
 # Limits the alerts of one scan or prune. `vmpool backup list --from` shows all problems.

@@ -14,9 +14,8 @@ from multiprocessing.process import BaseProcess
 from typing import Final
 
 from shared.process.programs import die_with_parent
-from vmpool.client.errors import ClientError
+from vmpool.client.errors import ClientError, is_leader_unavailable
 from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_UNREACHABLE, exit_code_of
-from vmpool.client.retry import is_leader_unavailable
 
 # The exit code of a process whose operation returned False. A crash exits with 1.
 EXIT_REPORTED_FAILURE: Final = 4

@@ -22,12 +22,11 @@ from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import create_alert, describe_error, resolve_alert
 from vmpool.client.api import api
-from vmpool.client.errors import ClientError
+from vmpool.client.errors import ClientError, is_leader_unavailable
 from vmpool.client.job_queue import find_job, list_jobs, run_and_report
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.client.settings import Target
 
 POLL_INTERVAL_S: Final = 10.0

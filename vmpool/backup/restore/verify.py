@@ -26,11 +26,10 @@ from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store
 from vmpool.client.api import NewNetwork, api, task_api
 from vmpool.client.disks import destroy_with_disks
-from vmpool.client.errors import ApiError, OperationError
+from vmpool.client.errors import ApiError, OperationError, is_leader_unavailable
 from vmpool.client.lookup import TEXT_CONSOLE, consoles_of
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
-from vmpool.client.retry import is_leader_unavailable
 
 # The text that Linux prints on its text console when it has booted.
 DEFAULT_PATTERN: Final = "login:"

@@ -43,12 +43,17 @@ from vmpool.cli.log.trust import (
     TsaCertificateOption,
     trusted_keys,
 )
-from vmpool.client.errors import ApiError, OperationError, Unreachable, UsageError
+from vmpool.client.errors import (
+    ApiError,
+    OperationError,
+    Unreachable,
+    UsageError,
+    is_leader_unavailable,
+)
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_span, parse_time
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.retry import is_leader_unavailable
 
 LONG_POLL_TIMEOUT_S: Final = 25
 RETRY_DELAY_S_MIN: Final = 0.2

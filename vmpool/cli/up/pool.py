@@ -45,7 +45,7 @@ from vmpool.cli.up.options import (
     resolve_listen_addresses,
     validate_options,
 )
-from vmpool.client.retry import NO_LEADER_CODES
+from vmpool.client.errors import NO_LEADER_CODES
 from vmpool.client.settings import data_directory, options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import (
     AGENT_DATA,

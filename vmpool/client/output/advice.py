@@ -108,7 +108,8 @@ ADVICE: Final[dict[str, str]] = {
         "the VM's memory limits must be in order (static min ≤ dynamic min ≤ dynamic max ≤ static "
         "max): change its size with `vmpool vm set NAME --memory SIZE`."
     ),
-    "MESSAGE_METHOD_UNKNOWN": "this server does not support {1}: it may be an older version.",
+    "MESSAGE_METHOD_UNKNOWN": "the leader does not support {1}, probably because it runs an older "
+    "version of vmpool. Finish the update of the pool, and then repeat the command.",
     "MESSAGE_PARAMETER_COUNT_MISMATCH": "{1} takes {2} parameters, but received {3}.",
     "NOT_IMPLEMENTED": "this server does not implement {1}.",
     "NO_HOSTS_AVAILABLE": (

@@ -23,7 +23,13 @@ from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from shared.process.periodic_jobs import periodic
 from shared.xenapi.jobs import RemovalJob
-from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    OperationError,
+    Unreachable,
+    is_leader_unavailable,
+)
 from vmpool.client.job_queue import find_job
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.retry import (
@@ -31,7 +37,6 @@ from vmpool.client.retry import (
     POLL_INTERVAL_S,
     TRANSFER_WAIT_TIMEOUT_S,
     assert_log_replicated,
-    is_leader_unavailable,
     storage_tasks_on,
     transfer_leadership,
 )

@@ -19,10 +19,9 @@ from shared.process.event_loop import loop_time
 from shared.process.periodic_jobs import periodic
 from shared.protocol.messages import StopMachine
 from shared.xenapi.errors import XenApiError
-from vmpool.client.errors import ApiError, ClientError
+from vmpool.client.errors import ApiError, ClientError, is_leader_unavailable
 from vmpool.client.output.views import ha_pause_notice
 from vmpool.client.pool_client import PoolClient, open_client
-from vmpool.client.retry import is_leader_unavailable
 from vmpool.machine.config.plan import Machine, Plan
 from vmpool.machine.joining.client import api_target
 

@@ -38,6 +38,7 @@ class _Server(ThreadingHTTPServer):
     def __init__(self, answer: Answer) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.asked: list[str] = []
+        self.keys: list[str] = []
         self._answer = answer
 
     @property
@@ -60,7 +61,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["Content-Length"]))
-        content = json.dumps(cast("_Server", self.server).answer(json.loads(body))).encode()
+        server = cast("_Server", self.server)
+        server.keys += self.headers.get_all("Idempotency-Key", [])
+        content = json.dumps(server.answer(json.loads(body))).encode()
         self.send_response(200)
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
@@ -142,6 +145,40 @@ def test_a_master_that_steps_down_is_left_for_its_successor() -> None:
     ):
         assert client.call("VM.start", "x", False, False) == "web"
     assert "VM.start" in successor.asked
+
+
+def test_a_call_that_starts_a_task_is_repeated_at_the_next_leader_with_the_same_key() -> None:
+    def failing(method: str, parameters: tuple[Any, ...]) -> Any:
+        return refuse("HOST_STILL_BOOTING") if old.keys else master(method, parameters)
+
+    with (
+        serving(master) as successor,
+        serving(failing) as old,
+        open_client(target(old.address, successor.address)) as client,
+    ):
+        client.call("Async.VM.clone", "x", "web")
+        client.call("Async.VM.clone", "x", "web")
+    repeated, other = successor.keys
+    assert old.keys == [repeated] != [other]
+
+
+@pytest.mark.parametrize("is_fixed", [False, True])
+def test_a_call_that_starts_a_task_fails_if_no_leader_returns(
+    monkeypatch: pytest.MonkeyPatch, is_fixed: bool
+) -> None:
+    """A job's client is fixed, and does not wait, because the next leader starts the job again."""
+
+    def failing(method: str, parameters: tuple[Any, ...]) -> Any:
+        return refuse("HOST_STILL_BOOTING") if old.keys else master(method, parameters)
+
+    monkeypatch.setattr(pool_client, "LEADER_WAIT_TIMEOUT_S", 0.2)
+    with (
+        serving(failing) as old,
+        open_client(replace(target(old.address), is_fixed=is_fixed)) as client,
+        pytest.raises(ApiError, match="HOST_STILL_BOOTING"),
+    ):
+        client.call("Async.VM.clone", "x", "web")
+    assert (old.asked.count("session.login_with_password") == 1) == is_fixed
 
 
 def test_masters_that_name_each_other_are_not_followed_for_ever() -> None:

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-T2ZYMG5N.js";import"./chunk-MWX72NKC.js";import"./chunk-VYSN6HPD.js";import"./chunk-JXXND34M.js";import"./chunk-NW5MQH2M.js";import"./chunk-VKBNQCSE.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-7P3SANC7.js";import"./chunk-ZYWXGPJQ.js";import"./chunk-6Y4NHKXR.js";import"./chunk-F7QJMOMY.js";import"./chunk-OBTH532C.js";import"./chunk-HGGETEO3.js";import"./chunk-VKBNQCSE.js";export{o as HostTable};
