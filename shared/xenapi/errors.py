@@ -346,12 +346,16 @@ class HaOperationWouldBreakFailoverPlan(XenApiError):
     """HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN []: failover of protected VMs would not be assured."""
 
 
-class HaConstraintViolationSrNotShared(XenApiError):
+class HaConstraintViolationSrNotShared(HaOperationWouldBreakFailoverPlan):
     """HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED [sr]: some hosts cannot access the SR."""
 
+    code = "HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED"
 
-class HaConstraintViolationNetworkNotShared(XenApiError):
+
+class HaConstraintViolationNetworkNotShared(HaOperationWouldBreakFailoverPlan):
     """HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED [network]: some hosts lack the network."""
+
+    code = "HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED"
 
 
 class XapiHookFailed(XenApiError):

@@ -9,9 +9,10 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from pool_master.core.api.boot_settings import with_plan_check
 from pool_master.core.api.field_roles import with_roles
+from pool_master.core.api.hardware_setters import with_hardware_rules
 from pool_master.core.api.ignored_settings import with_notice
+from pool_master.core.api.plan_check import with_plan_check
 from pool_master.core.devices.limits import with_limit_tracking
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -86,18 +87,21 @@ def class_model(
 ) -> ClassModel:
     """Build an API class from its explicit methods and the accessors for its fields.
 
-    An explicit method replaces the accessor of the same name. Range checks, the failover plan
-    check, the tracking of rate limits, and the alerts about ignored settings and lost backup
-    schedules are added where they apply. `options` holds further arguments for `ClassModel`.
+    An explicit method replaces the accessor of the same name. Range checks, hardware rules, the
+    tracking of rate limits, and the alerts about ignored settings and lost backup schedules are
+    added where they apply. Every decision is checked against the failover plan (I52). `options`
+    holds further arguments for `ClassModel`.
     """
     model = ClassModel(name=name, doc=doc, fields=fields, **options)
     names = {method.name for method in methods}
     implied = (method for method in _accessors(model) if method.name not in names)
-    wrapped = (with_limit_tracking(name, with_plan_check(name, x)) for x in (*methods, *implied))
+    wrapped = (
+        with_limit_tracking(name, with_hardware_rules(name, x)) for x in (*methods, *implied)
+    )
     checked = (
         with_ranges(with_notice(model, with_coverage_alerts(name, x)), fields) for x in wrapped
     )
-    return replace(model, methods=tuple(checked))
+    return replace(model, methods=tuple(with_plan_check(name, x) for x in checked))
 
 
 def _accessors(model: ClassModel) -> list[ApiMethod]:

@@ -4,7 +4,6 @@ from collections.abc import Sequence
 from operator import attrgetter
 from typing import Annotated, Any, Final
 
-from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log import pci_events as pev
 from pool_master.core.log.context import Context
@@ -134,7 +133,7 @@ def disable_dom0_access(pool: Pool, self: Pci) -> list[ev.Event]:
 
 
 @call(command, of="PCI", role=Role.POOL_OPERATOR, result=_enabled)
-def enable_dom0_access(pool: Pool, context: Context, self: Pci) -> list[ev.Event]:
+def enable_dom0_access(pool: Pool, self: Pci) -> list[ev.Event]:
     """Withdraw the release of the device and its dependencies. No VM may have the device.
 
     The record of a missing device is deleted.
@@ -143,7 +142,7 @@ def enable_dom0_access(pool: Pool, context: Context, self: Pci) -> list[ev.Event
     for pci in functions:
         for vm in pci.attached_VMs:
             raise PciDeviceInUse(pci.device.address, vm)
-    return guard_failover_plan(pool, _set_passthrough(functions, is_enabled=False), context)
+    return _set_passthrough(functions, is_enabled=False)
 
 
 @call(query, of="PCI")
@@ -153,7 +152,7 @@ def get_dom0_access_status(self: Pci) -> PciDom0Access:
 
 
 @call(command, of="PCI", role=Role.POOL_OPERATOR)
-def set_PCI_group(pool: Pool, context: Context, self: Pci, value: PciGroupRef) -> list[ev.Event]:
+def set_PCI_group(pool: Pool, self: Pci, value: PciGroupRef) -> list[ev.Event]:
     """vmpool extension: move the device and its dependencies into a group, or with NULL out of it.
 
     VMs get the device only while it is also released. A VM that has the device keeps it.
@@ -161,12 +160,11 @@ def set_PCI_group(pool: Pool, context: Context, self: Pci, value: PciGroupRef) -
     group = (
         NULL_PCI_GROUP if is_null(value) else lookup_record(pool.pci_groups, "PCI_group", value).ref
     )
-    events: list[ev.Event] = [
+    return [
         ev.FieldSet(object_class="PCI", ref=pci.ref, field="PCI_group", value=group)
         for pci in _with_dependencies(pool, self)
         if pci.PCI_group != group
     ]
-    return guard_failover_plan(pool, events, context)
 
 
 def created_pci_group(context: Context) -> PciGroupRef:

@@ -24,7 +24,7 @@ from pool_master.core.ha.planner import (
     plan_exists,
     simulation_steps,
 )
-from pool_master.core.ha.settled_pool import after_migrations
+from pool_master.core.ha.settled_pool import after_operations
 from pool_master.core.log.context import Context
 from pool_master.core.rules.scheduling.scheduler import DeviceDemand, GroupRule, Guest
 from pool_master.core.state.pool import Pool
@@ -81,7 +81,7 @@ class Headroom:
     def _layout(self) -> Layout:
         """The layout with the VMs admitted so far. It is built when the first VM needs it."""
         present = (self._initial or layout_of(self._pool)).protectable_subset()
-        settled = after_migrations(self._pool, self._context) if self._context else None
+        settled = after_operations(self._pool, self._context) if self._context else None
         if settled is None:
             return present
         layouts = present, layout_of(settled).protectable_subset()

@@ -3,9 +3,11 @@
 It protects an existing failover plan (XenAPI reference 6.4). Nothing is refused if no host failures
 are to be tolerated, or if `ha_allow_overcommit` is set.
 
+- Every API method is checked by default (api/plan_check.py). Controllers call the check themselves.
+- A change that leaves the planner's layout as it is cannot be refused, and costs little.
 - A VM that no other host could restart does not end the protection of the other VMs.
 - A change must not tie a protected VM to its host, unless the pool already has such a VM.
-- A change must also keep the plan that will exist after the running migrations (settled_pool.py).
+- A change must also keep the plan that will exist after the running operations (settled_pool.py).
 - Without a plan, a change is refused only if it takes the capacity of a protected VM that is about
   to be restarted. Automatic starts have a further limit (headroom.py).
 """
@@ -22,18 +24,25 @@ from pool_master.core.ha.planner import (
     plan_exists,
     srs_needed_for_failover,
 )
-from pool_master.core.ha.settled_pool import after_migrations
+from pool_master.core.ha.settled_pool import (
+    DEVICE_CHANGES,
+    after_operations,
+    expected_device_changes,
+)
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import restart_error
-from pool_master.core.rules.capacity.placement import eligible_hosts
+from pool_master.core.rules.capacity.placement import agile_error, eligible_hosts
 from pool_master.core.rules.replica_queries import (
     hosts_for_replica,
     is_overdue,
     is_stopped_replica,
+    protecting_replicas,
     replicas_of,
 )
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS
+from pool_master.core.state.derived import cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan
@@ -48,7 +57,8 @@ def guard_failover_plan(pool: Pool, events: list[ev.Event], context: Context) ->
 
     Raises:
         HaOperationWouldBreakFailoverPlan: the events would break an existing plan, tie a protected
-            VM to its host, or take the capacity for a pending restart.
+            VM to its host, or take the capacity for a pending restart. A subclass names the SR or
+            network that would tie the VM.
     """
     return _guard(pool, events, context, pool.record.ha_host_failures_to_tolerate)
 
@@ -97,28 +107,50 @@ def _guard(pool: Pool, events: list[ev.Event], context: Context, failures: int) 
     is_guarded = record.ha_enabled and record.ha_host_failures_to_tolerate
     if not is_guarded or record.ha_allow_overcommit or not events:
         return events
-    _check_plan(pool, events, context, failures)
-    if settled := after_migrations(pool, context):
-        _check_plan(settled, events, context, failures)
+    changed = _pool_after(pool, events, context)
+    is_changed = _check_plan(pool, changed, failures)
+    # Migrations cannot give an effect to events that have none now, but a change of devices can.
+    if (is_changed or DEVICE_CHANGES.total(pool)) and (settled := after_operations(pool, context)):
+        _check_plan(settled, _pool_after(settled, events, context), failures)
     return events
 
 
-def _check_plan(pool: Pool, events: list[ev.Event], context: Context, failures: int) -> None:
-    layout = layout_of(pool)
+def _pool_after(pool: Pool, events: list[ev.Event], context: Context) -> Pool:
+    """Return a fork with the events, and with the expected results of the operations among them."""
+    draft = Draft(pool, context)
+    draft.add(*events)
+    accepted = ev.DeviceOperationAccepted | sev.StorageOperationAccepted
+    tasks = [event.task for event in events if isinstance(event, accepted)]
+    draft.add(*expected_device_changes(draft.pool, tasks))
+    return draft.pool
+
+
+@cached
+def _cached_layout(pool: Pool) -> Layout:
+    """Return the layout. A fork shares it, unless its events have changed a fact that it reads."""
+    return layout_of(pool)
+
+
+def _check_plan(pool: Pool, changed: Pool, failures: int) -> bool:
+    """Raise an error if the fork `changed` breaks the plan; return whether its layout differs."""
+    layout, new_layout = _cached_layout(pool), _cached_layout(changed)
+    if new_layout is layout or new_layout == layout:
+        return False
     hosts = layout.capacity.memory.keys()
     ignored = {guest.vm for guest in layout.unplaced if hosts.isdisjoint(guest.may_boot_on)}
     if (before := _layout_after_restarts(pool, layout, ignored)) is None:
-        return
+        return True
     has_plan = failures > 0 and plan_exists(before.protectable_subset(), failures)
     if not (has_plan or layout.unplaced or pool.restarts):
-        return
-    draft = Draft(pool, context)
-    draft.add(*events)
-    after = _layout_after_restarts(draft.pool, layout_of(draft.pool), ignored)
-    if after is None or (has_plan and not plan_exists(after.protectable_subset(), failures)):
+        return True
+    if (after := _layout_after_restarts(changed, new_layout, ignored)) is None:
         raise HaOperationWouldBreakFailoverPlan()
-    if has_plan and _has_tied_vm(draft.pool, after) and not _has_tied_vm(pool, before):
+    if has_plan and (tied := _find_tied_vm(changed, after)) and not _find_tied_vm(pool, before):
+        vm, home = tied
+        raise _tie_error(changed, vm, [host for host in hosts if host != home])
+    if has_plan and not plan_exists(after.protectable_subset(), failures):
         raise HaOperationWouldBreakFailoverPlan()
+    return True
 
 
 def _layout_after_restarts(pool: Pool, layout: Layout, ignored: set[VmRef]) -> Layout | None:
@@ -130,14 +162,28 @@ def _layout_after_restarts(pool: Pool, layout: Layout, ignored: set[VmRef]) -> L
     return replace(layout, unplaced=tuple(due)).with_all_placed()
 
 
-def _has_tied_vm(pool: Pool, layout: Layout) -> bool:
-    """Return whether some protected VM can run only on its current host."""
-    return any(
-        guest.may_boot_on <= {host} and _is_tied(pool, pool.vms[guest.vm], host)
+def _find_tied_vm(pool: Pool, layout: Layout) -> tuple[Vm, HostRef] | None:
+    """Return a protected VM that can run only on its current host, and that host; None if none."""
+    tied = (
+        (pool.vms[guest.vm], host)
         for host, host_guests in layout.guests.items()
         if not HostGuests.of(host_guests).are_all_mobile
         for guest in host_guests
+        if guest.may_boot_on <= {host} and _is_tied(pool, pool.vms[guest.vm], host)
     )
+    return next(tied, None)
+
+
+def _tie_error(pool: Pool, vm: Vm, others: list[HostRef]) -> HaOperationWouldBreakFailoverPlan:
+    """Return the error for a tied VM. It names an SR or network if each of `others` lacks one.
+
+    The SRs of a replicated VM are not the cause, because the host of its replica never has them.
+    """
+    errors = [agile_error(pool, vm, [host]) for host in others]
+    cause = errors[0] if errors and all(errors) and not protecting_replicas(pool, vm) else None
+    if isinstance(cause, HaOperationWouldBreakFailoverPlan):
+        return cause
+    return HaOperationWouldBreakFailoverPlan()
 
 
 def _is_tied(pool: Pool, vm: Vm, home: HostRef) -> bool:

@@ -4,9 +4,9 @@ from typing import Annotated
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import NEEDS_MANUAL_START, STOPPING
-from pool_master.core.ha.overcommit import decide_failover_plan, guard_failover_plan
+from pool_master.core.ha.overcommit import decide_failover_plan
 from pool_master.core.ha.planner import ALIVE, PRIORITIES, RESTART, layout_of, plan_exists
-from pool_master.core.ha.settled_pool import after_migrations
+from pool_master.core.ha.settled_pool import after_operations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HaTimeoutSet
@@ -137,7 +137,7 @@ def set_ha_host_failures_to_tolerate(
     if value == self.ha_host_failures_to_tolerate:
         return []
     # Without a plan, any number is accepted, so that a degraded pool can still be configured.
-    settled = after_migrations(pool, context)
+    settled = after_operations(pool, context)
     layout = layout_of(settled or pool)
     is_suspended = bool(settled and self.ha_host_failures_to_tolerate and plan_exists(layout, 1))
     is_guarded = self.ha_plan_exists_for > 0 or (self.ha_enabled and is_suspended)
@@ -148,7 +148,7 @@ def set_ha_host_failures_to_tolerate(
 
 
 @call(command, role=Role.POOL_OPERATOR, reaches_hosts=True, of="VM")
-def set_ha_restart_priority(pool: Pool, context: Context, self: Vm, value: str) -> list[ev.Event]:
+def set_ha_restart_priority(self: Vm, value: str) -> list[ev.Event]:
     """Set the VM's restart priority: "restart" (protected), "best-effort", or "" (not restarted).
 
     XenAPI reference 6.4. The priority "restart" also sets `ha_always_run` if the VM is running.
@@ -158,15 +158,14 @@ def set_ha_restart_priority(pool: Pool, context: Context, self: Vm, value: str) 
     if value == RESTART and self.VUSBs:
         raise VmHasVusbs(self.ref)
     is_wanted = _should_always_run(self, value)
-    changes = [
+    return [
         *_set_if_changed(self, "ha_restart_priority", value),
         *_set_if_changed(self, "ha_always_run", is_wanted),
     ]
-    return guard_failover_plan(pool, changes, context)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
-def set_ha_always_run(pool: Pool, context: Context, self: Vm, value: bool) -> list[ev.Event]:
+def set_ha_always_run(self: Vm, value: bool) -> list[ev.Event]:
     """Set ha_always_run, which makes high availability start the VM whenever it is Halted.
 
     A restored VM must have been started once. XenAPI reference 6.4.
@@ -174,8 +173,7 @@ def set_ha_always_run(pool: Pool, context: Context, self: Vm, value: bool) -> li
     if value and self.awaits_manual_start:
         name = self.config.name_label
         raise OperationNotAllowed(f"high availability cannot start {name}: {NEEDS_MANUAL_START}")
-    changes = _set_if_changed(self, "ha_always_run", value)
-    return guard_failover_plan(pool, changes, context)
+    return _set_if_changed(self, "ha_always_run", value)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")

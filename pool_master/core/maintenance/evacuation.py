@@ -5,7 +5,7 @@ from typing import Annotated, Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_failover_plan
-from pool_master.core.ha.settled_pool import after_migrations, expected_migrations
+from pool_master.core.ha.settled_pool import after_operations, expected_migrations
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import (
@@ -142,7 +142,7 @@ def _now_and_after_evacuations(pool: Pool, context: Context) -> Iterator[Pool]:
         if each.host in pool.hosts
     ]
     if migrating:
-        draft = Draft(after_migrations(pool, context) or pool, context)
+        draft = Draft(after_operations(pool, context) or pool, context)
         for each in migrating:
             destinations = expected_destinations(draft.pool, each.host, network=each.network)
             draft.add(*expected_migrations(draft.pool, destinations))

@@ -7,7 +7,6 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.pifs import placeholder_bridge
 from pool_master.core.networks.uplinks import (
-    CREATE,
     accept_pif_operation,
     bond_ref,
     connect_on_host,
@@ -18,7 +17,7 @@ from pool_master.core.networks.uplinks import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
-from pool_master.core.rules.networks.pifs import pif_ids
+from pool_master.core.rules.networks.pifs import CREATE, pif_ids
 from pool_master.core.schema.datamodel import EMPTY_MAP, operation
 from pool_master.core.state.network import BOND_WITH, VLANS_ON, Bond, Network, Pif, Uplink
 from pool_master.core.state.pool import Pool

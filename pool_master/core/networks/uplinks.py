@@ -8,7 +8,6 @@ when the host's agent starts, when the host becomes reachable again, and on PIF.
 """
 
 from dataclasses import replace
-from typing import Final
 
 from pool_master.core.devices.operations import end_device_task
 from pool_master.core.log import events as ev
@@ -16,7 +15,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.pifs import ensure_free_pif, free_interface_of, placeholder_bridge
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.networks.pifs import pif_ids, pif_on
+from pool_master.core.rules.networks.pifs import CREATE, DESTROY, PLUG, UNPLUG, pif_ids, pif_on
 from pool_master.core.schema.datamodel import operation as host_operation
 from pool_master.core.state.network import VLANS_ON, Network, Pif, Uplink
 from pool_master.core.state.pool import Pool
@@ -47,13 +46,6 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
-
-# The operations on a PIF. CREATE is like PLUG, but its task returns the VLAN or bond. DESTROY is
-# like UNPLUG, but also removes the PIF.
-PLUG: Final = "plug"
-UNPLUG: Final = "unplug"
-CREATE: Final = "create"
-DESTROY: Final = "destroy"
 
 
 @call(host_operation, role=Role.POOL_OPERATOR, errors=("PIF_CONFIGURATION_ERROR",))

@@ -7,7 +7,6 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.pifs import ensure_free_pif, free_interface_of
 from pool_master.core.networks.uplinks import (
-    CREATE,
     accept_pif_operation,
     connect_on_host,
     guard_pif_idle,
@@ -17,7 +16,7 @@ from pool_master.core.networks.uplinks import (
     vlan_ref,
 )
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.networks.pifs import pif_ids, pif_on, pifs_of
+from pool_master.core.rules.networks.pifs import CREATE, pif_ids, pif_on, pifs_of
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import BOND_WITH, VLAN_TAGS, Network, Pif, Uplink, Vlan
 from pool_master.core.state.pool import Pool

@@ -6,7 +6,6 @@ before the host receives the command, so that no new operation can start on it i
 
 from typing import Annotated, Final
 
-from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
@@ -171,7 +170,6 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
                 "this host; stop or migrate that VM first"
             )
     detached = sev.PbdDetached(pbd=self.ref)
-    guard_failover_plan(pool, [detached], context)
     if not pool.is_reachable(self.host):
         return [detached, ev.TaskSucceeded(task=context.task)]
     accepted = accept_storage(context, StorageTask.DETACH, host=self.host, sr=self.SR)

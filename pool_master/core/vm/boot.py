@@ -116,8 +116,7 @@ def start_on(
     """
 
     def decide(pool: Pool, vm: Vm) -> list[ev.Event]:
-        events = accept_start_on(pool, context, vm, host, is_paused=start_paused)
-        return guard_failover_plan(pool, events, context)
+        return accept_start_on(pool, context, vm, host, is_paused=start_paused)
 
     return start_with_pending_size(pool, vm, context, decide)
 
@@ -205,8 +204,7 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
     """Validate a reboot, and return the events that accept it and cancel preempted operations.
 
     Raises:
-        XenApiError: the VM cannot reboot now, or its devices would prevent a boot on its host or
-            break the failover plan.
+        XenApiError: the VM cannot reboot now, or its devices would prevent a boot on its host.
     """
     host = host_for_operation(pool, vm, kind)
     # Check before the guest is stopped, because devices that were added since its boot may prevent
@@ -235,9 +233,7 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
         arguments=arguments,
         pci_claims=claims,
     )
-    events = [*cancel_preempted(pool, vm, kind), accepted, *alerts]
-    takes_devices = any(ref not in vm.attached_PCIs for x in claims for ref in x.functions)
-    return guard_failover_plan(pool, events, context) if takes_devices else events
+    return [*cancel_preempted(pool, vm, kind), accepted, *alerts]
 
 
 # --- Steps of an accepted operation

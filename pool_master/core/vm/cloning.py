@@ -10,6 +10,7 @@ import defusedxml.ElementTree
 
 from pool_master.core.devices.vbd import choose_userdevice
 from pool_master.core.devices.vtpm import create_template_vtpm
+from pool_master.core.ha.desired_state import decide_always_run
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
@@ -416,7 +417,8 @@ def complete_provision(
 ) -> list[ev.Event]:
     """Return the events that attach the completed disks, and turn the template into a VM.
 
-    The keys `disks` and `postinstall` are removed from its other_config.
+    The keys `disks` and `postinstall` are removed from its other_config. `ha_always_run` is cleared,
+    because the failover plan has not counted the template.
     """
     events: list[ev.Event] = [
         new_vbd(
@@ -439,4 +441,5 @@ def complete_provision(
         for key in (DISKS_KEY, POST_INSTALL_KEY)
         if key in vm.config.other_config
     ]
-    return [*events, _clear_template_flag(vm), *consumed]
+    unprotected = decide_always_run(vm, should_run=False)
+    return [*events, *unprotected, _clear_template_flag(vm), *consumed]

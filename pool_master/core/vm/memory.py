@@ -10,7 +10,6 @@ a higher minimum is accepted only if the host has enough memory. A VM with neste
 
 from typing import Annotated, Any, Final
 
-from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import operation_error
@@ -131,7 +130,7 @@ def _set_range(
     if vm.power_state is not PowerState.HALTED:
         return _change_live(pool, vm, kind, context, minimum=minimum, maximum=maximum)
     values = {"memory_dynamic_min": minimum, "memory_dynamic_max": maximum}
-    return _set(pool, vm, kind, values, context)
+    return _set(vm, kind, values)
 
 
 def _change_live(
@@ -140,7 +139,7 @@ def _change_live(
     """Return the event that accepts a new dynamic range, in bytes, for a running guest.
 
     Raises:
-        XenApiError: the range is invalid, or the host or the failover plan lacks the memory.
+        XenApiError: the range is invalid, or the host lacks the memory.
     """
     host = host_for_operation(pool, vm, kind)
     requested = args.Memory(memory_dynamic_min=minimum, memory_dynamic_max=maximum)
@@ -154,13 +153,11 @@ def _change_live(
     if needed > max(available, memory_needed(vm)):
         # Only in this API method, the error's amounts are in KiB (XenAPI reference 1.5).
         raise HostNotEnoughFreeMemory(needed=needed // KIB, available=available // KIB)
-    return guard_failover_plan(
-        pool, [accept(vm, kind, context, host=host, arguments=requested)], context
-    )
+    return [accept(vm, kind, context, host=host, arguments=requested)]
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def set_memory_overcommit(pool: Pool, context: Context, self: Vm, value: Memory) -> list[ev.Event]:
+def set_memory_overcommit(pool: Pool, self: Vm, value: Memory) -> list[ev.Event]:
     """vmpool extension: reserve up to `value` bytes less than memory_static_max for the VM.
 
     This trusts the guest's balloon driver. The dynamic minimum is always reserved, and so is all
@@ -169,7 +166,7 @@ def set_memory_overcommit(pool: Pool, context: Context, self: Vm, value: Memory)
     """
     if error := growth_error(pool, self, with_changes(self, memory_overcommit=value)):
         raise error
-    return guard_failover_plan(pool, [set_vm_field(self, "memory_overcommit", value)], context)
+    return [set_vm_field(self, "memory_overcommit", value)]
 
 
 _HALTED_OPTIONS: Final[dict[str, Any]] = {
@@ -182,29 +179,27 @@ _STATIC_OPTIONS: Final = {**_HALTED_OPTIONS, "operation": VmOperation.CHANGING_S
 
 
 @call(command, **_STATIC_OPTIONS)
-def set_memory_static_max(pool: Pool, context: Context, self: Vm, value: int) -> list[ev.Event]:
+def set_memory_static_max(self: Vm, value: int) -> list[ev.Event]:
     """Set the memory_static_max field. The VM must be Halted. XenAPI reference 3."""
     values = {"memory_static_max": value}
-    return _set(pool, self, VmOperation.CHANGING_STATIC_RANGE, values, context)
+    return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
 
 
 @call(command, **_STATIC_OPTIONS)
-def set_memory_static_min(pool: Pool, context: Context, self: Vm, value: int) -> list[ev.Event]:
+def set_memory_static_min(self: Vm, value: int) -> list[ev.Event]:
     """Set the memory_static_min field. The VM must be Halted. XenAPI reference 3."""
     values = {"memory_static_min": value}
-    return _set(pool, self, VmOperation.CHANGING_STATIC_RANGE, values, context)
+    return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
 
 
 @call(command, **_STATIC_OPTIONS)
-def set_memory_static_range(
-    pool: Pool, context: Context, self: Vm, min: Memory, max: Memory
-) -> list[ev.Event]:
+def set_memory_static_range(self: Vm, min: Memory, max: Memory) -> list[ev.Event]:
     """Set the static (boot-time) range of virtual memory that the VM is allowed to use.
 
     The VM must be Halted. XenAPI reference 3.
     """
     values = {"memory_static_min": min, "memory_static_max": max}
-    return _set(pool, self, VmOperation.CHANGING_STATIC_RANGE, values, context)
+    return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
 
 
 _LIMITS_OPTIONS: Final = {**_HALTED_OPTIONS, "operation": VmOperation.CHANGING_MEMORY_LIMITS}
@@ -212,8 +207,6 @@ _LIMITS_OPTIONS: Final = {**_HALTED_OPTIONS, "operation": VmOperation.CHANGING_M
 
 @call(command, **_LIMITS_OPTIONS)
 def set_memory_limits(
-    pool: Pool,
-    context: Context,
     self: Vm,
     *,
     static_min: Memory,
@@ -228,27 +221,25 @@ def set_memory_limits(
         "memory_dynamic_min": dynamic_min,
         "memory_dynamic_max": dynamic_max,
     }
-    return _set(pool, self, VmOperation.CHANGING_MEMORY_LIMITS, values, context)
+    return _set(self, VmOperation.CHANGING_MEMORY_LIMITS, values)
 
 
 @call(command, **_LIMITS_OPTIONS)
-def set_memory(pool: Pool, context: Context, self: Vm, value: Memory) -> list[ev.Event]:
+def set_memory(self: Vm, value: Memory) -> list[ev.Event]:
     """Set static_max, dynamic_min and dynamic_max to this value. The VM must be Halted.
 
     XenAPI reference 3.
     """
     names = ("memory_static_max", "memory_dynamic_min", "memory_dynamic_max")
     values = dict.fromkeys(names, value)
-    return _set(pool, self, VmOperation.CHANGING_MEMORY_LIMITS, values, context)
+    return _set(self, VmOperation.CHANGING_MEMORY_LIMITS, values)
 
 
-def _set(
-    pool: Pool, vm: Vm, kind: VmOperation, values: dict[str, int], context: Context
-) -> list[ev.Event]:
+def _set(vm: Vm, kind: VmOperation, values: dict[str, int]) -> list[ev.Event]:
     """Validate new memory limits, and return the events that set them.
 
-    `values` maps field names to bytes. The operation `kind` must be allowed on the VM, and the
-    change must not break the failover plan. It replaces a pending change of memory.
+    `values` maps field names to bytes. The operation `kind` must be allowed on the VM. The
+    change replaces a pending change of memory.
     """
     if error := operation_error(vm, kind):
         raise error
@@ -258,10 +249,8 @@ def _set(
     # steps.
     if is_memory_too_small(config) and not is_memory_too_small(vm.config):
         raise MemoryConstraintViolation()
-    # The failover plan counts a Halted VM that is due for a restart with its maximum.
-    settings: list[ev.Event] = [set_vm_field(vm, name, value) for name, value in values.items()]
-    settings += withdraw_pending(vm, memory=True)
-    return guard_failover_plan(pool, settings, context)
+    settings = (set_vm_field(vm, name, value) for name, value in values.items())
+    return [*settings, *withdraw_pending(vm, memory=True)]
 
 
 def _assert_bounds(config: VmConfig) -> None:

@@ -101,7 +101,7 @@ def resize(
     if self.power_state is PowerState.HALTED:
         settings = resize_events(with_changes(self, pending_size=SAME_SIZE), size)
         settings += withdraw_pending(self, memory=bool(memory), vcpus=bool(vcpus))
-        return guard_failover_plan(pool, [*settings, ev.TaskSucceeded(task=context.task)], context)
+        return [*settings, ev.TaskSucceeded(task=context.task)]
     change, old = _difference(pool, self, size), self.pending_size
     _assert_room(pool, self, change, context)
     pending = VmSize(

@@ -10,6 +10,9 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from pool_master.core.ha.overcommit import guard_failover_plan
+from pool_master.core.ha.planner import is_protected
+from pool_master.core.ha.settled_pool import expected_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
@@ -106,7 +109,9 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         shutdown = replace(context, command_id=shutdown_id, label="VM.hard_shutdown")
         preceding_events += hard_shutdown(pool, shutdown, vm)
         arguments = with_changes(arguments, shutdown=shutdown.task)
-    elif not new_disks:
+    else:
+        _check_failover_plan(pool, vm, snapshot, new_disks, context)
+    if vm.power_state is PowerState.HALTED and not new_disks:
         done = ev.TaskSucceeded(task=context.task)
         return [
             *preceding_events,
@@ -126,6 +131,16 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         arguments=arguments,
     )
     return [*preceding_events, accepted]
+
+
+def _check_failover_plan(
+    pool: Pool, vm: Vm, snapshot: Vm, new_disks: tuple[NewDisk, ...], context: Context
+) -> None:
+    """Raise an error if the halted VM is due for a restart, and its revert would break the plan."""
+    if is_protected(vm) and snapshot.suspend_VDI not in (x.source for x in new_disks):
+        disks, role = {x.source: x.vdi for x in new_disks}, role_of_actor(context.actor)
+        reverted = _revert_records(pool, vm, snapshot, context.command_id, disks, role=role)
+        guard_failover_plan(pool, [*expected_disks(new_disks), *reverted], context)
 
 
 def _plan_disks(pool: Pool, vm: Vm, snapshot: Vm, context: Context) -> tuple[NewDisk, ...]:

@@ -120,8 +120,7 @@ def resume_on(
     pool: Pool, context: Context, vm: Vm, host: Host, *, start_paused: bool, force: bool
 ) -> list[ev.Event]:
     """Resume the specified Suspended VM on a particular host. XenAPI reference 1.3 and 1.6."""
-    events = accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
-    return guard_failover_plan(pool, events, context)
+    return accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
 
 
 def accept_resume_on(

@@ -327,10 +327,14 @@ ADVICE: Final[dict[str, str]] = {
         "this interface is part of a bond: create the VLAN on the bond."
     ),
     "HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED": (
-        "the VM has a disk on {1}, which some hosts cannot access."
+        "the VM would depend on {1}, which other hosts cannot access, so high availability could "
+        "not restart it there. Use an SR that all hosts have, or first end the VM's protection "
+        "with `vmpool vm protect VM --priority off`."
     ),
     "HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED": (
-        "the VM is connected to {1}, which some hosts do not have."
+        "the VM would depend on {1}, which other hosts do not have, so high availability could "
+        "not restart it there. Use a network that all hosts have, or first end the VM's "
+        "protection with `vmpool vm protect VM --priority off`."
     ),
     "VDI_TOO_SMALL": "{1} must have at least {2} bytes.",
     "NETWORK_CONTAINS_PIF": (

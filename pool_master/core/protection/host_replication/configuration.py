@@ -8,12 +8,18 @@ For replication to another pool, see site_replication/primary_site.py.
 from datetime import datetime, timedelta
 from typing import Annotated, Final
 
+from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import assert_replicable
-from pool_master.core.rules.replica_queries import choose_replica_sr, is_replica, replica_error
+from pool_master.core.rules.replica_queries import (
+    choose_replica_sr,
+    is_replica,
+    protecting_replicas,
+    replica_error,
+)
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
@@ -83,6 +89,7 @@ def replicate(
         raise OperationNotAllowed("no suitable host has a local SR and can run the VM")
     if error := replica_error(pool, self, target):
         raise error
+    guard_failover_plan(pool, _expected_replica(pool, self, target), context)
     new = IdleReplication(
         sr=target.ref,
         every_s=every,
@@ -91,6 +98,15 @@ def replicate(
         ordered_at=context.now,
     )
     return [ev.VmReplicationConfigured(vm=self.ref, replication=current.reconfigured(new))]
+
+
+def _expected_replica(pool: Pool, vm: Vm, sr: Sr) -> list[ev.Event]:
+    """Return events with the effect that the VM's next replica, in this SR, has on the failover plan.
+
+    The first replica has none that could be refused, because it only gives the VM another host.
+    """
+    disks = (vdi_in(pool, x) for y in protecting_replicas(pool, vm) for x in disks_of(pool, y))
+    return [ev.FieldSet(object_class="VDI", ref=x.ref, field="SR", value=sr.ref) for x in disks]
 
 
 def validate_interval(every: int) -> None:

@@ -344,11 +344,11 @@ def growth_error(pool: Pool, vm: Vm, changed: Vm) -> XenApiError | None:
     return None
 
 
-def agile_error(pool: Pool, vm: Vm) -> XenApiError | None:
+def agile_error(pool: Pool, vm: Vm, hosts: Iterable[HostRef] | None = None) -> XenApiError | None:
     """Return why the VM is not agile, or None if every host has its SRs and networks.
 
     A VM with USB devices, or that names PCI devices by address, is never agile. A suspend image
-    does not count, because a resume deletes it.
+    does not count, because a resume deletes it. `hosts` replaces the pool's hosts.
     """
     if vm.VUSBs:
         return VmHasVusbs(vm.ref)
@@ -358,7 +358,7 @@ def agile_error(pool: Pool, vm: Vm) -> XenApiError | None:
     if vm.VTPMs and (vtpm_sr := find_vtpm_sr(pool, vtpm_sr_of(pool, vm))) in pool.srs:
         srs.append(vtpm_sr)
     needs = replace(requirements_of(pool, vm), srs=tuple(srs))
-    for host in pool.hosts:
+    for host in pool.hosts if hosts is None else hosts:
         if lacking := _storage_error(pool, needs, host):
             return HaConstraintViolationSrNotShared(lacking.parameters[1])
         if lacking := _network_error(pool, needs, host):

@@ -1,8 +1,17 @@
 """Looks up PIFs, which connect hosts to networks."""
 
+from typing import Final
+
 from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, NetworkRef, PifRef, derive, derive_ref
+
+# The operations on a PIF. CREATE is like PLUG, but its task returns the VLAN or bond. DESTROY is
+# like UNPLUG, but also removes the PIF.
+PLUG: Final = "plug"
+UNPLUG: Final = "unplug"
+CREATE: Final = "create"
+DESTROY: Final = "destroy"
 
 
 def pifs_of(pool: Pool, host: HostRef) -> list[Pif]:

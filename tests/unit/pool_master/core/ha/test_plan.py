@@ -31,7 +31,7 @@ from tests.support.facts import (
     vm_started,
 )
 from tests.support.spec import Example, bind, given, request_for
-from tests.support.storage import OTHER_VBD, OTHER_VDI, an_sr, pbd_ref, vbd_created, vdi_created
+from tests.support.storage import OTHER_VBD, OTHER_VDI, SR, an_sr, pbd_ref, vbd_created, vdi_created
 
 ENABLED: Final = ev.HaEnabled(pool=POOL)
 
@@ -201,7 +201,7 @@ def test_taking_storage_from_the_host_that_a_vm_would_go_to_is_guarded() -> None
     disk = [*an_sr(1, 2), vdi_created(), *guests(1, 1), vbd_created(vm=vm)]
     example = tolerating(1, *disk, hosts=2)
     unplugged = example.when_called("PBD.unplug", pbd_ref(2))
-    unplugged.then_refused("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")
+    unplugged.then_refused("HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED", SR)
     example.and_given(ev.HaDisabled(pool=POOL)).when_called("PBD.unplug", pbd_ref(2)).then_apply()
 
 

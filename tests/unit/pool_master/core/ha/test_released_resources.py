@@ -21,7 +21,7 @@ from tests.support.facts import (
 from tests.support.spec import Example, given
 from tests.support.storage import OTHER_VBD, OTHER_VDI, SR, VDI, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.reservations import refusal, tolerating
-from tests.unit.pool_master.core.ha.restarts import BREAKS_PLAN, ENABLED, PROTECTED
+from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED
 from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY, THERE
 from tests.unit.pool_master.core.storage.suspend_images import saved
 
@@ -68,7 +68,9 @@ def test_a_protected_vm_resumes_from_an_image_that_other_hosts_lack(
 def test_a_local_disk_in_the_sr_of_the_image_still_prevents_the_resume() -> None:
     example = suspended(image=(1,), disk=())
     example.and_given(vdi_created(sr=IMAGES), vbd_created())
-    assert refusal(example, "VM.resume", VM, *(False, True)) == BREAKS_PLAN
+    assert (
+        refusal(example, "VM.resume", VM, *(False, True)) == HaConstraintViolationSrNotShared.code
+    )
 
 
 def test_only_the_disks_of_a_suspended_vm_decide_whether_it_is_agile() -> None:
@@ -116,7 +118,7 @@ def test_a_move_from_shared_to_local_storage_is_refused(method: str) -> None:
         "VM.migrate_send": (VM, {"host": HOST}, True, {VDI: THERE}, {}, {}, {}),
         "VDI.pool_migrate": (VDI, THERE, {}),
     }
-    assert refusal(example, method, *arguments[method]) == BREAKS_PLAN
+    assert refusal(example, method, *arguments[method]) == HaConstraintViolationSrNotShared.code
 
 
 def test_a_cd_in_the_library_of_another_live_host_is_needed_for_a_restart() -> None:

@@ -1,13 +1,31 @@
 """Creates VIFs, and responds to network commands as hosts do."""
 
-from typing import Any
+from typing import Any, Final
 
 from pool_master.core.api.classes import RECORD_BUILDERS
+from pool_master.core.log import events as ev
+from pool_master.core.log.network_events import NetworkCreated, PifIntroduced
 from pool_master.core.reconciler.commands import plan_commands
+from pool_master.core.state.network import NetworkConfig
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
-from shared.xenapi.refs import NetworkRef, VifRef
-from tests.support.facts import HOST, VM
+from shared.xenapi.refs import NetworkRef, VifRef, derive, derive_ref
+from tests.support.facts import HOST, VM, host_ref, host_uuid
 from tests.support.spec import Example
+
+NETWORK: Final = NetworkRef(derive_ref("eth0", "network"))
+NEW_VIF: Final = {"VM": VM, "network": NETWORK, "device": "0", "MAC": "02:00:00:00:00:07"}
+
+
+def network_on(*hosts: int) -> list[ev.Event]:
+    """Return the events for NETWORK, to which the hosts with these numbers connect with eth0."""
+    events: list[ev.Event] = [
+        NetworkCreated(network=NETWORK, uuid="eth0", config=NetworkConfig(bridge="xenbr0"))
+    ]
+    for number in hosts:
+        seed = host_uuid(number), "PIF/xenbr0"
+        ids: Any = {"pif": derive_ref(*seed), "uuid": derive(*seed), "host": host_ref(number)}
+        events.append(PifIntroduced(**ids, network=NETWORK, device="eth0", physical=True))
+    return events
 
 
 def the_network(example: Example) -> NetworkRef:

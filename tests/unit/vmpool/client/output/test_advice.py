@@ -33,10 +33,12 @@ from tests.support.storage import (
     an_sr,
     pbd_ref,
     vbd_created,
+    vbd_record,
     vdi_created,
 )
 from tests.unit.pool_master.core.ha.restarts import ENABLED, PROTECTED
 from tests.unit.pool_master.core.migration.local_storage import THERE, apart
+from tests.unit.pool_master.core.networks.interfaces import NEW_VIF, network_on
 from tests.unit.pool_master.core.protection.snapshot_schedules.runs import VMSS, scheduled
 from vmpool.cli import app as cli
 from vmpool.client.errors import ApiError
@@ -74,6 +76,7 @@ class Case:
 TOLERATES_ONE = ev.FieldSet(
     object_class="pool", ref=POOL, field="ha_host_failures_to_tolerate", value=1
 )
+ONE_PROTECTED = (*a_pool(2), *running(**PROTECTED), ENABLED, TOLERATES_ONE)
 START = ("VM.start", VM, False, False)
 CASES = (
     Case(
@@ -136,12 +139,26 @@ CASES = (
         is_instead=True,
     ),
     Case(
-        facts=(*a_pool(2), *running(**PROTECTED), ENABLED, TOLERATES_ONE),
+        facts=ONE_PROTECTED,
         refused=("host.evacuate", HOST),
         code="HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN",
         named="add --allow-overcommit to `vmpool host evacuate`",
         cure=("host.evacuate", HOST, NULL, 0, True),
         is_instead=True,
+    ),
+    Case(
+        facts=(*ONE_PROTECTED, *an_sr(1), vdi_created()),
+        refused=("VBD.create", vbd_record()),
+        code="HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED",
+        named="vmpool vm protect VM --priority off",
+        cure=("VM.set_ha_restart_priority", VM, ""),
+    ),
+    Case(
+        facts=(*ONE_PROTECTED, *network_on(1)),
+        refused=("VIF.create", NEW_VIF),
+        code="HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED",
+        named="vmpool vm protect VM --priority off",
+        cure=("VM.set_ha_restart_priority", VM, ""),
     ),
     Case(
         facts=tuple(each.event for each in apart().log),

@@ -1,17 +1,10 @@
-"""Applies HA overcommit protection to the settings that decide where a VM can boot.
-
-The failover plan reserves no memory for a protected VM that cannot boot. Without this check, the
-VM's administrator could make it unbootable, fill the hosts, and correct the setting. The VM would
-then compete for the memory that is reserved for the VMs of other users.
-"""
+"""Extends the generated setters of a VM's virtual hardware and PCI devices."""
 
 import functools
 from dataclasses import replace
 from typing import Any, Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.overcommit import guard_failover_plan
-from pool_master.core.ha.planner import is_protected
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.placement import growth_error
 from pool_master.core.rules.hardware.pci import have_same_requests, validate_requests
@@ -19,35 +12,28 @@ from pool_master.core.schema.datamodel import ApiMethod
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.hardware_identity import complete_upgrade
 
-_FIELDS: Final = (
-    *("platform", "HVM_boot_params", "hardware_platform_version", "actions_after_crash"),
-    *("blocked_operations", "VCPUs_at_startup"),
-)
 _VERBS: Final = ("set", "add_to", "remove_from")
-_SETTERS: Final = frozenset(f"{verb}_{field}" for verb in _VERBS for field in _FIELDS)
+_PLATFORM_SETTERS: Final = frozenset(f"{verb}_platform" for verb in _VERBS)
 _PCI_SETTERS: Final = frozenset({"set_PCI_bus", *(f"{verb}_other_config" for verb in _VERBS)})
 
 
-def with_plan_check(class_name: str, method: ApiMethod) -> ApiMethod:
-    """Wrap a setter of a VM's boot settings so that it cannot break the failover plan.
+def with_hardware_rules(class_name: str, method: ApiMethod) -> ApiMethod:
+    """Wrap a setter of a VM's platform or PCI devices. Other methods are returned unchanged.
 
-    The check applies to protected VMs. A setter that raises the hardware version also records the
-    VM's device addresses. Other methods are returned unchanged.
+    A setter that raises the hardware version also records the VM's device addresses.
     """
     decide = method.decide
     if class_name == "VM" and method.name in _PCI_SETTERS:
         return _with_pci_checks(method)
-    if class_name != "VM" or method.name not in _SETTERS or decide is None:
+    if class_name != "VM" or method.name not in _PLATFORM_SETTERS or decide is None:
         return method
 
     @functools.wraps(decide)
-    def decide_within_plan(pool: Pool, request: Any, context: Context) -> list[Any]:
+    def decide_upgrade(pool: Pool, request: Any, context: Context) -> list[Any]:
         events = decide(pool, request, context)
-        vm = pool.vms[request.self]
-        events = [*events, *complete_upgrade(pool, vm, events, context)]
-        return guard_failover_plan(pool, events, context) if is_protected(vm) else events
+        return [*events, *complete_upgrade(pool, pool.vms[request.self], events, context)]
 
-    return replace(method, decide=decide_within_plan)
+    return replace(method, decide=decide_upgrade)
 
 
 def _with_pci_checks(method: ApiMethod) -> ApiMethod:
@@ -68,6 +54,6 @@ def _with_pci_checks(method: ApiMethod) -> ApiMethod:
         validate_requests(pool, new.config, old.config)
         if error := growth_error(pool, old, new):
             raise error
-        return guard_failover_plan(pool, events, context)
+        return events
 
     return replace(method, decide=decide_checked)
