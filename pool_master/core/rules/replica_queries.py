@@ -340,29 +340,42 @@ def matching_bases(pool: Pool, vm: Vm, disk: Vdi) -> MatchingBases | None:
     return None
 
 
+def replica_cleanup(pool: Pool, vm: Vm) -> dict[VmRef, tuple[str, ...]]:
+    """Return the snapshots and disks that the replication deletes after the VM is destroyed.
+
+    Each key is a snapshot that records a `PendingDeletion`, and its value is the objects of that
+    deletion, which end with the snapshot itself. The keys are the base snapshot (or else that of an
+    unfinished replica) and the last replica. The first of them takes over the leftovers.
+    """
+    replication = vm.replication
+    if not isinstance(replication, ConfiguredReplication):
+        return {}
+    base = replication.base if isinstance(replication, ActiveReplication) else NULL_VM
+    first = next((VmRef(x) for x in (base, *replication.leftover_refs) if x in pool.vms), NULL_VM)
+    refs = [ref for ref in (first, replication.replica) if ref in pool.vms]
+    leftovers = tuple(x for x in replication.leftover_refs if x not in refs)
+    return {ref: (*leftovers, ref) if ref == refs[0] else (ref,) for ref in refs}
+
+
 def replica_cleanup_events(pool: Pool, vm: Vm, now: datetime) -> list[VmReplicationAdvanced]:
-    """Return the events that schedule the clean-up of a destroyed VM's replication.
+    """Return the events that schedule the `replica_cleanup` of a destroyed VM.
 
     The last replica is retained for the number of days that the pool's setting gives. The base
-    snapshot and any unfinished replica are deleted immediately. There are no events for a snapshot,
-    a VM without replication, or if neither the base nor the last replica exists.
+    snapshot and any unfinished replica are deleted immediately.
     """
     replication = vm.replication
     if not isinstance(replication, ConfiguredReplication):
         return []
-    days = REPLICA_RETENTION.value_in(pool.record.other_config)
+    retention = timedelta(days=REPLICA_RETENTION.value_in(pool.record.other_config))
     events: list[VmReplicationAdvanced] = []
-    base = replication.base if isinstance(replication, ActiveReplication) else NULL_VM
-    for ref, end in ((base, now), (replication.replica, now + timedelta(days=days))):
-        if ref in pool.vms:
-            # The first deletion takes over the leftovers and the running step.
-            deletion = PendingDeletion(
-                sr=replication.sr,
-                task=NULL_TASK if events else replication.task,
-                unused=(ref,) if events else (*replication.leftover_refs, ref),
-                retained_until=end,
-            )
-            events.append(VmReplicationAdvanced(vm=ref, replication=deletion))
+    for ref, unused in replica_cleanup(pool, vm).items():
+        deletion = PendingDeletion(
+            sr=replication.sr,
+            task=NULL_TASK if events else replication.task,  # The first takes the running step.
+            unused=unused,
+            retained_until=now + retention if ref == replication.replica else now,
+        )
+        events.append(VmReplicationAdvanced(vm=ref, replication=deletion))
     return events
 
 
