@@ -184,6 +184,20 @@ def test_a_working_snapshot_is_deleted_without_the_disks_that_a_user_has_attache
     assert {*before, spare} <= {*pool.records("VDI")}
 
 
+@pytest.mark.parametrize("by", ["anna", "administrator"])
+def test_a_vm_is_uninstalled_without_the_disks_of_others(attack: SharingAttack, by: str) -> None:
+    pool, vm = attack.teams.pool, attack.own()["VM"]
+    snapshot = pool.call("VM.snapshot", vm, "bait")
+    attack.attach_borrowed(snapshot)
+    attack.attach_borrowed(vm)
+    call = attack.anna.call if by == "anna" else pool.call
+
+    call("VM.uninstall", vm, call("VM.get_uninstalled_objects", vm))
+
+    attack.assert_others_unharmed()
+    assert {vm, snapshot}.isdisjoint(pool.records("VM"))
+
+
 def a_replica(teams: Teams) -> str:
     """Return the replica of one of Anna's VMs in another pool; it has a complete replica."""
     call = teams.pool.call

@@ -227,3 +227,22 @@ def test_a_user_cannot_replace_the_tpm_of_a_site_replica(teams: Teams) -> None:
     vtpm = teams.pool.call("VTPM.create", vm, False)
     assert user.refusal("VTPM.set_contents", vtpm, "")[0] == DENIED
     assert user.refusal("VTPM.destroy", vtpm)[0] == DENIED
+
+
+@pytest.mark.parametrize("is_complete", [False, True])
+def test_only_an_operator_can_uninstall_a_site_replica(teams: Teams, is_complete: bool) -> None:
+    vm = site_replica(teams)[is_complete]
+    request = ("VM.uninstall", vm, teams.pool.call("VM.get_uninstalled_objects", vm))
+    for name, role in (("admin", Role.VM_POWER_ADMIN), ("attic", Role.REPLICATOR)):
+        assert teams.user(name, role).refusal(*request)[0] == DENIED
+    teams.user("operator", Role.POOL_OPERATOR).call(*request)
+    assert vm not in teams.pool.records("VM")
+
+
+@pytest.mark.parametrize("create", [working_snapshot, host_replica])
+def test_a_user_can_uninstall_a_vm_with_its_managed_snapshots(teams: Teams, create: Any) -> None:
+    others = {*teams.pool.records("VDI")} - {teams.disk_of(teams.web)}
+    user, _ = teams.user("anna", Role.VM_ADMIN, WEB), create(teams)
+    user.call("VM.uninstall", teams.web, user.call("VM.get_uninstalled_objects", teams.web))
+    teams.pool.wait(10.0)
+    assert {*teams.pool.records("VDI")} == others

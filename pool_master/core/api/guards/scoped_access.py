@@ -48,7 +48,7 @@ _SCOPED_METHODS: Final = {
     "message": "get get_since",
     "task": "create destroy cancel set_progress set_result set_error_info set_status",
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
-        create_working_snapshot import_VIF
+        create_working_snapshot import_VIF uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
@@ -240,6 +240,7 @@ def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list
     if rights.base is not None and rights.base.includes(Role.VM_ADMIN):
         return events
     amended: list[ev.Event] = []
+    detached: list[Vbd] = []
     for event in events:
         match event:
             case ev.VmCreated() if event.snapshot_of == NULL_VM:
@@ -254,18 +255,14 @@ def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list
                 text = f"creating the network {event.config.name_label} requires a role for the"
                 raise PermissionDenied(method, f"{text} whole pool: choose an existing network")
             case sev.VbdDestroyed() if method == "VBD.destroy":
-                amended += [
-                    event,
-                    *_scope_detached_disks(rights, method, [rights.pool.vbds[event.vbd]]),
-                ]
+                amended.append(event)
+                detached.append(rights.pool.vbds[event.vbd])
             case ev.VmDestroyed():
-                amended += [
-                    event,
-                    *_scope_detached_disks(rights, method, vbds_of_vm(rights.pool, event.vm)),
-                ]
+                amended.append(event)
+                detached += vbds_of_vm(rights.pool, event.vm)
             case _:
                 amended.append(event)
-    return amended
+    return [*amended, *_scope_detached_disks(rights, method, detached)]
 
 
 def _creation_scope(rights: Rights, method: str) -> tuple[str, ...]:
@@ -312,12 +309,12 @@ def _scope_detached_disks(rights: Rights, method: str, vbds: list[Vbd]) -> Itera
     Each event stores a scope selector in the disk's `other_config`. Disks that all users share are
     skipped, and so are disks with a VBD that is not in `vbds`.
     """
-    pool = rights.pool
+    pool, refs = rights.pool, {vbd.ref for vbd in vbds}
     for vbd in vbds:
         vdi, vm = pool.vdis.get(vbd.config.VDI), pool.vms[vbd.config.VM]
         if vdi is None or rights.is_common(vdi):
             continue
-        if all(other in vbds for other in vbds_of_vdi(pool, vdi.ref)):
+        if all(other.ref in refs for other in vbds_of_vdi(pool, vdi.ref)):
             vm = pool.vms.get(vm.snapshot_of) or vm
             vm_selectors = selectors_of(pool, vm.config, vm.groups)
             selector = next(

@@ -188,6 +188,28 @@ def test_a_detached_disk_stays_in_scope_until_another_vm_has_it(teams: Teams) ->
     anna.call("VDI.destroy", copy)
 
 
+def test_uninstalling_needs_the_role_for_each_confirmed_object(teams: Teams) -> None:
+    anna = with_grants(teams, Grant(Role.VM_ADMIN, (WEB,)), Grant(Role.READ_ONLY))
+    own = anna.call("VM.get_uninstalled_objects", teams.web)
+    for foreign in ({teams.db: []}, {teams.web: [*own[teams.web], teams.disk_of(teams.db)]}):
+        assert anna.refusal("VM.uninstall", teams.web, own | foreign)[0] == DENIED
+    ((disk, task),) = anna.call("VM.uninstall", teams.web, own).items()
+    teams.pool.wait(10.0)
+    assert anna.call("task.get_status", task) == "success"
+    assert disk not in teams.pool.records("VDI")
+
+
+def test_a_disk_that_an_uninstalled_vm_shared_with_its_snapshot_stays_in_scope(
+    teams: Teams,
+) -> None:
+    anna, disk = teams.user("anna", Role.VM_POWER_ADMIN, WEB), teams.disk_of(teams.web)
+    snapshot = anna.call("VM.snapshot", teams.web, "before")
+    teams.pool.call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": snapshot, "VDI": disk})
+    anna.call("VM.uninstall", teams.web, anna.call("VM.get_uninstalled_objects", teams.web))
+    teams.pool.wait(10.0)
+    assert anna.call("VDI.get_all") == [disk]
+
+
 def test_a_disk_shared_with_a_hidden_vm_is_read_only(teams: Teams) -> None:
     anna, disk = teams.user("anna", Role.VM_ADMIN, WEB), teams.disk_of(teams.web)
     (own,) = anna.call("VDI.get_VBDs", disk)

@@ -1,0 +1,123 @@
+"""VM.uninstall, which deletes a VM together with its snapshots and disks (I53, ADR 148).
+
+A client that deletes these objects one by one leaves some behind if it is interrupted, and every
+client needs its own idea of which disks belong to the VM. Here, one commit destroys the VM and its
+snapshots, and accepts the deletion of each disk. The hosts then delete the disks under any leader.
+
+Safety:
+
+- Each object passes the checks of `VM.destroy` or `VDI.destroy`. One refusal refuses the call.
+- The call deletes only objects that its parameters name. `role_in_call` therefore checks the
+  caller's role for each snapshot and disk (I32), and the user has seen each of them (I27).
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.rules.calls import call
+from pool_master.core.rules.replica_queries import replica_cleanup
+from pool_master.core.rules.storage.disks import disks_of, is_merge
+from pool_master.core.rules.storage.own_disks import has_own_disk
+from pool_master.core.schema.datamodel import command, query
+from pool_master.core.schema.default_records import OWNER
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
+from pool_master.core.state.vm import Vm
+from pool_master.core.storage.vdi import destroy as destroy_vdi
+from pool_master.core.vm.creation import destroy as destroy_vm
+from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
+from shared.xenapi.enums import Role, VbdMode
+from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
+from shared.xenapi.refs import TaskRef, VdiRef, VmRef
+
+# A VM and its snapshots, each with the disks that are deleted with it.
+DisksByVm = Mapping[VmRef, list[VdiRef]]
+
+
+def _deletion_tasks(context: Context, confirmed: DisksByVm) -> Mapping[VdiRef, TaskRef]:
+    return {x: _deletion_context(context, x).task for disks in confirmed.values() for x in disks}
+
+
+@call(command, role=Role.VM_ADMIN, waits=True, result=_deletion_tasks)
+def uninstall(pool: Pool, context: Context, self: Vm, confirmed: DisksByVm) -> list[ev.Event]:
+    """vmpool extension: destroy a VM, template or snapshot with its snapshots and disks.
+
+    `confirmed` is the result of `VM.get_uninstalled_objects`. Nothing is deleted if the call would
+    delete any other object, or if one object cannot be deleted. The result has the task that
+    deletes each confirmed disk. That task does not exist if the disk no longer belongs to the VM.
+
+    XenAPI reference 1.2.
+    """
+    objects = get_uninstalled_objects(pool, self)
+    _assert_confirmed(pool, self, objects=objects, confirmed=confirmed)
+    draft = Draft(pool, context)
+    for ref in objects:
+        draft.add(*destroy_vm(draft.pool, context, draft.pool.vms[ref]))
+    disks = [draft.pool.vdis[ref] for refs in objects.values() for ref in refs]
+    _assert_no_merges(pool, disks)
+    for disk in disks:
+        draft.add(*destroy_vdi(draft.pool, _deletion_context(context, disk.ref), disk))
+    return draft.events
+
+
+@call(query)
+def get_uninstalled_objects(pool: Pool, self: Vm) -> DisksByVm:
+    """vmpool extension: return the VM and snapshots that `VM.uninstall` deletes, with their disks.
+
+    Disks that another VM has, ISOs, disks that were attached to a snapshot later, and read-only
+    disks without the key `owner` in their VBD's `other_config` are kept. So is the VM's last
+    replica. The result does not depend on whether the VM can be deleted now.
+
+    XenAPI reference 1.2. This is the only definition of what a user deletes with a VM.
+    """
+    left_to_replication = {ref for refs in replica_cleanup(pool, self).values() for ref in refs}
+    snapshots = (VmRef(x) for x in pool.linked_refs("VM.snapshots", self.ref))
+    refs = (self.ref, *(x for x in snapshots if x not in left_to_replication))
+    return {ref: list(_uninstalled_disks(pool, pool.vms[ref])) for ref in refs}
+
+
+def _uninstalled_disks(pool: Pool, vm: Vm) -> Iterator[VdiRef]:
+    for vbd in disks_of(pool, vm):
+        # A snapshot has its own copy of a read-only disk, which is of no use without the snapshot.
+        is_owned = (
+            vm.is_a_snapshot or vbd.config.mode is VbdMode.RW or OWNER in vbd.config.other_config
+        )
+        if is_owned and has_own_disk(pool, vbd):
+            yield vbd.config.VDI
+
+
+def _deletion_context(context: Context, disk: VdiRef) -> Context:
+    return replace(context, command_id=f"{context.command_id}/{disk}", label="VDI.destroy")
+
+
+def _assert_confirmed(pool: Pool, vm: Vm, *, objects: DisksByVm, confirmed: DisksByVm) -> None:
+    """Raise OperationNotAllowed if there are too many objects, or if one is not confirmed."""
+    name = vm.config.name_label
+    count = max(sum(1 + len(disks) for disks in x.values()) for x in (objects, confirmed))
+    if count > UNINSTALLED_OBJECTS_MAX:
+        raise OperationNotAllowed(
+            f"{name}, its snapshots and their disks are {count} objects, and one call deletes at"
+            f" most {UNINSTALLED_OBJECTS_MAX}: uninstall some of its snapshots first"
+        )
+    for ref, disks in objects.items():
+        added = [pool.vdis[x].config.name_label for x in disks if x not in confirmed.get(ref, ())]
+        if ref not in confirmed or added:
+            other = f"the disk {added[0]}" if ref in confirmed else pool.vms[ref].config.name_label
+            raise OperationNotAllowed(
+                f"{name} was not deleted, because {other} is not in the confirmed list: repeat the"
+                " deletion, and confirm the current list"
+            )
+
+
+def _assert_no_merges(pool: Pool, disks: list[Vdi]) -> None:
+    """Raise an error that names every merge of these disks, so that all are cancelled together.
+
+    If they were cancelled one by one, the first could start again before the last has ended.
+    """
+    locked = [x for x in disks if any(is_merge(pool, task) for task in x.current_operations)]
+    if locked:
+        marks = {task: mark for x in locked for task, mark in x.current_operations.items()}
+        raise OtherOperationInProgress("VDI", locked[0].ref, marks)
