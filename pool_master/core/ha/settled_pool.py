@@ -26,6 +26,7 @@ from pool_master.core.state.pool import AnyOperation, Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
+from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import VifOperation
 from shared.xenapi.refs import HostRef, PifRef, TaskRef, VifRef, VmRef
 
@@ -87,7 +88,10 @@ def _expected_move(pool: Pool, move: StorageOperationRecord) -> list[ev.Event]:
 
 def expected_disks(disks: Iterable[NewDisk]) -> list[ev.Event]:
     """Return the events that will record these disks, without the details of their images."""
-    return [sev.VdiCreated(vdi=x.vdi, uuid=x.uuid, config=x.config, location="") for x in disks]
+    return [
+        sev.VdiCreated(vdi=x.vdi, uuid=x.uuid, config=x.config, location="", format=QCOW2)
+        for x in disks
+    ]
 
 
 def expected_migrations(pool: Pool, destinations: Mapping[VmRef, HostRef]) -> list[ev.Event]:
