@@ -237,14 +237,15 @@ def blocks_of(text: str) -> list[tuple[str, str]]:
 @pytest.mark.nats
 @pytest.mark.timeout(900)  # Its many commands are slow on a busy machine.
 def test_the_tour_and_the_tutorial_work_when_pasted(tmp_path: Path) -> None:
-    """Run all their code blocks in order, in one directory.
+    """Run the tutorial's code blocks in order, and then the README's examples, in one directory.
 
     The first block, which starts the pool, is replaced by an equivalent pool on a free port.
     """
     readme = (ROOT / "README.md").read_text()
-    start, *tour = blocks_of(readme.partition("## A first tour")[2].partition("\n## ")[0])
+    uses = blocks_of(readme.partition("## Three uses")[2].partition("\n## ")[0])
+    assert len(uses) == 3
+    start, *blocks = blocks_of((ROOT / "docs" / "tutorial" / "first-pool.md").read_text()) + uses
     assert "vmpool up --hosts 3" in start[1]
-    blocks = tour + blocks_of((ROOT / "docs" / "tutorial" / "first-pool.md").read_text())
     (program,) = (code for language, code in blocks if language == "python")
     (tmp_path / ".vmpool").mkdir()
     (tmp_path / ".vmpool" / "tour").symlink_to(tmp_path / "pool")
