@@ -1,0 +1,1 @@
+"""Tested programs that use the public Python interfaces."""

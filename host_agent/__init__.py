@@ -1,3 +1,5 @@
-"""Imports `vmpool` only for its check that no foreign package hides `shared`."""
+"""The agent, which runs the guests of one host and reports its observations to the leader.
 
-import vmpool  # noqa: F401
+`core` has the decisions as pure functions, and `shell` performs the I/O. `assemble_agent`
+(__main__.py) constructs the service.
+"""

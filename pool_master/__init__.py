@@ -1,3 +1,6 @@
-"""Imports `vmpool` only for its check that no foreign package hides `shared`."""
+"""The master, which makes all decisions of the pool and serves its API.
 
-import vmpool  # noqa: F401
+One master is elected as the leader, and the others follow its event log. `core` has the decisions
+as pure functions, and `shell` performs the I/O. The service starts in `run_master` (__main__.py).
+The directory `ui` has the built web UI.
+"""

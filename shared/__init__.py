@@ -1,1 +1,4 @@
-"""Part of vmpool, which recognizes this package by the start of this line."""
+"""Part of vmpool: the protocol and the utilities that the master and the agent share.
+
+This is the lowest layer. It imports no other package of vmpool (I22).
+"""

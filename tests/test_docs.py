@@ -21,7 +21,7 @@ from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
-from tests.source_files import text_files
+from tests.source_files import name_of, python_files, text_files
 from tests.support.linux.packages import library_environment, unpacked_package
 from tests.support.pool import running_pool
 
@@ -33,6 +33,9 @@ PASSWORD = "secret" * 4
 PASSWORDS = dict.fromkeys(("MASTER_PASSWORD", "HOST1_PASSWORD", "CONSUMER1_PASSWORD"), PASSWORD)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#\s]+)(#[^)]*)?\)")
 PAGE = re.compile(r"\bdocs/[\w/.-]+\.md")
+# Matches a module's file name, and the name that precedes it in "`Name` (module.py)".
+MODULE = re.compile(r"(?:`@?(\w+)`\s+\()?([\w/]+\.py)\b")
+INSTALLED_PACKAGES = ("pool_master", "host_agent", "vmpool", "shared", "deploy")
 CODE = re.compile(r"`([A-Za-z_]\w*)`")
 
 
@@ -80,19 +83,37 @@ def anchors_of(page: Path) -> set[str]:
     return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-def test_every_package_is_in_the_code_map() -> None:
-    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
-    layers = {
-        f"{container.replace('.', '/')}/{name.strip()}"
-        for contract in contracts["contracts"]
-        for container in contract.get("containers", ())
-        for layer in contract["layers"]
-        for name in re.split("[|:]", layer)
-    }
-    packages = {path for path in layers if (ROOT / path).is_dir()}
+def test_every_package_of_the_top_two_levels_is_in_the_code_map() -> None:
+    """ruff requires the docstring that describes each deeper package."""
+    packages = [
+        name_of(path.parent)
+        for package in INSTALLED_PACKAGES
+        for path in (ROOT / package / "__init__.py", *ROOT.glob(f"{package}/*/__init__.py"))
+    ]
     page = (ROOT / "docs" / "ARCHITECTURE.md").read_text()
     assert len(packages) > 30
     assert [package for package in sorted(packages) if f"](../{package})" not in page] == []
+
+
+def test_the_modules_and_names_in_a_package_docstring_exist() -> None:
+    mentions = [
+        (path.parent, name, module)
+        for path in python_files(*INSTALLED_PACKAGES)
+        if path.name == "__init__.py"
+        for name, module in MODULE.findall(path.read_text(encoding="utf-8"))
+    ]
+    assert len(mentions) > 50
+    lost = [
+        f"{name_of(package)}: {name} {module}"
+        for package, name, module in mentions
+        if not any(x.exists() and defines(x, name) for x in (package / module, ROOT / module))
+    ]
+    assert lost == []
+
+
+def defines(module: Path, name: str) -> bool:
+    definition = rf"(def|class|as) {name}\b|^\s*{name}\b.*[=:]"
+    return not name or bool(re.search(definition, module.read_text(), re.MULTILINE))
 
 
 def test_every_page_that_the_code_names_exists() -> None:
@@ -112,9 +133,7 @@ def test_a_name_that_links_to_code_is_defined_there() -> None:
         for page, text, target in links()
         if target.suffix == ".py" and target.exists()
         for name in CODE.findall(text)
-        if not re.search(
-            rf"(def|class|as) {name}\b|^\s*{name}\b.*[=:]", target.read_text(), re.MULTILINE
-        )
+        if not defines(target, name)
     ]
     assert lost == []
 

@@ -1,8 +1,8 @@
 """Project rules that linters do not check.
 
-They cover function length, package size, deterministic cores, empty __init__ files, golden events,
-imports of test modules, admission control on every port, the sandboxing of untrusted files, and the
-backup engine's typed API calls.
+They cover function length, deterministic cores, __init__ files, golden events, imports of test
+modules, admission control on every port, the sandboxing of untrusted files, and the backup engine's
+typed API calls.
 """
 
 import ast
@@ -278,16 +278,15 @@ def test_iteration_over_a_set_is_found(source: str) -> None:
     assert list(set_iterations(ast.parse(source))) == [1]
 
 
-def test_an_init_file_is_empty() -> None:
-    full = [
-        name_of(path)
+def test_an_init_file_has_only_a_docstring() -> None:
+    """Code there would run at each import of a module, and hide where a name is defined."""
+    with_code = [
+        name_of(path.parent)
         for path in python_files(*PACKAGES)
-        if path.name == "__init__.py" and path.read_text(encoding="utf-8").strip()
+        if path.name == "__init__.py" and LONG_STRING.sub("", path.read_text("utf-8")).strip()
     ]
-    # These detect a foreign package named `shared` or `deploy`: see vmpool/__init__.py.
-    checking = ["deploy", "host_agent", "pool_master", "shared", "vmpool"]
-    checking += ["vmpool/machine", "vmpool/validation"]
-    assert sorted(full) == [f"{package}/__init__.py" for package in checking]
+    # These call vmpool/name_collisions.py.
+    assert with_code == ["vmpool", "vmpool/machine", "vmpool/validation"]
 
 
 def test_there_are_no_todo_comments() -> None:

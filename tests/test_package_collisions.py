@@ -18,9 +18,10 @@ PACKAGES = ("vmpool", "pool_master", "host_agent", "shared", "deploy")
 @pytest.fixture
 def site(tmp_path: Path) -> Path:
     """An installation that has only the files that perform the check."""
-    for package in (*PACKAGES, "vmpool/machine"):
+    for package in (*PACKAGES, "vmpool/machine", "vmpool/validation"):
         (tmp_path / "site" / package).mkdir(parents=True)
         shutil.copy(ROOT / package / "__init__.py", tmp_path / "site" / package)
+    shutil.copy(ROOT / "vmpool/name_collisions.py", tmp_path / "site/vmpool")
     return tmp_path / "site"
 
 
@@ -36,8 +37,8 @@ def error_of(site: Path, module: str, *, program: str = "script.py") -> str:
     ("file", "module"),
     [
         ("shared.py", "vmpool"),
-        ("shared/__init__.py", "pool_master"),
-        ("shared/__init__.py", "host_agent"),
+        ("shared/__init__.py", "vmpool"),
+        ("deploy/__init__.py", "vmpool.validation"),
         ("deploy.py", "vmpool.machine"),
     ],
 )
@@ -54,7 +55,7 @@ def test_an_overwritten_or_removed_package_is_reported_in_one_line(
     (site / "shared/__init__.py").unlink()
     if content is not None:
         (site / "shared/__init__.py").write_text(content)
-    (line,) = error_of(site, "vmpool", program="vmpool-master").splitlines()
+    (line,) = error_of(site, "vmpool", program="vmpool").splitlines()
     assert "was overwritten or removed" in line
 
 

@@ -1,0 +1,1 @@
+"""Fault injection with real processes (docs/reference/faults.md)."""

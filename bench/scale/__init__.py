@@ -1,0 +1,1 @@
+"""Measures the limits in docs/reference/limits.md with a realistic pool."""

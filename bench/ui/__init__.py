@@ -1,0 +1,1 @@
+"""Benchmarks and screenshots of the web UI."""

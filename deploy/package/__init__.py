@@ -1,0 +1,5 @@
+"""Builds the Debian package.
+
+`make package` builds it for the local Debian release, and `make install` also installs it.
+`make release` builds it for other releases, as a signed repository.
+"""

@@ -1,0 +1,4 @@
+"""The steps, the runner and the committed results of the release check.
+
+See docs/how-to/run-the-release-check.md.
+"""

@@ -1,0 +1,1 @@
+"""The agent's decisions and data formats, as pure functions."""

@@ -1,0 +1,1 @@
+"""The results and assumptions of a failover forecast."""

@@ -1,0 +1,1 @@
+"""Machine types, device addresses, reported PCI functions, and the valid keys of `VM.platform`."""

@@ -1,0 +1,1 @@
+"""Valid names, ranges of numbers, and quotas."""

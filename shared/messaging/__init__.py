@@ -1,0 +1,1 @@
+"""The message bus interface and its NATS implementation."""

@@ -1,0 +1,1 @@
+"""The definitions of the settings in `other_config`."""

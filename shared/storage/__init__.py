@@ -1,0 +1,1 @@
+"""SR types, LUNs, and disk image formats."""

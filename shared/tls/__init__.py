@@ -1,0 +1,1 @@
+"""Certificates, TLS contexts, trust and revocation."""

@@ -1,0 +1,1 @@
+"""The sandbox, and the readers of untrusted archives and packages."""

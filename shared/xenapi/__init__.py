@@ -1,0 +1,1 @@
+"""XenAPI references, enumerations and errors."""

@@ -1,5 +1,10 @@
-"""Checks that no foreign package hides `deploy`, which this package imports."""
+"""The checks of `vmpool validate`, which test a pool with real operations (ADR 106).
 
-from vmpool import assert_own_package
+The job worker calls `run_validation_job` (job.py), which cleans up before and after the checks
+(cleanup.py). `validate` (run.py) plans the checks (plan.py), and the `Runner` (runner.py) executes
+them with time limits. The checks control a small guest through its text console (guest.py).
+"""
+
+from vmpool.name_collisions import assert_own_package
 
 assert_own_package("deploy")

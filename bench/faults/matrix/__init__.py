@@ -1,0 +1,1 @@
+"""The fault matrix, which checks how a pool treats partly broken hosts."""

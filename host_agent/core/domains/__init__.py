@@ -1,0 +1,1 @@
+"""Converts to and from libvirt's XML and error codes."""

@@ -1,0 +1,1 @@
+"""The formats of UEFI variables and of stored TPM state."""

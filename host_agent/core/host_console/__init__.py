@@ -1,0 +1,1 @@
+"""Renders a terminal for VNC viewers."""

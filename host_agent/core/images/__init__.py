@@ -1,0 +1,1 @@
+"""Export formats, detection of corrupt imports, and the allocated blocks of a disk."""

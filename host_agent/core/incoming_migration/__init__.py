@@ -1,0 +1,1 @@
+"""Decides which calls another host's libvirt may make, and which guests may arrive."""

@@ -1,0 +1,1 @@
+"""Queues and executes the leader's commands."""

@@ -1,0 +1,1 @@
+"""The host's own console, where a pool-admin can log in."""

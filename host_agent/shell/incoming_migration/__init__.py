@@ -1,0 +1,1 @@
+"""The proxy in front of libvirt, and the firewall rules for incoming migrations."""

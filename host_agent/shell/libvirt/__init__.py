@@ -1,0 +1,1 @@
+"""The hypervisor adapter for libvirt."""

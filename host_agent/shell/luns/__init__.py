@@ -1,0 +1,1 @@
+"""Shared LUNs: their iSCSI sessions, multipath devices and persistent reservations."""

@@ -1,0 +1,1 @@
+"""The port interfaces for the hypervisor, storage, consoles and the command journal."""

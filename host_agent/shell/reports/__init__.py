@@ -1,0 +1,1 @@
+"""Creates reports and delivers them to the leader."""

@@ -1,0 +1,1 @@
+"""Disks in directories, LVM volume groups and Ceph, and also ISO libraries and NFS shares."""

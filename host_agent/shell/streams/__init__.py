@@ -1,0 +1,1 @@
+"""Streams disk data between clients and this host."""

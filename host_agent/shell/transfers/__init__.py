@@ -1,0 +1,1 @@
+"""Disk import and export over HTTP or NBD, including formats and access control."""

@@ -1,0 +1,1 @@
+"""Resolves the alerts whose problem has ended."""

@@ -1,0 +1,1 @@
+"""Automatic migrations that restore affinity or relieve an overloaded host."""

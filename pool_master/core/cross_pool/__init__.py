@@ -1,0 +1,1 @@
+"""Migration to and from another pool (`VM.migrate_send`)."""

@@ -1,0 +1,1 @@
+"""The reasons for an object's state, which `vmpool why` shows."""

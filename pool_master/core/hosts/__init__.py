@@ -1,0 +1,1 @@
+"""API methods for hosts and their machines, and the adoption of existing domains."""

@@ -1,0 +1,1 @@
+"""Data protection, and the status of each VM's replicas and backups."""

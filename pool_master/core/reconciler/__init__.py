@@ -1,0 +1,5 @@
+"""Compares the pool state with the hosts.
+
+It derives pending commands, and handles reports and host failures. `KINDS` (kinds.py) defines each
+kind of operation. Only some measurements become events (ADR 122).
+"""

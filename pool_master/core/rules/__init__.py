@@ -1,0 +1,1 @@
+"""The predicates and queries that the decisions of several packages share."""

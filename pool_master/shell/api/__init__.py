@@ -1,0 +1,1 @@
+"""Dispatch of API calls, role checks, and waiting for tasks."""

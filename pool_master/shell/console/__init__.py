@@ -1,0 +1,1 @@
+"""Guest consoles for browsers and API clients."""

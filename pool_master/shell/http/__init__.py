@@ -1,0 +1,1 @@
+"""The wire formats XML-RPC, JSON-RPC and HTTP."""

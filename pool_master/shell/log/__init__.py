@@ -1,0 +1,1 @@
+"""Writes, follows, replicates, verifies and restores the event log."""

@@ -1,0 +1,1 @@
+"""Host metrics for dashboards and Prometheus, and log downloads."""

@@ -1,0 +1,1 @@
+"""Certificates, time, randomness, and the nats-server of a single machine."""

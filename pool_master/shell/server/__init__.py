@@ -1,0 +1,1 @@
+"""The HTTP server, and login through an identity provider."""

@@ -1,0 +1,1 @@
+"""Sessions, and authentication by password, token, LDAP directory or identity provider."""

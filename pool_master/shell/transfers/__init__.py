@@ -1,0 +1,1 @@
+"""Import and export of disks and VMs over HTTP."""

@@ -1,0 +1,1 @@
+"""The validation and meaning of each SR type's `device_config`."""

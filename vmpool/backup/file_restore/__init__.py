@@ -1,0 +1,1 @@
+"""Restore of single files through a sandboxed helper VM."""

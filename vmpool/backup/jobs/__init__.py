@@ -1,0 +1,1 @@
+"""Backup, scrub, replication and failover jobs."""

@@ -1,0 +1,1 @@
+"""Restore of a whole VM or of all VMs, and boot tests."""

@@ -1,0 +1,1 @@
+"""Replication to a recovery site, failover, test failover and switchover."""

@@ -1,0 +1,1 @@
+"""`vmpool backup`, for manual and scheduled VM backups."""

@@ -1,0 +1,1 @@
+"""`vmpool host`, `task`, `user`, `sr`, `lab`, `doctor` and other commands."""

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from vmpool import assert_own_package
+from vmpool.name_collisions import assert_own_package
 from vmpool.client.errors import OperationError
 from vmpool.client.options import JsonFlag
 from vmpool.client.output.render import Terminal, table

@@ -1,0 +1,1 @@
+"""`vmpool vdi`, the disks of new VMs, and the OVA and OVF formats."""

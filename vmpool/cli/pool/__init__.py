@@ -1,0 +1,1 @@
+"""`vmpool pool`, which covers membership, updates and backups of the pool state."""

@@ -1,0 +1,1 @@
+"""`vmpool sim`, which runs the simulator."""

@@ -1,0 +1,1 @@
+"""`vmpool site`, for replication to another pool."""

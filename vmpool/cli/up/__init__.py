@@ -1,0 +1,1 @@
+"""`vmpool up`, which starts all services of a pool on one machine (pool.py)."""

@@ -1,0 +1,1 @@
+"""`vmpool vm`, including import and export."""

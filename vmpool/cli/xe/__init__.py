@@ -1,0 +1,1 @@
+"""XenServer's `xe` commands, which `run` (command.py) dispatches."""

@@ -1,0 +1,1 @@
+"""The machine's services, addresses, bridges and shared directory."""

@@ -1,0 +1,4 @@
+"""The invariant checks.
+
+Those in `LogChecks` (log_checks.py) also apply to real processes.
+"""

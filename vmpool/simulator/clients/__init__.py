@@ -1,0 +1,4 @@
+"""Simulated clients and an operator.
+
+The clients also run against real processes (bench/faults/world.py).
+"""

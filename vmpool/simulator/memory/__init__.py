@@ -1,0 +1,1 @@
+"""In-memory implementations of NATS, the event log, disks and watchdogs."""

@@ -1,0 +1,1 @@
+"""Hand-written scenarios (docs/reference/scenarios.md) and their runner."""

@@ -1,0 +1,1 @@
+"""Simulated masters and agents, and virtual time."""

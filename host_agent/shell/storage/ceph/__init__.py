@@ -1,0 +1,1 @@
+"""Disks in Ceph RBD: their images, changed blocks, space and clients."""

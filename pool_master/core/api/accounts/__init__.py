@@ -1,0 +1,1 @@
+"""API methods for users, roles, sessions, LDAP and two-factor authentication."""

@@ -1,0 +1,1 @@
+"""API methods for alerts and their channels, and the content of notifications."""

@@ -1,0 +1,4 @@
+"""Backup records, schedules, scrubs and credentials.
+
+The engine is in `vmpool/backup`.
+"""

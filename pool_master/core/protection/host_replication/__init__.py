@@ -1,0 +1,1 @@
+"""Replication to another host of the pool, and failover to such a replica."""

@@ -1,0 +1,1 @@
+"""Scheduled snapshots (VMSS)."""

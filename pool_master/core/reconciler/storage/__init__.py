@@ -1,0 +1,1 @@
+"""Compares SRs and disks with the hosts' reports, and drives the sagas of storage operations."""

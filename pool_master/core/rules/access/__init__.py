@@ -1,0 +1,1 @@
+"""Roles, scopes (RBAC) and protected settings."""

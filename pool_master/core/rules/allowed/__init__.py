@@ -1,0 +1,1 @@
+"""The allowed operations of each class."""

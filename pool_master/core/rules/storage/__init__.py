@@ -1,0 +1,1 @@
+"""Disk chains, merges, space estimates, SR types and storage fencing."""

@@ -1,0 +1,1 @@
+"""The records of restarts, downtimes and the daily forecast."""

@@ -1,0 +1,1 @@
+"""Signed checkpoints, time stamps and inclusion proofs (tree_builder.py)."""
