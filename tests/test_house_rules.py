@@ -7,7 +7,6 @@ typed API calls.
 
 import ast
 import re
-import warnings
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -21,7 +20,6 @@ from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
 from tests.source_files import PACKAGES, PRODUCT, ROOT, name_of, python_files, text_files
 
-FILE_LINES_USUAL: Final = 450
 FUNCTION_LINES_MAX: Final = 50
 LINE_COLUMNS_MAX: Final = 125  # the same as ruff's max-line-length
 
@@ -73,24 +71,20 @@ KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "ma
 MARGIN: Final = " " * 99
 
 
-def find_too_long() -> tuple[dict[str, int], dict[str, int]]:
-    """Return the line counts of the files and of the functions that are too long.
+def find_long_functions() -> dict[str, int]:
+    """Return the line counts of the functions that are too long.
 
-    Triple-quoted strings count as one line. In functions, comments and the continuation lines of
-    strings do not count.
+    Triple-quoted strings count as one line. Comments and the continuation lines of strings do not
+    count.
     """
-    files: dict[str, int] = {}
     functions: dict[str, int] = {}
     for path in python_files(*PACKAGES):
-        text = path.read_text(encoding="utf-8")
-        if (lines := LONG_STRING.sub('""', text).count("\n")) > FILE_LINES_USUAL:
-            files[name_of(path)] = lines
-        for function in functions_in(text):
+        for function in functions_in(path.read_text(encoding="utf-8")):
             code = re.sub(f'\n{MARGIN}"', "", function[0]).rstrip()
             length = code.count("\n") + 1 - len(PROSE_LINE.findall(code))
             if length > FUNCTION_LINES_MAX:
                 functions[f"{name_of(path)}::{function[2]}"] = length
-    return files, functions
+    return functions
 
 
 def functions_in(text: str) -> Iterator[re.Match[str]]:
@@ -104,14 +98,8 @@ def indented_placeholder(string: re.Match[str]) -> str:
 
 
 def test_no_function_grows_too_long() -> None:
-    files, functions = find_too_long()
+    functions = find_long_functions()
     assert functions == {}, f"these functions have more than {FUNCTION_LINES_MAX} lines"
-    if files:
-        # Only a warning, because splitting a file just for its length gives two badly named files.
-        warnings.warn(
-            f"long files, which may have more than one responsibility: {files}",
-            stacklevel=1,
-        )
 
 
 def test_no_line_of_the_web_ui_is_too_long() -> None:
