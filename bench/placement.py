@@ -25,7 +25,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import pci_events as pev
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.rules.hardware.pci import claim_devices, present_functions
-from pool_master.core.state.passthrough import PciGroupConfig
+from pool_master.core.state.pci import PciGroupConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import PCI_GROUPS

@@ -21,7 +21,7 @@ from pool_master.core.log import pci_events as pev
 from pool_master.core.log.ha_events import HaEnabled
 from pool_master.core.rules.hardware.pci import claim_devices
 from pool_master.core.rules.managed_state import set_state
-from pool_master.core.state.passthrough import PciGroupConfig
+from pool_master.core.state.pci import PciGroupConfig
 from shared.backup.managed_state import OwningJob
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, ForecastRequest, VmForecast
 from shared.untrusted.sandbox import _CREATE_RULESET, _libc

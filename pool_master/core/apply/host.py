@@ -10,11 +10,7 @@ from pool_master.core.apply.control_domain import (
     update_control_domain,
 )
 from pool_master.core.apply.operation_task import move_task
-from pool_master.core.apply.passthrough import (
-    forget_usb_devices,
-    sync_usb_devices,
-    without_withdrawn_claims,
-)
+from pool_master.core.apply.pci import without_withdrawn_claims
 from pool_master.core.apply.pool import update_master_host
 from pool_master.core.apply.sr_access import (
     forget_host_access,
@@ -22,6 +18,7 @@ from pool_master.core.apply.sr_access import (
     reset_working_access,
 )
 from pool_master.core.apply.storage_operation import schedule_scans_for_dead_host
+from pool_master.core.apply.usb import forget_usb_devices, sync_usb_devices
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import (
     FencingExemptionsChanged,

@@ -1,4 +1,4 @@
-"""Applies events about SRs, PBDs, VDIs, VBDs and crash dumps."""
+"""Applies events about SRs, PBDs, VDIs and VBDs."""
 
 from datetime import timedelta
 from typing import Final
@@ -18,7 +18,7 @@ from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.rules.storage.sr_access import lacks_reservations
 from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import Crashdump, Pbd, Sr, Vbd, Vdi
+from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
@@ -26,7 +26,7 @@ from shared.protocol.fields import struct_from
 from shared.settings.definitions import DISK_SCOPE
 from shared.storage.luns import SCSI_ID
 from shared.xenapi.enums import VbdType
-from shared.xenapi.refs import NULL_SR, NULL_VDI, NULL_VM, SrRef, VbdRef, VdiRef, VmRef
+from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 
 PLUG_RETRY_DELAY_MIN_S: Final = 10.0
 # No event reports that the SAN is back, and the host's VMs cannot start until the next attempt.
@@ -347,17 +347,3 @@ def detach_disks(pool: Pool, vm: VmRef) -> Touched:
             touched += pool.put(with_changes(vbd, currently_attached=False, device=""))
             touched += touched_by_disk(pool, vbd.config.VDI)
     return touched
-
-
-@applies
-def _(pool: Pool, event: ev.CrashdumpCreated, _recorded: RecordedEvent, vdi: Vdi) -> Touched:
-    if event.vm not in pool.vms:
-        return []
-    # The dump's VDI becomes an ordinary disk.
-    pool.put(with_changes(vdi, image_of=NULL_VM))
-    return pool.put(Crashdump(ref=event.crashdump, uuid=event.uuid, VM=event.vm, VDI=event.vdi))
-
-
-@applies
-def _(pool: Pool, event: ev.CrashdumpFailed, _recorded: RecordedEvent) -> Touched:
-    return [("VM", event.vm)] if event.vm in pool.vms else []

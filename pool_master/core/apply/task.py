@@ -10,7 +10,7 @@ from pool_master.core.apply.evacuation import (
 )
 from pool_master.core.apply.load import await_measurements
 from pool_master.core.apply.operation_task import begin_task, move_task
-from pool_master.core.apply.passthrough import update_attached_pcis
+from pool_master.core.apply.pci import update_attached_pcis
 from pool_master.core.apply.plugging import end_device_operation, mark_written
 from pool_master.core.apply.storage_operation import end_storage_operation
 from pool_master.core.apply.vm import (
@@ -31,7 +31,7 @@ from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
-from pool_master.core.state.passthrough import PciClaim
+from pool_master.core.state.pci import PciClaim
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.schedule import SnapshotRun

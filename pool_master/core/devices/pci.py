@@ -20,7 +20,7 @@ from pool_master.core.schema.datamodel import (
     record_of,
 )
 from pool_master.core.state.derived import vms_where
-from pool_master.core.state.passthrough import Pci, PciGroup, PciGroupConfig
+from pool_master.core.state.pci import Pci, PciGroup, PciGroupConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes

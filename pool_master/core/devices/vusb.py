@@ -18,9 +18,9 @@ from pool_master.core.rules.hardware.usb import (
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, command, operation
 from pool_master.core.state.host import Host
-from pool_master.core.state.passthrough import Pusb, UsbGroup, Vusb
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation
+from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DetachUsb, FailCommand
 from shared.xenapi.enums import Role, VusbOperation

@@ -4,7 +4,7 @@ The devices that a VM gets are in `OperationAccepted`.
 """
 
 from pool_master.core.schema.event import Event
-from pool_master.core.state.passthrough import PciGroupConfig
+from pool_master.core.state.pci import PciGroupConfig
 from shared.hardware.pci import PciDevice
 from shared.xenapi.refs import HostRef, PciGroupRef, PciRef
 

@@ -30,7 +30,7 @@ from pool_master.core.state.foreign_keys import FOREIGN_KEYS, INDEXED_LINKS, NO_
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
-from pool_master.core.state.passthrough import Pci, PciGroup, Pusb, UsbGroup, Vusb
+from pool_master.core.state.pci import Pci, PciGroup
 from pool_master.core.state.pool_record import Certificate, PoolRecord
 from pool_master.core.state.protection.backup import BackupJobRecord, VmBackup
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
@@ -39,6 +39,7 @@ from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperat
 from pool_master.core.state.subject import Subject
 from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Table
 from pool_master.core.state.task import DeviceOperation, Operation, Task
+from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
 from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vm_group import VmGroup

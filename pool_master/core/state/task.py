@@ -7,7 +7,7 @@ from msgspec import Struct
 
 from pool_master.core.schema.datamodel import NO_ENTRIES, StringMap, inert, runtime, rw
 from pool_master.core.state import arguments as args
-from pool_master.core.state.passthrough import PciClaim
+from pool_master.core.state.pci import PciClaim
 from pool_master.core.state.subject import Actor, ActorKind, Grant
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import TaskStatus, VmOperation

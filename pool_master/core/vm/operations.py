@@ -11,7 +11,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state import arguments as args
-from pool_master.core.state.passthrough import PciClaim
+from pool_master.core.state.pci import PciClaim
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm

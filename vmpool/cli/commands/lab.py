@@ -8,10 +8,10 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from vmpool.name_collisions import assert_own_package
 from vmpool.client.errors import OperationError
 from vmpool.client.options import JsonFlag
 from vmpool.client.output.render import Terminal, table
+from vmpool.name_collisions import assert_own_package
 
 app = typer.Typer(
     no_args_is_help=True, help="Run a lab of real libvirt hosts on this machine. Requires root."

@@ -13,11 +13,11 @@ from pool_master.core.rules.access.rights import find_object
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.schema.datamodel import ApiMethod, Audit, Kind
 from pool_master.core.state.network import Vif
-from pool_master.core.state.passthrough import Vusb
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import VmBackup
 from pool_master.core.state.storage import Crashdump, Vbd, Vdi
 from pool_master.core.state.task import Task
+from pool_master.core.state.usb import Vusb
 from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vtpm import Vtpm
 from shared.xenapi.errors import HandleInvalid, OperationBlocked, PermissionDenied, UuidInvalid

@@ -15,12 +15,12 @@ from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.network import Vif
-from pool_master.core.state.passthrough import Vusb
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import VmBackup
 from pool_master.core.state.storage import Crashdump, Vbd, Vdi
 from pool_master.core.state.subject import ActorKind, Grant, Subject
 from pool_master.core.state.task import Task
+from pool_master.core.state.usb import Vusb
 from pool_master.core.state.vm import Console, Vm, VmGuestMetrics, VmMetrics
 from pool_master.core.state.vm_group import VmGroup
 from pool_master.core.state.vtpm import Vtpm

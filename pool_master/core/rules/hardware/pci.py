@@ -21,7 +21,7 @@ from pool_master.core.rules.scheduling.affinity import allowed_hosts
 from pool_master.core.rules.scheduling.reservations import reserved_vms
 from pool_master.core.rules.scheduling.scheduler import DeviceDemand, FreeDevices
 from pool_master.core.state.derived import Index, cached
-from pool_master.core.state.passthrough import Pci, PciClaim
+from pool_master.core.state.pci import Pci, PciClaim
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig
 from shared.hardware.pci import PciAssignment

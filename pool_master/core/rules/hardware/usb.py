@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from typing import Final
 
 from pool_master.core.rules.device_operations import domain_error
-from pool_master.core.state.passthrough import Pusb, Vusb
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.usb import Pusb, Vusb
 from pool_master.core.state.vm import Vm
 from shared.protocol.usb import UsbDevice
 from shared.xenapi.enums import PowerState, VusbOperation
