@@ -1,14 +1,11 @@
 """No user below pool-operator can change a replica or a job's working snapshot (I51)."""
 
-import random
 from collections.abc import Iterator
 from typing import Any, Final
 
 import pytest
 
-from pool_master.core.api.classes import method_table
 from pool_master.core.log.context import Context
-from pool_master.core.schema.datamodel import ApiMethod, Kind, Parameter
 from pool_master.core.state.subject import Actor, ActorKind
 from pool_master.core.storage.transfers import DiskTransfer, decide_import
 from shared.protocol.codec import EPOCH
@@ -16,7 +13,8 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL, VdiRef
 from shared.xenapi.start_blocks import handover_block_reason
-from tests.fuzz.pools import NEW_DISK, NEW_DRIVE, typed
+from tests.fuzz.method_calls import calls_on
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, Teams, two_teams
 from vmpool.simulator.clients.client import NEW_VM
 
@@ -72,25 +70,6 @@ def state_of(teams: Teams, parts: dict[str, str]) -> dict[str, Any]:
         for field, value in record.items()
         if field not in HARMLESS
     }
-
-
-def calls_on(teams: Teams, parts: dict[str, str], classes: set[str]) -> Iterator[tuple[Any, ...]]:
-    """Yield a call of each method of these classes that a vm-power-admin has, naming `parts`."""
-    for name, (model, method) in method_table().items():
-        is_permitted = method.decide and Role.VM_POWER_ADMIN.includes(method.least_role)
-        if is_permitted and model.name in classes:
-            yield name, *(_value(teams, method, x, parts) for x in method.parameters)
-
-
-def _value(teams: Teams, method: ApiMethod, parameter: Parameter, parts: dict[str, str]) -> Any:
-    kind = parameter.type
-    if kind.kind is Kind.REF and kind.name in parts:
-        return parts[kind.name]
-    plain: dict[Kind, Any] = {Kind.STRING: "7", Kind.MAP: {}, Kind.SET: [], Kind.BOOL: True}
-    plain[Kind.INT] = str(2 << 30) if parameter.name == "size" else "1"
-    return (
-        plain[kind.kind] if kind.kind in plain else typed(teams, random.Random(method.name), kind)
-    )
 
 
 def drive(vm: str, vdi: str, mode: str = "RW") -> dict[str, Any]:

@@ -31,11 +31,18 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
+from pool_master.core.rules.storage.deletion_protection import (
+    touched_by_protection,
+    touched_if_protected,
+    vm_protection_error,
+)
+from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.fields import stored_value
 from pool_master.core.state.host import Host, HostCpu, HostMetrics, RecordedCondition
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.storage import Vbd
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.hardware.host_conditions import Failure
@@ -442,7 +449,15 @@ def _(
         touched += _pifs_of(pool, event.ref)
     if isinstance(record, Vm) and event.field == "is_a_template" and not value:
         touched += _record_install_time(pool, record, recorded)
-    return touched
+    return touched + _touched_by_protection_change(pool, record, record_now)
+
+
+def _touched_by_protection_change(pool: Pool, before: object, after: object) -> Touched:
+    """Return the objects whose allowed operations change if a VM gains or loses protected disks."""
+    if isinstance(before, Vm) and isinstance(after, Vm):
+        is_changed = bool(vm_protection_error(before)) != bool(vm_protection_error(after))
+        return touched_by_protection(pool, vbds_of_vm(pool, after.ref)) if is_changed else []
+    return touched_if_protected(pool, after) if isinstance(after, Vbd) else []
 
 
 def _is_taken_over(before: Vm, after: Vm) -> bool:

@@ -13,6 +13,7 @@ from pool_master.core.apply.plugging import (
 from pool_master.core.apply.sr_access import forget_sr_access
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
+from pool_master.core.rules.storage.deletion_protection import touched_if_protected
 from pool_master.core.rules.storage.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
 from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.rules.storage.sr_access import lacks_reservations
@@ -291,13 +292,15 @@ def _(pool: Pool, event: ev.VbdCreated, _recorded: RecordedEvent) -> Touched:
     is_added = (vm is not None and is_subject_to_cleanup(vm)) and (
         event.config.type is not VbdType.DISK or event.is_added
     )
-    return pool.put(Vbd(ref=event.vbd, uuid=event.uuid, config=event.config, is_added=is_added))
+    vbd = Vbd(ref=event.vbd, uuid=event.uuid, config=event.config, is_added=is_added)
+    return pool.put(vbd) + touched_if_protected(pool, vbd)
 
 
 @applies
 def _(pool: Pool, event: ev.VbdDestroyed, _recorded: RecordedEvent) -> Touched:
     """Delete a VBD, but not its disk."""
-    return pool.drop("VBD", event.vbd)
+    touched = touched_if_protected(pool, pool.vbds.get(event.vbd))
+    return pool.drop("VBD", event.vbd) + touched
 
 
 def attach_disks(pool: Pool, vm: VmRef) -> Touched:

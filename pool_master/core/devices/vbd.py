@@ -14,6 +14,7 @@ from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.managed_state import is_validation
+from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
 from pool_master.core.rules.storage.disks import (
     DISKS_MAX,
     has_conflicting_user,
@@ -178,8 +179,11 @@ def _parse_device_number(device: str) -> str:
 def destroy(pool: Pool, self: Vbd) -> list[ev.Event]:
     """Destroy the specified VBD instance, but keep its disk.
 
-    The device must not be attached to a running guest. XenAPI reference 5.4.
+    The device must not be attached to a running guest. A VM with deletion protection keeps its
+    disks. XenAPI reference 5.4.
     """
+    if error := vbd_protection_error(pool, self):
+        raise error
     return [sev.VbdDestroyed(vbd=_require_detached(pool, self, "destroy").ref)]
 
 
@@ -216,6 +220,8 @@ def set_mode(pool: Pool, context: Context, self: Vbd, value: VbdMode) -> list[ev
 def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
     """Set the type, CD or Disk. The device must be detached. XenAPI reference 5.4."""
     vbd = _require_detached(pool, self, "set_type")
+    if value is not VbdType.DISK and (error := vbd_protection_error(pool, vbd)):
+        raise error
     if value is VbdType.FLOPPY:
         raise ValueNotSupported("type", value, "only Disk and CD")
     if value is VbdType.CD and vbd.config.mode is not VbdMode.RO:

@@ -11,6 +11,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import (
@@ -23,6 +24,7 @@ from pool_master.core.rules.hardware.vtpms import (
 )
 from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.lookup import lookup_record
+from pool_master.core.rules.storage.deletion_protection import vm_protection_error
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
@@ -115,9 +117,12 @@ def assert_can_create_vtpm(pool: Pool, vm_uuid: str) -> None:
 def destroy(pool: Pool, self: Vtpm) -> list[ev.Event]:
     """Destroy the specified VTPM instance and its state. The VM must be Halted.
 
-    XenAPI reference 5.6.
+    A VM with deletion protection keeps its VTPM. XenAPI reference 5.6.
     """
     vm = pool.vms[self.VM]
+    # The replica of another pool's VM must follow its source.
+    if (vm.is_a_snapshot or not source_of(vm)) and (error := vm_protection_error(vm)):
+        raise error
     _assert_halted_and_idle(vm)
     return destroy_vtpms(pool, vm)
 

@@ -224,7 +224,10 @@ def guard_unused_vdi(pool: Pool, vdi: Vdi, kind: VdiOperation) -> Vdi:
 
 @call(operation, role=Role.VM_ADMIN)
 def destroy(pool: Pool, context: Context, self: Vdi) -> list[ev.Event]:
-    """Destroy a VDI and its content. XenAPI reference 5.3; refused while a guest uses it."""
+    """Destroy a VDI and its content, unless its VM has deletion protection.
+
+    XenAPI reference 5.3; refused while a guest uses it.
+    """
     guard_vdi(pool, self, VdiOperation.DESTROY)
     return [_accept_on_disk(pool, self, StorageTask.DESTROY, context)]
 

@@ -13,6 +13,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.internal_errors import contain_errors
+from pool_master.core.rules.storage.deletion_protection import without_protection
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
@@ -141,7 +142,8 @@ def _remove_object(pool: Pool, ref: str, context: Context) -> list[ev.Event]:
     if not _needs_removal(pool, ref):
         return []
     if ref in pool.vms:
-        return destroy_vm(pool, context, pool.vms[VmRef(ref)])
+        # A VM that is restored in place of its original has the original's protection.
+        return destroy_vm(pool, context, without_protection(pool.vms[VmRef(ref)]))
     for number in range(DELETE_ATTEMPTS_MAX):
         attempt = replace(context, command_id=f"{ref}/removal/{number}")
         if attempt.task not in pool.tasks:

@@ -22,7 +22,7 @@ from pool_master.core.rules.access.protected_settings import (
     role_of_actor,
     role_of_task,
 )
-from pool_master.core.rules.allowed.storage_operations import vdi_operation_error
+from pool_master.core.rules.allowed.storage_operations import replaced_disk_error
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import report_adjustments
@@ -228,10 +228,10 @@ def complete_revert(
         if vms_of_vdi(pool, old.ref) != {vm.ref}:
             events += _return_other_snapshots(pool, vm, old.ref)
             continue
+        if replaced_disk_error(pool, old):
+            continue
         # The disk may have moved out of the snapshot's SR.
         hosts = hosts_with_access(pool, [old.config.SR])
-        if not hosts or vdi_operation_error(pool, old, VdiOperation.DESTROY):
-            continue
         identity = f"{operation.identity}/old/{number}"
         kind, sr = StorageTask.DESTROY, old.config.SR
         host = operation.host if operation.host in hosts else hosts[0]

@@ -125,7 +125,7 @@ def restore(
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         records = _build_import_records(backup, name, network=network, disks=disks)
         vm = _import_record(client, records, "" if keeps_identity else backup.pool, job=job)
-        rollback.append(partial(api(client).VM.destroy, vm))
+        rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
             raise _identity_in_use(backup)
         if is_disconnected:
@@ -143,6 +143,12 @@ def _identity_in_use(backup: Backup) -> BackupError:
         f"{backup.name} cannot keep its identity, because this pool already has a VM or a guest "
         f"with that identity ({backup.vm}). Destroy it first, or omit --keep-identity"
     )
+
+
+def _destroy_incomplete_vm(client: PoolClient, vm: str) -> None:
+    """Destroy the VM of a failed restore, which may have its original's deletion protection."""
+    api(client).VM.set_blocked_operations(vm, {})
+    api(client).VM.destroy(vm)
 
 
 def _restore_tpm(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:

@@ -6,7 +6,7 @@ import typer
 
 from shared.settings.definitions import ALLOWED_HOSTS, NEEDS, PREFERRED_HOSTS
 from shared.xenapi.refs import NULL
-from shared.xenapi.vm_keys import renamed_disk
+from shared.xenapi.vm_keys import DELETION_PROTECTION, renamed_disk
 from vmpool.cli.vm.resize import (
     CancelPendingFlag,
     MemoryOption,
@@ -40,6 +40,14 @@ Quiesce = Annotated[
     typer.Option(
         "--quiesce/--no-quiesce",
         help="Freeze the guest's file systems for snapshots, backups and replicas (the default).",
+    ),
+]
+DeletionProtection = Annotated[
+    bool | None,
+    typer.Option(
+        "--deletion-protection/--no-deletion-protection",
+        help="Refuse to delete the VM, and to delete or detach its disks.",
+        show_default=False,
     ),
 ]
 Needs = Annotated[
@@ -79,6 +87,7 @@ def set_vm(
     cancel_pending: CancelPendingFlag = False,
     autostart: Autostart = None,
     quiesce: Quiesce = None,
+    deletion_protection: DeletionProtection = None,
     prefer: PreferOption = None,
     only_on: OnlyOnOption = None,
     needs: Needs = None,
@@ -93,7 +102,8 @@ def set_vm(
         resized = _cancel_pending(client, terminal, ref) if cancel_pending else {}
         if size or vcpus:
             resized = resize_vm(client, terminal, ref, memory=size, vcpus=vcpus or 0)
-        if not resized and all(x is None for x in (autostart, quiesce, prefer, only_on, needs)):
+        options = (autostart, quiesce, deletion_protection, prefer, only_on, needs)
+        if not resized and all(x is None for x in options):
             show_settings(client, terminal, "VM", ref, changes)
             return
         name = client.call("VM.get_name_label", ref)
@@ -106,12 +116,23 @@ def set_vm(
         if quiesce is not None:
             client.call("VM.set_quiesce", ref, quiesce)
             result["quiesce"] = quiesce
+        if deletion_protection is not None:
+            _set_deletion_protection(client, ref, is_on=deletion_protection)
+            result["deletion_protection"] = deletion_protection
         if autostart is not None:
             client.set_other_config_key("VM", ref, AUTO_POWERON, "true" if autostart else "")
             is_new = autostart and enable_autostarts(client)
             result |= {"autostart": autostart, "pool_changed": is_new}
     terminal.print_json(result)
     _print_changes(terminal, result, prefer=prefer, only_on=only_on, needs=needs)
+
+
+def _set_deletion_protection(client: PoolClient, vm: str, *, is_on: bool) -> None:
+    """Block or allow the VM's `destroy`. An existing block keeps its reason."""
+    if not is_on:
+        client.call("VM.remove_from_blocked_operations", vm, "destroy")
+    elif "destroy" not in client.call("VM.get_blocked_operations", vm):
+        client.call("VM.add_to_blocked_operations", vm, "destroy", DELETION_PROTECTION)
 
 
 def _cancel_pending(client: PoolClient, terminal: Terminal, vm: str) -> dict[str, Any]:
@@ -129,7 +150,7 @@ def _print_changes(
     only_on: str | None,
     needs: str | None,
 ) -> None:
-    """Print a sentence for each placement, autostart or quiesce option of `vm set` that was given."""
+    """Print a sentence for each option of `vm set` that was given, except for the size."""
     name, autostart = result["name_label"], result.get("autostart")
     if prefer is not None:
         terminal.print_text(f"{name} prefers {prefer or 'no host'}.")
@@ -145,6 +166,9 @@ def _print_changes(
         )
     if "quiesce" in result:
         terminal.print_text(f"Quiescing is {'on' if result['quiesce'] else 'off'} for {name}.")
+    if "deletion_protection" in result:
+        state = "on" if result["deletion_protection"] else "off"
+        terminal.print_text(f"Deletion protection is {state} for {name}.")
     if result.get("pool_changed"):
         terminal.print_text(
             f"Automatic starts are now enabled for the pool (its other_config:{AUTO_POWERON})."

@@ -136,7 +136,8 @@ ADVICE: Final[dict[str, str]] = {
     "NETWORK_INCOMPATIBLE_WITH_TRUNKS": "{1} is itself a VLAN: choose the network that carries it.",
     "VLAN_TAG_INVALID": "{1} is not a valid VLAN tag: use 0 to 4094.",
     "OPERATION_BLOCKED": (
-        "this operation is blocked: {2}. See blocked_operations in `vmpool vm show`."
+        "this operation is blocked for {1}: {2}. `vmpool vm show` lists the blocks. To allow a "
+        "deletion, run `vmpool vm set {1} --no-deletion-protection`."
     ),
     "OPERATION_NOT_ALLOWED": "operation not allowed: {1}.",
     "OTHER_OPERATION_IN_PROGRESS": (

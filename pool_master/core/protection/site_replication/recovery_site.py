@@ -26,6 +26,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.protection.host_replication.configuration import format_timestamp
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import last_alert
+from pool_master.core.rules.allowed.storage_operations import replaced_disk_error
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.clock import may_expire
@@ -44,7 +45,6 @@ from pool_master.core.state.storage import StorageTask, Vbd
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import begin_storage, choose_storage_host
-from pool_master.core.storage.vdi import guard_vdi
 from pool_master.core.vm.cloning import accept_provision, decide_clone
 from pool_master.core.vm.creation import (
     CONSTRUCTOR_MEMBERS,
@@ -70,7 +70,6 @@ from shared.xenapi.enums import (
     Role,
     SnapshotPurpose,
     SnapshotState,
-    VdiOperation,
     VmOperation,
 )
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmBadPowerState
@@ -201,7 +200,9 @@ def _remove_disk(pool: Pool, context: Context, vbd: Vbd) -> Iterator[ev.Event]:
     yield sev.VbdDestroyed(vbd=vbd.ref)
     if not has_own_disk(pool, vbd):
         return
-    vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.DESTROY)
+    vdi = vdi_in(pool, vbd)
+    if error := replaced_disk_error(pool, vdi):
+        raise error
     sr = vdi.config.SR
     identity, host = f"{context.command_id}/old/{vdi.ref}", choose_storage_host(pool, sr, context)
     yield begin_storage(identity, "VDI.destroy", StorageTask.DESTROY, host=host, sr=sr, vdi=vdi.ref)

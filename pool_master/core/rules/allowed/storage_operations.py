@@ -5,6 +5,7 @@ For each class, one predicate both refuses calls and fills `allowed_operations`.
 
 from typing import Final
 
+from pool_master.core.rules.storage.deletion_protection import vdi_protection_error
 from pool_master.core.rules.storage.disks import (
     children_of,
     hosts_with_access,
@@ -69,6 +70,7 @@ SR_OPERATIONS: Final = (
 )
 # These are also allowed on a missing disk, and on an unmanaged base image.
 _ALLOWED_ON_ANY_DISK: Final = (_Op.DESTROY, _Op.FORGET, _Op.UPDATE)
+_REMOVING: Final = (_Op.DESTROY, _Op.FORGET)
 # These change the content of a disk. DATA_DESTROY also stands for an import.
 _MODIFYING: Final = (_Op.RESIZE, _Op.DATA_DESTROY)
 # These only read the content of a disk.
@@ -106,11 +108,28 @@ def vdi_operation_error(pool: Pool, vdi: Vdi, operation: VdiOperation) -> XenApi
     Unlike `allowed_vdi_operations`, this also checks the SR: a live host must have access to it,
     except for `forget`, and `update` must be able to scan it.
     """
-    if (error := _disk_error(pool, vdi, operation)) or operation is _Op.FORGET:
+    error = _protection_error(pool, vdi, operation) or _disk_error(pool, vdi, operation)
+    if error or operation is _Op.FORGET:
         return error
     if operation is _Op.UPDATE:
         return sr_operation_error(pool, pool.srs[vdi.config.SR], _Sr.SCAN)
+    return _access_error(pool, vdi)
+
+
+def replaced_disk_error(pool: Pool, vdi: Vdi) -> XenApiError | None:
+    """Return why a disk that a revert or a replication replaces cannot be deleted now, or None.
+
+    Deletion protection does not apply, so the disk must not have any other VM.
+    """
+    return _disk_error(pool, vdi, _Op.DESTROY) or _access_error(pool, vdi)
+
+
+def _access_error(pool: Pool, vdi: Vdi) -> XenApiError | None:
     return None if hosts_with_access(pool, [vdi.config.SR]) else SrHasNoPbds(vdi.config.SR)
+
+
+def _protection_error(pool: Pool, vdi: Vdi, operation: VdiOperation) -> XenApiError | None:
+    return vdi_protection_error(pool, [vdi.ref]) if operation in _REMOVING else None
 
 
 def _disk_error(  # noqa: PLR0911 - one return per case
@@ -213,7 +232,11 @@ def allowed_vdi_operations(pool: Pool, vdi: Vdi) -> tuple[VdiOperation, ...]:
     If its SR were considered, each change of an SR or host would cause an event for every disk
     there.
     """
-    return tuple(op for op in VDI_OPERATIONS if _disk_error(pool, vdi, op) is None)
+    return tuple(
+        op
+        for op in VDI_OPERATIONS
+        if not (_protection_error(pool, vdi, op) or _disk_error(pool, vdi, op))
+    )
 
 
 def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenApiError | None:
@@ -234,8 +257,8 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
         has_vtpms = any(vtpm.sr_uuid == sr.uuid for vtpm in pool.vtpms.values())
         return SrNotEmpty() if disks or has_vtpms else None
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])
-    hidden = _separate_vtpm_error(pool, sr) if operation is _Sr.FORGET else None
-    return SrHasNoPbds(sr.ref) if is_inaccessible else hidden
+    needed = _sr_forget_error(pool, sr) if operation is _Sr.FORGET else None
+    return SrHasNoPbds(sr.ref) if is_inaccessible else needed
 
 
 def _unsupported_error(sr: Sr, operation: StorageOperation) -> XenApiError | None:
@@ -244,6 +267,11 @@ def _unsupported_error(sr: Sr, operation: StorageOperation) -> XenApiError | Non
     if operation is _Sr.VDI_INTRODUCE and sr.comparison is not None:
         return OperationNotAllowed(f"the restored pool has not scanned the SR {sr.name_label} yet")
     return None
+
+
+def _sr_forget_error(pool: Pool, sr: Sr) -> XenApiError | None:
+    disks = pool.linked_refs("SR.VDIs", sr.ref)
+    return vdi_protection_error(pool, disks) or _separate_vtpm_error(pool, sr)
 
 
 def _separate_vtpm_error(pool: Pool, sr: Sr) -> XenApiError | None:

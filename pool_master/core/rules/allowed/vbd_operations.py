@@ -6,6 +6,7 @@ As in vm_operations.py, one predicate both refuses calls and fills `allowed_oper
 from typing import Final
 
 from pool_master.core.rules.device_operations import domain_error
+from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
     disk_error,
@@ -61,6 +62,9 @@ def busy_error(pool: Pool, vbd: Vbd) -> XenApiError | None:
 def _plug_error(  # noqa: PLR0911 - one return per case
     pool: Pool, vm: Vm, vbd: Vbd, operation: VbdOperation
 ) -> XenApiError | None:
+    # Clients unplug a disk before they detach it, and would leave the guest without the disk.
+    if operation in UNPLUGGING and (blocked := vbd_protection_error(pool, vbd)):
+        return blocked
     if operation in UNPLUGGING and not vbd.config.unpluggable:
         return VbdNotUnpluggable(vbd.ref)
     is_plug = operation is _Op.PLUG

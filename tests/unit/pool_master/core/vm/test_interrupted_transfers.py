@@ -10,7 +10,7 @@ from pool_master.shell.leader.task_expiry import decide_task_expiry
 from shared.protocol.messages import CommandFailed
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.refs import TaskRef
-from tests.support.facts import live_host, master_elected
+from tests.support.facts import VM, live_host, master_elected
 from tests.support.spec import Example
 from tests.support.storage import OTHER_VDI, VDI, a_disk, vdi_created
 
@@ -48,6 +48,16 @@ def test_a_disk_is_removed_when_its_unreachable_host_returns() -> None:
     example.and_given(VdiDestroyed(vdi=OTHER_VDI), ev.TaskSucceeded(task=removal.task))
     assert next_step(example) == [], "a VM has the other disk"
     assert ev.TaskDestroyed(task=OWN) in decide_task_expiry(example.pool)
+
+
+def test_a_partly_restored_vm_is_removed_despite_the_protection_of_its_original() -> None:
+    example = a_disk(ev.TaskCreated(task=OWN, uuid="own", name_label="mine"), hosts=1)
+    example.when_called("VM.set_blocked_operations", VM, {"destroy": "precious"}).then_apply()
+    example.record(
+        decide_transfer_started(example.pool, OWN, (VM,), example.next_context("import"))
+    )
+    next_step(example.and_given(master_elected(2)))
+    assert VM not in example.pool.vms
 
 
 def test_a_task_that_was_named_at_a_host_after_its_leader_had_failed_ends() -> None:

@@ -80,6 +80,13 @@ ONE_PROTECTED = (*a_pool(2), *running(**PROTECTED), ENABLED, TOLERATES_ONE)
 START = ("VM.start", VM, False, False)
 CASES = (
     Case(
+        facts=(*a_pool(1), vm_created(blocked_operations={"destroy": "precious"})),
+        refused=("VM.destroy", VM),
+        code="OPERATION_BLOCKED",
+        named="--no-deletion-protection",
+        cure=("VM.remove_from_blocked_operations", VM, "destroy"),
+    ),
+    Case(
         facts=(*a_pool(2), vm_created(), ev.HostDisabled(host=HOST)),
         refused=("VM.start_on", VM, HOST, False, False),
         code="HOST_DISABLED",

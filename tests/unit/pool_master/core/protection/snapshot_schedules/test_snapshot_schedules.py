@@ -67,6 +67,15 @@ def test_manual_blocked_and_other_schedules_snapshots_are_not_deleted() -> None:
     assert alerts(example, "VMSS_SNAPSHOT_FAILED") == []
 
 
+def test_retention_deletes_the_snapshots_of_a_vm_with_deletion_protection() -> None:
+    example = scheduled(retained_snapshots="1")
+    example.when_called("VM.add_to_blocked_operations", VM, "destroy", "keep").then_apply()
+    hours(example, 3)
+    assert names(example) == ["20 15:00"]
+    assert sum(vdi.is_a_snapshot for vdi in example.pool.vdis.values()) == 1
+    assert alerts(example, "VMSS_SNAPSHOT_FAILED") == []
+
+
 def test_a_failure_deletes_nothing_raises_an_alert_and_does_not_block_other_vms() -> None:
     example = scheduled()
     hours(example, 2)
