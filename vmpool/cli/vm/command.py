@@ -23,7 +23,7 @@ from vmpool.cli.vm.actions import (
     warn_of_pending_restarts,
 )
 from vmpool.cli.vm.devices import device_rows
-from vmpool.cli.vm.listing import TABLES, ListedVm, guest_addresses, listed_vm
+from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, guest_addresses, listed_vm
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.cli.vm.replicas import (
     describe_replication,
@@ -68,6 +68,15 @@ TagFilter = Annotated[
         help="List only the VMs with this tag or a nested one, such as TAG/web (repeatable).",
     ),
 ]
+TemplatesFlag = Annotated[bool, typer.Option("--templates", help="List templates instead of VMs.")]
+SnapshotsFlag = Annotated[bool, typer.Option("--snapshots", help="List snapshots instead of VMs.")]
+OrphanedFlag = Annotated[
+    bool, typer.Option("--orphaned", help="List only the snapshots whose VM was deleted.")
+]
+_ORPHAN_ADVICE: Final = (
+    "Create a VM from a snapshot with `vmpool vm clone UUID NAME`, or delete the snapshot with "
+    "`vmpool vm destroy UUID --disks`."
+)
 _SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
 _NO_VMS: Final = (
     "No VMs found. Create one with `vmpool vm install NAME --iso FILE` or `vmpool vm import`."
@@ -87,34 +96,32 @@ def list_vms(
     ] = "",
     host: Annotated[str, typer.Option(metavar="HOST", help="List only the VMs on this host.")] = "",
     tag: TagFilter = None,
-    templates: Annotated[
-        bool, typer.Option("--templates", help="List templates instead of VMs.")
-    ] = False,
-    snapshots: Annotated[
-        bool, typer.Option("--snapshots", help="List snapshots instead of VMs.")
-    ] = False,
+    templates: TemplatesFlag = False,
+    snapshots: SnapshotsFlag = False,
+    orphaned: OrphanedFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """List VMs with their current VCPUs and memory, and the addresses that their guests report."""
+    snapshots |= orphaned
     if templates and snapshots:
-        raise UsageError("--templates cannot be combined with --snapshots")
+        raise UsageError("--templates cannot be combined with --snapshots or --orphaned")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
-        tables = read_tables(
-            client, {**TABLES, "vm": (*TABLES["vm"], "replication", "held_replica")}
-        )
+        more = ("replication", "held_replica", *(["snapshot_of"] if snapshots else []))
+        tables = read_tables(client, {**TABLES, "vm": (*TABLES["vm"], *more)})
         vms = tables["vm"]
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
         if tag:
             vms = {ref: vm for ref, vm in vms.items() if matches_tags(vm["tags"], tag)}
+        orphans = fetch_orphans(client, vms) if snapshots else {}
+        if orphaned:
+            vms = {ref: vms[ref] for ref in orphans}
         all_rows = view.vm_rows(vms, *fetch_hosts(client))
-        storage_failures = storage_errors(client)
+        failures = storage_errors(client)
     rows = tuple(
-        _with_notes(
-            listed_vm(row, tables), storage_failures.get(row.uuid, ""), _replica_note(vms[row.ref])
-        )
+        _with_notes(listed_vm(row, tables), vms[row.ref], failures, orphans.get(row.ref))
         for row in all_rows
         if (row.is_template, row.is_snapshot) == (templates, snapshots)
         and state.lower() in {"", row.power_state.lower()}
@@ -123,16 +130,23 @@ def list_vms(
         terminal.print_json(rows)
     elif rows:
         terminal.out.print(_vm_table(rows, terminal))
+        if orphaned:
+            terminal.print_note(_ORPHAN_ADVICE)
     elif state or host or tag:
         terminal.print_text("No VMs match these options.", "dim")
-    elif templates or snapshots:
-        terminal.print_text(f"No {'templates' if templates else 'snapshots'} found.", "dim")
     else:
-        terminal.print_text(_NO_VMS, "dim")
+        kind = "templates" if templates else "orphaned snapshots" if orphaned else "snapshots"
+        terminal.print_text(f"No {kind} found." if templates or snapshots else _NO_VMS, "dim")
 
 
-def _with_notes(row: ListedVm, storage_error: str, copy: str) -> ListedVm:
-    return replace(row, storage_error=storage_error, copy=copy) if storage_error or copy else row
+def _with_notes(
+    row: ListedVm, vm: dict[str, Any], failures: dict[str, str], disks: tuple[str, ...] | None
+) -> ListedVm:
+    """Return the row with its storage error, its note on a replica, and an orphan's `disks`."""
+    error, copy = failures.get(row.uuid, ""), _replica_note(vm)
+    if error or copy or disks is not None:
+        return replace(row, storage_error=error, copy=copy, orphaned_disks=disks)
+    return row
 
 
 def _describe_replica_source(replica: dict[str, str]) -> str:
@@ -161,7 +175,7 @@ def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
     uuid_part = uuid_slice(terminal.out)
     for row in rows:
         waits = [f"waiting for storage: {row.storage_error}"] if row.storage_error else []
-        notes = (row.copy, "resize pending" if row.pending_changes else "")
+        notes = (row.orphan_note, row.copy, "resize pending" if row.pending_changes else "")
         vm_table.add_row(
             row.name,
             state_text(row.style, row.state),

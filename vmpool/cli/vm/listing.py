@@ -5,6 +5,8 @@ from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
+from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.tables import read_tables
 
 # The fields that `listed_vm` reads, by class.
 TABLES: Final = {
@@ -33,6 +35,7 @@ class ListedVm(VmRow):
         current_memory: the same for memory, in bytes. `memory` is the maximum.
         addresses: the IP addresses that the guest agent has last reported, without link-local ones.
         pending_changes: the `memory` (bytes) and `VCPUs` that the VM gets at its next start.
+        orphaned_disks: for a snapshot whose VM was deleted, the names of its disks; otherwise None.
     """
 
     current_vcpus: int
@@ -40,6 +43,14 @@ class ListedVm(VmRow):
     addresses: tuple[str, ...]
     pending_changes: dict[str, int] = field(default_factory=dict)
     tags: tuple[str, ...] = ()
+    orphaned_disks: tuple[str, ...] | None = None
+
+    @property
+    def orphan_note(self) -> str:
+        """A note such as "VM deleted (web disk)" for a snapshot without a VM; otherwise empty."""
+        if self.orphaned_disks is None:
+            return ""
+        return f"VM deleted ({', '.join(self.orphaned_disks) or 'no disks'})"
 
     @property
     def address_summary(self) -> str:
@@ -64,6 +75,22 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
         pending_changes={key: int(value) for key, value in pending.items()},
         tags=tuple(vm["tags"]),
     )
+
+
+def fetch_orphans(client: PoolClient, vms: Records) -> dict[str, tuple[str, ...]]:
+    """Return the snapshots among `vms` whose VM was deleted, each with the names of its disks.
+
+    These names usually show what the VM was. `vms` must have the field `snapshot_of`.
+    """
+    orphans: dict[str, tuple[str, ...]] = {
+        ref: () for ref, vm in vms.items() if vm["is_a_snapshot"] and vm["snapshot_of"] == NULL
+    }
+    if orphans:
+        tables = read_tables(client, {"vbd": ("VM", "VDI", "type"), "vdi": ("name_label",)})
+        for vbd in tables["vbd"].values():
+            if vbd["VM"] in orphans and vbd["type"] == "Disk" and vbd["VDI"] in tables["vdi"]:
+                orphans[vbd["VM"]] += (tables["vdi"][vbd["VDI"]]["name_label"],)
+    return orphans
 
 
 def guest_addresses(networks: Mapping[str, Any]) -> tuple[str, ...]:
