@@ -86,6 +86,7 @@ from pool_master.shell.transfers.cloud_init import cloud_init_routes
 from pool_master.shell.transfers.files import file_routes
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.incoming import IncomingVms
+from pool_master.shell.transfers.installation import Installations
 from pool_master.shell.transfers.pool_dump import dump_routes
 from pool_master.shell.transfers.updates import PACKAGES, update_routes
 from pool_master.shell.transfers.vms import send_tar, vm_routes
@@ -237,6 +238,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
         transfers = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
+        api.installations = Installations(transfers)
         app = build_application(config, transfers, host_queries, audit=audit, incoming=incoming)
         async with _serve_http(config, app, tls_files, limits) as http:
             url, address = api_addresses(config, http.port)

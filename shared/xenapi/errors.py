@@ -195,6 +195,10 @@ class TaskCancelled(XenApiError):
     """TASK_CANCELLED [task]."""
 
 
+class InstallationInterrupted(XenApiError):
+    """INSTALLATION_INTERRUPTED []: the leader changed during VM.install. A vmpool extension."""
+
+
 # --- users, sessions and events
 
 

@@ -14,7 +14,12 @@ from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import HostOperationRecord, Pool
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.core.state.task import Task
-from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, is_needed_for_cleanup
+from pool_master.core.vm.interrupted_transfers import (
+    INSTALLATION_METHOD,
+    METHODS_WITH_CLEANUP,
+    decide_transfer_abandoned,
+    is_needed_for_cleanup,
+)
 from shared.limits.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled
@@ -91,6 +96,9 @@ def cancel(pool: Pool, task: Task) -> list[ev.Event]:
         raise OperationNotAllowed("this task cannot be cancelled in its current phase")
     if task.ref in pool.operations:
         return [ev.CancelRequested(task=task.ref)]
+    if task.method == INSTALLATION_METHOD:  # The task ends after its cleanup.
+        abandoned = decide_transfer_abandoned(pool, task.ref, TaskCancelled(task.ref))
+        return [*abandoned, ev.CancelRequested(task=task.ref)]
     # The task has no operation in flight, so it belongs to a queued call or to a client.
     return [ev.TaskFailed(task=task.ref, error_info=tuple(TaskCancelled(task.ref).description))]
 
@@ -104,7 +112,7 @@ def set_progress(pool: Pool, self: Task, value: Annotated[float, PROGRESS_RANGE]
         )
     # This is also allowed during a transfer, whose client reports how much it has sent.
     if not (
-        self.is_client_managed or self.method == TRANSFER_METHOD or _is_backup_task(pool, self)
+        self.is_client_managed or self.method in METHODS_WITH_CLEANUP or _is_backup_task(pool, self)
     ):
         _assert_client_managed(pool, self)
     return [ev.TaskUpdated(task=self.ref, progress=value)]

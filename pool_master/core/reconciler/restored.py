@@ -30,7 +30,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.interrupted_transfers import ABANDONED_TERM, TRANSFER_METHOD
+from pool_master.core.vm.interrupted_transfers import ABANDONED_TERM, METHODS_WITH_CLEANUP
 from shared.limits.names import is_image_name
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory, ReportBody
 from shared.xenapi.enums import PowerState
@@ -52,7 +52,7 @@ def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Even
     for task in pool.tasks.values():
         if task.is_finished:
             continue
-        if task.method == TRANSFER_METHOD:
+        if task.method in METHODS_WITH_CLEANUP:
             events.append(ev.TaskUpdated(task=task.ref, parameters=(ABANDONED_TERM,)))
         error, operation = (TaskCancelled.code, task.ref), pool.operations.get(task.ref)
         undone = undo_adoption(pool, operation, error) if isinstance(operation, Operation) else []

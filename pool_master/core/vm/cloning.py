@@ -297,8 +297,8 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     fails, the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
-    disks, script = _parse_template_disks(vm), vm.config.other_config.get(POST_INSTALL_KEY, "")
-    srs = [_sr_for(pool, disk.get("sr", "")).ref for disk in disks]
+    disks, script = parse_template_disks(vm), vm.config.other_config.get(POST_INSTALL_KEY, "")
+    srs = [sr_for_template_disk(pool, disk.get("sr", "")).ref for disk in disks]
     vtpm = create_template_vtpm(pool, context, vm, srs)
     if not script and not disks:
         return [*vtpm, _clear_template_flag(vm), ev.TaskSucceeded(task=context.task)]
@@ -322,7 +322,7 @@ def accept_provision(
     devices: list[str] = []
     bootable: list[bool] = []
     for number, disk in enumerate(disks):
-        sr = _sr_for(pool, disk.get("sr", ""))
+        sr = sr_for_template_disk(pool, disk.get("sr", ""))
         guard_new_disk(pool, sr)
         config = VdiConfig(
             SR=sr.ref,
@@ -360,7 +360,7 @@ def accept_provision(
     )
 
 
-def _sr_for(pool: Pool, uuid: str) -> Sr:
+def sr_for_template_disk(pool: Pool, uuid: str) -> Sr:
     """Return the SR with that uuid, or the pool's default SR if `uuid` is empty.
 
     Raises:
@@ -376,7 +376,7 @@ def _sr_for(pool: Pool, uuid: str) -> Sr:
     return sr_of(pool, SrRef(ref))
 
 
-def _parse_template_disks(vm: Vm) -> list[dict[str, str]]:
+def parse_template_disks(vm: Vm) -> list[dict[str, str]]:
     """Return the attributes of each disk element in the XML of other_config:disks.
 
     The list is empty if the key is missing or empty.

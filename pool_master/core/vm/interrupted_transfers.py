@@ -1,34 +1,48 @@
-"""Ends interrupted VM imports and exports, and removes the objects of a partial import.
+"""Ends interrupted imports, exports and installations of VMs, and removes their objects (I55).
 
 A transfer runs in the leader's process, and cannot continue after a leader change. Its task
 therefore has the leader's term and the references of all objects that the import will create as its
 parameters. These are in the event log before the first object is. Unless the task succeeds, any
-leader removes all these objects, except a disk that a user has attached to another VM.
+leader removes all these objects, except a disk that a user has attached to another VM, and a VM that
+may have run, with its snapshots and disks. An installation is treated like an import.
 """
 
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.storage.deletion_protection import without_protection
-from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.disks import vbds_of_vdi, vbds_of_vm
+from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Task
 from pool_master.core.storage.transfers import unused_task
 from pool_master.core.storage.vdi import destroy as destroy_vdi
 from pool_master.core.vm.creation import destroy as destroy_vm
 from shared.xenapi.enums import TaskStatus
-from shared.xenapi.errors import OtherOperationInProgress, VdiIoError, XenApiError
+from shared.xenapi.errors import (
+    InstallationInterrupted,
+    OtherOperationInProgress,
+    ReportedError,
+    TaskCancelled,
+    VdiIoError,
+    XenApiError,
+)
 from shared.xenapi.refs import NULL_TASK, TaskRef, VdiRef, VmRef
 
 # The `method` of a transfer's task. It is not an API method, so a new leader does not call it
 # again.
 TRANSFER_METHOD: Final = "transfer"
+# The `method` of the task of VM.install.
+INSTALLATION_METHOD: Final = "installation"
+METHODS_WITH_CLEANUP: Final = (TRANSFER_METHOD, INSTALLATION_METHOD)
 # The term of an abandoned transfer, which matches no leader.
 ABANDONED_TERM: Final = 0
 # The maximum number of attempts to delete a disk. An attempt counts as long as its task exists.
@@ -62,15 +76,58 @@ def decide_transfer_started(
     ]
 
 
+def installation_task(pool: Pool, context: Context) -> ev.TaskCreated:
+    """Return the event that creates the task of VM.install, without the call's parameters."""
+    return ev.TaskCreated(
+        task=context.task,
+        uuid=context.task_uuid,
+        name_label=context.label,
+        method=INSTALLATION_METHOD,
+        parameters=(pool.term,),
+    )
+
+
+def active_task(pool: Pool, ref: TaskRef) -> Task:
+    """Return the task of a transfer or installation that this leader may continue.
+
+    Raises:
+        XenApiError: the task has ended, was abandoned, or was begun by an earlier leader.
+    """
+    task = pool.tasks.get(ref)
+    if task is None:
+        raise TaskCancelled(ref)
+    if _has_stopped(pool, task):
+        raise ReportedError(*_error_of(task))
+    return task
+
+
+def new_objects(events: Iterable[ev.Event]) -> Iterator[str]:
+    """Yield the references of the VMs and disks that the events create, or start to create."""
+    for event in events:
+        if isinstance(event, ev.VmCreated):
+            yield event.vm
+        elif isinstance(event, StorageOperationAccepted):
+            if isinstance(event.arguments, args.Clone):
+                yield event.arguments.new_vm
+            yield from (disk.vdi for disk in event.new_disks)
+
+
+def record_new_objects(pool: Pool, ref: TaskRef, new_refs: Iterable[str]) -> list[ev.Event]:
+    """Return the event that adds objects to those that are removed if an active task fails."""
+    recorded = active_task(pool, ref).parameters
+    parameters = tuple(dict.fromkeys((*recorded, *new_refs)))
+    return [] if parameters == recorded else [ev.TaskUpdated(task=ref, parameters=parameters)]
+
+
 def decide_transfer_abandoned(pool: Pool, ref: TaskRef, error: XenApiError) -> list[ev.Event]:
     """Return the event that abandons a transfer.
 
     The transfer's objects are then removed, after which its task fails with `error`.
 
-    There is no event if the task is unknown or has finished.
+    There is no event if the task is unknown or has already stopped.
     """
     task = pool.tasks.get(ref)
-    if task is None or task.is_finished:
+    if task is None or _has_stopped(pool, task):
         return []
     parameters = (ABANDONED_TERM, *_created_refs(task))
     return [ev.TaskUpdated(task=ref, error_info=tuple(error.description), parameters=parameters)]
@@ -78,19 +135,18 @@ def decide_transfer_abandoned(pool: Pool, ref: TaskRef, error: XenApiError) -> l
 
 def is_needed_for_cleanup(pool: Pool, task: Task) -> bool:
     """Return whether a transfer's task must be kept because its objects may need removal."""
-    if task.method != TRANSFER_METHOD or task.status is TaskStatus.SUCCESS:
+    if task.method not in METHODS_WITH_CLEANUP or task.status is TaskStatus.SUCCESS:
         return False
     return not task.is_finished or any(_needs_removal(pool, ref) for ref in _created_refs(task))
 
 
-_TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method == TRANSFER_METHOD)
+_TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method in METHODS_WITH_CLEANUP)
 
 
 def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next cleanup step of one failed or interrupted transfer."""
     for task in _TRANSFERS.find(pool):
-        has_stopped = task.is_finished or task.parameters[0] != pool.term
-        if not has_stopped or not is_needed_for_cleanup(pool, task):
+        if not _has_stopped(pool, task) or not is_needed_for_cleanup(pool, task):
             continue
         step = f"cleanup after {task.name_label}"
         if events := contain_errors(pool, step, partial(_next_cleanup_step, pool, task, context)):
@@ -100,6 +156,28 @@ def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
 
 def _created_refs(task: Task) -> tuple[str, ...]:
     return task.parameters[1:]
+
+
+def _has_stopped(pool: Pool, task: Task) -> bool:
+    return task.is_finished or task.parameters[0] != pool.term
+
+
+def _error_of(task: Task) -> tuple[str, ...]:
+    """Return the error of a task that has stopped. Without a recorded one, the leader changed."""
+    if task.error_info:
+        return task.error_info
+    if task.method == INSTALLATION_METHOD:
+        return tuple(InstallationInterrupted().description)
+    return tuple(VdiIoError("the leader changed during the transfer").description)
+
+
+def _objects_in_use(pool: Pool, refs: Iterable[str]) -> Iterator[str]:
+    """Yield the VMs among `refs` whose start was ever accepted, with their snapshots and disks."""
+    for ref in refs:
+        if (vm := pool.vms.get(VmRef(ref))) and vm.placed_us:
+            for owner in (ref, *pool.linked_refs("VM.snapshots", ref)):
+                yield owner
+                yield from (vbd.config.VDI for vbd in vbds_of_vm(pool, VmRef(owner)))
 
 
 def _needs_removal(pool: Pool, ref: str) -> bool:
@@ -113,12 +191,14 @@ def _next_cleanup_step(pool: Pool, task: Task, context: Context) -> list[ev.Even
     The result is empty while an object is busy or still being created, and if the task has already
     finished and nothing can be removed. An object whose removal is refused is skipped.
     """
-    being_created = {
-        disk.vdi
-        for operation in pool.in_flight(StorageOperationRecord).values()
-        for disk in operation.new_disks
-    }
-    must_wait = False
+    if in_use := set(_objects_in_use(pool, _created_refs(task))):
+        # Forget them, so that the disks also survive a later VM.destroy.
+        parameters = tuple(x for x in task.parameters if x not in in_use)
+        return [ev.TaskUpdated(task=task.ref, parameters=parameters)]
+    writing = _tasks_that_write(pool, set(_created_refs(task)))
+    if cancellable := [x for x in writing if x in pool.tasks and pool.tasks[x].is_cancellable]:
+        return [ev.CancelRequested(task=ref) for ref in cancellable]
+    must_wait = bool(writing)
     for ref in _created_refs(task):
         try:
             if events := _remove_object(pool, ref, context):
@@ -127,11 +207,23 @@ def _next_cleanup_step(pool: Pool, task: Task, context: Context) -> list[ev.Even
             must_wait = True
         except XenApiError:
             continue  # For example, no host has access to the SR. Retry later.
-        must_wait |= ref in being_created
     if must_wait or task.is_finished:
         return []
-    error_info = task.error_info or VdiIoError("the leader changed during the transfer").description
-    return [ev.TaskFailed(task=task.ref, error_info=tuple(error_info))]
+    return [ev.TaskFailed(task=task.ref, error_info=_error_of(task))]
+
+
+def _tasks_that_write(pool: Pool, refs: set[str]) -> list[TaskRef]:
+    """Return the tasks of the operations that create one of the disks, or import into it."""
+    return [
+        operation.task
+        for operation in pool.in_flight(StorageOperationRecord).values()
+        if any(disk.vdi in refs for disk in operation.new_disks)
+        or (operation.kind is StorageTask.IMPORT and _is_unattached(pool, operation.vdi, refs))
+    ]
+
+
+def _is_unattached(pool: Pool, vdi: VdiRef, refs: set[str]) -> bool:
+    return vdi in refs and _needs_removal(pool, vdi)
 
 
 def _remove_object(pool: Pool, ref: str, context: Context) -> list[ev.Event]:

@@ -5,8 +5,9 @@ The task of such a call is in the event log, so a new leader resumes the call.
 
 import asyncio
 import contextlib
+from collections.abc import Coroutine
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from pool_master.core.api.classes import method_table
 from pool_master.core.rules.internal_errors import describe_exception
@@ -55,9 +56,13 @@ class AsyncCalls:
     def resume(self, task: Task, services: LeaderServices) -> None:
         """Run the task's call in the background, unless it has finished or has an operation."""
         if _is_waiting(task, services):
-            running = asyncio.create_task(self._run(task, services))
-            self._running.add(running)
-            running.add_done_callback(self._running.discard)
+            self.run_in_background(self._run(task, services))
+
+    def run_in_background(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run `work` until it returns, or until `cancel_all` is called."""
+        running = asyncio.create_task(work)
+        self._running.add(running)
+        running.add_done_callback(self._running.discard)
 
     def cancel_all(self) -> None:
         """Cancel all background calls. Their tasks stay pending for the next leader to resume."""

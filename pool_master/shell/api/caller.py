@@ -18,6 +18,7 @@ from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.installation.request import InstallVm
 from pool_master.shell.api.large_reads import Read
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.election.transfer import LeadershipTransfer
@@ -231,6 +232,18 @@ class ShellCallHandler(Protocol):
 
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> Any:
         """Execute `session.login_with_password`, and return the new session's reference."""
+        ...
+
+
+class InstallHandler(Protocol):
+    """The interface for VM.install, which is implemented in shell/transfers."""
+
+    def check(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
+        """Raise the error with which the installation would be refused now, except a conflict."""
+        ...
+
+    async def run(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
+        """Install the VM under the call's task, which exists. On any error, abandon the task."""
         ...
 
 

@@ -24,6 +24,10 @@ from pool_master.core.schema.datamodel import ApiMethod, Audit, ClassModel, Deci
 from pool_master.core.schema.marshal import to_wire
 from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.task import Task
+from pool_master.core.vm.installation.plan import installed_vm
+from pool_master.core.vm.installation.request import INSTALL
+from pool_master.core.vm.interrupted_transfers import installation_task
 from pool_master.shell.api.access_audit import AccessAudit
 from pool_master.shell.api.async_calls import (
     RETRY_DELAY_MAX_S,
@@ -33,6 +37,7 @@ from pool_master.shell.api.async_calls import (
 )
 from pool_master.shell.api.caller import (
     Caller,
+    InstallHandler,
     LeaderServices,
     ShellCallHandler,
     restricted_view_of,
@@ -62,6 +67,7 @@ from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.sessions.storage_passwords import DEVICE_CONFIG_POSITIONS
 from shared.limits.quotas import CALLS, EVENT_WAITS, SlotPool
+from shared.process.background import shield
 from shared.process.backoff import Backoff
 from shared.protocol.version import PROTOCOL_VERSION, PROTOCOL_VERSION_METHOD
 from shared.xenapi.errors import (
@@ -84,6 +90,7 @@ HOSTS_INFORMED_TIMEOUT_S: Final = 5.0
 ASYNC_PREFIX: Final = "Async."
 # The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
 NON_IDEMPOTENT_SHELL_METHODS: Final = (
+    INSTALL,
     "host.restart_agent",
     "host.restart_hypervisor",
     "pool.create_join_token",
@@ -119,6 +126,7 @@ class Api:
         # Descriptions of the transfers whose data passes through this master. Another leader could
         # not complete them.
         self.transfers: dict[int, str] = {}
+        self.installations: InstallHandler | None = None
         self.call_slots = SlotPool(CALLS)
         self.reads = LargeReads()
         self._wait_slots = SlotPool(EVENT_WAITS)
@@ -320,6 +328,8 @@ class Api:
                 )
             return await self._shell_calls.execute_on_past_state(caller, services.writer.pool)
         match caller.api_method.kind:
+            case MethodKind.SHELL if caller.method == INSTALL:
+                return await self._install(caller, services, is_async=is_async)
             case MethodKind.SHELL if not is_async:
                 return await self._execute_shell_call(caller, services, poll_deadline)
             case MethodKind.QUERY:
@@ -390,7 +400,7 @@ class Api:
             command_id = id_with_call_digests(
                 command_id, session, caller.method, caller.values, waits=not is_async
             )
-        if is_async and call.key:
+        if call.key and (is_async or caller.method == INSTALL):
             command_id = id_with_idempotency_key(command_id, session, call.key)
         return command_id
 
@@ -503,6 +513,45 @@ class Api:
         if task is not None:
             self._async_calls.resume(task, services)
         return context.task
+
+    async def _install(self, caller: Caller, services: LeaderServices, *, is_async: bool) -> str:
+        """Start VM.install, and return its task, or wait for the task and return the new VM."""
+        # A task whose installation was never started would stay pending.
+        ref, identity, since = await shield(self._start_installation(caller, services))
+        if is_async:
+            return ref
+        await self._wait_for_task(ref, caller, services, since=since)
+        return installed_vm(identity)
+
+    async def _start_installation(
+        self, caller: Caller, services: LeaderServices
+    ) -> tuple[TaskRef, str, int]:
+        """Start VM.install, unless an earlier call had the same idempotency key.
+
+        A refusal is raised even for the `Async.` form, and creates no task.
+
+        Returns:
+            The task, the ID of the call that created it, and a sequence number at which it exists.
+        """
+        assert self.installations is not None
+        request = parse_request(caller.method, caller.api_method, caller.values)
+        context, found = caller.context(services.now), list[Task]()
+
+        def decide(pool: Pool) -> list[ev.Event]:
+            earlier = find_task_by_idempotency_key(pool, caller.command_id)
+            found[:] = [pool.tasks[earlier]] if earlier else []
+            return [] if earlier else [installation_task(pool, context)]
+
+        await services.heartbeats.wait_for_first_heartbeats()
+        if decide(services.writer.pool):
+            self.installations.check(caller, request, services)
+        recorded = await self._submit(caller, caller.proposal(decide), services)
+        services = self.leader.services or services  # This master may be in a new term by now.
+        if not recorded:
+            return found[0].ref, found[0].command_id, services.writer.pool.sequence
+        if services is self.leader.services:
+            self._async_calls.run_in_background(self.installations.run(caller, request, services))
+        return context.task, caller.command_id, recorded[-1].sequence
 
     async def _wait_until_hosts_informed(self) -> None:
         """Wait until all responsive hosts know which guests to stop when they self-fence.

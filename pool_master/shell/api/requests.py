@@ -1,6 +1,6 @@
 """Converts the parameters of a call to the typed request of its API method."""
 
-from typing import Any, get_args
+from typing import Any, get_args, get_origin
 
 from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.datamodel import MANDATORY, ApiMethod, Kind, Parameter
@@ -45,6 +45,8 @@ def _convert_parameter(api_method: ApiMethod, parameter: Parameter, value: Any) 
     assert api_method.request is not None
     typed = from_wire(value, parameter.type, parameter.name)
     item, annotation = parameter.type, constructor_type(api_method.request, parameter.name)
+    if get_origin(annotation) is dict and item.kind is Kind.RECORD:
+        return typed  # The method checks the members of this partial record itself.
     if item.kind is Kind.RECORD:
         return constructor_value(CLASS_BY_NAME[item.name], annotation, typed)
     if item.item is not None and item.item.kind is Kind.RECORD:

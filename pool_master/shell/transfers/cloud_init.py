@@ -5,9 +5,7 @@ data source reads them at the first boot. The parameter `vm` identifies the VM, 
 contains the settings as JSON.
 """
 
-import asyncio
 import io
-from collections.abc import AsyncIterator
 from typing import Final
 
 import msgspec
@@ -30,7 +28,7 @@ from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import ClientTask, TransferAccess, TransferCaller
 from pool_master.shell.transfers.http import UploadEndpoint, ref_from_query
-from pool_master.shell.transfers.new_disk import import_new_disk
+from pool_master.shell.transfers.new_disk import as_stream, import_new_disk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from pool_master.shell.transfers.vms import sr_from_query
@@ -95,14 +93,8 @@ async def _attach_seed_disk(
     """
     name, call, context = vm.config.name_label, caller.call, caller.new_context()
     await task.begin(created_vdi(context))
-    host = host_name(name, vm.uuid)
-    # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
-    is_new = has_current_hardware(vm.config.platform)
-    # The largest list of keys takes a quarter of a second to format.
-    files = await asyncio.to_thread(seed_files, settings, vm.uuid, host, identifies_by_mac=is_new)
-    image = await asyncio.to_thread(build_seed_image, files)
-    file = StreamedFile("cidata.iso", len(image), _as_stream(image))
-    label = f"{name} cloud-init"
+    image = await seed_image_for(caller, vm, settings)
+    file, label = StreamedFile("cidata.iso", len(image), as_stream(image)), seed_name(vm)
     vdi = await import_new_disk(caller, file, name=label, sr=sr, context=context, task=task)
     await call("VM.remove_from_platform", vm.ref, CLOUD_INIT)
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
@@ -112,8 +104,20 @@ async def _attach_seed_disk(
     return vdi
 
 
-async def _as_stream(data: bytes) -> AsyncIterator[bytes]:
-    yield data
+def seed_name(vm: Vm) -> str:
+    """Return the name of the VM's seed disk."""
+    return f"{vm.config.name_label} cloud-init"
+
+
+async def seed_image_for(caller: TransferCaller, vm: Vm, settings: CloudInit) -> bytes:
+    """Return the content of the VM's seed disk."""
+    host = host_name(vm.config.name_label, vm.uuid)
+    # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
+    is_new = has_current_hardware(vm.config.platform)
+    # The largest list of keys takes a quarter of a second to format.
+    return await caller.access.sources.compute(
+        lambda: build_seed_image(seed_files(settings, vm.uuid, host, identifies_by_mac=is_new))
+    )
 
 
 def build_seed_image(files: dict[str, bytes]) -> bytes:

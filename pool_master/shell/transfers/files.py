@@ -7,7 +7,7 @@ references are the result of the request's task.
 The parameter `name` is the file name. With `url` and an empty body, the leader downloads the file
 from that URL. The leader streams the data to a host and stores nothing. If the leader changes, the
 import fails and its objects are removed. With `iso=refuse`, an ISO image is refused before anything
-is created.
+is created. With `installation`, a disk belongs to that task of VM.install.
 """
 
 import tarfile
@@ -20,6 +20,7 @@ from urllib.parse import unquote, urlsplit
 from starlette.requests import Request
 
 from pool_master.core.storage.vdi import created_vdi
+from pool_master.core.vm.interrupted_transfers import active_task
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.http.outbound import external_address_filter, machines_of, open_download
 from pool_master.shell.http.responses import LengthMissing
@@ -27,6 +28,7 @@ from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
 from pool_master.shell.transfers.http import UploadEndpoint
+from pool_master.shell.transfers.installation import imported_disk_context
 from pool_master.shell.transfers.new_disk import import_new_disk
 from pool_master.shell.transfers.ova import OvaImport
 from pool_master.shell.transfers.redirects import prepare_upload
@@ -37,8 +39,9 @@ from shared.storage.disk_images import ImageError
 from shared.storage.image_files import assert_not_iso
 from shared.xenapi.compression import decompress_head, detect_compression
 from shared.xenapi.errors import ImportFailed
+from shared.xenapi.installation import INSTALLATION_PARAMETER
 from shared.xenapi.paths import FILE_PATH
-from shared.xenapi.refs import SrRef
+from shared.xenapi.refs import SrRef, TaskRef
 from shared.xenapi.xva import INDEX
 
 _HEAD_BYTES: Final = 64 * 1024
@@ -108,9 +111,14 @@ async def _import_file(
         if first_member and not detect_compression(head):
             task.result = value_text(await OvaImport(caller, task, file, sr).run())
             return
-        context = caller.new_context()
+        installation = TaskRef(request.query_params.get(INSTALLATION_PARAMETER, ""))
+        context = (
+            imported_disk_context(caller, installation) if installation else caller.new_context()
+        )
         await task.begin(created_vdi(context))
         vdi = await import_new_disk(caller, file, name=file.name, sr=sr, context=context, task=task)
+        if installation:  # If it has failed meanwhile, this task must remove the disk.
+            active_task(caller.pool, installation)
         task.result = value_text(vdi)
 
 

@@ -1,5 +1,6 @@
 """Creates a disk from a streamed image, whose header determines format and size."""
 
+from collections.abc import AsyncIterator
 from typing import Final
 
 from pool_master.core.log.context import Context
@@ -55,6 +56,18 @@ async def import_new_disk(
         async with relay_upload(content, file.length, disk.url, host_tls):
             await caller.finish(disk, task.report_progress)
     return vdi
+
+
+async def write_raw_image(caller: TransferCaller, vdi: VdiRef, image: bytes) -> None:
+    """Fill an existing disk with a small raw image, over the message bus."""
+    async with caller.transfer(decide_import, DiskTransfer(vdi=vdi, length=len(image))) as disk:
+        await disk.open(len(image))
+        await write_stream(disk, as_stream(image))
+
+
+async def as_stream(data: bytes) -> AsyncIterator[bytes]:
+    """Yield `data` as one piece."""
+    yield data
 
 
 async def peek_image_header(file: StreamedFile) -> ImageHeader:

@@ -2,6 +2,7 @@
 
 Each disk is forwarded to its host as it arrives, and nothing is stored on the master. If the
 archive has a manifest and a checksum does not match, the import fails and its objects are removed.
+The VMs are created as by VM.install, all in one commit.
 """
 
 import asyncio
@@ -9,32 +10,31 @@ import hashlib
 import io
 import tarfile
 from collections.abc import AsyncIterator
-from contextlib import suppress
-from dataclasses import dataclass, field
-from itertools import count
+from dataclasses import dataclass, field, replace
+from itertools import chain, repeat
 from posixpath import normpath, splitext
 from typing import Any, Final, cast
 from urllib.parse import unquote
 
-from pool_master.core.log.context import Context
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.default_records import (
     IMPORTED_RECORD,
-    OWNED_BOOT_VBD,
     PLAIN_VM,
-    disk_record,
     with_crash_restart,
 )
-from pool_master.core.storage.vdi import created_vdi
-from pool_master.core.vm.creation import created_vm
+from pool_master.core.vm.installation.plan import NewDisk, Plan, call_id, plan_installation
+from pool_master.core.vm.installation.request import InstallVm
+from pool_master.core.vm.installation.steps import disk_steps, vm_steps
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
+from pool_master.shell.transfers.installation import Installer
 from pool_master.shell.transfers.new_disk import import_new_disk
-from pool_master.shell.transfers.ovf import OvfDisk, OvfError, OvfVm
+from pool_master.shell.transfers.ovf import OvfError, OvfVm
 from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
 from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
 from pool_master.shell.transfers.streamed_file import StreamedFile
-from shared.xenapi.errors import FeatureRestricted, ImportFailed
-from shared.xenapi.refs import SrRef
+from shared.xenapi.errors import ImportFailed
+from shared.xenapi.installation import COUNTERPART_PREFIX, IF_SUPPORTED, IMPORT_FILE
+from shared.xenapi.refs import NULL_VM, SrRef
 
 OVF_SUFFIX: Final = ".ovf"
 MANIFEST_SUFFIX: Final = ".mf"
@@ -48,12 +48,12 @@ _DEFAULT_ALGORITHMS: Final = ("sha1", "sha256", "sha512")
 
 
 @dataclass(frozen=True, slots=True)
-class _NewDisk:
-    """A disk to create. `context` determines its reference."""
+class _ImportedDisk:
+    """A disk of an installation whose content is the archive's member `file`."""
 
-    name: str
-    disk: OvfDisk
-    context: Context
+    plan: Plan
+    disk: NewDisk
+    file: str
 
 
 @dataclass(slots=True)
@@ -87,20 +87,52 @@ class OvaImport:
             )
         vms = await parse_ovf_async(first.name, await _read_small_file(first))
         self._hole_bytes_max = self.caller.pool.srs[SrRef(self.sr)].physical_size
-        vm_contexts = [self.caller.new_context() for _ in vms]
-        disks = [
-            _NewDisk(f"{self._vm_name(vm)} disk {number}", disk, self.caller.new_context())
+        caller = self.caller
+        plans = [
+            plan_installation(caller.pool, self._request(vm), caller.access.sources.new_id())
             for vm in vms
-            for number, disk in enumerate(vm.disks, 1)
         ]
-        disk_contexts = [disk.context for disk in disks]
-        await self.task.begin(*map(created_vm, vm_contexts), *map(created_vdi, disk_contexts))
-        vdis = iter(await self._import_disks(disks))
+        disks = [
+            _ImportedDisk(plan, planned, normpath(unquote(disk.file)))
+            for vm, plan in zip(vms, plans, strict=True)
+            for disk, planned in zip(vm.disks, plan.disks, strict=True)
+            if disk.file
+        ]
+        installer, refs = Installer(caller, caller.method), [str(plan.vm) for plan in plans]
+        installer.try_out(plans)
+        await self.task.begin(*refs, *(x.plan.vdi(x.disk) for x in disks))
+        installer.task = self.task.ref
+        await self._import_disks(disks)
         self._verify_checksums()
-        return [
-            await self._create_vm(vm, [next(vdis) for _ in vm.disks], context)
-            for vm, context in zip(vms, vm_contexts, strict=True)
-        ]
+        for plan in plans:
+            await installer.commit_each(plan, [*disk_steps(plan), *vm_steps(plan)])
+        await installer.finish(plans, refs)
+        return refs
+
+    def _request(self, vm: OvfVm) -> InstallVm:
+        """Return the parameters with which VM.install would create the VM."""
+        name, devices = self._vm_name(vm), chain(vm.disk_devices, repeat(""))
+        disks = (
+            {
+                "name_label": f"{name} disk {number}",
+                "virtual_size": str(disk.capacity),
+                "source": IMPORT_FILE if disk.file else "",
+                "userdevice": device,
+            }
+            for (number, disk), device in zip(enumerate(vm.disks, 1), devices, strict=False)
+        )
+        vifs = (
+            {"device": device, "disconnected": str(is_disconnected).lower()}
+            | {COUNTERPART_PREFIX + key: value for key, value in network.items()}
+            for device, network, is_disconnected in vm.vif_arguments
+        )
+        return InstallVm(
+            template=NULL_VM,
+            record=self._vm_record(vm),
+            disks=tuple(disks),
+            VIFs=tuple(vifs),
+            options={"SR": self.sr, "TPM": IF_SUPPORTED if vm.has_vtpm else "false"},
+        )
 
     def _vm_name(self, vm: OvfVm) -> str:
         """Return the VM's name in the OVF file, or else the archive's name without its suffix."""
@@ -163,25 +195,22 @@ class OvaImport:
                 await asyncio.to_thread(digest.update, piece)
             yield piece
 
-    async def _import_disks(self, disks: list[_NewDisk]) -> list[str]:
-        """Read the remaining members, create all disks, and return their references in order.
+    async def _import_disks(self, disks: list[_ImportedDisk]) -> None:
+        """Read the remaining members, and create the disks from their files.
 
-        A disk without a file is created empty. A manifest is stored for `_verify_checksums`, and
-        other members are skipped.
+        A manifest is stored for `_verify_checksums`, and other members are skipped.
 
         Raises:
             ImportFailed: a disk's file is missing or shared with another disk, or the manifest is
                 invalid.
         """
-        refs = dict[int, str]()
-        files = [(n, normpath(unquote(x.disk.file))) for n, x in enumerate(disks) if x.disk.file]
-        pending = {name: number for number, name in files}
-        if len(pending) < len(files):
+        pending = {each.file: each for each in disks}
+        if len(pending) < len(disks):
             raise ImportFailed(
                 "several disks in the OVA use the same file: import it with `vmpool vm import`"
             )
         while (file := await self._next_member()) is not None:
-            number = pending.pop(file.name, None)
+            new = pending.pop(file.name, None)
             if file.name.lower().endswith(MANIFEST_SUFFIX):
                 try:
                     self._expected = await asyncio.to_thread(
@@ -189,29 +218,22 @@ class OvaImport:
                     )
                 except OvfError as error:
                     raise ImportFailed(str(error)) from error
-            elif number is None:
+            elif new is None:
                 async for _ in file.read_chunks(file.length):
                     pass
             else:
-                refs[number] = await import_new_disk(
+                command_id = call_id(new.plan.identity, new.disk.field, "VDI.create")
+                await import_new_disk(
                     self.caller,
                     file,
-                    name=disks[number].name,
+                    name=new.disk.name,
                     sr=self.sr,
-                    context=disks[number].context,
-                    task=self.task.part(len(refs), len(disks)),
-                    size=disks[number].disk.capacity,
+                    context=replace(self.caller.new_context(), command_id=command_id),
+                    task=self.task.part(len(disks) - len(pending) - 1, len(disks)),
+                    size=new.disk.size,
                 )
         if pending:
             raise ImportFailed(f"{next(iter(pending))} is missing from {self.file.name}")
-        for number, new in enumerate(disks):
-            if number not in refs:
-                refs[number] = await self._create_empty_disk(new)
-        return [refs[number] for number in range(len(disks))]
-
-    async def _create_empty_disk(self, new: _NewDisk) -> str:
-        record = disk_record(new.name, self.sr, new.disk.capacity)
-        return str(await self.caller.call("VDI.create", record, command_id=new.context.command_id))
 
     def _verify_checksums(self) -> None:
         """Raise ImportFailed unless all received files in the manifest match their checksums."""
@@ -227,24 +249,6 @@ class OvaImport:
                 raise ImportFailed(
                     f"{name} is corrupt or was modified: its checksum does not match the manifest"
                 )
-
-    async def _create_vm(self, vm: OvfVm, disks: list[str], context: Context) -> str:
-        """Create a VM with its VBDs, VIFs and TPM, and return its reference.
-
-        `disks` are the VDI references to attach, and `context` determines the VM's reference. The
-        TPM is omitted if the pool does not support TPMs.
-        """
-        call = self.caller.call
-        ref = str(await call("VM.create", self._vm_record(vm), command_id=context.command_id))
-        for number, vdi in zip(vm.disk_devices or count(), disks, strict=False):
-            device = {"VM": ref, "VDI": vdi, "userdevice": str(number)}
-            await call("VBD.create", OWNED_BOOT_VBD | device)
-        for arguments in vm.vif_arguments:
-            await call("VM.import_VIF", ref, *arguments)
-        if vm.has_vtpm:
-            with suppress(FeatureRestricted):
-                await call("VTPM.create", ref, False)
-        return ref
 
     def _vm_record(self, vm: OvfVm) -> dict[str, Any]:
         """Return the record for VM.create. Its description lists omitted and adjusted items."""

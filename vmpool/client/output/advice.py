@@ -228,6 +228,7 @@ ADVICE: Final[dict[str, str]] = {
         "first."
     ),
     "VDI_READONLY": "{1} is read-only.",
+    "INSTALLATION_INTERRUPTED": "the leader changed, so the VM was not created: try again.",
     "TASK_CANCELLED": "the task was cancelled.",
     "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}: Xen hosts support pygrub.",
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",

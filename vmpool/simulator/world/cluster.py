@@ -49,6 +49,7 @@ from pool_master.shell.process.sources import Sources
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
+from pool_master.shell.transfers.installation import Installations
 from pool_master.shell.transfers.vms import send_tar
 from shared.hardware.host_conditions import HostCondition
 from shared.messaging.bus import Bus
@@ -427,6 +428,7 @@ class Cluster:
         sources = Sources(
             now=lambda: self.beginning + timedelta(seconds=self.loop.time()) + node.skew,
             new_id=lambda: str(uuid.UUID(int=rng.getrandbits(128), version=4)),
+            compute=lambda function: asyncio.sleep(0, function()),
         )
         replica = cast("LogReplica", MemoryLogReplica(node.disk))
         sessions, metrics, audit = Sessions({}, sources=sources), Metrics(), AuditLog(replica)
@@ -461,7 +463,8 @@ class Cluster:
 
     def _run_master(self, node: MasterNode, process: Process, parts: MasterParts) -> None:
         api, bus, sources = parts.api, parts.bus, parts.sources
-        transfers = transfer_routes(TransferAccess(api, bus, self.topics, sources), send_tar)
+        access = TransferAccess(api, bus, self.topics, sources)
+        api.installations, transfers = Installations(access), transfer_routes(access, send_tar)
         node.routes = {route.path: route.app for route in transfers}
 
         async def run() -> None:

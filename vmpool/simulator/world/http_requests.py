@@ -29,6 +29,7 @@ class HttpRequest:
         pause_s: The delay before each chunk of the request and of the response.
         disconnect_at: The number of the chunk, counted from 1, at which the client disconnects. 0
             means never.
+        is_chunked: The body has no Content-Length, so the leader writes it over the message bus.
     """
 
     path: str
@@ -36,17 +37,20 @@ class HttpRequest:
     parts: tuple[bytes, ...] = ()
     pause_s: float = 0.0
     disconnect_at: int = 0
+    is_chunked: bool = False
 
     @property
     def scope(self) -> Message:
         """The ASGI scope of the request."""
         length = b"%d" % sum(map(len, self.parts))
+        end = (b"transfer-encoding", b"chunked") if self.is_chunked else (b"content-length", length)
         return {
             "type": "http",
+            "http_version": "1.1",
             "method": "PUT" if self.parts else "GET",
             "path": self.path,
             "query_string": self.query.encode(),
-            "headers": [(b"host", b"pool"), *([(b"content-length", length)] if self.parts else [])],
+            "headers": [(b"host", b"pool"), *([end] if self.parts else [])],
             "client": None,
         }
 

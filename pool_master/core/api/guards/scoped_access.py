@@ -48,7 +48,7 @@ _SCOPED_METHODS: Final = {
     "message": "get get_since",
     "task": "create destroy cancel set_progress set_result set_error_info set_status",
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
-        create_working_snapshot import_VIF uninstall get_uninstalled_objects
+        create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
@@ -80,7 +80,13 @@ SCOPED_PERMISSIONS: Final = frozenset(
     }
 )
 # These methods only read the default template or ISO that they name.
-_READ_ONLY_USES: Final = {"VM.clone": Vm, "VM.copy": Vm, "VBD.insert": Vdi, "VBD.create": Vdi}
+_READ_ONLY_USES: Final = {
+    "VM.clone": Vm,
+    "VM.copy": Vm,
+    "VM.install": Vm,
+    "VBD.insert": Vdi,
+    "VBD.create": Vdi,
+}
 _DISK_CREATING_METHODS: Final = ("VDI.create", "VDI.clone", "VDI.snapshot", "VDI.copy")
 
 
