@@ -412,7 +412,7 @@ def test_a_port_without_admission_control_is_found(source: str) -> None:
 # The client's functions that take the name of a method, or return a result without a type.
 UNTYPED_CALLS: Final = (
     *("call", "call_with_password", "next_events", "set_other_config_key"),
-    *("start_task", "run_task", "ensure_destroyed", "disk_vbds", "owned_disks"),
+    *("start_task", "run_task", "ensure_destroyed", "disk_vbds"),
 )
 # The modules of the backup engine that need `Any`, for something other than an API record.
 MODULES_WITH_ANY: Final = {

@@ -1,1 +1,1 @@
-import"./chunk-MC4B3SNB.js";
+import"./chunk-PGVL6SUT.js";

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
-from pool_master.core.schema.default_records import OWNER, disk_record
+from pool_master.core.schema.default_records import disk_record
 from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
@@ -40,35 +40,6 @@ def disk_vbds(client: PoolClient, vm: str) -> list[dict[str, Any]]:
     devices = [client.call("VBD.get_record", vbd) for vbd in client.call("VM.get_VBDs", vm)]
     disks = (device for device in devices if device["type"] == "Disk" and not device["empty"])
     return sorted(disks, key=lambda device: int(device["userdevice"]))
-
-
-def owned_disks(client: PoolClient, vm: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return the records of the disks that are deleted together with a VM, by reference.
-
-    Such a disk is writable or marked as owned by the VM, has no other VBD, and is not in an ISO
-    library.
-
-    Args:
-        vm: The VM's record.
-    """
-    # Imported here, because msgspec is slow to import.
-    from shared.storage.sr_types import type_or_default
-
-    found = {}
-    for ref in vm["VBDs"]:
-        with ignore_deleted():
-            vbd = client.call("VBD.get_record", ref)
-            is_owned = vbd["mode"] == "RW" or OWNER in vbd["other_config"]
-            if vbd["type"] != "Disk" or vbd["VDI"] == NULL or not is_owned:
-                continue
-            disk = client.call("VDI.get_record", vbd["VDI"])
-            # Any user can attach an ISO as a disk and mark it.
-            if (
-                disk["VBDs"] == [ref]
-                and not type_or_default(client.call("SR.get_type", disk["SR"])).has_isos
-            ):
-                found[vbd["VDI"]] = disk
-    return found
 
 
 def existing_vms(client: PoolClient, refs: Iterable[str]) -> dict[str, VmRecord]:

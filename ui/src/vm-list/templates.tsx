@@ -4,8 +4,7 @@ import { pastRecords } from "../api/live";
 import { isFullyLoaded, type Vm } from "../api/records";
 import { reportFailure, runAndReport } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
-import { showDialog } from "../dialog";
-import { deleteVm } from "../vm/changes";
+import { confirmAndDelete } from "../vm/deletion";
 import { formatBytes, memoryOf, templates } from "../model/view";
 import { EmptyState } from "../card";
 import { IconButton } from "../icon";
@@ -36,19 +35,12 @@ export function Templates() {
 }
 
 function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
-  async function remove() {
-    const detail =
-      "The template's disks are deleted too. VMs created from it are kept. This cannot be undone.";
-    if (
-      await showDialog({
-        title: `Delete template ${name}`,
-        detail,
-        confirmLabel: "Delete",
-        isDestructive: true,
-      })
-    )
-      await deleteVm(ref, true);
-  }
+  const remove = () =>
+    confirmAndDelete(
+      ref,
+      `Delete template ${name}`,
+      "The template's disks are deleted too. VMs created from it are kept.",
+    );
 
   return (
     <RequirePermission method="VM.set_is_a_template">

@@ -18,7 +18,7 @@ import {
   START_ACTIONS,
   type Action,
 } from "./actions";
-import { deleteVm } from "./changes";
+import { DeletedObjects, uninstalledObjects, uninstallVm, type DisksByVm } from "./deletion";
 import { IconButton } from "../icon";
 import { Menu } from "../menu";
 
@@ -126,16 +126,30 @@ async function tag(vms: Vm[]): Promise<void> {
 const protect = (vms: Vm[]): Promise<void> =>
   runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
 
-async function remove(vms: Vm[]): Promise<void> {
-  const choice = { label: "Also delete their disks", value: true };
+async function remove(selected: Vm[]): Promise<void> {
+  const objects = new Map<Ref, DisksByVm>();
+  await runBulk("List disks and snapshots", selected, async ({ ref }) =>
+    objects.set(ref, await uninstalledObjects(ref)),
+  );
+  const vms = selected.filter((vm) => objects.has(vm.ref));
+  if (vms.length === selected.length) outcome.value = null;
+  if (vms.length === 0) return;
   const input = await showDialog({
     title: `Delete ${pluralize(vms.length, "VM")}`,
-    detail: `This cannot be undone. VMs to delete: ${formatNames(vms)}.`,
+    detail: (
+      <>
+        <p>This cannot be undone. VMs to delete: {formatNames(vms)}.</p>
+        <DeletedObjects objects={objects} />
+      </>
+    ),
     confirmLabel: "Delete",
-    choice,
+    choice: { label: "Also delete their disks and snapshots", value: true },
     isDestructive: true,
   });
-  if (input) await runBulk("Delete", vms, (vm) => deleteVm(vm.ref, input.choice));
+  if (input)
+    await runBulk("Delete", vms, ({ ref }) =>
+      input.choice ? uninstallVm(ref, objects.get(ref)!) : runTask("VM.destroy", ref),
+    );
 }
 
 /** The actions for the selected VMs among `listed`. A selected VM that a filter hides is not affected. */

@@ -1,12 +1,13 @@
-// Creates, modifies and deletes VMs. These operations take several API calls; if a call fails, newly created objects
+// Creates and modifies VMs. These operations take several API calls; if a call fails, newly created objects
 // are removed.
 
 import { records } from "../api/live";
-import type { Ref, Vbd, Vm } from "../api/records";
+import type { Ref, Vm } from "../api/records";
 import { setOtherConfig, runTask, completeOrUndo, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../model/view";
+import { uninstalledObjects, uninstallVm } from "./deletion";
 
 const GIB = 2 ** 30;
 const DISKS = "disks";
@@ -55,7 +56,7 @@ export async function createVm(desired: NewVm): Promise<Ref> {
   const template = records.vm.peek().get(desired.template);
   const vm = await runTask("VM.clone", desired.template, desired.name);
   await completeOrUndo(
-    () => deleteVm(vm, true),
+    async () => uninstallVm(vm, await uninstalledObjects(vm)),
     async () => {
       await call("VM.set_name_description", vm, desired.description);
       // Set the memory only if it differs, because a role that may create VMs may not be allowed to set it.
@@ -174,28 +175,6 @@ async function setAutostart(vm: Vm, isEnabled: boolean): Promise<void> {
   await setOtherConfig("VM", vm.ref, AUTO_POWERON, isEnabled ? "true" : "");
   if (isEnabled && pool.value && pool.value.other_config[AUTO_POWERON] !== "true")
     await setOtherConfig("pool", pool.value.ref, AUTO_POWERON, "true");
-}
-
-/** Delete a VM or snapshot. With `withDisks`, also delete the disks that it owns and no other VM uses. */
-export async function deleteVm(vm: Ref, withDisks: boolean): Promise<void> {
-  const devices = await call<Ref[]>("VM.get_VBDs", vm);
-  const vbds = await Promise.all(
-    devices.map((device) => call<Vbd & { other_config: object }>("VBD.get_record", device)),
-  );
-  const own = await call<Ref[]>("VM.get_own_disks", vm);
-  const isSnapshot = await call<boolean>("VM.get_is_a_snapshot", vm);
-  // A disk that is attached read-only does not belong to the VM, unless it is marked.
-  const disks = own.filter((disk) =>
-    vbds.some(
-      (vbd) => vbd.VDI === disk && (isSnapshot || vbd.mode === "RW" || "owner" in vbd.other_config),
-    ),
-  );
-  await runTask("VM.destroy", vm);
-  if (!withDisks) return;
-  for (const disk of disks) {
-    const attachments = await call<Ref[]>("VDI.get_VBDs", disk);
-    if (attachments.length === 0) await runTask("VDI.destroy", disk);
-  }
 }
 
 // --- Devices. They are hot-plugged into a running VM.

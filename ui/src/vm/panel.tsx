@@ -2,7 +2,7 @@
 
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect } from "preact/hooks";
-import { hasDetails, records } from "../api/live";
+import { hasDetails } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { reportError, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
@@ -10,13 +10,12 @@ import { showDialog } from "../dialog";
 import { EditForm, Select, type FormValues, type Option } from "../form";
 import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
-import { Panel, PropertyList, type Tab } from "../panel";
+import { Panel, type Tab } from "../panel";
 import {
   activityOf,
   navigate,
   hostProblemOf,
   formatBytes,
-  formatNames,
   hosts,
   nameOf,
   type HostView,
@@ -38,8 +37,8 @@ import {
   whyUnavailable,
   whyNotEditable,
 } from "./actions";
-import { deleteVm } from "./changes";
 import { Console, ConsoleLogTab } from "./console";
+import { DeletedObjects, uninstalledObjects, uninstallVm } from "./deletion";
 import { Devices } from "./devices";
 import { openForm, VmFormDialog } from "./forms";
 import { OperationButton } from "./operation-button";
@@ -194,18 +193,14 @@ async function convertToTemplate(vm: Vm): Promise<void> {
   await runAndReport(`Convert ${vm.name_label} to template`, "VM.set_is_a_template", vm.ref, true);
 }
 
-async function remove(vm: Vm): Promise<void> {
-  const choice = { label: "Also delete its disks", value: true };
-  const disks = vm.VBDs.map((ref) => records.vbd.value.get(ref)).flatMap(
-    (vbd) => (vbd?.type === "Disk" && records.vdi.value.get(vbd.VDI)) || [],
-  );
+const remove = (vm: Vm): Promise<void> =>
+  confirmAndRemove(vm).catch((error) => reportError(`Delete ${vm.name_label}`, error));
+
+async function confirmAndRemove(vm: Vm): Promise<void> {
+  const choice = { label: "Also delete its disks and snapshots", value: true };
+  const objects = await uninstalledObjects(vm.ref);
   const lastBackup = lastBackupTime(vm.uuid);
   const properties = {
-    Disks: formatNames(
-      disks.map((disk) => ({
-        name_label: `${disk.name_label} (${formatBytes(disk.virtual_size)})`,
-      })),
-    ),
     "Last backup":
       hasDetails.value &&
       (lastBackup ? formatMoment(lastBackup) : <Badge tone="warning">no backup</Badge>),
@@ -213,7 +208,7 @@ async function remove(vm: Vm): Promise<void> {
   const detail = (
     <>
       <p>This cannot be undone.</p>
-      <PropertyList properties={properties} />
+      <DeletedObjects objects={new Map([[vm.ref, objects]])} properties={properties} />
     </>
   );
   const input = await showDialog({
@@ -225,9 +220,7 @@ async function remove(vm: Vm): Promise<void> {
   });
   if (!input) return;
   navigate({});
-  await deleteVm(vm.ref, input.choice).catch((error) =>
-    reportError(`Delete ${vm.name_label}`, error),
-  );
+  await (input.choice ? uninstallVm(vm.ref, objects) : runTask("VM.destroy", vm.ref));
 }
 
 /**

@@ -7,7 +7,7 @@ import { showDialog } from "../dialog";
 import { Icon } from "../icon";
 import { parseTime } from "../model/view";
 import { formatDay, formatInstant, formatMoment } from "../time";
-import { deleteVm } from "./changes";
+import { confirmAndDelete } from "./deletion";
 import { quiescenceLabel } from "../backups/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
@@ -123,14 +123,8 @@ async function revertAndStart(vm: Ref, snapshot: Vm, shouldStart: boolean): Prom
     );
 }
 
-async function remove(snapshot: Vm): Promise<void> {
-  const input = await showDialog({
-    title: `Delete snapshot ${snapshot.name_label}`,
-    confirmLabel: "Delete",
-    isDestructive: true,
-  });
-  if (input)
-    await deleteVm(snapshot.ref, true).catch((error) =>
-      reportError(`Delete ${snapshot.name_label}`, error),
-    );
+async function remove({ ref, name_label: name }: Vm): Promise<void> {
+  await confirmAndDelete(ref, `Delete snapshot ${name}`).catch((error) =>
+    reportError(`Delete ${name}`, error),
+  );
 }

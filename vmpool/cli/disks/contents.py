@@ -15,7 +15,7 @@ from shared.storage.disk_images import RAW, ImageError, ImageHeader, read_image_
 from shared.storage.image_files import identify_image_file
 from shared.xenapi.chunks import CHUNKED
 from vmpool.cli.disks.chunks import ChunkReader, encode_chunks
-from vmpool.client.disks import create_disk, owned_disks, provisional_disk
+from vmpool.client.disks import create_disk, provisional_disk
 from vmpool.client.errors import ApiError, ClientError, OperationError
 from vmpool.client.input_file import (
     InputFile,
@@ -64,10 +64,7 @@ def destroy_vm_on_error(client: PoolClient, vm: str) -> Iterator[None]:
         yield
     except (ApiError, OperationError):
         with suppress(ClientError):
-            disks = owned_disks(client, client.call("VM.get_record", vm))
-            client.call("VM.destroy", vm)
-            for vdi in disks:
-                client.call("VDI.destroy", vdi)
+            client.call("VM.uninstall", vm, client.call("VM.get_uninstalled_objects", vm))
         raise
 
 

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -33,7 +32,7 @@ from vmpool.cli.vm.replicas import (
 )
 from vmpool.client.batch import Batch
 from vmpool.client.confirmation import confirm
-from vmpool.client.disks import default_sr, ensure_destroyed, existing_vms, owned_disks
+from vmpool.client.disks import default_sr
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import (
@@ -54,8 +53,11 @@ from vmpool.client.pool_client import PoolClient, name_of, open_client
 from vmpool.client.restarts import pending_restarts
 from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.client.tables import read_tables
+from vmpool.client.uninstallation import DisksByVm, list_objects, uninstall, uninstalled_objects
 
 app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
+
+REPLICA_NOTE: Final = " Its last replica is kept for a while: see `vmpool vm list --snapshots`."
 
 ForceFlag = Annotated[
     bool, typer.Option("--force", help="Do not ask the guest to shut down first.")
@@ -555,32 +557,52 @@ def destroy(
 ) -> None:
     """Delete a halted VM or a snapshot. Its disks are kept unless --disks is given.
 
-    You are asked for confirmation only on a terminal, and not with --yes.
+    With --disks, shared disks, read-only disks of others and the last replica are still kept. You
+    are asked for confirmation only on a terminal, and not with --yes.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
-        name, uuid = name_of(client, ref), client.call("VM.get_uuid", ref)
-        refs = [ref, *(client.call("VM.get_snapshots", ref) if disks else ())]
-        vdis: dict[str, dict[str, Any]] = {}
-        for record in existing_vms(client, refs).values():
-            vdis |= owned_disks(client, record)
-        names = ", ".join(disk["name_label"] or disk["uuid"] for disk in vdis.values())
+        record = client.call("VM.get_record", ref)
+        name, uuid = record["name_label"], record["uuid"]
+        question, confirmed = f"Destroy {name} ({uuid})", None
         if not yes and terminal.err.is_interactive:
-            with_disks = f" with {names}" if disks and vdis else ""
-            typer.confirm(f"Destroy {name} ({uuid}){with_disks}?", abort=True, err=True)
-        for each in refs:
-            ensure_destroyed(client.call, "VM", each)
-        run = partial(run_command_task, client, terminal, label=f"Destroying {names}")
-        for vdi in vdis if disks else ():
-            ensure_destroyed(run, "VDI", vdi)
-    disk_note = (
-        f" These disks were kept, because --disks was not given: {names}"
-        if vdis and not disks
-        else ""
-    )
+            confirmed = uninstalled_objects(client, ref) if disks else None
+            if lines := _confirmation_lines(client, uuid, confirmed or {}):
+                terminal.print_note("\n".join(lines), "")
+                question += " with these objects"
+            typer.confirm(f"{question}?", abort=True, err=True)
+        if disks:
+            note = REPLICA_NOTE if record["replication"].get("snapshot_time") else ""
+            uninstall(client, terminal, ref, confirmed)
+        else:
+            note = _kept_objects_note(client, ref)
+            client.call("VM.destroy", ref)
     terminal.print_json({"ref": ref, "uuid": uuid, "name_label": name, "destroyed": True})
-    terminal.print_text(f"{name} was destroyed.{disk_note}")
+    terminal.print_text(f"{name} was destroyed.{note}")
+
+
+def _confirmation_lines(client: PoolClient, uuid: str, objects: DisksByVm) -> list[str]:
+    """Return a line for each snapshot and disk that is deleted with the VM `uuid`."""
+    kinds = {"VM": "Snapshot", "VDI": "  Disk"}
+    listed = (x for x in list_objects(client, objects) if x.uuid != uuid)
+    return [f"{kinds[x.class_name]} {x.name} ({x.uuid})" for x in listed]
+
+
+def _kept_objects_note(client: PoolClient, vm: str) -> str:
+    """Return the sentences that name what --disks would have deleted, or ""."""
+    try:
+        objects = uninstalled_objects(client, vm)
+    except ApiError as error:
+        if error.code != "MESSAGE_METHOD_UNKNOWN":
+            raise
+        return ""  # The leader still runs 0.2.0, which can destroy the VM all the same.
+    disks = (x for x in list_objects(client, {vm: objects[vm]}) if x.class_name == "VDI")
+    names = ", ".join(disk.name or disk.uuid for disk in disks)
+    note = f" These disks were kept, because --disks was not given: {names}." if names else ""
+    if len(objects) > 1:
+        note += " Its snapshots were kept: see `vmpool vm list --orphaned`."
+    return note
 
 
 def _run_operation(

@@ -16,7 +16,7 @@ from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.cli.vm.devices import describe_limit
 from vmpool.client.confirmation import confirm
 from vmpool.client.devices import deferred_if_bus_full
-from vmpool.client.disks import owned_disks, provisional_disk
+from vmpool.client.disks import provisional_disk
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError, undo_on_error
 from vmpool.client.interfaces import default_network
 from vmpool.client.lookup import find
@@ -25,6 +25,7 @@ from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size, parse_capacity, parse_size
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.uninstallation import uninstalled_objects
 
 Record = dict[str, Any]
 # The device classes, each with its name in messages and the command that removes such a device.
@@ -143,7 +144,7 @@ def _remove_disk(
         vbd = _select_disk(client, record, disk)
         vdi = client.call("VDI.get_record", vbd["VDI"])
         name, owner = vdi["name_label"] or vdi["uuid"], record["name_label"]
-        if destroy and vbd["VDI"] not in owned_disks(client, record):
+        if destroy and vbd["VDI"] not in uninstalled_objects(client, vbd["VM"])[vbd["VM"]]:
             raise OperationError(
                 f"cannot destroy {name}, because it is shared or read-only: "
                 "use `vmpool vm detach-disk`"

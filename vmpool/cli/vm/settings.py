@@ -14,7 +14,6 @@ from vmpool.cli.vm.resize import (
     parse_memory,
     resize_vm,
 )
-from vmpool.client.disks import owned_disks
 from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
@@ -26,6 +25,7 @@ from vmpool.client.object_settings import (
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.uninstallation import uninstalled_objects
 
 AUTO_POWERON: Final = "auto_poweron"
 Autostart = Annotated[
@@ -190,9 +190,11 @@ def rename(
         ref = find(client, "VM", vm)
         record = client.call("VM.get_record", ref)
         old_name, namesakes = record["name_label"], client.call("VM.get_by_name_label", name)
+        disks = uninstalled_objects(client, ref)[ref]
         client.call("VM.set_name_label", ref, name)
-        for vdi, disk in owned_disks(client, record).items():
-            if (label := renamed_disk(disk["name_label"], old_name, name)) != disk["name_label"]:
+        for vdi in disks:
+            old_label = client.call("VDI.get_name_label", vdi)
+            if (label := renamed_disk(old_label, old_name, name)) != old_label:
                 client.call("VDI.set_name_label", vdi, label)
     terminal.print_json({"ref": ref, "uuid": record["uuid"], "name_label": name})
     terminal.print_text(f"{old_name} was renamed to {name}.")

@@ -1,7 +1,6 @@
 """xe commands that install a VM from a template, and uninstall VMs with their disks."""
 
 from collections.abc import Callable
-from functools import partial
 from typing import Final
 from xml.etree import ElementTree
 
@@ -12,11 +11,16 @@ from vmpool.cli.xe.methods import run_with_progress
 from vmpool.cli.xe.params import find_object
 from vmpool.cli.xe.selection import for_each, select_vms
 from vmpool.cli.xe.xe_classes import XE_CLASSES
-from vmpool.client.disks import ensure_destroyed, existing_vms, owned_disks
 from vmpool.client.errors import NotFound, OperationError, UsageError, undo_on_error
 from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal, print_raw
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.uninstallation import (
+    assert_destroyable,
+    list_objects,
+    uninstall,
+    uninstalled_objects,
+)
 
 Command = Callable[[PoolClient, Terminal, Arguments], None]
 TEMPLATE_KEYS: Final = ("template", "template-uuid", "template-name", "template-name-label")
@@ -100,8 +104,7 @@ def default_sr(client: PoolClient) -> str:
 def _uninstall_vms(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
     """vm-uninstall uuid=… [force=true]: destroy a VM, its snapshots and their own disks."""
     refs, rest = select_vms(client, arguments, "force")
-    snapshots = [snapshot for ref in refs for snapshot in client.call("VM.get_snapshots", ref)]
-    _uninstall(client, terminal, [*refs, *snapshots], is_forced=rest.is_set("force"))
+    _uninstall(client, terminal, refs, is_forced=rest.is_set("force"))
 
 
 def _uninstall_one(class_name: str) -> Command:
@@ -112,48 +115,44 @@ def _uninstall_one(class_name: str) -> Command:
     """
     xe_class = XE_CLASSES[class_name]
 
-    def uninstall(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
+    def handle(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
         ref = find_object(client, xe_class, arguments)
         vm = client.call("VM.get_record", ref)
         if any(vm[name] != value for name, value in xe_class.only.items()):
             raise OperationError(f"{vm['name_label']} is not a {class_name}")
         _uninstall(client, terminal, [ref], is_forced=arguments.is_set("force"))
 
-    return uninstall
+    return handle
 
 
 def _uninstall(client: PoolClient, terminal: Terminal, refs: list[str], *, is_forced: bool) -> None:
-    """Power off and destroy VMs or snapshots, together with their unshared disks.
+    """Power off and destroy VMs, templates or snapshots, with their snapshots and disks.
 
     The objects are listed first, except with --json, and the user must confirm unless `is_forced`.
 
     Raises:
         OperationError: The user did not confirm, or some of several VMs were not destroyed.
     """
-    vms = existing_vms(client, refs)
-    disks = {ref: owned_disks(client, vm) for ref, vm in vms.items()}
+    objects = {ref: uninstalled_objects(client, ref) for ref in refs}
+    listed = [x for ref in refs for x in list_objects(client, objects[ref])]
     if not terminal.is_json:
         print_raw("The following items are about to be destroyed")
-        for ref, vm in vms.items():
-            print_raw(f"VM : {vm['uuid']} ({vm['name_label']})")
-            for disk in disks[ref].values():
-                print_raw(f"VDI: {disk['uuid']} ({disk['name_label']})")
+        for each in listed:
+            print_raw(f"{each.class_name:3}: {each.uuid} ({each.name})")
     if not is_forced and not _is_confirmed():
         raise OperationError("nothing was destroyed: answer yes, or add force=true")
 
-    def destroy(owner: str) -> None:
-        # Destroy the VM first, so that its snapshots remain if that fails.
-        for ref in (owner, *(x for x, vm in vms.items() if vm.get("snapshot_of") == owner)):
-            if vms[ref]["power_state"] != "Halted":
-                run_with_progress(client, terminal, "VM.hard_shutdown", ref)
-            ensure_destroyed(client.call, "VM", ref)
-            for vdi in disks[ref]:
-                ensure_destroyed(partial(run_with_progress, client, terminal), "VDI", vdi)
+    def destroy(ref: str) -> None:
+        if client.call("VM.get_power_state", ref) in {"Running", "Paused"}:
+            # A VM that is protected from deletion must keep running.
+            tolerated = ("VM_BAD_POWER_STATE", "OTHER_OPERATION_IN_PROGRESS")
+            assert_destroyable(client, objects[ref], tolerated=tolerated)
+            run_with_progress(client, terminal, "VM.hard_shutdown", ref)
+        uninstall(client, terminal, ref, None if is_forced else objects[ref])
 
-    owners = [ref for ref, vm in vms.items() if vm.get("snapshot_of") not in vms]
-    for_each(client, XE_CLASSES["vm"], owners, destroy)
+    for_each(client, XE_CLASSES["vm"], refs, destroy)
     if terminal.is_json:
-        terminal.print_json({"destroyed": [vm["uuid"] for vm in vms.values()]})
+        terminal.print_json({"destroyed": [x.uuid for x in listed if x.class_name == "VM"]})
     else:
         print_raw("All objects destroyed")
 

@@ -48,7 +48,7 @@ class FakePool(PoolClient):
             "error_info": [],
         }
 
-    def call(self, method: str, *parameters: Any) -> Any:  # noqa: C901, PLR0911 - one arm per message
+    def call(self, method: str, *parameters: Any) -> Any:  # noqa: C901, PLR0911, PLR0912 - one arm per message
         class_name, _, message = method.partition(".")
         if method.startswith("Async."):
             return self._do(method.removeprefix("Async."), parameters, "OpaqueRef:task")
@@ -73,6 +73,8 @@ class FakePool(PoolClient):
                 return NEW_UUID
             case "get_other_config" if parameters[0] == NEW:
                 return {}
+            case "get_uninstalled_objects":
+                return table[parameters[0]].get("uninstalled", {parameters[0]: []})
             case "get_record":
                 return table[parameters[0]]
             case _ if message.startswith("get_") and message[4:] in table.get(parameters[0], {}):

@@ -51,6 +51,7 @@ def pool() -> FakePool:
                 snapshots=[SNAPSHOT],
                 guest_metrics=METRICS,
                 domid="7",
+                uninstalled={WEB: [DISK], SNAPSHOT: [KEPT_DISK]},
             ),
             DB: vm("db", U2, VBDs=["OpaqueRef:empty"], VIFs=[], snapshots=[]),
             TEMPLATE: vm("debian", TEMPLATE_UUID, is_a_template=True, VBDs=[], snapshots=[]),
@@ -235,27 +236,26 @@ def test_a_disk_that_could_not_be_attached_is_not_left_behind(pool: FakePool) ->
 # --- removing a VM with its disks
 
 
-def test_uninstall_destroys_snapshots_and_unshared_disks(
+def test_uninstall_lists_the_objects_and_powers_the_vm_off(
     pool: FakePool, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    pool.task_end["result"] = ""
     xe.run(pool, "vm-uninstall", ["vm=web", "force=true"])
-    assert pool.asked == [
+    assert pool.asked[-2:] == [
         ("VM.hard_shutdown", WEB),
-        ("VM.destroy", WEB),
-        ("VDI.destroy", DISK),
-        ("VM.destroy", SNAPSHOT),
-        ("VDI.destroy", KEPT_DISK),
+        ("VM.uninstall", WEB, {WEB: [DISK], SNAPSHOT: [KEPT_DISK]}),
     ]
-    assert f"VDI: {DISK_UUID} (root)" in capsys.readouterr().out
+    assert capsys.readouterr().out.splitlines()[1:5] == [
+        f"VM : {U1} (web)",
+        f"VDI: {DISK_UUID} (root)",
+        f"VM : {SNAPSHOT_UUID} (before)",
+        "VDI: kept (root)",
+    ]
 
 
-@pytest.mark.parametrize("deleted", [DISK, SNAPSHOT, KEPT_DISK])
-def test_uninstall_continues_if_the_pool_has_deleted_an_object(
-    pool: FakePool, deleted: str
-) -> None:
-    pool.refusals[deleted] = ["HANDLE_INVALID", "VDI", deleted]
-    xe.run(pool, "vm-uninstall", ["vm=web", "force=true"])
-    assert pool.asked[-1] == ("VDI.destroy", KEPT_DISK)
+def test_uninstall_succeeds_if_the_pool_has_deleted_the_snapshot(pool: FakePool) -> None:
+    pool.refusals[SNAPSHOT] = ["HANDLE_INVALID", "VM", SNAPSHOT]
+    xe.run(pool, "snapshot-uninstall", [f"snapshot-uuid={SNAPSHOT_UUID}", "force=true"])
 
 
 @pytest.mark.parametrize(("answer", "is_done"), [("yes\n", True), ("y\n", False), ("", False)])
@@ -263,6 +263,7 @@ def test_uninstall_asks_first(
     pool: FakePool, monkeypatch: pytest.MonkeyPatch, answer: str, is_done: bool
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(answer))
+    pool.task_end["result"] = ""
     if is_done:
         xe.run(pool, "snapshot-uninstall", [f"snapshot-uuid={SNAPSHOT_UUID}"])
     else:
@@ -444,11 +445,14 @@ def test_a_vm_without_a_cd_does_not_prevent_other_ejections(pool: FakePool) -> N
     assert pool.asked == [("VBD.eject", CD)]
 
 
-def test_a_vm_that_cannot_be_uninstalled_keeps_its_snapshots_and_stops_no_other(
+def test_a_vm_that_cannot_be_uninstalled_keeps_running_and_stops_no_other(
     pool: FakePool,
 ) -> None:
-    pool.tables["VM"][SNAPSHOT]["snapshot_of"] = WEB
+    pool.task_end["result"] = ""
     pool.refusals[WEB] = ["OPERATION_BLOCKED", WEB, "no"]
     with pytest.raises(OperationError, match=f"1 of 2 failed: {U1}"):
         xe.run(pool, "vm-uninstall", ["--multiple", "force=true"])
-    assert pool.asked == [("VM.hard_shutdown", WEB), ("VM.destroy", DB)]
+    assert pool.asked == [
+        ("VM.assert_operation_valid", WEB, "destroy"),
+        ("VM.uninstall", DB, {DB: []}),
+    ]

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-O5MC4SAK.js";import"./chunk-WVMIISO7.js";import"./chunk-TRKEQNRF.js";import"./chunk-ODSQRHUL.js";import"./chunk-LPEFDXYU.js";import"./chunk-MC4B3SNB.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-7R2ISPZW.js";import"./chunk-TLUIUAYD.js";import"./chunk-U4HHWK74.js";import"./chunk-KZWTRM4P.js";import"./chunk-QRBRH4LM.js";import"./chunk-HGGETEO3.js";import"./chunk-MC4B3SNB.js";export{o as HostTable};

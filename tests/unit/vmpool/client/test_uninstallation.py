@@ -1,0 +1,154 @@
+"""Clients delete a VM through the pool, and name each disk that remains (I53)."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import orjson
+import pytest
+
+from pool_master.core.rules.storage.merges import merges_in_flight
+from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
+from tests.sim.sites_client import target_of
+from tests.support.scopes import Teams, two_teams
+from vmpool.cli.xe import command as xe
+from vmpool.client import uninstallation
+from vmpool.client.alerts import describe_error
+from vmpool.client.errors import ApiError, OperationError
+from vmpool.client.pool_client import PoolClient
+from vmpool.client.progress import BackgroundProgress
+from vmpool.client.uninstallation import uninstall, uninstalled_objects
+from vmpool.simulator.clients.client import Refused
+
+
+class Client(PoolClient):
+    """A client of a simulated pool. `before` has an action to run once before a method."""
+
+    def __init__(self, teams: Teams) -> None:
+        super().__init__(target_of("pool"))
+        self.teams, self.pool = teams, teams.pool
+        self.before: dict[str, Callable[[], object]] = {}
+        self.is_leader_old = False
+
+    def call(self, method: str, *parameters: Any) -> Any:
+        self.before.pop(method, lambda: None)()
+        if self.is_leader_old and "uninstall" in method:
+            raise ApiError(["MESSAGE_METHOD_UNKNOWN", method])
+        try:
+            return self.pool.call(method, *orjson.loads(orjson.dumps(parameters)))
+        except Refused as refused:
+            raise ApiError(refused.description) from refused
+
+    def objects(self) -> set[str]:
+        return {*self.pool.records("VM"), *self.pool.records("VDI")}
+
+
+@pytest.fixture
+def client() -> Iterator[Client]:
+    with two_teams() as teams:
+        yield Client(teams)
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_new_snapshot_is_deleted_only_if_the_confirmation_was_waived(
+    client: Client, is_confirmed: bool
+) -> None:
+    vm = client.teams.web
+    confirmed = uninstalled_objects(client, vm)
+    others = client.objects() - {vm, *confirmed[vm]}
+    client.before["Async.VM.uninstall"] = lambda: client.pool.call("VM.snapshot", vm, "late")
+    if is_confirmed:
+        with pytest.raises(ApiError, match="late is not in the confirmed list"):
+            uninstall(client, BackgroundProgress(), vm, confirmed)
+    else:
+        uninstall(client, BackgroundProgress(), vm, None)
+    assert (client.objects() == others) is not is_confirmed
+
+
+def test_a_confirmed_disk_that_remains_is_named(client: Client) -> None:
+    vm = client.teams.web
+    confirmed, disk = uninstalled_objects(client, vm), client.teams.disk_of(vm)
+    client.call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": client.teams.db, "VDI": disk})
+    uuid = client.call("VDI.get_uuid", disk)
+    with pytest.raises(OperationError, match=rf"these disks remain: web \({uuid}\)"):
+        uninstall(client, BackgroundProgress(), vm, confirmed)
+
+
+def test_a_disk_whose_host_fails_is_named_with_the_reason(client: Client) -> None:
+    vm, teams = client.teams.web, client.teams
+    local: Any = ({"location": "/local"}, "0", "local", "", "file", "user", False, {})
+    sr = client.call("SR.create", teams.thief_ref, *local)
+    disk = client.call("VDI.create", {**NEW_DISK, "SR": sr, "name_label": "data"})
+    client.call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": vm, "VDI": disk})
+    client.pool.cluster.cut_power(teams.thief)
+    with pytest.raises(OperationError, match=r"remain: data \(.*\): HOST_OFFLINE[^;]*$"):
+        uninstall(client, BackgroundProgress(), vm, None)
+
+
+def test_the_deletion_waits_for_a_merge(client: Client) -> None:
+    vm, pool = client.teams.web, client.pool
+    others = client.objects() - {vm, client.teams.disk_of(vm)}
+    client.call("VM.start", vm, False, False)
+    first, _ = (client.call("VM.snapshot", vm, name) for name in ("first", "second"))
+    client.call("VM.hard_shutdown", vm)
+    client.call("VM.uninstall", first, uninstalled_objects(client, first))
+    confirmed = uninstalled_objects(client, vm)
+
+    async def until_merging() -> None:
+        while not merges_in_flight(pool.cluster.masters[0].pool):  # noqa: ASYNC110 - virtual time
+            await asyncio.sleep(0.001)
+
+    pool.run(until_merging())
+    client.call("VM.uninstall", vm, confirmed)
+    pool.wait(30.0)
+    assert client.objects() == others
+
+
+def test_the_disks_are_deleted_although_the_client_and_the_leader_die(client: Client) -> None:
+    vm, cluster = client.teams.web, client.pool.cluster
+    others = client.objects() - {vm, client.teams.disk_of(vm)}
+    client.call("VM.snapshot", vm, "before")
+    client.call("VM.uninstall", vm, uninstalled_objects(client, vm))
+    assert any(x["status"] == "pending" for x in client.pool.records("task").values())
+    cluster.kill_master(cluster.masters[0])
+    client.pool.loop.call_soon(cluster.start_master, cluster.masters[0])
+    client.pool.wait(60.0)
+    assert {*cluster.masters[0].pool.vms, *cluster.masters[0].pool.vdis} == others
+
+
+def test_the_snapshots_of_a_large_vm_go_first_unless_one_is_blocked(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (uninstallation.__name__, "pool_master.core.vm.uninstallation"):
+        monkeypatch.setattr(f"{module}.UNINSTALLED_OBJECTS_MAX", 4)
+    vm = client.teams.web
+    others = client.objects() - {vm, client.teams.disk_of(vm)}
+    *_, last = (client.call("VM.snapshot", vm, str(number)) for number in range(4))
+    client.call("VM.set_blocked_operations", last, {"destroy": "keep"})
+    before = client.objects()
+    with pytest.raises(ApiError, match="OPERATION_BLOCKED"):
+        uninstall(client, BackgroundProgress(), vm, None)
+    assert client.objects() == before
+    client.call("VM.set_blocked_operations", last, {})
+    uninstall(client, BackgroundProgress(), vm, None)
+    client.pool.wait(30.0)
+    assert client.objects() == others
+
+
+def test_the_web_ui_has_the_same_limit() -> None:
+    source = (Path(__file__).parents[4] / "ui/src/vm/deletion.tsx").read_text()
+    assert f"const UNINSTALLED_OBJECTS_MAX = {UNINSTALLED_OBJECTS_MAX};" in source
+
+
+def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update(
+    client: Client,
+) -> None:
+    client.call("VM.start", client.teams.web, False, False)
+    client.is_leader_old, before = True, client.objects()
+    with pytest.raises(ApiError) as raised:
+        xe.run(client, "vm-uninstall", ["vm=web", "force=true"])
+    assert "Finish the update" in describe_error(client, raised.value)
+    assert client.objects() == before
+    assert client.call("VM.get_power_state", client.teams.web) == "Running"

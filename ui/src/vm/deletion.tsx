@@ -1,0 +1,107 @@
+// Deletes VMs, templates and snapshots. The pool selects the snapshots and disks that go with them (ADR 148).
+
+import type { ComponentChildren } from "preact";
+import { errorFormatters, errorMessage } from "../api/errors";
+import { records } from "../api/live";
+import type { Ref } from "../api/records";
+import { runTask, waitForTask } from "../api/tasks";
+import { ApiError, call } from "../api/xenapi";
+import { showDialog } from "../dialog";
+import { formatBytes, formatNames, nameOf, pluralize } from "../model/view";
+import { PropertyList } from "../panel";
+
+/** As in shared/limits/uninstallation.py. */
+const UNINSTALLED_OBJECTS_MAX = 500;
+const NAMES_SHOWN = 30;
+const DISKS_REMAIN = "DISKS_REMAIN";
+errorFormatters.set(
+  DISKS_REMAIN,
+  (disks) => `The VM is gone, but these disks remain. ${disks.join(" ")} Delete them in Storage.`,
+);
+
+/** A VM and its snapshots, each with the disks that are deleted with it. */
+export type DisksByVm = Map<Ref, Ref[]>;
+
+/** Return the objects that `uninstallVm` deletes. */
+export const uninstalledObjects = async (vm: Ref): Promise<DisksByVm> =>
+  new Map(Object.entries(await call<Record<Ref, Ref[]>>("VM.get_uninstalled_objects", vm)));
+
+/** Ask whether to delete a template or snapshot with the listed objects, and do so. `remark` precedes the list. */
+export async function confirmAndDelete(vm: Ref, title: string, remark = ""): Promise<void> {
+  const objects = await uninstalledObjects(vm);
+  const detail = (
+    <>
+      <p>{remark} This cannot be undone.</p>
+      <DeletedObjects objects={new Map([[vm, objects]])} />
+    </>
+  );
+  if (await showDialog({ title, detail, confirmLabel: "Delete", isDestructive: true }))
+    await uninstallVm(vm, objects);
+}
+
+/** The disks and snapshots that are deleted with some VMs, followed by further `properties`. */
+export function DeletedObjects({
+  objects,
+  properties,
+}: {
+  objects: Map<Ref, DisksByVm>;
+  properties?: Record<string, ComponentChildren>;
+}) {
+  const disks = [...objects].flatMap(([vm, own]) => own.get(vm) ?? []).map(describeDisk);
+  const snapshots = [...objects]
+    .flatMap(([vm, own]) => [...own].filter(([ref]) => ref !== vm))
+    .map(([ref, copies]) => `${nameOf(ref) || "…"} (${pluralize(copies.length, "disk")})`);
+  const list = (names: string[]) =>
+    formatNames(
+      names.map((name) => ({ name_label: name })),
+      NAMES_SHOWN,
+    );
+  return (
+    <PropertyList properties={{ Disks: list(disks), Snapshots: list(snapshots), ...properties }} />
+  );
+}
+
+function describeDisk(ref: Ref): string {
+  const disk = records.vdi.value.get(ref);
+  return disk ? `${disk.name_label} (${formatBytes(disk.virtual_size)})` : "…";
+}
+
+/**
+ * Delete a VM, template or snapshot with the confirmed objects, and wait for the deletion of the disks. Rejects with
+ * an error that names each disk that remains. Snapshots that exceed the limit of one call are deleted first.
+ */
+export async function uninstallVm(vm: Ref, confirmed: DisksByVm): Promise<void> {
+  const objects = new Map(confirmed);
+  const remaining: string[] = [];
+  let count = objects.size + [...objects.values()].flat().length;
+  if (count > UNINSTALLED_OBJECTS_MAX)
+    for (const ref of objects.keys())
+      await call("VM.assert_operation_valid", ref, "destroy").catch(ignoreDeleted);
+  for (const [ref, disks] of confirmed) {
+    if (ref === vm || count <= UNINSTALLED_OBJECTS_MAX) continue;
+    remaining.push(...((await uninstall(ref, new Map([[ref, disks]])).catch(ignoreDeleted)) ?? []));
+    objects.delete(ref);
+    count -= 1 + disks.length;
+  }
+  remaining.push(...(await uninstall(vm, objects)));
+  if (remaining.length > 0) throw new ApiError(DISKS_REMAIN, remaining);
+}
+
+/** Call VM.uninstall, wait for the deletions, and return a sentence about each disk that remains. */
+async function uninstall(vm: Ref, objects: DisksByVm): Promise<string[]> {
+  const result = await runTask("VM.uninstall", vm, Object.fromEntries(objects));
+  const remaining: string[] = [];
+  for (const [, disk, task] of result.matchAll(/(OpaqueRef:[\w-]+)<\/name>(OpaqueRef:[\w-]+)/g)) {
+    // A task that does not exist would never finish, and the pool keeps a limited number of finished tasks.
+    const reason = await call("task.get_status", task)
+      .then(() => waitForTask(task!), ignoreDeleted)
+      .then(() => "Its deletion has failed or was not started.", errorMessage);
+    const name = await call<string>("VDI.get_name_label", disk).catch(ignoreDeleted);
+    if (name !== undefined) remaining.push(`${name}: ${reason}`);
+  }
+  return remaining;
+}
+
+function ignoreDeleted(error: unknown): undefined {
+  if (!(error instanceof ApiError && error.code === "HANDLE_INVALID")) throw error;
+}

@@ -1,0 +1,125 @@
+"""Deletes a VM with its snapshots and disks, which the pool selects (I53, ADR 148).
+
+Jobs use `destroy_with_disks` instead, because they may talk to a pool of release 0.2.0.
+"""
+
+import re
+from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
+from vmpool.client.alerts import describe_error
+from vmpool.client.errors import ApiError, NotFound, OperationError, ignore_deleted
+from vmpool.client.pool_client import PoolClient
+from vmpool.client.progress import Progress
+from vmpool.client.tasks import follow_task, run_task
+
+# A VM and its snapshots, each with the disks that are deleted with it.
+DisksByVm = Mapping[str, list[str]]
+# How often a deletion without a confirmation is tried while jobs add snapshots to the VM.
+ATTEMPTS_MAX: Final = 3
+_REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]+")
+
+
+class ListedObject(NamedTuple):
+    """A VM, snapshot or disk in a confirmation. `class_name` is "VM" or "VDI"."""
+
+    class_name: str
+    uuid: str
+    name: str
+
+
+def uninstall(client: PoolClient, progress: Progress, vm: str, confirmed: DisksByVm | None) -> None:
+    """Delete a VM, template or snapshot with its snapshots and disks, and wait for the disks.
+
+    An object that the pool deletes meanwhile, such as an expired snapshot, is not an error.
+
+    Args:
+        confirmed: The `uninstalled_objects` that the user has confirmed, or None if the user has
+            waived the confirmation.
+
+    Raises:
+        ApiError: The pool has refused the deletion.
+        OperationError: The VM is gone, but some disks remain. The message names each of them.
+    """
+    objects = dict(confirmed or uninstalled_objects(client, vm))
+    remaining = []
+    if surplus := _surplus_snapshots(vm, objects):
+        assert_destroyable(client, objects)
+    for snapshot in surplus:
+        with ignore_deleted(snapshot):
+            remaining += _uninstall(client, progress, snapshot, {snapshot: objects.pop(snapshot)})
+    for attempt in range(1, ATTEMPTS_MAX + 1):
+        try:
+            with ignore_deleted(vm):
+                remaining += _uninstall(client, progress, vm, objects)
+            break
+        except ApiError as error:
+            if confirmed or error.code != "OPERATION_NOT_ALLOWED" or attempt == ATTEMPTS_MAX:
+                raise
+            previous, objects = objects, dict(uninstalled_objects(client, vm))
+            if objects == previous:
+                raise
+    if remaining:
+        raise OperationError(
+            f"the VM was destroyed, but these disks remain: {'; '.join(remaining)}. Delete them"
+            " with `vmpool vdi destroy UUID`."
+        )
+
+
+def uninstalled_objects(client: PoolClient, vm: str) -> DisksByVm:
+    """Return the VM and the snapshots that `uninstall` deletes, each with its disks."""
+    objects: DisksByVm = client.call("VM.get_uninstalled_objects", vm)
+    return objects
+
+
+def list_objects(client: PoolClient, objects: DisksByVm) -> Iterator[ListedObject]:
+    """Yield each VM and snapshot, followed by its disks, without those that are gone by now."""
+    for vm, disks in objects.items():
+        for class_name, ref in (("VM", vm), *(("VDI", disk) for disk in disks)):
+            with ignore_deleted(ref):
+                record = client.call(f"{class_name}.get_record", ref)
+                yield ListedObject(class_name, record["uuid"], record["name_label"])
+
+
+def assert_destroyable(
+    client: PoolClient, vms: Iterable[str], *, tolerated: Container[str] = ()
+) -> None:
+    """Raise the error that `VM.destroy` would raise for one of the VMs, unless it is tolerated."""
+    for vm in vms:
+        try:
+            client.call("VM.assert_operation_valid", vm, "destroy")
+        except ApiError as error:
+            if error.code != "HANDLE_INVALID" and error.code not in tolerated:
+                raise
+
+
+def _surplus_snapshots(vm: str, objects: DisksByVm) -> list[str]:
+    """Return the snapshots to delete first, so that the other objects fit into one call."""
+    count, surplus = sum(1 + len(disks) for disks in objects.values()), []
+    for ref, disks in objects.items():
+        if ref != vm and count > UNINSTALLED_OBJECTS_MAX:
+            surplus.append(ref)
+            count -= 1 + len(disks)
+    return surplus
+
+
+def _uninstall(client: PoolClient, progress: Progress, vm: str, objects: DisksByVm) -> list[str]:
+    """Call `VM.uninstall`, wait for the deletions, and describe each disk that remains."""
+    label = f"Destroying {client.call('VM.get_name_label', vm)}"
+    result = run_task(client, progress, "VM.uninstall", vm, objects, label=label).result
+    refs, remaining = _REFERENCE.findall(result), []
+    for disk, task in zip(refs[::2], refs[1::2], strict=True):
+        reason = "its deletion has failed or was not started"
+        try:
+            # The pool keeps a limited number of finished tasks.
+            with suppress(NotFound):
+                follow_task(client, progress, "VDI.destroy", task, label=f"{label}: disks")
+                continue
+        except ApiError as error:
+            reason = describe_error(client, error).rstrip(".")
+        with ignore_deleted(disk):
+            record = client.call("VDI.get_record", disk)
+            remaining.append(f"{record['name_label']} ({record['uuid']}): {reason}")
+    return remaining
