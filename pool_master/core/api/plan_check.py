@@ -57,7 +57,7 @@ EXEMPTIONS: Final[dict[str, Exemption]] = {
     "host.evacuate": Exemption(_HAS_OVERRIDE),
     "host.reboot": Exemption(_HAS_OVERRIDE),
     "host.shutdown": Exemption(_HAS_OVERRIDE),
-    "pool.set_ha_host_failures_to_tolerate": Exemption("It checks the plan for the new number."),
+    "pool.set_ha_host_failures_to_tolerate": Exemption("It checks the plan for a higher number."),
     "VM.revert": Exemption("It stops the VM, or checks the reverted VM if that is halted."),
     "VM.clean_shutdown": Exemption(_STOPS),
     "VM.hard_shutdown": Exemption(_STOPS),

@@ -4,7 +4,7 @@ It protects an existing failover plan (XenAPI reference 6.4). Nothing is refused
 are to be tolerated, or if `ha_allow_overcommit` is set.
 
 - Every API method is checked by default (api/plan_check.py). Controllers call the check themselves.
-- A change that leaves the planner's layout as it is cannot be refused, and costs little.
+- A change that leaves the planner's layout as it is is never refused (see also plan_inputs.py).
 - A VM that no other host could restart does not end the protection of the other VMs.
 - A change must not tie a protected VM to its host, unless the pool already has such a VM.
 - A change must also keep the plan that will exist after the running operations (settled_pool.py).
@@ -17,6 +17,7 @@ from dataclasses import replace
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.host_guests import HostGuests
+from pool_master.core.ha.plan_inputs import may_affect_plan
 from pool_master.core.ha.planner import (
     Layout,
     layout_of,
@@ -105,7 +106,9 @@ def _guard(pool: Pool, events: list[ev.Event], context: Context, failures: int) 
     """
     record = pool.record
     is_guarded = record.ha_enabled and record.ha_host_failures_to_tolerate
-    if not is_guarded or record.ha_allow_overcommit or not events:
+    if not is_guarded or record.ha_allow_overcommit:
+        return events
+    if not any(may_affect_plan(pool, event) for event in events):
         return events
     changed = _pool_after(pool, events, context)
     is_changed = _check_plan(pool, changed, failures)

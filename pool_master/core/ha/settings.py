@@ -141,7 +141,8 @@ def set_ha_host_failures_to_tolerate(
     layout = layout_of(settled or pool)
     is_suspended = bool(settled and self.ha_host_failures_to_tolerate and plan_exists(layout, 1))
     is_guarded = self.ha_plan_exists_for > 0 or (self.ha_enabled and is_suspended)
-    if is_guarded and not self.ha_allow_overcommit and not plan_exists(layout, value):
+    is_raised = value > self.ha_host_failures_to_tolerate
+    if is_raised and is_guarded and not (self.ha_allow_overcommit or plan_exists(layout, value)):
         raise HaOperationWouldBreakFailoverPlan()
     changed = ev.FieldSet(object_class="pool", ref=self.ref, field=name, value=value)
     return _with_plan(pool, [changed], context)

@@ -8,7 +8,7 @@ from pool_master.core.log.network_events import NetworkCreated, PifIntroduced
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.state.network import NetworkConfig
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
-from shared.xenapi.refs import NetworkRef, VifRef, derive, derive_ref
+from shared.xenapi.refs import HostRef, NetworkRef, VifRef, derive, derive_ref
 from tests.support.facts import HOST, VM, host_ref, host_uuid
 from tests.support.spec import Example
 
@@ -55,7 +55,7 @@ def commands(example: Example) -> dict[str, HostCommand]:
 
 
 def answer(example: Example, host: str = HOST, code: str = "") -> None:
-    command, number = commands(example)[host], 1 if host == HOST else 2
+    command, number = commands(example)[host], list(example.pool.hosts).index(HostRef(host)) + 1
     about: Any = {
         "command_id": command.command_id,
         "task": command.task,
