@@ -8,6 +8,8 @@ import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
+from fnmatch import fnmatch
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -37,15 +39,26 @@ PAGE = re.compile(r"\bdocs/[\w/.-]+\.md")
 MODULE = re.compile(r"(?:`@?(\w+)`\s+\()?([\w/]+\.py)\b")
 INSTALLED_PACKAGES = ("pool_master", "host_agent", "vmpool", "shared", "deploy")
 CODE = re.compile(r"`([A-Za-z_]\w*)`")
+generated_pages = cache(generate.pages)
 
 
 def test_the_generated_pages_are_current() -> None:
     old = [
         str(path)
-        for path, text in generate.pages().items()
+        for path, text in generated_pages().items()
         if not (page := generate.ROOT / path).exists() or page.read_text(encoding="utf-8") != text
     ]
     assert old == [], "the generated pages are out of date: run `poe docs`"
+
+
+def test_git_marks_the_generated_pages() -> None:
+    lines = (ROOT / ".gitattributes").read_text().splitlines()
+    patterns = [x.split()[0] for x in lines if x.endswith(" linguist-generated")]
+    assert [
+        str(path)
+        for path, text in generated_pages().items()
+        if generate.FROM_HERE not in text and not any(fnmatch(f"/{path}", x) for x in patterns)
+    ] == []
 
 
 def test_no_generated_page_remains_for_a_removed_class() -> None:
