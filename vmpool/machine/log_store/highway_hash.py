@@ -3,6 +3,12 @@
 The algorithm is Google's (github.com/google/highwayhash). Its state is sixteen 64-bit words in four
 groups of four: `a` and `b` accumulate products, and `v` and `w` accumulate sums. Each update
 consumes 32 bytes.
+
+The hash is implemented here because no maintained build exists for the supported systems:
+- Debian's libhighwayhash0 is a snapshot from August 2020, and has been orphaned since 2023 (Debian
+  bug 1013208). A machine without a Debian mirror could not install it during a pool update either.
+- highwayhash-cffi on PyPI had its last release in 2020, and has no wheels for Python 3.11.
+- The maintained implementations are in Go and Rust, and Debian ships only their source code.
 """
 
 from collections.abc import Iterable
