@@ -15,11 +15,12 @@ run:
 quick: setup
 	@deploy/run-tests.sh quick
 
+# Also one test each with a real NATS server, libvirt, migration, failover and browser.
 test:
 	@deploy/setup.sh --for-tests
 	@deploy/run-tests.sh test
 
-# The tests of CI that `make test` omits, because they take minutes each.
+# All other tests of CI: simulations, and tests with real processes.
 test-system:
 	@deploy/setup.sh --for-tests
 	@deploy/run-tests.sh system
@@ -69,7 +70,7 @@ ageing:
 	@deploy/setup.sh --for-release-check
 	@$(PYTHON) -m pytest -m nightly tests/e2e/test_ageing.py
 
-# Fails if an installed dependency has a known vulnerability. `make test` only warns about them.
+# Fails if an installed dependency has a known vulnerability. CI only warns about them.
 audit: setup
 	@$(PYTHON) -m pytest -q -W error:known tests/linters/test_known_vulnerabilities.py
 

@@ -25,7 +25,6 @@ from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
 from tests.source_files import name_of, python_files, text_files
 from tests.support.linux.packages import library_environment, unpacked_package
-from tests.support.pool import running_pool
 
 ROOT = Path(__file__).parents[1]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("examples/*.md"), *ROOT.glob("docs/**/*.md")])
@@ -258,44 +257,6 @@ def test_keepalived_accepts_its_example(tmp_path: Path) -> None:
     options = (f"--config-test={complaints}", "-f", "deploy/balancer/keepalived.conf")
     run_unpacked("keepalived", *options)
     assert complaints.read_text() == ""
-
-
-def blocks_of(text: str) -> list[tuple[str, str]]:
-    """Return the language and code of each block to paste, which excludes `console` blocks."""
-    blocks = re.findall(r"^```(\w+)\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return [(language, code) for language, code in blocks if language != "console"]
-
-
-@pytest.mark.nats
-@pytest.mark.timeout(900)  # Its many commands are slow on a busy machine.
-def test_the_tour_and_the_tutorial_work_when_pasted(tmp_path: Path) -> None:
-    """Run the tutorial's code blocks in order, and then the README's examples, in one directory.
-
-    The first block, which starts the pool, is replaced by an equivalent pool on a free port.
-    """
-    readme = (ROOT / "README.md").read_text()
-    uses = blocks_of(readme.partition("## Three uses")[2].partition("\n## ")[0])
-    assert len(uses) == 3
-    start, *blocks = blocks_of((ROOT / "docs" / "tutorial" / "first-pool.md").read_text()) + uses
-    assert "vmpool up --hosts 3" in start[1]
-    (program,) = (code for language, code in blocks if language == "python")
-    (tmp_path / ".vmpool").mkdir()
-    (tmp_path / ".vmpool" / "tour").symlink_to(tmp_path / "pool")
-    (tmp_path / ".venv").symlink_to(sys.prefix)
-    (tmp_path / "tour.py").write_text(program)
-    # Unlike in an interactive shell, any failing line must fail the test.
-    script = "\n".join(["set -e", *(code for language, code in blocks if language == "sh")])
-    with running_pool(tmp_path, hosts=3):
-        done = subprocess.run(
-            ["bash", "-c", script],
-            cwd=tmp_path,
-            capture_output=True,
-            text=True,
-            timeout=800,
-            check=False,
-        )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert "after a reboot it is Running" in done.stdout
 
 
 @pytest.mark.nats

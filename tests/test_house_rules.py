@@ -397,7 +397,9 @@ def test_every_port_has_admission_control() -> None:
         f"{name_of(path)}:{line}"
         for path in python_files(*PRODUCT)
         if name_of(path) not in ADMISSION_CONTROL_MODULES
-        for line in unprotected_listeners(ast.parse(path.read_text(encoding="utf-8")))
+        for text in [path.read_text(encoding="utf-8")]
+        if any(opener in text for opener in OPENERS)  # Parsing all files would take seconds.
+        for line in unprotected_listeners(ast.parse(text))
     ]
     assert found == []
 

@@ -5,6 +5,7 @@ with every combination of the markers that they use.
 """
 
 import itertools
+import re
 import shutil
 import subprocess
 import tomllib
@@ -34,8 +35,8 @@ PLANTED: Final = ("tests/new/deep/test_orphan.py", "tests/orphan_test.py")
 
 
 @pytest.fixture(scope="module")
-def files_of_ci(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    """The files that CI's script passes to pytest, in a tree of empty files that includes PLANTED."""
+def arguments(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[str]]:
+    """The arguments for pytest of each suite of CI, in a tree of empty files that includes PLANTED."""
     root = tmp_path_factory.mktemp("tree")
     for name in (*map(name_of, python_files("tests")), *PLANTED):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
@@ -46,14 +47,34 @@ def files_of_ci(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
     (python := root / ".venv/bin/python").parent.mkdir(parents=True)
     python.write_text('#!/bin/sh\nshift 2\nprintf "%s\\n" "$@"\n')
     python.chmod(0o755)
-    found = set()
-    for suite in ("test", "system"):
-        words = subprocess.check_output([script, suite], text=True, timeout=60).splitlines()
-        assert not [x for x in words if x.startswith(("-m", "-k", "--deselect", "--ignore-glob"))]
-        ignored = [x.removeprefix("--ignore=") for x in words if x.startswith("--ignore=")]
-        below = {x for x in (*FILES, *PLANTED) if is_below(x, words) and not is_below(x, ignored)}
-        found |= {x for x in below if not is_below(x, ["tests/servers"])} | {*words}
-    return found
+    return {
+        suite: subprocess.check_output([script, suite], text=True, timeout=60).splitlines()
+        for suite in ("test", "system")
+    }
+
+
+def whole_files(words: Sequence[str]) -> set[str]:
+    """Return the files from which pytest collects all tests, given its arguments."""
+    assert not [x for x in words if x.startswith(("-m", "-k", "--ignore"))]
+    below = {x for x in FILES if is_below(x, words) and not is_below(x, ["tests/servers"])}
+    return below | {x for x in PLANTED if is_below(x, words)}
+
+
+@pytest.fixture(scope="module")
+def files_of_ci(arguments: dict[str, list[str]]) -> set[str]:
+    return whole_files(arguments["test"]) | whole_files(arguments["system"])
+
+
+def test_the_system_suite_omits_exactly_the_tests_of_the_other(
+    arguments: dict[str, list[str]],
+) -> None:
+    assert whole_files(arguments["test"]).isdisjoint(whole_files(arguments["system"]))
+    single_tests = [x for x in arguments["test"] if "::" in x]
+    omitted = [x for words in arguments.values() for x in words if x.startswith("--deselect")]
+    assert omitted == [f"--deselect={x}" for x in single_tests]
+    for file, _, name in (x.partition("::") for x in single_tests):
+        # --deselect also omits each test whose name merely begins with the given one.
+        assert re.findall(rf"def ({name}\w*)", (ROOT / file).read_text()) == [name]
 
 
 def find_orphans(files: Sequence[str], files_of_ci: set[str], steps: Sequence[Step]) -> set[str]:

@@ -305,9 +305,20 @@ STEPS: Final = (
         Step(
             f"bare-{number}",
             f"make test on a minimal Debian {number}",
-            minutes=20,
+            minutes=10,
             minutes_max=90,
             command=("make", "test"),
+            release=release,
+        )
+        for number, release in (DEBIAN | {"testing": "testing"}).items()
+    ),
+    *(
+        Step(
+            f"system-{number}",
+            f"make test-system on a minimal Debian {number}",
+            minutes=45,
+            minutes_max=120,
+            command=("make", "test-system"),
             release=release,
         )
         for number, release in (DEBIAN | {"testing": "testing"}).items()

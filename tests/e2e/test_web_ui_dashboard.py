@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +23,13 @@ from tests.support.pool import RunningPool, running_pool, until
 from tests.support.vms import vm_record
 
 pytestmark = needs_browser
+
+
+@pytest.fixture(scope="module")
+def simulated_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
+    """A pool for this file alone, because the dashboard summarizes all VMs and alerts."""
+    with running_pool(tmp_path_factory.mktemp("dashboard"), hosts=3) as pool:
+        yield pool
 
 
 def test_the_dashboard_lists_the_most_urgent_problem_first_and_names_unprotected_vms(

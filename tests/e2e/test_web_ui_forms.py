@@ -1,5 +1,6 @@
 """Web UI forms save their values in the pool, and show them when they are reopened."""
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -10,10 +11,17 @@ from shared.xenapi.refs import NULL
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_form, open_view, region
 from tests.support.input_devices import HAS_FOCUS
-from tests.support.pool import until
+from tests.support.pool import RunningPool, running_pool, until
 from tests.support.slapd import running_slapd
 
 pytestmark = needs_browser
+
+
+@pytest.fixture(scope="module")
+def simulated_pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
+    """A pool for this file alone, because a test expects storage that has never been used."""
+    with running_pool(tmp_path_factory.mktemp("forms"), hosts=3) as pool:
+        yield pool
 
 
 def test_a_vm_gets_a_group_and_a_host_that_it_prefers(

@@ -1,6 +1,6 @@
 """Checks the installed packages for known vulnerabilities.
 
-`make test` only reports them, and `make audit` fails on them. Neither a new advisory nor an
+`make test-system` only reports them, and `make audit` fails on them. Neither a new advisory nor an
 unreachable service may break the build of unchanged code.
 """
 
