@@ -110,7 +110,10 @@ def is_still_tight(pool: Pool, protected: int) -> bool:
 
 
 def check_methods(methods: list[str], chance: random.Random, completed: int) -> Counter[str]:
-    """Test the methods, and complete up to this many calls of each. Return the errors seen."""
+    """Test the methods, and return the errors seen.
+
+    `completed` calls of each method are completed, or all if there is at most one for each host.
+    """
     seen = Counter[str]()
     pending: list[tuple[str, list[Any]]] = []
     with closing(TightPool()) as running:
@@ -118,7 +121,8 @@ def check_methods(methods: list[str], chance: random.Random, completed: int) -> 
         assert is_still_tight(running.state, protected)
         for method in methods:
             calls = list(calls_to_complete(running.state, method, chance, seen))
-            pending += [(method, values) for values in calls[:completed]]
+            chosen = calls if len(calls) <= TightPool.hosts else calls[:completed]
+            pending += [(method, values) for values in chosen]
     chance.shuffle(pending)
     while pending:
         with closing(TightPool()) as running:
@@ -139,7 +143,8 @@ def test_every_accepted_call_keeps_the_failover_plan(seed: int, completed: int) 
     methods = [
         name
         for name, (model, method) in method_table().items()
-        if method.kind is not MethodKind.QUERY and model.name not in SESSION_CLASSES
+        if method.kind is not MethodKind.QUERY and not method.name.startswith("get_")
+        if model.name not in SESSION_CLASSES
     ]
     seen = check_methods(methods, random.Random(seed), completed)
     refusals = {code for code in seen if code.startswith(("HA_CONSTRAINT", "HA_OPERATION"))}

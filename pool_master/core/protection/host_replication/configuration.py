@@ -16,6 +16,7 @@ from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import assert_replicable
 from pool_master.core.rules.replica_queries import (
     choose_replica_sr,
+    failover_hosts,
     is_replica,
     protecting_replicas,
     replica_error,
@@ -103,9 +104,10 @@ def replicate(
 def _expected_replica(pool: Pool, vm: Vm, sr: Sr) -> list[ev.Event]:
     """Return events with the effect that the VM's next replica, in this SR, has on the failover plan.
 
-    The first replica has none that could be refused, because it only gives the VM another host.
+    There are none if the VM cannot fail over now, because the replica then only gives it a host.
     """
-    disks = (vdi_in(pool, x) for y in protecting_replicas(pool, vm) for x in disks_of(pool, y))
+    replicas = protecting_replicas(pool, vm) if failover_hosts(pool, vm) else []
+    disks = (vdi_in(pool, vbd) for each in replicas for vbd in disks_of(pool, each))
     return [ev.FieldSet(object_class="VDI", ref=x.ref, field="SR", value=sr.ref) for x in disks]
 
 

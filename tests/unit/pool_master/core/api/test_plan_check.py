@@ -191,6 +191,7 @@ def test_a_replication_cannot_move_to_a_host_without_room_for_the_vm() -> None:
     example = replicated().and_given(*live_host(3, memory_total=GIB // 4), *an_sr(3, sr=THIRD))
     example.when_called("VM.replicate", VM, HOST_3).then_refused(BREAKS_PLAN)
     example.when_called("VM.replicate", VM, HOST_2).then_apply()
+    example.when_lost(HOST_2).then_apply().when_called("VM.replicate", VM, HOST_3).then_apply()
 
 
 # --- calls that are never refused
