@@ -1,1 +1,1 @@
-import"./chunk-PGVL6SUT.js";
+import"./chunk-HNNKFFTI.js";

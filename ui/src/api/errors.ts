@@ -16,6 +16,10 @@ const ERROR_MESSAGES: Record<string, string> = {
   FEATURE_RESTRICTED:
     "No host supports this feature ({0}). A TPM requires the swtpm-tools package on the host.",
   HANDLE_INVALID: "The object no longer exists.",
+  HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED:
+    "A protected VM could not restart elsewhere: other hosts lack {0}. Use another network, or end the VM's protection.",
+  HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED:
+    "A protected VM could not restart elsewhere: other hosts lack {0}. Use shared storage, or end the VM's protection.",
   HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN:
     "This operation would leave too little capacity to restart all protected VMs after a host failure.",
   HOST_CANNOT_ATTACH_NETWORK:

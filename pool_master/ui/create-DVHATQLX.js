@@ -1,1 +1,0 @@
-import{g as o,h as r,i as m}from"./chunk-3VLL4VFN.js";import"./chunk-ZKZOUHUX.js";import"./chunk-CFJUXT7R.js";import"./chunk-NEQGQAZB.js";import"./chunk-XMYUKFKB.js";import"./chunk-H2LDMTER.js";import"./chunk-PGVL6SUT.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-3YZLTDDU.js";import"./chunk-FX3VYFYZ.js";import"./chunk-IHBH4E5P.js";import"./chunk-M756G4OU.js";import"./chunk-XHZXB3AH.js";import"./chunk-HGGETEO3.js";import"./chunk-PGVL6SUT.js";export{o as HostTable};
