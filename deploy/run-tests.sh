@@ -10,7 +10,7 @@
 # to `make release-check`.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
-shopt -s nullglob
+shopt -s nullglob extglob
 
 # Each list starts with the longest units of work, so that only short ones are left at the end and
 # no worker is idle. A unit is a file, or a directory that tests/conftest.py groups together.
@@ -23,19 +23,20 @@ readonly REAL=(
     tests/contract/test_hypervisor_contract.py::test_a_started_domain_is_in_the_inventory_as_the_answer_said
     tests/integration/nats/test_nats_bus.py::test_the_log_keeps_what_it_acknowledged_when_the_server_is_killed
 )
-# The groups that share a pool mostly wait. The tests that only compute follow, to use that time.
-readonly SYSTEM_FIRST=(
-    tests/e2e/test_*.py tests/e2e/sdk tests/e2e/cluster tests/fuzz tests/sim tests/property
-    tests/e2e/lab tests/integration tests/contract
+# The groups that share a pool mostly wait, so tests that only compute run beside them. The property
+# tests are last, because they keep the CPUs busy even when some workers have finished.
+readonly SYSTEM=(
+    tests/e2e/test_*.py tests/e2e/sdk tests/e2e/cluster tests/fuzz tests/sim tests/e2e/lab
+    tests/linters/test_!(linters).py tests/contract tests/integration tests/property
 )
 readonly WORKERS_MAX=8
 # A hang must not use up CI's 90 minutes. The timeout for a single test is in pyproject.toml.
 readonly SUITE_TIMEOUT_S=4500
 
-# Selects all tests that are in neither QUICK nor REAL, so that each test is in exactly one suite.
+# Selects SYSTEM without REAL, and the tests that no list has, so that each is in exactly one suite.
 select_system_tests() {
-    local path listed=" ${QUICK[*]} ${SYSTEM_FIRST[*]} tests/servers " # `make test-servers` runs those
-    selection=("${SYSTEM_FIRST[@]}")
+    local path listed=" ${QUICK[*]} ${SYSTEM[*]} tests/servers " # `make test-servers` runs those
+    selection=("${SYSTEM[@]}")
     # The paths must not overlap, or pytest would reorder them.
     for path in tests/*/*/__init__.py tests/*/test_*.py; do
         path=${path%/__init__.py}
