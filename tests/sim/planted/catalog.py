@@ -6,7 +6,14 @@ from typing import Final
 
 import pytest
 
-from tests.sim.planted import agent_bugs, master_bugs, replication_bugs, restore_bugs, san_bugs
+from tests.sim.planted import (
+    agent_bugs,
+    installation_bugs,
+    master_bugs,
+    replication_bugs,
+    restore_bugs,
+    san_bugs,
+)
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.scenarios.player import play
 from vmpool.simulator.scenarios.reader import load_scenario
@@ -23,6 +30,7 @@ class Bug:
     scenario: str = ""
     is_protected: bool = False  # by high availability: hosts then end guests
     restores_pool: bool = False
+    installs_vms: bool = False
 
 
 STALE_DISKS: Final = Bug(
@@ -30,6 +38,8 @@ STALE_DISKS: Final = Bug(
 )
 BUGS: Final = (
     STALE_DISKS,
+    Bug(name="forgets_the_disks_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
+    Bug(name="cleans_up_the_image_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
     Bug(name="collects_found_disks_as_garbage", seen_by="47 ", kinds=(), restores_pool=True),
     Bug(
         name="runs_commands_of_a_former_life",
@@ -250,7 +260,10 @@ def seeds_that_see(bug: Bug) -> list[str]:
     if bug.scenario:
         return seen_in(bug.scenario, bug.name)
     config = SimulationConfig(
-        kinds=bug.kinds, is_protected=bug.is_protected, restores_pool=bug.restores_pool
+        kinds=bug.kinds,
+        is_protected=bug.is_protected,
+        restores_pool=bug.restores_pool,
+        installs_vms=bug.installs_vms,
     )
     found: list[str] = []
     with pytest.MonkeyPatch.context() as patch:
@@ -266,7 +279,7 @@ def seeds_that_see(bug: Bug) -> list[str]:
 
 
 def put_in(patch: pytest.MonkeyPatch, name: str) -> None:
-    modules = (agent_bugs, master_bugs, replication_bugs, restore_bugs, san_bugs)
+    modules = (agent_bugs, installation_bugs, master_bugs, replication_bugs, restore_bugs, san_bugs)
     next(getattr(module, name) for module in modules if hasattr(module, name))(patch)
 
 

@@ -116,6 +116,9 @@ RestoreFlag = Annotated[
         "--restore", help="Lose all masters in every seed, and restore an older pool backup."
     ),
 ]
+InstallFlag = Annotated[
+    bool, typer.Option("--install", help="Add clients that install and uninstall VMs.")
+]
 SituationsFlag = Annotated[
     bool,
     typer.Option(
@@ -159,6 +162,7 @@ def sim(
     ha: HaFlag = False,
     san: SanFlag = False,
     restore: RestoreFlag = False,
+    install: InstallFlag = False,
     timeline: TimelineFile = None,
     resume: LedgerFile = None,
     require_situations: SituationsFlag = False,
@@ -171,9 +175,7 @@ def sim(
     """Simulate pools with random faults, and check for split brain and data loss."""
     from vmpool.simulator.world.config import FAULT_PHASE_S, S_PER_HOUR, SimulationConfig
 
-    terminal = Terminal(is_json=as_json)
-    reject_conflicting_options(context)
-    assert_writable(timeline)
+    terminal = _check_options(context, timeline, as_json=as_json)
     if scenario:
         play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline, log=from_log)
         return
@@ -187,12 +189,20 @@ def sim(
         is_protected=ha,
         uses_san=san,
         restores_pool=restore,
+        installs_vms=install,
         operations=operations,
         fault_rate=fault_rate,
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
     _run(seeds, reporter, terminal, jobs=jobs, resume=resume, require_situations=require_situations)
+
+
+def _check_options(context: typer.Context, timeline: Path | None, *, as_json: bool) -> Terminal:
+    """Refuse unusable options before a long run begins, and return the terminal for its output."""
+    reject_conflicting_options(context)
+    assert_writable(timeline)
+    return Terminal(is_json=as_json)
 
 
 def _run(
@@ -231,8 +241,8 @@ def reject_conflicting_options(context: typer.Context) -> None:
     """Raise a `UsageError` if an option would have no effect in combination with another.
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
-    --hosts or --masters, --restore with --from-log or --operations, and --only with --seeds. Only
-    options on the command line count.
+    --hosts or --masters, --restore with --from-log, --operations or --install, and --only with
+    --seeds. Only options on the command line count.
     """
     given = given_options(context)
     others = [x for x in given if x not in SCENARIO_OPTIONS]
@@ -246,6 +256,8 @@ def reject_conflicting_options(context: typer.Context) -> None:
     for option in ("--from-log", "--operations"):
         if "--restore" in given and option in given:
             raise UsageError(f"--restore needs a new pool: omit {option}")
+    if "--restore" in given and "--install" in given:
+        raise UsageError("--install cannot be combined with --restore")
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")
 

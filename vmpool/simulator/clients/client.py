@@ -84,8 +84,10 @@ class Session:
         self._address = ""
         self._ref = ""
 
-    async def call(self, method: str, *values: Any) -> Any:
+    async def call(self, method: str, *values: Any, key: str = "") -> Any:
         """Call an API method, retrying until a leader responds, and return the result.
+
+        `key` is the call's idempotency key, if any.
 
         Raises:
             Refused: the call failed with an error that is not about the leadership or the session.
@@ -96,7 +98,7 @@ class Session:
             if not self._ref and not await self._log_in():
                 continue
             try:
-                return await self._call_once(method, [self._ref, *values])
+                return await self._call_once(method, [self._ref, *values], key)
             except ConnectionDropped:
                 self._disconnect()
                 raise
@@ -159,8 +161,8 @@ class Session:
     def _disconnect(self) -> None:
         self._address, self._ref = "", ""
 
-    async def _call_once(self, method: str, parameters: list[Any]) -> Any:
-        call = Call(method=method, parameters=parameters)
+    async def _call_once(self, method: str, parameters: list[Any], key: str = "") -> Any:
+        call = Call(method=method, parameters=parameters, key=key)
         try:
             response = await self._world.send_call(self._address, call)
         except ConnectionDropped:

@@ -16,7 +16,7 @@ HOSTS_WITH_GUESTS_MAX: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class _Either:
+class Either:
     """The references that are in at least one of two containers."""
 
     first: Container[str]
@@ -51,7 +51,7 @@ async def populate_san(clients: Sequence[Client], seed: int, *, uses_ceph: bool 
             await client.operate("VM.start_on", vm, host, False, False)
     await session.call("VM.set_ha_restart_priority", steady[seed % len(steady)], "")
     for each in clients:
-        each.excluded = _Either(each.excluded, steady)
+        each.excluded = Either(each.excluded, steady)
 
 
 async def create_san_sr(session: Session, *, uses_iscsi: bool = True) -> str:

@@ -108,12 +108,14 @@ class MemoryImage:
         return image_bytes(read_content(self._disks, self._key))[offset : offset + length]
 
     async def write(self, offset: int, data: bytes) -> None:
-        """Write `data`, which must consist of whole chunks, at `offset`."""
+        """Write `data` at `offset`. Only the end of a small image may be less than a chunk."""
 
         def apply() -> None:
             image = bytearray(image_bytes(read_content(self._disks, self._key)))
             image[offset : offset + len(data)] = data
             write_content(self._disks, self._key, content_from_bytes(bytes(image)))
+            if len(data) < CHUNK_BYTES_MAX:
+                self.mark_complete()
 
         await self._access("storage.write", apply)
 

@@ -10,7 +10,7 @@ import hashlib
 import os
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
@@ -25,6 +25,7 @@ from vmpool.simulator.checks.ceph import CephChecks
 from vmpool.simulator.checks.client_consistency import ConsistencyResult
 from vmpool.simulator.checks.coverage import POOL, Situation
 from vmpool.simulator.checks.disks import DiskChecks
+from vmpool.simulator.checks.installations import COMPLETE_OR_ABSENT, InstallationChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
 from vmpool.simulator.checks.overdue_restarts import RestartChecks
@@ -41,10 +42,11 @@ from vmpool.simulator.clients.client import (
     Watcher,
 )
 from vmpool.simulator.clients.disk_client import DiskClient
+from vmpool.simulator.clients.install_client import InstallClient
 from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.pci_setup import add_pci_devices, share_pci_devices
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, ReplicationClient
-from vmpool.simulator.clients.san_setup import LUN_ID, populate_san
+from vmpool.simulator.clients.san_setup import LUN_ID, Either, populate_san
 from vmpool.simulator.clients.transfer_client import TransferClient
 from vmpool.simulator.faults.dependencies import Impairment
 from vmpool.simulator.faults.draw import draw_faults, expand_to_machine
@@ -88,6 +90,7 @@ HEALTHY_POLL_INTERVAL_S: Final = 1.0
 READY_DELAY_S: Final = 4.0
 READY_TIMEOUT_S: Final = 30.0
 CLIENTS: Final = 3
+INSTALL_CLIENTS: Final = 2
 # With a pool restore, the clients pause longer, so that guests and disks last from the pool backup
 # until the restore.
 VM_PAUSE_FACTOR_WITH_RESTORE: Final = 8
@@ -206,6 +209,10 @@ class Simulation:
         self.san_checks = SanChecks(self.cluster, self.checks)
         self.ceph_checks = CephChecks(self.cluster, self.checks)
         self.replication_checks = ReplicationChecks(self.cluster, self.checks)
+        self.install_clients: list[InstallClient] = []
+        self.installation_checks: InstallationChecks | None = None
+        # The objects that the disk clients must not use.
+        self._reserved: Container[str] = self.replication_checks
         # Otherwise the replicated VMs would rarely be running when their host fails.
         for client in self.clients[1:]:
             client.excluded = self.replication_checks
@@ -344,6 +351,8 @@ class Simulation:
         await self.create_pool()
         if self.config.restores_pool:
             await self._run_phases_with_backups()
+        elif self.config.installs_vms:
+            await self._run_phases_with_installations()
         else:
             await self._run_faults()
         await self._check_new_vm_starts()
@@ -370,6 +379,22 @@ class Simulation:
             writing.cancel()
             choosing.cancel()
 
+    async def _run_phases_with_installations(self) -> None:
+        """Run the faults while VMs are installed and uninstalled, which other clients leave alone."""
+        checks = self.installation_checks = InstallationChecks(self.checks)
+        self._reserved = Either(self._reserved, checks)
+        for client in self.clients:
+            client.excluded = Either(client.excluded, checks)
+        cleaner, *self.install_clients = (
+            InstallClient(self.cluster, self.checks, f"installer{number}", checks)
+            for number in range(INSTALL_CLIENTS + 1)
+        )
+        await cleaner.populate()
+        async with asyncio.TaskGroup() as group:
+            deleting = group.create_task(cleaner.delete_reported_disks())
+            await self._run_faults()
+            deleting.cancel()
+
     async def _run_faults(self) -> None:
         """Run the clients and the faults, and wait until the pool has recovered."""
         watching = asyncio.ensure_future(self.watcher.watch())
@@ -380,7 +405,8 @@ class Simulation:
                 group.create_task(run_schedule(self.cluster, self.faults, self._run_action))
                 if self.config.has_degraded_hosts(self.seed):
                     group.create_task(self._check_restarts())
-                client_tasks = [group.create_task(x.run(until=until)) for x in self.clients]
+                clients = (*self.clients, *self.install_clients)
+                client_tasks = [group.create_task(x.run(until=until)) for x in clients]
                 recovered = group.create_task(self._wait_for_recovery(until, client_tasks))
                 await recovered
         finally:
@@ -436,7 +462,7 @@ class Simulation:
             self._slow_down(using[-1])
         async with asyncio.TaskGroup() as group:
             for client in using:
-                client.excluded, client.uses_ceph = self.replication_checks, action.ceph
+                client.excluded, client.uses_ceph = self._reserved, action.ceph
                 group.create_task(client.use_disks(lasts=action.lasts, moves=action.moves))
 
     async def _wait_for_recovery(
@@ -458,16 +484,9 @@ class Simulation:
             if (merges := self.disk_checks.merge_tasks()) - merging and not is_overdue:
                 deadline = self.loop.time() + timeout_s
             merging = merges
-            problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
-            problems += self.replication_checks.recovery_problems()
-            problems += self.ceph_checks.recovery_problems()
-            problems += self.san_checks.recovery_problems() + _host_problems(self.checks.pool)
-            # The pool considers a rebooting machine live until the HA timeout has expired.
-            problems += [f"{x.name} is off" for x in self.cluster.machines if x.outage is not None]
-            clients = (*self.clients, *self.disk_clients, *self.replication_clients)
-            problems += [f"client {x.name} has not finished" for x in clients if not x.is_done]
-            now = self.loop.time()
-            if problems:
+            problems, now = self._recovery_problems(), self.loop.time()
+            leftovers = self.installation_checks.problems() if self.installation_checks else []
+            if problems or leftovers:
                 healthy_since = None
             elif healthy_since is None:
                 healthy_since = now
@@ -479,10 +498,23 @@ class Simulation:
                     self.checks.fail(
                         f"5, 9 The pool recovers within {timeout_s:.0f} s of the last fault", text
                     )
+                for text in leftovers:
+                    self.checks.fail(COMPLETE_OR_ABSENT, text)
                 for task in client_tasks:
                     task.cancel()
                 return
             await asyncio.sleep(0.5)
+
+    def _recovery_problems(self) -> list[str]:
+        problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
+        problems += self.replication_checks.recovery_problems()
+        problems += self.ceph_checks.recovery_problems()
+        problems += self.san_checks.recovery_problems() + _host_problems(self.checks.pool)
+        # The pool considers a rebooting machine live until the HA timeout has expired.
+        problems += [f"{x.name} is off" for x in self.cluster.machines if x.outage is not None]
+        others = (*self.disk_clients, *self.replication_clients, *self.install_clients)
+        clients = (*self.clients, *others)
+        return problems + [f"client {x.name} has not finished" for x in clients if not x.is_done]
 
     def _backoff_s(self) -> float:
         """Return a bound for the backoff of plugs and merges that failed during a long fault."""

@@ -144,6 +144,7 @@ class SimulationConfig:
         is_protected: Whether HA is enabled and protects every VM.
         uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
         restores_pool: Whether every seed loses all masters, and restores an older pool backup.
+        installs_vms: Whether further clients install and uninstall VMs.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
             and `log` is not, the pool starts with generated VMs.
         fault_rate: The faults per hour, or 0 for the default number.
@@ -160,6 +161,7 @@ class SimulationConfig:
     is_protected: bool = False
     uses_san: bool = False
     restores_pool: bool = False
+    installs_vms: bool = False
     operations: int = 0
     fault_rate: int = 0
     only: tuple[int, ...] = ()
@@ -344,4 +346,6 @@ class SimulationConfig:
             words.append("--san")
         if self.restores_pool:
             words.append("--restore")
+        if self.installs_vms:
+            words.append("--install")
         return " ".join(words)
