@@ -237,8 +237,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         stored = _stored_secrets(config, bus, topics, api := Api(sessions, calls, metrics=metrics))
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
-        transfers = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
-        api.installations = Installations(transfers)
+        transfers = _transfer_access(config, api, bus, topics)
         app = build_application(config, transfers, host_queries, audit=audit, incoming=incoming)
         async with _serve_http(config, app, tls_files, limits) as http:
             url, address = api_addresses(config, http.port)
@@ -275,6 +274,15 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 wait_for_complete_log=wait_for_log,
             )
             await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
+
+
+def _transfer_access(
+    config: MasterConfig, api: Api, bus: NatsBus, topics: Topics
+) -> TransferAccess:
+    """Return the services for transfers, and give the API its VM.install, which needs them."""
+    access = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
+    api.installations = Installations(access)
+    return access
 
 
 def _join_tokens(config: MasterConfig) -> JoinTokens:

@@ -9,6 +9,8 @@ records the base, the overlay and the clone together. Until then the disk is its
 overlay and the clone of an interrupted operation are worthless, and are recorded for deletion.
 """
 
+from collections.abc import Container
+
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.storage.sr_types import new_disk_location, type_of
 from pool_master.core.state.pool import Pool
@@ -68,11 +70,14 @@ def record_overlay(
     ]
 
 
-def record_abandoned_volumes(pool: Pool, operation: StorageOperationRecord) -> list[sev.VdiCreated]:
+def record_abandoned_volumes(
+    pool: Pool, operation: StorageOperationRecord, provisional: Container[str] = ()
+) -> list[sev.VdiCreated]:
     """Return the events that record the volumes which an interrupted operation may have created.
 
     A scan then deletes them. It would otherwise record them as disks without a name, which take
-    space and keep their base images from being merged.
+    space and keep their base images from being merged. An ordinary file is recorded only if its disk
+    is among the `provisional` ones, of which a failed import or installation must leave nothing.
     """
     events = []
     for new_disk in planned_disks(pool, operation):
@@ -80,6 +85,7 @@ def record_abandoned_volumes(pool: Pool, operation: StorageOperationRecord) -> l
         if (
             locations
             or new_disk.is_linked
+            or new_disk.vdi in provisional
             or type_of(pool.srs.get(new_disk.config.SR)).needs_fencing
         ):
             locations.append(new_disk_location(pool, new_disk))

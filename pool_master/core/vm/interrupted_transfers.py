@@ -26,6 +26,7 @@ from pool_master.core.state.task import Task
 from pool_master.core.storage.transfers import unused_task
 from pool_master.core.storage.vdi import destroy as destroy_vdi
 from pool_master.core.vm.creation import destroy as destroy_vm
+from shared.process.backoff import backoff_delay_s
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import (
     InstallationInterrupted,
@@ -46,7 +47,10 @@ METHODS_WITH_CLEANUP: Final = (TRANSFER_METHOD, INSTALLATION_METHOD)
 # The term of an abandoned transfer, which matches no leader.
 ABANDONED_TERM: Final = 0
 # The maximum number of attempts to delete a disk. An attempt counts as long as its task exists.
-DELETE_ATTEMPTS_MAX: Final = 5
+DELETE_ATTEMPTS_MAX: Final = 20
+# The delay after a failed attempt doubles between these limits, to outlast a storage fault.
+DELETE_DELAY_MIN_S: Final = 1.0
+DELETE_DELAY_MAX_S: Final = 30.0
 
 
 def decide_transfer_started(
@@ -143,6 +147,11 @@ def is_needed_for_cleanup(pool: Pool, task: Task) -> bool:
 _TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method in METHODS_WITH_CLEANUP)
 
 
+def provisional_objects(pool: Pool) -> set[str]:
+    """Return the references of the objects that are removed if their unfinished task fails."""
+    return {ref for x in _TRANSFERS.find(pool) if not x.is_finished for ref in _created_refs(x)}
+
+
 def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next cleanup step of one failed or interrupted transfer."""
     for task in _TRANSFERS.find(pool):
@@ -229,7 +238,7 @@ def _is_unattached(pool: Pool, vdi: VdiRef, refs: set[str]) -> bool:
 def _remove_object(pool: Pool, ref: str, context: Context) -> list[ev.Event]:
     """Return the events that delete the VM or unattached disk `ref`, if it still exists.
 
-    A disk is skipped after DELETE_ATTEMPTS_MAX attempts.
+    A disk is skipped for a while after a failed attempt, and after DELETE_ATTEMPTS_MAX of them.
     """
     if not _needs_removal(pool, ref):
         return []
@@ -238,6 +247,9 @@ def _remove_object(pool: Pool, ref: str, context: Context) -> list[ev.Event]:
         return destroy_vm(pool, context, without_protection(pool.vms[VmRef(ref)]))
     for number in range(DELETE_ATTEMPTS_MAX):
         attempt = replace(context, command_id=f"{ref}/removal/{number}")
-        if attempt.task not in pool.tasks:
+        if (task := pool.tasks.get(attempt.task)) is None:
             return destroy_vdi(pool, attempt, pool.vdis[VdiRef(ref)])
+        delay_s = backoff_delay_s(number, initial_s=DELETE_DELAY_MIN_S, max_s=DELETE_DELAY_MAX_S)
+        if task.is_finished and (context.now - task.finished).total_seconds() < delay_s:
+            break
     return []

@@ -43,6 +43,7 @@ from pool_master.core.storage.operations import (
 from pool_master.core.storage.transfers import content_ids
 from pool_master.core.vm.checkpoints import memory_image_owner
 from pool_master.core.vm.cloning import complete_clone, complete_provision
+from pool_master.core.vm.interrupted_transfers import provisional_objects
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
 from shared.protocol.messages import CommandFailed, HostAction
@@ -224,15 +225,17 @@ def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -
 
 
 def _on_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
-    return [*record_abandoned_volumes(pool, operation), *fail_host_offline(pool, operation)]
+    abandoned = record_abandoned_volumes(pool, operation, provisional_objects(pool))
+    return [*abandoned, *fail_host_offline(pool, operation)]
 
 
 def _on_failure(
     pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
 ) -> list[ev.Event]:
     """Return the events for a failed step, which record the images that the host may have left."""
-    has_leftovers = may_have_left_disks(pool, operation, failure.code)
-    return [*record_abandoned_volumes(pool, operation)] if has_leftovers else []
+    if not may_have_left_disks(pool, operation, failure.code):
+        return []
+    return [*record_abandoned_volumes(pool, operation, provisional_objects(pool))]
 
 
 def _on_live_snapshot_failure(

@@ -1,8 +1,14 @@
 """A partial import is cleaned up, even if its host is unreachable when the task ends."""
 
+from dataclasses import replace
+from datetime import timedelta
+
 from pool_master.core.log import events as ev
 from pool_master.core.log.storage_events import StorageOperationAccepted, VdiDestroyed
+from pool_master.core.schema.default_records import disk_record
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.vm.interrupted_transfers import (
+    DELETE_DELAY_MIN_S,
     decide_transfer_cleanup,
     decide_transfer_started,
 )
@@ -10,9 +16,10 @@ from pool_master.shell.leader.task_expiry import decide_task_expiry
 from shared.protocol.messages import CommandFailed
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.refs import TaskRef
+from tests.support.controllers import run_until_stable
 from tests.support.facts import VM, live_host, master_elected
 from tests.support.spec import Example
-from tests.support.storage import OTHER_VDI, VDI, a_disk, vdi_created
+from tests.support.storage import OTHER_VDI, SR, VDI, a_disk, vdi_created
 
 OWN = TaskRef("OpaqueRef:own")
 
@@ -58,6 +65,47 @@ def test_a_partly_restored_vm_is_removed_despite_the_protection_of_its_original(
     )
     next_step(example.and_given(master_elected(2)))
     assert VM not in example.pool.vms
+
+
+def interrupted(example: Example, *refs: str) -> Example:
+    example.and_given(ev.TaskCreated(task=OWN, uuid="own", name_label="mine"))
+    example.record(decide_transfer_started(example.pool, OWN, refs, example.next_context("import")))
+    return example.and_given(master_elected(2))
+
+
+def test_a_vm_that_has_run_is_kept_and_so_are_its_disks_after_its_deletion() -> None:
+    example = a_disk(hosts=1)
+    example.when_called("VM.start", VM, False, False).then_apply()
+    (start,) = example.pool.operations
+    example.and_given(ev.TaskFailed(task=start, error_info=("HOST_OFFLINE",)))
+    run_until_stable(interrupted(example, VM, VDI), decide_transfer_cleanup)
+    assert example.pool.tasks[OWN].is_finished
+    example.when_called("VM.destroy", VM).then_apply()
+    assert next_step(example) == []
+
+
+def test_a_failed_deletion_is_repeated_after_a_delay() -> None:
+    example = interrupted(a_disk(vdi_created(OTHER_VDI), hosts=1), OTHER_VDI)
+    (removal,) = next_step(example)
+    assert isinstance(removal, StorageOperationAccepted)
+    example.and_given(ev.TaskFailed(task=removal.task, error_info=("SR_BACKEND_FAILURE",)))
+    context = example.next_context("cleanup")
+    for delay_s, expected in ((0, ev.TaskFailed), (DELETE_DELAY_MIN_S, StorageOperationAccepted)):
+        now = example.pool.tasks[removal.task].finished + timedelta(seconds=delay_s)
+        (event,) = decide_transfer_cleanup(example.pool, replace(context, now=now))
+        assert isinstance(event, expected)
+
+
+def test_a_disk_whose_host_dies_while_it_creates_it_is_recorded_for_deletion() -> None:
+    example = a_disk(ev.TaskCreated(task=OWN, uuid="own", name_label="mine"), hosts=1)
+    example.when_called("VDI.create", disk_record("new", SR, 1 << 20)).then_apply()
+    (creation,) = example.pool.in_flight(StorageOperationRecord).values()
+    (disk,) = creation.new_disks
+    context = example.next_context("import")
+    example.record(decide_transfer_started(example.pool, OWN, (disk.vdi,), context))
+    example.when_lost().then_apply()
+    (image,) = (x for x in example.pool.vdis.values() if x.location.startswith(disk.uuid))
+    assert (image.managed, image.is_incomplete) == (False, True)
 
 
 def test_a_task_that_was_named_at_a_host_after_its_leader_had_failed_ends() -> None:
