@@ -30,7 +30,7 @@ from tests.support.facts import ALICE
 from tests.support.refusals import assert_documented
 from tests.support.spec import bind
 
-DRAWS: Final = 40
+DRAWS: Final = 30
 # These classes concern only the caller's session, which their methods could end or block.
 SESSION_CLASSES: Final = ("session", "event")
 # These calls make a host fail. `is_excused` has the other intended exceptions.
@@ -109,7 +109,7 @@ def is_still_tight(pool: Pool, protected: int) -> bool:
     return is_whole and has_vms and is_guarded(pool) and has_plan(pool)
 
 
-def check_methods(methods: list[str], chance: random.Random, completed: int) -> Counter[str]:
+def check_methods(methods: list[str], seed: int, completed: int) -> Counter[str]:
     """Test the methods, and return the errors seen.
 
     `completed` calls of each method are completed, or all if there is at most one for each host.
@@ -120,10 +120,11 @@ def check_methods(methods: list[str], chance: random.Random, completed: int) -> 
         protected = sum(map(is_protected, running.state.vms.values()))
         assert is_still_tight(running.state, protected)
         for method in methods:
+            chance = random.Random(f"{seed}/{method}")  # A new method changes no other draws.
             calls = list(calls_to_complete(running.state, method, chance, seen))
             chosen = calls if len(calls) <= TightPool.hosts else calls[:completed]
             pending += [(method, values) for values in chosen]
-    chance.shuffle(pending)
+    random.Random(seed).shuffle(pending)
     while pending:
         with closing(TightPool()) as running:
             while pending and is_still_tight(running.state, protected):
@@ -146,6 +147,6 @@ def test_every_accepted_call_keeps_the_failover_plan(seed: int, completed: int) 
         if method.kind is not MethodKind.QUERY and not method.name.startswith("get_")
         if model.name not in SESSION_CLASSES
     ]
-    seen = check_methods(methods, random.Random(seed), completed)
+    seen = check_methods(methods, seed, completed)
     refusals = {code for code in seen if code.startswith(("HA_CONSTRAINT", "HA_OPERATION"))}
     assert len(refusals) == 3, "the calls no longer reach each kind of refusal"

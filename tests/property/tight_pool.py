@@ -9,6 +9,7 @@ from host_agent.shell.simulated.machine import SimulatedMachine
 from pool_master.core.api.classes import method_table
 from pool_master.core.schema.datamodel import MANDATORY, Kind, WireType
 from pool_master.core.state.pool import Pool
+from pool_master.core.vm.uninstallation import get_uninstalled_objects
 from pool_master.shell.http.calls import Call
 from pool_master.shell.http.peers import LocalRoot
 from shared.xenapi.refs import NULL
@@ -30,7 +31,7 @@ ENTRIES: Final = (
 )
 TEXTS: Final = ("", "restart", "best-effort", "eth0", "5", "migrate", "0000:03:00.0")
 RECORDS: Final[dict[str, dict[str, Any]]] = {
-    "VM": NEW_VM,
+    "VM": {**NEW_VM, "name_label": "new", "ha_restart_priority": "restart"},
     "VDI": {**NEW_DISK, "SR": NULL},
     "VBD": {**NEW_DRIVE, "userdevice": "autodetect", "VM": NULL, "VDI": NULL},
     "VIF": {"device": "7", "MAC": "", "VM": NULL, "network": NULL},
@@ -133,9 +134,16 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
     key, text = chance.choice(ENTRIES)
     entry = {"key": key, "value": text or chance.choice(list(pool.hosts.values())).uuid}
     values = []
-    for each in parameters[: chance.randint(mandatory, len(parameters))]:
+    for each in parameters[
+        : chance.choice((mandatory, chance.randint(mandatory, len(parameters))))
+    ]:
         is_entry = ".add_to_" in method and each.name in entry
         values.append(entry[each.name] if is_entry else _draw(pool, each.type, chance))
+    if method == "VM.install":
+        values[0] = chance.choice([NULL, *(x.ref for x in pool.vms.values() if x.is_a_snapshot)])
+    if method == "VM.uninstall" and values[0] in pool.vms:
+        confirmed = get_uninstalled_objects(pool, pool.vms[values[0]])
+        values[1] = {vm: list(disks) for vm, disks in confirmed.items()}
     return values
 
 

@@ -64,6 +64,7 @@ EXEMPTIONS: Final[dict[str, Exemption]] = {
     "VM.shutdown": Exemption(_STOPS),
     "VM.suspend": Exemption(_STOPS),
     "VM.destroy": Exemption(_STOPS, _is_no_snapshot),
+    "VM.uninstall": Exemption(_STOPS, _is_no_snapshot),
     "VM.set_ha_restart_priority": Exemption(_UNPROTECTS, lambda _, x: x.value != RESTART),
     "VM.set_ha_always_run": Exemption(_UNPROTECTS, lambda _, x: not x.value),
     "VM.set_is_a_template": Exemption(_UNPROTECTS, lambda _, x: x.value),

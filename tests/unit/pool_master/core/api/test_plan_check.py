@@ -183,6 +183,9 @@ def test_the_replica_of_a_protected_vm_stays_until_the_protection_ends() -> None
     (replica,) = replicas_of(example.pool, example.vm())
     example.when_called("VM.stop_replication", VM).then_refused(SR_NOT_SHARED, SR)
     example.when_called("VM.destroy", replica.ref).then_refused(SR_NOT_SHARED, SR)
+    confirmed = example.answer("VM.get_uninstalled_objects", replica.ref)
+    confirmed = {ref: list(disks) for ref, disks in confirmed.items()}
+    example.when_called("VM.uninstall", replica.ref, confirmed).then_refused(SR_NOT_SHARED, SR)
     example.when_called("VM.set_ha_restart_priority", VM, "").then_apply()
     example.when_called("VM.stop_replication", VM).then_apply()
 
