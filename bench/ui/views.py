@@ -139,6 +139,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
     "vms-group": ({"view": "vms", "section": "groups"}, (click("Add group"),)),
     "vms-schedules": ({"view": "vms", "section": "schedules"}, ()),
     "vms-templates": ({"view": "vms", "section": "templates"}, ()),
+    "vms-orphans": ({"view": "vms", "section": "orphans"}, ()),
     "vms-selected": ({"view": "vms"}, (click("Select all listed VMs", "checkbox"),)),
     "vms-tag": ({"view": "vms", "tag": "customer"}, ()),
     "vms-columns": ({"view": "vms"}, (click("Columns"),)),

@@ -1,1 +1,1 @@
-import"./chunk-HNNKFFTI.js";
+import"./chunk-2NOLUKW4.js";

@@ -9,11 +9,15 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL
 from tests.fuzz.method_calls import calls_on
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
+from tests.support.facts import VM
 from tests.support.scopes import Teams, two_teams
+from tests.support.storage import VBD, VDI, a_disk
 from vmpool.simulator.clients.client import NEW_VM, Refused
 
 BLOCK: Final = {"destroy": "precious"}
@@ -87,6 +91,7 @@ def test_each_way_to_lose_a_disk_is_refused_until_the_protection_is_off(teams: T
     vtpm = call("VTPM.create", vm, False)
     requests: list[tuple[Any, ...]] = [("VDI.forget", disk), ("VBD.set_type", vbd, "CD")]
     deletions = [("VTPM.destroy", vtpm), ("VBD.destroy", vbd), ("VDI.destroy", disk)]
+    requests.append(("VM.uninstall", vm, call("VM.get_uninstalled_objects", vm)))
     for request in (*requests, *deletions, ("VM.destroy", vm)):
         assert refusal(teams, *request) == blocked, request
 
@@ -151,6 +156,27 @@ def test_copies_do_not_inherit_the_protection(teams: Teams, method: str) -> None
     copy = call(f"VM.{name}", vm, "copy", *([NULL] if method == "copy" else []))
     assert (blocks_of(teams, vm), blocks_of(teams, copy)) == (BLOCK, {})
     delete_with_disk(teams, copy)
+
+
+def test_the_block_of_a_snapshot_keeps_the_snapshot_and_is_not_inherited(
+    teams: Teams,
+) -> None:
+    call, snapshot = teams.pool.call, teams.pool.call("VM.snapshot", teams.db, "evidence")
+    call("VM.set_blocked_operations", snapshot, BLOCK)
+    assert blocks_of(teams, call("VM.install", snapshot, {"name_label": "new"})) == {}
+    call("VM.revert", snapshot)
+    assert blocks_of(teams, teams.db) == {}
+    confirmed = call("VM.get_uninstalled_objects", teams.db)
+    assert refusal(teams, "VM.uninstall", teams.db, confirmed)[:2] == [
+        "OPERATION_BLOCKED",
+        snapshot,
+    ]
+
+
+def test_a_deletion_that_an_earlier_release_accepted_is_replayed() -> None:
+    block = ev.FieldSet(object_class="VM", ref=VM, field="blocked_operations", value=BLOCK)
+    pool = a_disk(block, sev.VdiDestroyed(vdi=VDI), sev.VbdDestroyed(vbd=VBD)).pool
+    assert (len(pool.vdis), len(pool.vbds)) == (0, 0)
 
 
 def test_a_vm_that_is_restored_in_place_of_its_original_is_protected_again(teams: Teams) -> None:

@@ -20,6 +20,7 @@ import {
   pool,
 } from "../model/view";
 import { rename } from "../rename";
+import { hasDeletionProtection } from "../vm/protection";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { DiskTable } from "./disk-table";
@@ -140,8 +141,12 @@ async function forget(sr: Sr): Promise<void> {
     .flatMap(attachedVms);
   const vms = [...new Set(refs)].flatMap((ref) => records.vm.value.get(ref) ?? []).sort(byName);
   const users = vms.filter((vm) => vm.power_state !== "Halted");
-  if (users.length > 0) {
-    const detail = `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
+  const kept = vms.filter(hasDeletionProtection);
+  if (users.length > 0 || kept.length > 0) {
+    const detail =
+      kept.length > 0
+        ? `Turn off the deletion protection of these VMs first: ${formatNames(kept, LISTED_NAMES_MAX)}.`
+        : `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
     return void (await showDialog({
       title: `Cannot disconnect ${sr.name_label}`,
       detail,

@@ -12,6 +12,7 @@ import { selectedRefs, BulkActions } from "../vm/bulk-actions";
 import { OperationButton } from "../vm/operation-button";
 import { ColumnPicker, COLUMNS, layout, width } from "./columns";
 import { AddGroup, Groups } from "./groups";
+import { OrphanedSnapshots, orphans } from "./orphaned-snapshots";
 import { filterByTag, Tags } from "./tags";
 import { AddSchedule, Schedules } from "./snapshot-schedules";
 import { Templates } from "./templates";
@@ -23,18 +24,21 @@ import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
 import { lookUp } from "../untrusted";
 
-const SECTIONS = {
+const USUAL_SECTIONS = {
   "": "Inventory",
   groups: "Groups",
   schedules: "Snapshot schedules",
   templates: "Templates",
 };
+const SECTIONS = { ...USUAL_SECTIONS, orphans: "Orphaned snapshots" };
+const hasOrphans = computed(() => orphans.value.length > 0);
 
 const taggedVms = computed(() => filterByTag(guests.value));
 
 export function VmsView() {
   const section = currentSection(SECTIONS);
-  const tabs = <SectionTabs sections={SECTIONS} />;
+  const showsOrphans = hasOrphans.value || section === "orphans";
+  const tabs = <SectionTabs sections={showsOrphans ? SECTIONS : USUAL_SECTIONS} />;
   useEffect(watchDetails, []);
   if (section === "groups")
     return (
@@ -56,11 +60,11 @@ export function VmsView() {
         <Schedules />
       </section>
     );
-  if (section === "templates")
+  if (section === "templates" || section === "orphans")
     return (
-      <section class="stack" aria-label="Templates">
+      <section class="stack" aria-label={SECTIONS[section]}>
         <div class="toolbar">{tabs}</div>
-        <Templates />
+        {section === "templates" ? <Templates /> : <OrphanedSnapshots />}
       </section>
     );
   const isEmpty = guests.value.length === 0;

@@ -8,6 +8,7 @@ import { upload } from "../api/transfers";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../model/view";
 import { uninstalledObjects, uninstallVm } from "./deletion";
+import { hasDeletionProtection } from "./protection";
 
 const GIB = 2 ** 30;
 const DISKS = "disks";
@@ -117,6 +118,7 @@ export interface EditableSettings extends Settings {
   autostart: boolean;
   /** Whether high availability restarts the VM on another host if its host fails. */
   isProtected: boolean;
+  hasDeletionProtection: boolean;
   /** The preferred host, or "". */
   preferredHost: Ref;
   groups: Ref[];
@@ -130,6 +132,7 @@ export const settingsOf = (vm: Vm): EditableSettings => ({
   tags: vm.tags,
   autostart: vm.other_config[AUTO_POWERON] === "true",
   isProtected: vm.ha_restart_priority === "restart",
+  hasDeletionProtection: hasDeletionProtection(vm),
   preferredHost: vm.affinity === NULL_REF ? "" : vm.affinity,
   groups: [...vm.groups].sort(),
 });
@@ -149,6 +152,10 @@ export async function updateVm(
   if (desired.tags.join() !== current.tags.join()) await call("VM.set_tags", vm.ref, desired.tags);
   if (desired.isProtected !== current.isProtected)
     await call("VM.set_ha_restart_priority", vm.ref, desired.isProtected ? "restart" : "");
+  if (desired.hasDeletionProtection !== current.hasDeletionProtection)
+    await (desired.hasDeletionProtection
+      ? call("VM.add_to_blocked_operations", vm.ref, "destroy", "deletion protection is on")
+      : call("VM.remove_from_blocked_operations", vm.ref, "destroy"));
   if (desired.autostart !== current.autostart) await setAutostart(vm, desired.autostart);
   if (desired.preferredHost !== current.preferredHost)
     await call("VM.set_affinity", vm.ref, desired.preferredHost || NULL_REF);

@@ -24,6 +24,7 @@ import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
 import { PciDevices } from "./pci";
+import { hasDeletionProtection } from "./protection";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { Badge } from "../severity";
 
@@ -142,7 +143,11 @@ function Limits({ kind, device, name }: { kind: "VBD" | "VIF"; device: Vbd | Vif
 function Disk({ vbd }: { vbd: Vbd }) {
   const vdi = records.vdi.value.get(vbd.VDI);
   const name = vdi?.name_label || "disk";
-  const disabledReason = whyNotRemovable(vbd);
+  const vm = records.vm.value.get(vbd.VM);
+  const disabledReason =
+    vm && hasDeletionProtection(vm) && !(vdi?.is_a_snapshot && vbd.mode === "RO")
+      ? "The VM has deletion protection. Turn it off in the VM's settings first."
+      : whyNotRemovable(vbd);
   const fault = vdi?.missing ? "missing" : vdi?.read_only ? "read-only" : "";
 
   async function remove() {

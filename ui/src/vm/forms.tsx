@@ -80,6 +80,7 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
               .filter(Boolean),
       autostart: form.has("autostart"),
       isProtected: form.has("protected"),
+      hasDeletionProtection: form.has("deletion-protection"),
       preferredHost: form.has("home") ? form.text("home") : original.preferredHost,
       groups: form.getAll("group").map(String).sort(),
     };
@@ -121,6 +122,9 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       </Checkbox>
       <Checkbox name="protected" defaultChecked={original.isProtected}>
         Protect with high availability (restart on another host after a failure)
+      </Checkbox>
+      <Checkbox name="deletion-protection" defaultChecked={original.hasDeletionProtection}>
+        Deletion protection (the VM and its disks cannot be deleted)
       </Checkbox>
       {options.current && <OptionFields record={options.current} />}
     </EditForm>

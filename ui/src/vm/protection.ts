@@ -1,4 +1,4 @@
-// The kinds of protection that a VM has: high availability, a replica and a recent backup.
+// The kinds of protection that a VM has: high availability, a replica, a recent backup and deletion protection.
 
 import type { Vm } from "../api/records";
 import { shownTime } from "../history/moment";
@@ -7,6 +7,10 @@ import { pool } from "../model/view";
 
 /** A backup counts as recent for this long. Schedules run at least daily, so one missed run is tolerated. */
 export const RECENT_BACKUP_HOURS = 48;
+
+/** Return whether the pool refuses to delete a VM, and to delete or detach its disks. */
+export const hasDeletionProtection = (vm: Vm): boolean =>
+  Object.hasOwn(vm.blocked_operations, "destroy");
 
 /** Return whether a VM is replicated to another host. False as soon as the replication has been stopped. */
 export const isReplicatedToHost = ({ replication }: Vm) =>

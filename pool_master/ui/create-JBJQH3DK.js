@@ -1,1 +1,0 @@
-import{g as o,h as r,i as m}from"./chunk-ASGE7KBT.js";import"./chunk-YSCNFAZW.js";import"./chunk-JRNNX5NU.js";import"./chunk-S5TRO2F2.js";import"./chunk-A5OLDSYI.js";import"./chunk-GY2WNGL2.js";import"./chunk-HNNKFFTI.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-VCUCDFNP.js";import"./chunk-7QPTG4PU.js";import"./chunk-STVUHFIK.js";import"./chunk-532XQ4IY.js";import"./chunk-BOZVTMNV.js";import"./chunk-HGGETEO3.js";import"./chunk-HNNKFFTI.js";export{o as HostTable};
