@@ -1,17 +1,18 @@
 """The CLI, xe and the web UI leave the same objects when they delete a VM (I53)."""
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
-from shared.xenapi.refs import VmRef
+from shared.xenapi.refs import VdiRef, VmRef
 from tests.e2e.conftest import MakeVm
 from tests.e2e.replicated_vms import replicate
-from tests.e2e.sdk.transfers import new_disk
+from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.browser import needs_browser, open_view, region
-from tests.support.cli import COMMAND_TIMEOUT_S, environment, vmpool, xe_on
+from tests.support.cli import COMMAND_TIMEOUT_S, create_vm, environment, vmpool, xe_on
 from tests.support.forked import run_forked
 from tests.support.pool import RunningPool, until
 from tests.support.storage import vbd_record
@@ -21,12 +22,16 @@ NAME = "doomed"
 Delete = Callable[[], object]
 
 
-def _delete_in_browser(page: Any) -> None:
+def _open_confirmation(page: Any) -> None:
     page.reload()
     open_view(page, "VMs")
     page.get_by_role("link", name=NAME, exact=True).click()
     page.get_by_role("complementary", name=NAME).get_by_role("button", name="More").click()
     page.get_by_role("button", name="Delete", exact=True).click()
+
+
+def _delete_in_browser(page: Any) -> None:
+    _open_confirmation(page)
     page.get_by_role("dialog").get_by_text("before (").wait_for()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
 
@@ -78,7 +83,7 @@ def test_each_client_keeps_only_borrowed_disks_and_the_last_replica(
     pool: RunningPool, xenapi: Any, make_vm: MakeVm, homes: dict[str, str], delete: Delete
 ) -> None:
     vm, home = VmRef(make_vm(NAME)), next(iter(homes.values()))
-    read_only, added = new_disk(xenapi, sr=home), new_disk(xenapi, sr=home)
+    read_only, added = (VdiRef(new_disk(xenapi, sr=home)) for _ in range(2))
     xenapi.VBD.create(vbd_record(vm, read_only) | {"mode": "RO", "userdevice": "5"})
     replicate(xenapi, vm, homes)
     (replica,) = (x for x in xenapi.VM.get_snapshots(vm) if xenapi.VM.get_replicates(x))
@@ -101,6 +106,26 @@ def test_each_client_keeps_only_borrowed_disks_and_the_last_replica(
         xenapi.VDI.destroy(disk)
 
 
+def test_nothing_is_left_of_a_vm_with_cloud_init_a_tpm_and_a_checkpoint(
+    pool: RunningPool, xenapi: Any, homes: dict[str, str], tmp_path: Path
+) -> None:
+    home, user_data = next(iter(homes.values())), tmp_path / "user-data"
+    user_data.write_text("#cloud-config\n")
+    before = {*xenapi.VM.get_all()}, {*xenapi.VTPM.get_all()}
+    options = ("--disk", "4MiB", "--sr", home, "--tpm", "--cloud-init", str(user_data))
+    vm = xenapi.VM.get_by_uuid(create_vm(pool, NAME, *options))
+    xenapi.VM.set_suspend_SR(vm, home)
+    xenapi.VM.start(vm, False, False)
+    xenapi.VM.checkpoint(vm, "with memory")
+    xenapi.VM.snapshot(vm, "before")
+
+    _delete_with_xe(pool)
+
+    assert {*xenapi.VM.get_all()} <= before[0]
+    assert {*xenapi.VTPM.get_all()} <= before[1]
+    until(lambda: not xenapi.SR.get_VDIs(home), what="the SR is empty")
+
+
 @pytest.mark.nightly
 def test_each_client_deletes_a_vm_that_exceeds_one_call(
     xenapi: Any, make_vm: MakeVm, delete: Delete
@@ -112,3 +137,19 @@ def test_each_client_deletes_a_vm_that_exceeds_one_call(
 
     until(lambda: vm not in xenapi.VM.get_all(), what="the VM is gone")
     assert snapshots.isdisjoint(xenapi.VM.get_all())
+
+
+@needs_browser
+@pytest.mark.nightly
+def test_the_web_ui_names_a_disk_that_remains(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
+    vm, other, disk = make_vm(NAME), VmRef(make_vm("heir")), VdiRef(new_disk(xenapi))
+    xenapi.VDI.set_name_label(disk, "heirloom")
+    attach(xenapi, vm, disk)
+    _open_confirmation(page)
+    page.get_by_role("dialog").get_by_text("heirloom (").wait_for()
+    xenapi.VBD.create(vbd_record(other, disk))
+
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+
+    page.get_by_text("these disks remain. heirloom:").wait_for()
+    xenapi.VDI.destroy(disk)

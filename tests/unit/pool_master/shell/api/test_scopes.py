@@ -191,7 +191,8 @@ def test_a_detached_disk_stays_in_scope_until_another_vm_has_it(teams: Teams) ->
 def test_uninstalling_needs_the_role_for_each_confirmed_object(teams: Teams) -> None:
     anna = with_grants(teams, Grant(Role.VM_ADMIN, (WEB,)), Grant(Role.READ_ONLY))
     own = anna.call("VM.get_uninstalled_objects", teams.web)
-    for foreign in ({teams.db: []}, {teams.web: [*own[teams.web], teams.disk_of(teams.db)]}):
+    disks = [*own[teams.web], teams.disk_of(teams.db)]
+    for foreign in ({teams.db: disks[:0]}, {teams.web: disks}):
         assert anna.refusal("VM.uninstall", teams.web, own | foreign)[0] == DENIED
     ((disk, task),) = anna.call("VM.uninstall", teams.web, own).items()
     teams.pool.wait(10.0)
