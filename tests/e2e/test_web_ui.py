@@ -306,7 +306,7 @@ def test_an_arrow_key_in_the_list_of_hosts_migrates_nothing_before_one_is_chosen
 def test_a_vm_is_reverted_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("changed")
     page.get_by_role("link", name="changed").click()
-    page.get_by_role("link", name="Snapshots").click()
+    page.get_by_role("link", name="Snapshots", exact=True).click()
     page.get_by_role("button", name="Take snapshot").click()
     page.get_by_label("Name of the new snapshot").fill("before")
     page.keyboard.press("Enter")
@@ -316,7 +316,7 @@ def test_a_vm_is_reverted_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm)
     xenapi.VM.set_name_description(vm, "a mistake")
     page.get_by_role("link", name="Overview").click()
     page.get_by_text("a mistake").wait_for()
-    page.get_by_role("link", name="Snapshots").click()
+    page.get_by_role("link", name="Snapshots", exact=True).click()
 
     revert.click()
     page.get_by_role("dialog").get_by_role("button", name="Revert").click()

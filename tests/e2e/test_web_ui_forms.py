@@ -161,7 +161,7 @@ def test_the_boot_options_of_a_running_vm_are_pending_until_its_next_start(
 def test_a_refused_name_stays_in_its_dialog(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("blocked")
     page.get_by_role("link", name="blocked").click()
-    page.get_by_role("link", name="Snapshots").click()
+    page.get_by_role("link", name="Snapshots", exact=True).click()
     page.get_by_role("button", name="Take snapshot").click()
     field = page.get_by_label("Name of the new snapshot")
     field.fill("a carefully chosen name")
