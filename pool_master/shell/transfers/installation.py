@@ -41,7 +41,7 @@ from pool_master.core.rules.lookup import task_of
 from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, vdi_in
 from pool_master.core.schema.datamodel import Audit
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.storage.operations import task_succeeded
 from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.cloning import sr_for_template_disk
@@ -82,6 +82,7 @@ from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
 from shared.protocol.storage import StorageObservation
 from shared.xenapi import errors
+from shared.xenapi.enums import TaskStatus
 from shared.xenapi.installation import (
     UPLOAD_IDLE_TIMEOUT_S,
     UPLOADS_COMPLETE_KEY,
@@ -167,6 +168,19 @@ async def _prepare(installer: "Installer", request: InstallVm, identity: str) ->
     plan = replace(plan, disks=(*plan.disks, seed))
     installer.try_out([plan])
     return plan, image
+
+
+def _assert_no_upload_failed(pool: Pool, vdis: list[Vdi], transfers: dict[TaskRef, Vdi]) -> None:
+    """Raise VdiIoError if a disk is incomplete, or one of the tasks in `transfers` has failed.
+
+    A host that first stores an image in a temporary file leaves the disk intact if that fails.
+    """
+    broken = [vdi for vdi in vdis if vdi.missing and not vdi.current_operations]
+    for ref, vdi in transfers.items():
+        if (task := pool.tasks.get(ref)) and task.status is TaskStatus.FAILURE:
+            broken.append(vdi)
+    if broken:
+        raise errors.VdiIoError(f"the upload of {broken[0].config.name_label} has failed")
 
 
 def imported_disk_context(caller: TransferCaller, ref: TaskRef) -> Context:
@@ -267,12 +281,12 @@ class Installer:
         await self._commit(
             lambda draft: draft.add(*record_new_objects(draft.pool, self.task, refs), listing)
         )
-        last_task, deadline = None, 0.0
+        last_task, deadline, transfers = None, 0.0, dict[TaskRef, Vdi]()
         while self.caller.services.writer.is_open:
             task = active_task(pool, self.task)
             vdis = [pool.vdis[ref] for ref in refs if ref in pool.vdis]
-            if broken := [x for x in vdis if x.missing and not x.current_operations]:
-                raise errors.VdiIoError(f"the upload of {broken[0].config.name_label} has failed")
+            transfers |= {each: vdi for vdi in vdis for each in vdi.current_operations}
+            _assert_no_upload_failed(pool, vdis, transfers)
             is_busy = any(vdi.current_operations for vdi in vdis)
             if UPLOADS_COMPLETE_KEY in task.other_config and not is_busy:
                 return
