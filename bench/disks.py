@@ -22,9 +22,9 @@ from typing import Any, Final
 from urllib.parse import urlencode
 
 from bench.results import BenchmarkResult, median, median_pair
+from pool_master.core.schema.default_records import OWNED_BOOT_VBD
 from tests.support.pool import RunningPool, running_pool
 from tests.support.vms import halted_vm, vm_record
-from vmpool.cli.disks.contents import attach
 from vmpool.client.disks import create_disk
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
@@ -209,7 +209,7 @@ def _vm_urls(client: PoolClient, disks: Sequence[str]) -> list[str]:
     urls = []
     for vdi in disks:
         vm = client.call("VM.create", vm_record("exported"))
-        attach(client, vm, vdi)
+        client.call("VBD.create", OWNED_BOOT_VBD | {"VM": vm, "VDI": vdi})
         urls.append(_url(client, "/export", ref=vm))
     return urls
 

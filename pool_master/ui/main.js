@@ -1,1 +1,1 @@
-import"./chunk-2NOLUKW4.js";
+import"./chunk-MBEM5WXQ.js";

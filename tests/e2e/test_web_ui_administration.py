@@ -214,19 +214,27 @@ def test_a_failed_start_after_a_failover_does_not_offer_an_older_replica(
     destroy_replicated(pool, xenapi, vm)
 
 
-@needs_playwright
-def test_the_copy_of_an_image_is_destroyed_if_it_cannot_be_attached(page: Any, xenapi: Any) -> None:
+def test_a_new_vm_gets_a_larger_copy_of_an_image_and_the_ssh_key(
+    page: Any, xenapi: Any, pool: RunningPool
+) -> None:
     image = new_disk(xenapi, name="cloud image")
-    respond_to(page, {"Async.VBD.create": NO_HOSTS})
     page.get_by_role("button", name="New VM").click()
-    page.get_by_label("Name", exact=True).fill("not attached")
-    page.get_by_label("Install from").select_option(image)
-    page.get_by_role("button", name="Create", exact=True).click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Name", exact=True).fill("cloudy")
+    dialog.get_by_label("Install from").select_option(image)
+    dialog.get_by_label("Public SSH key").fill("ssh-ed25519 AAAA anna")
+    dialog.get_by_label("Disk (GiB)").fill("2")
+    dialog.get_by_label("CPUs").fill("2")
+    dialog.get_by_label("Start after creation").uncheck()
+    dialog.get_by_role("button", name="Create", exact=True).click()
+    page.get_by_role("complementary", name="cloudy").wait_for()
 
-    page.get_by_text(re.compile("no host", re.IGNORECASE)).first.wait_for()
-    until(
-        lambda: xenapi.VDI.get_by_name_label("cloud image") == [image], what="the copy is destroyed"
-    )
+    (vm,) = xenapi.VM.get_by_name_label("cloudy")
+    disk, seed = (xenapi.VDI.get_record(xenapi.VBD.get_VDI(x)) for x in xenapi.VM.get_VBDs(vm))
+    assert (disk["name_label"], disk["virtual_size"]) == ("cloudy disk", str(2 << 30))
+    assert seed["name_label"] != disk["name_label"]
+    assert (xenapi.VM.get_VCPUs_at_startup(vm), xenapi.VDI.get_VBDs(image)) == ("2", [])
+    vmpool(pool, "vm", "destroy", "cloudy", "--disks", "--yes")
     xenapi.VDI.destroy(image)
 
 

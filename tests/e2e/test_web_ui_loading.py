@@ -163,7 +163,7 @@ def test_the_view_does_not_move_while_the_web_ui_reconnects(
 
 
 def test_leaving_while_a_vm_is_created_needs_confirmation(page: Any) -> None:
-    """Several calls make it: without the last of them it would have no disk."""
+    """The browser repeats the installation after a leader change, and then starts the VM."""
     page.route(
         "**/jsonrpc",
         lambda route: None if "Async." in route.request.post_data else route.continue_(),

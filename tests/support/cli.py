@@ -81,16 +81,20 @@ def vmpool(
     return run_vmpool(data or pool.data, *words, code=code, stdin=stdin)
 
 
+def cluster_options(cluster: RunningCluster) -> tuple[str, ...]:
+    """Return the global options with which a command logs in at any master of a cluster."""
+    servers = ",".join(f"https://{address}" for address in cluster.addresses.values())
+    etc = cluster.config("master1").parent
+    trusted = ("--ca-file", str(etc / CA_FILE.name))
+    return "--server", servers, "--password-file", str(etc / "password"), *trusted
+
+
 def vmpool_on(cluster: RunningCluster, *words: str, code: int = 0) -> str:
     """Run one command with all masters of a cluster as servers, and return its output.
 
     If `code` is not 0, the command must fail with it, and the result is its standard error.
     """
-    servers = ",".join(f"https://{address}" for address in cluster.addresses.values())
-    etc = cluster.config("master1").parent
-    first = ("--server", servers, "--password-file", str(etc / "password"))
-    trusted = ("--ca-file", str(etc / CA_FILE.name))
-    done = run_vmpool(cluster.data, *first, *trusted, *words, code=code)
+    done = run_vmpool(cluster.data, *cluster_options(cluster), *words, code=code)
     return done.stderr if code else done.stdout
 
 

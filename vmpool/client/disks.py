@@ -77,7 +77,6 @@ def create_disk(
     size: int,
     *,
     sr: str = "",
-    use: str = "user",
     other_config: Mapping[str, str] | None = None,
     job: "OwningJob | None" = None,
 ) -> str:
@@ -85,11 +84,10 @@ def create_disk(
 
     Args:
         sr: The SR's reference, or "" for the pool's default SR.
-        use: The XenAPI type of the VDI.
         job: The job that owns the disk.
     """
     record = disk_record(
-        name, sr or default_sr(client), size, type=use, other_config=dict(other_config or {})
+        name, sr or default_sr(client), size, other_config=dict(other_config or {})
     )
     if job is not None:
         return str(client.call("VDI.create_for_job", record, job.purpose.value, job.id))

@@ -1,10 +1,9 @@
-"""Selects the networks of new VMs, and creates their NICs.
+"""Selects the networks of new VMs.
 
 A VM gets one NIC by default, because installers and cloud images expect a network.
 """
 
 from collections import Counter
-from collections.abc import Iterable
 from typing import Final
 
 from shared.xenapi.vm_keys import STANDS_FOR, network_identity
@@ -53,12 +52,6 @@ def default_network(client: PoolClient) -> str:
         return hosts[ref], ref in physical, bridges[ref].startswith(_LIBVIRT_BRIDGE_PREFIX)
 
     return str(max(sorted(hosts, key=bridges.__getitem__), key=rank))
-
-
-def create_vifs(client: PoolClient, vm: str, networks: Iterable[str]) -> None:
-    """Create a VIF for a new VM in each network, numbered from 0."""
-    for number, network in enumerate(networks):
-        client.call("VIF.create", {"VM": vm, "network": network, "device": str(number)})
 
 
 def disconnect_vifs(client: PoolClient, vm: str) -> None:

@@ -65,7 +65,7 @@ function steps(): Step[] {
       detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.",
       isDone: false,
       label: "Create VM",
-      action: { method: "VM.clone", run: () => (isCreating.value = true) },
+      action: { method: "VM.install", run: () => (isCreating.value = true) },
     },
     {
       title: "Schedule backups",

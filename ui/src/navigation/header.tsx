@@ -92,7 +92,7 @@ export function Header() {
         <button
           type="button"
           class="primary"
-          disabled={!!pastRecords.value || !isPermitted("VM.clone")}
+          disabled={!!pastRecords.value || !isPermitted("VM.install")}
           onClick={() => (isCreating.value = true)}
         >
           <Icon name="add" />

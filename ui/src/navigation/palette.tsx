@@ -41,7 +41,7 @@ const link = (label: string, kind: string, icon: IconName, to: Route): Command =
 });
 
 function* globalActions(): Iterable<Command> {
-  if (!pastRecords.value && isPermitted("VM.clone"))
+  if (!pastRecords.value && isPermitted("VM.install"))
     yield { label: "New VM", kind: "Action", icon: "add", run: () => (isCreating.value = true) };
   if (isPermitted("session.create_historical"))
     yield {

@@ -98,7 +98,7 @@ function NoVms() {
           <button
             type="button"
             class="primary"
-            disabled={!!pastRecords.value || !isPermitted("VM.clone")}
+            disabled={!!pastRecords.value || !isPermitted("VM.install")}
             onClick={() => (isCreating.value = true)}
           >
             Create VM

@@ -1,17 +1,15 @@
-// Creates and modifies VMs. These operations take several API calls; if a call fails, newly created objects
-// are removed.
+// Creates and modifies VMs, and adds devices to them.
 
 import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
-import { setOtherConfig, runTask, completeOrUndo, showNotice } from "../api/tasks";
-import { upload } from "../api/transfers";
+import { setOtherConfig, runTask, completeOrUndo, showNotice, waitForTask } from "../api/tasks";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { memoryOf, pool } from "../model/view";
-import { uninstalledObjects, uninstallVm } from "./deletion";
 import { hasDeletionProtection } from "./protection";
 
 const GIB = 2 ** 30;
 const DISKS = "disks";
+const LEADER_CHANGES_MAX = 5;
 const AUTO_POWERON = "auto_poweron";
 
 export interface Settings {
@@ -39,77 +37,61 @@ export interface NewVm extends Settings {
   network: Ref;
 }
 
-/** Return whether VMs from a template get a new disk whose size can be chosen. */
-export const getsNewDisk = (template: Vm | undefined) =>
-  template?.other_config[DISKS] !== undefined;
-
 /** Return the template's default disk size in bytes, or 0 if it defines no disk. */
 export const templateDiskSize = (template: Vm | undefined) =>
   Number(/size="(\d+)"/.exec(template?.other_config[DISKS] ?? "")?.[1] ?? 0);
 
-/**
- * Create a halted VM from a template, and return its reference. Sets its description, memory and
- * CPUs, provisions its disks or attaches a copy of `image`, and adds the SSH key (through
- * cloud-init), ISOs and network that are given. If a step fails, the VM and its attached disks are
- * deleted, and the error is rethrown.
- */
-export async function createVm(desired: NewVm): Promise<Ref> {
-  const template = records.vm.peek().get(desired.template);
-  const vm = await runTask("VM.clone", desired.template, desired.name);
-  await completeOrUndo(
-    async () => uninstallVm(vm, await uninstalledObjects(vm)),
-    async () => {
-      await call("VM.set_name_description", vm, desired.description);
-      // Set the memory only if it differs, because a role that may create VMs may not be allowed to set it.
-      if (!template || desired.memoryGib !== Number((memoryOf(template) / GIB).toFixed(2)))
-        await call("VM.set_memory", vm, Math.round(desired.memoryGib * GIB));
-      await setCpus(vm, desired.cpus, template?.VCPUs_at_startup ?? 1);
-      const disks = template?.other_config[DISKS];
-      if (disks !== undefined) {
-        const sr = records.sr.peek().get(desired.sr)?.uuid ?? "";
-        const sized = disks
-          .replace(/size="\d+"/, `size="${Math.round(desired.diskGib * GIB)}"`)
-          .replace(/ sr="[^"]*"/g, "")
-          .replaceAll("<disk ", `<disk sr="${sr}" `);
-        await setOtherConfig("VM", vm, DISKS, desired.image ? "" : sized);
-      }
-      await runTask("VM.provision", vm);
-      if (desired.image) await attachImageCopy(vm, desired);
-      if (desired.sshKey)
-        await upload(
-          `Upload cloud-init data for ${desired.name}`,
-          "import_cloud_init",
-          { vm },
-          JSON.stringify({ ssh_keys: [desired.sshKey] }),
-        );
-      if (desired.iso) await runTask("VBD.create", cdDriveRecord(vm, desired.iso));
-      // The firmware tries the drives in the order of their creation.
-      if (desired.drivers)
-        await runTask("VBD.create", { ...cdDriveRecord(vm, desired.drivers), bootable: false });
-      if (desired.network) await addNetwork(vm, desired.network);
-    },
-  );
-  return vm;
-}
+/** Return whether VMs from a template get a new disk whose size can be chosen. */
+export const getsNewDisk = (template: Vm | undefined) => templateDiskSize(template) > 0;
 
 /**
- * Attach a copy of a disk image to a VM as its boot disk, name it after the VM, and grow it to the
- * requested size. Within one SR, the copy is a clone. If attaching fails, the copy is destroyed.
+ * Create a halted VM from a template, and return its reference. The pool completes the VM, or removes its parts before
+ * the task fails. The installation is therefore repeated if a leader change has failed it, at most LEADER_CHANGES_MAX
+ * times. `onTask` receives the task of each attempt.
  */
-async function attachImageCopy(vm: Ref, { name, image, diskGib, sr }: NewVm): Promise<void> {
-  const isSameSr = records.vdi.peek().get(image)?.SR === sr;
-  const vdi = await (isSameSr
-    ? runTask("VDI.clone", image, {})
-    : runTask("VDI.copy", image, sr, NULL_REF, NULL_REF));
-  const vbd = { ...device, VM: vm, VDI: vdi, type: "Disk", mode: "RW", bootable: true };
-  await completeOrUndo(
-    () => runTask("VDI.destroy", vdi),
-    () => runTask("VBD.create", vbd),
-  );
-  await call("VDI.set_name_label", vdi, `${name} disk`);
-  const size = Math.round(diskGib * GIB);
-  if (size > Number(await call("VDI.get_virtual_size", vdi)))
-    await runTask("VDI.resize", vdi, size);
+export async function createVm(desired: NewVm, onTask: (task: Ref) => void): Promise<Ref> {
+  const parameters = installParameters(desired);
+  for (let changes = 0; ; changes++) {
+    const task = await call<Ref>("Async.VM.install", ...parameters);
+    onTask(task);
+    try {
+      return await waitForTask(task);
+    } catch (error) {
+      const hasLeaderChanged =
+        error instanceof ApiError && error.code === "INSTALLATION_INTERRUPTED";
+      if (!hasLeaderChanged || changes === LEADER_CHANGES_MAX) throw error;
+    }
+  }
+}
+
+/** Return the parameters of VM.install. */
+function installParameters(desired: NewVm): unknown[] {
+  const template = records.vm.peek().get(desired.template);
+  // The dialog shows a rounded size, and a role that may create VMs may not be allowed to change their memory.
+  const keepsMemory =
+    !!template && desired.memoryGib === Number((memoryOf(template) / GIB).toFixed(2));
+  const record = {
+    name_label: desired.name,
+    name_description: desired.description,
+    VCPUs_max: desired.cpus,
+    ...(!keepsMemory && { memory_static_max: Math.round(desired.memoryGib * GIB) }),
+  };
+  const disk = {
+    ...(getsNewDisk(template) && {
+      template_disk: "0",
+      virtual_size: String(Math.round(desired.diskGib * GIB)),
+    }),
+    ...(desired.image && { source: desired.image }),
+  };
+  return [
+    desired.template || NULL_REF,
+    record,
+    Object.keys(disk).length > 0 ? [disk] : [],
+    [desired.iso, desired.drivers].filter(Boolean),
+    desired.network ? [{ network: desired.network }] : [],
+    desired.sr ? { SR: desired.sr } : {},
+    desired.sshKey ? { ssh_keys: desired.sshKey } : {},
+  ];
 }
 
 export interface EditableSettings extends Settings {
@@ -165,16 +147,6 @@ export async function updateVm(
   const cpus = desired.cpus === current.cpus ? 0 : desired.cpus;
   const remark = memory || cpus ? await runTask("VM.resize", vm.ref, memory, cpus) : "";
   if (remark) showNotice(`Resize ${desired.name}`, remark);
-}
-
-/**
- * Set both VCPUs_at_startup and VCPUs_max to `desired`, in an order that keeps VCPUs_at_startup <=
- * VCPUs_max at every step.
- */
-async function setCpus(vm: Ref, desired: number, current: number): Promise<void> {
-  await call("VM.set_VCPUs_max", vm, Math.max(desired, current));
-  await call("VM.set_VCPUs_at_startup", vm, desired);
-  await call("VM.set_VCPUs_max", vm, desired);
 }
 
 /** Set a VM's autostart flag. Enabling it also enables the pool's flag, without which autostart has no effect. */

@@ -29,6 +29,7 @@ export function CreateVm() {
   const dialog = useDialog(() => (isCreating.value = false));
   const selected = useSignal("");
   const source = useSignal("");
+  const task = useSignal("");
   const { runAction, isBusy, errorAlert } = useFormAction();
   // The default template, because most users install from an ISO.
   const defaultTemplate =
@@ -40,20 +41,23 @@ export function CreateVm() {
   async function create(form: FormValues) {
     const isImage = images().some((vdi) => vdi.ref === source.value);
     const vm = await guardUnload(
-      createVm({
-        name: form.text("name"),
-        description: form.text("description"),
-        template: template?.ref ?? "",
-        memoryGib: Number(form.text("memory")),
-        cpus: Number(form.text("cpus")),
-        diskGib: Number(form.text("disk")),
-        sr: form.text("sr"),
-        iso: isImage ? "" : source.value,
-        drivers: form.text("drivers"),
-        image: isImage ? source.value : "",
-        sshKey: form.text("ssh-key"),
-        network: form.text("network"),
-      }),
+      createVm(
+        {
+          name: form.text("name"),
+          description: form.text("description"),
+          template: template?.ref ?? "",
+          memoryGib: Number(form.text("memory")),
+          cpus: Number(form.text("cpus")),
+          diskGib: Number(form.text("disk")),
+          sr: form.text("sr"),
+          iso: isImage ? "" : source.value,
+          drivers: form.text("drivers"),
+          image: isImage ? source.value : "",
+          sshKey: form.text("ssh-key"),
+          network: form.text("network"),
+        },
+        (ref) => (task.value = ref),
+      ),
     );
     isCreating.value = false;
     navigate({
@@ -112,6 +116,7 @@ export function CreateVm() {
         </Checkbox>
         <div class="buttons">
           {errorAlert}
+          {isBusy && <Progress task={task.value} />}
           <button type="button" onClick={() => (isCreating.value = false)}>
             Cancel
           </button>
@@ -121,6 +126,13 @@ export function CreateVm() {
         </div>
       </Form>
     </dialog>
+  );
+}
+
+/** The progress of the installation. The dialog covers the list of running tasks. */
+function Progress({ task }: { task: Ref }) {
+  return (
+    <progress aria-label="Progress" value={records.task.value.get(task)?.progress || undefined} />
   );
 }
 

@@ -1,5 +1,6 @@
 """The cloud-init options of `vm create` and `vm import`, and the seed disk."""
 
+import base64
 import io
 from pathlib import Path
 from typing import Annotated, Final
@@ -44,17 +45,21 @@ USER_DATA_HEADERS: Final = (
 )
 
 
-def cloud_init(user_data: str, network_config: str, ssh_keys: list[str] | None) -> CloudInit:
+def cloud_init(
+    terminal: Terminal, user_data: str, network_config: str, ssh_keys: list[str] | None
+) -> CloudInit:
     """Read the files that the cloud-init options name. Empty paths are skipped.
 
     Raises:
         OperationError: A file is unreadable, or a key file does not contain a public SSH key.
     """
-    return CloudInit(
+    settings = CloudInit(
         user_data=_read_file(user_data),
         network_config=_read_file(network_config),
         ssh_keys=tuple(_public_key(name) for name in ssh_keys or ()),
     )
+    _warn_of_missing_header(terminal, settings)
+    return settings
 
 
 def _read_file(name: str) -> bytes:
@@ -73,17 +78,30 @@ def _public_key(name: str) -> str:
     return text
 
 
-def add_seed_disk(client: PoolClient, terminal: Terminal, vm: str, settings: CloudInit) -> None:
-    """Add a read-only cloud-init seed disk to a halted VM, unless `settings` is empty.
-
-    The settings are uploaded to the pool, which builds the disk. A warning is printed if the user
-    data starts with no header that cloud-init recognizes.
-    """
-    if settings == CloudInit():
-        return
+def _warn_of_missing_header(terminal: Terminal, settings: CloudInit) -> None:
+    """Print a warning if the user data starts with no header that cloud-init recognizes."""
     if settings.user_data and not settings.user_data.lower().startswith(USER_DATA_HEADERS):
         terminal.print_note(
             "cloud-init ignores user data that does not start with a header such as #cloud-config"
         )
+
+
+def encode_cloud_init(settings: CloudInit) -> dict[str, str]:
+    """Return the parameter `cloud_init` of `VM.install`."""
+    entries = {
+        "user_data": base64.b64encode(settings.user_data).decode(),
+        "network_config": base64.b64encode(settings.network_config).decode(),
+        "ssh_keys": "\n".join(settings.ssh_keys),
+    }
+    return {key: value for key, value in entries.items() if value}
+
+
+def add_seed_disk(client: PoolClient, vm: str, settings: CloudInit) -> None:
+    """Add a read-only cloud-init seed disk to an existing halted VM, unless `settings` is empty.
+
+    The settings are uploaded to the pool, which builds the disk.
+    """
+    if settings == CloudInit():
+        return
     body = msgspec.json.encode(settings)
     upload(client, CLOUD_INIT_PATH, io.BytesIO(body), lambda *_: None, size=len(body), vm=vm)

@@ -1,22 +1,21 @@
-"""Creates VMs and their disks, and transfers disk contents from and to local files."""
+"""Reports new VMs, and transfers disk contents from and to local files."""
 
 import os
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from stat import S_ISREG
-from typing import Any, Final
+from typing import Final
 
-from pool_master.core.schema.default_records import OWNED_BOOT_VBD
 from shared.alerts import catalog
 from shared.storage.disk_images import RAW, ImageError, ImageHeader, read_image_header
 from shared.storage.image_files import identify_image_file
 from shared.xenapi.chunks import CHUNKED
 from vmpool.cli.disks.chunks import ChunkReader, encode_chunks
-from vmpool.client.disks import create_disk, provisional_disk
-from vmpool.client.errors import ApiError, ClientError, OperationError
+from vmpool.client.disks import provisional_disk
+from vmpool.client.errors import OperationError
 from vmpool.client.input_file import (
     InputFile,
     open_decompressed,
@@ -25,47 +24,13 @@ from vmpool.client.input_file import (
     stream_input,
 )
 from vmpool.client.output.render import Terminal
-from vmpool.client.output.sizes import format_size, parse_capacity
+from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import transfer_progress
 from vmpool.client.transfers import EXPORT_PATH, IMPORT_PATH, Source, download, upload
 
 XVA_PATH: Final = "/import"
 REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]+")
-
-
-def create_vm(client: PoolClient, record: dict[str, Any], disk: str = "", *, sr: str = "") -> str:
-    """Create a VM from a record, optionally with an empty disk, and return its reference.
-
-    If the pool cannot create or attach the disk, the VM is destroyed again.
-
-    Args:
-        disk: The size of the disk, such as "10GiB", or "" for no disk.
-        sr: The reference of the disk's SR, or "" for the pool's default SR.
-    """
-    size = parse_capacity(disk) if disk else 0
-    vm = str(client.call("VM.create", record))
-    if disk:
-        with destroy_vm_on_error(client, vm):
-            name = f"{record['name_label']} disk"
-            attach(client, vm, create_disk(client, name, size, sr=sr, use="system"))
-    return vm
-
-
-@contextmanager
-def destroy_vm_on_error(client: PoolClient, vm: str) -> Iterator[None]:
-    """Destroy a new VM and its disks if the block fails, so the command can be repeated.
-
-    Only `ApiError` and `OperationError` trigger the cleanup, and only the disks that the VM owns
-    are destroyed. Client errors during the cleanup are ignored, and the original error is
-    re-raised.
-    """
-    try:
-        yield
-    except (ApiError, OperationError):
-        with suppress(ClientError):
-            client.call("VM.uninstall", vm, client.call("VM.get_uninstalled_objects", vm))
-        raise
 
 
 def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
@@ -92,36 +57,6 @@ def print_import_notes(client: PoolClient, terminal: Terminal, uuid: str) -> Non
     for alert in client.call("message.get_all_records_where", query).values():
         if any(alert["name"] == x.name for x in notes):
             terminal.print_note(alert["body"])
-
-
-def add_tpm(client: PoolClient, vm: str, *, is_wanted: bool) -> None:
-    """Add a virtual TPM to a VM if `is_wanted`."""
-    if is_wanted:
-        client.call("VTPM.create", vm, False)
-
-
-def attach(
-    client: PoolClient,
-    vm: str,
-    vdi: str,
-    *,
-    is_cd: bool = False,
-    is_read_only: bool = False,
-    number: str = "",
-) -> None:
-    """Attach a VDI to a halted VM as the device `number`, by default the next one.
-
-    A disk is marked as owned by the VM, so that both are deleted together. A CD is not, and is
-    always read-only. The device is bootable unless `is_read_only`.
-    """
-    device = {**OWNED_BOOT_VBD, "VM": vm, "VDI": vdi}
-    if number:
-        device["userdevice"] = number
-    if is_read_only:
-        device |= {"mode": "RO", "bootable": False}
-    if is_cd:
-        device |= {"mode": "RO", "type": "CD", "other_config": {}}
-    client.call("VBD.create", device)
 
 
 @dataclass(frozen=True, slots=True)

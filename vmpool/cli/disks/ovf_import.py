@@ -1,117 +1,112 @@
 """Creates VMs from OVF packages.
 
-If an import fails or is interrupted by Ctrl-C, all VMs and disks that it created are destroyed.
+The disks are uploaded for installations, so the pool removes them if the import does not finish.
 """
 
 from collections.abc import Sequence
-from contextlib import ExitStack
+from dataclasses import replace
+from functools import partial
 from itertools import zip_longest
-from typing import Any
+from typing import Final
 
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm
 from shared.storage.disk_images import VMDK
-from shared.xenapi.errors import PermissionDenied
-from vmpool.cli.disks.contents import DiskFile, attach, import_disk
+from shared.xenapi.installation import COUNTERPART_PREFIX, IF_SUPPORTED, UPLOAD
+from vmpool.cli.disks.contents import DiskFile, fill_disk
 from vmpool.cli.disks.ovf_package import OvfPackage
-from vmpool.client.disks import create_disk, restore_tpm
-from vmpool.client.errors import ApiError, undo_on_error
+from vmpool.client.errors import ApiError
 from vmpool.client.input_file import read_chunks
+from vmpool.client.installation import Installation, install_vms
 from vmpool.client.output.render import Terminal
+from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
+
+# The initial size of a disk whose descriptor declares none. The disk grows to fit its image.
+_DISK_BYTES_DEFAULT: Final = 512
 
 
 def import_package(
     client: PoolClient,
     terminal: Terminal,
     package: OvfPackage,
-    records: Sequence[tuple[OvfVm, dict[str, Any]]],
+    vms: Sequence[tuple[OvfVm, Installation]],
     *,
-    sr: str,
+    is_disconnected: bool,
 ) -> list[str]:
-    """Create VMs of a package with their disks and NICs, and return their references.
+    """Create VMs of a package with their disks, NICs and TPMs, and return their references.
 
-    If one import fails, all VMs and disks that this call has created are destroyed.
+    If one disk cannot be imported, no VM is created. A warning names each omitted device.
 
     Args:
-        records: The OVF description and the XenAPI record of each VM to import.
-        sr: The reference of the SR for the disks, or "" for the pool's default SR.
+        vms: The OVF description of each VM to import, and its installation without devices.
+        is_disconnected: Whether to disconnect all NICs.
     """
-    with ExitStack() as rollback:
-        return [
-            _import_vm(client, terminal, package, ovf_vm, record, sr=sr, rollback=rollback)
-            for ovf_vm, record in records
-        ]
+    installations = []
+    for ovf_vm, base in vms:
+        images = [disk for disk in ovf_vm.disks if disk.file]
+        upload = partial(_upload_disks, client, terminal, package, images)
+        installation = _with_devices(base, ovf_vm, is_disconnected=is_disconnected)
+        installations.append(replace(installation, upload=upload if images else None))
+    refs = install_vms(client, terminal, *installations)
+    for ref, (ovf_vm, _) in zip(refs, vms, strict=True):
+        _warn_of_omitted_devices(client, terminal, ref, ovf_vm)
+    return refs
 
 
-def _import_vm(
+def _with_devices(base: Installation, ovf_vm: OvfVm, *, is_disconnected: bool) -> Installation:
+    """Add an OVF VM's devices to an installation. A disk without a file stays empty."""
+    disks = [
+        {
+            "name_label": f"{base.name} disk {number}",
+            "virtual_size": disk.capacity or _DISK_BYTES_DEFAULT,
+            "userdevice": device,
+            "source": UPLOAD if disk.file else "",
+        }
+        for number, (disk, device) in enumerate(zip_longest(ovf_vm.disks, ovf_vm.disk_devices), 1)
+    ]
+    vifs = [
+        {
+            "device": device,
+            "disconnected": is_disconnected or is_unplugged,
+            **{COUNTERPART_PREFIX + key: value for key, value in network.items()},
+        }
+        for device, network, is_unplugged in ovf_vm.vif_arguments
+    ]
+    options = {**base.options, "TPM": IF_SUPPORTED if ovf_vm.has_vtpm else ""}
+    return replace(base, disks=disks, vifs=vifs, options=options)
+
+
+def _upload_disks(
     client: PoolClient,
     terminal: Terminal,
     package: OvfPackage,
-    ovf_vm: OvfVm,
-    record: dict[str, Any],
-    *,
-    sr: str,
-    rollback: ExitStack,
-) -> str:
-    """Import one VM's disks, create the VM with its TPM and NICs, and return its reference.
+    disks: Sequence[OvfDisk],
+    _task: str,
+    vdis: list[str],
+) -> None:
+    """Upload the image of each OVF disk into its VDI, and verify its checksum.
 
-    The VM and its disks are registered with `rollback`, which destroys them if it exits with an
-    error. If no host supports TPMs, the VM's TPM is omitted with a warning.
-    """
-    disks = []
-    for number, disk in enumerate(ovf_vm.disks, 1):
-        name = f"{record['name_label']} disk {number}"
-        disks.append(_import_disk(client, terminal, package, disk, name=name, sr=sr))
-        rollback.enter_context(undo_on_error(client.call, "VDI.destroy", disks[-1]))
-    vm = str(client.call("VM.create", record))
-    rollback.enter_context(undo_on_error(client.call, "VM.destroy", vm))
-    for vdi, device in zip_longest(disks, ovf_vm.disk_devices, fillvalue=""):
-        attach(client, vm, vdi, number=device)
-    if ovf_vm.has_vtpm and not restore_tpm(client, vm, ""):
-        terminal.print_note(
-            f"{record['name_label']} was imported without its TPM, because no host of this pool "
-            "supports TPMs",
-            "yellow",
-        )
-    _create_nics(client, terminal, vm, ovf_vm)
-    return vm
-
-
-def _import_disk(
-    client: PoolClient,
-    terminal: Terminal,
-    package: OvfPackage,
-    disk: OvfDisk,
-    *,
-    name: str,
-    sr: str,
-) -> str:
-    """Create a VDI for an OVF disk, upload its image, and return the VDI's reference.
-
-    A disk without a file becomes an empty VDI. The size is the declared capacity, or the image's
-    size if that is larger. The image is read to its end to verify its checksum. A note is printed
-    if the package has no checksums, except for a VMDK, which has its own.
+    A VDI is enlarged if its image exceeds the declared capacity. A note is printed if the package
+    has no checksums, except for a VMDK, which has its own.
 
     Raises:
-        OperationError: The file is missing, damaged or not importable. No VDI remains.
+        OperationError: A file is missing, damaged or not importable.
     """
-    if not disk.file:
-        return create_disk(client, name, disk.capacity, sr=sr)
-    with package.disk_file(disk) as image:
-        size = max(disk.capacity, image.header.virtual_size)
-        # Compressed VMDKs contain their own checksums.
-        if not package.has_checksums and image.header.format != VMDK:
-            terminal.print_note(
-                f"{disk.file}: the package has no checksums, so damage cannot be detected"
-            )
-        try:
-            vdi = import_disk(client, terminal, image, name=name, sr=sr, size=size)
-        except ApiError:
-            _read_to_end(image)  # Report a damaged file as the cause.
-            raise
-        with undo_on_error(client.call, "VDI.destroy", vdi):
+    for disk, vdi in zip(disks, vdis, strict=True):
+        with package.disk_file(disk) as image:
+            if not package.has_checksums and image.header.format != VMDK:
+                terminal.print_note(
+                    f"{disk.file}: the package has no checksums, so damage cannot be detected"
+                )
+            try:
+                if (size := image.header.virtual_size) > client.call("VDI.get_virtual_size", vdi):
+                    label = f"Resizing the disk for {disk.file}"
+                    run_command_task(client, terminal, "VDI.resize", vdi, size, label=label)
+                fill_disk(client, terminal, image, vdi)
+            except ApiError:
+                _read_to_end(image)  # Report a damaged file as the cause.
+                raise
             _read_to_end(image)
-    return vdi
 
 
 def _read_to_end(image: DiskFile) -> None:
@@ -124,17 +119,20 @@ def _read_to_end(image: DiskFile) -> None:
         pass
 
 
-def _create_nics(client: PoolClient, terminal: Terminal, vm: str, ovf_vm: OvfVm) -> None:
-    """Create the VM's NICs. The pool chooses their networks, and creates those that it lacks.
-
-    A user with a scoped role cannot create networks. Such a NIC is omitted with a warning.
-    """
-    for device, network, is_disconnected in ovf_vm.vif_arguments:
-        try:
-            client.call("VM.import_VIF", vm, device, network, is_disconnected)
-        except ApiError as error:
-            if error.code != PermissionDenied.code:
-                raise
+def _warn_of_omitted_devices(
+    client: PoolClient, terminal: Terminal, ref: str, ovf_vm: OvfVm
+) -> None:
+    """Print a warning for the TPM and for each NIC that the new VM `ref` lacks."""
+    vm = client.call("VM.get_record", ref)
+    if ovf_vm.has_vtpm and not vm["VTPMs"]:
+        terminal.print_note(
+            f"{vm['name_label']} was imported without its TPM, because no host of this pool "
+            "supports TPMs",
+            "yellow",
+        )
+    devices = {client.call("VIF.get_device", vif) for vif in vm["VIFs"]}
+    for device, network, _ in ovf_vm.vif_arguments:
+        if device not in devices:
             terminal.print_note(
                 f"NIC {device} was not imported, because the pool has no network "
                 f"{network['name_label']}, and your role cannot create it. Add a NIC with "

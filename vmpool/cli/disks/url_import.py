@@ -25,11 +25,11 @@ def url_file_name(url: str) -> str:
     return unquote(PurePath(urlsplit(url).path).name)
 
 
-def import_url(client: PoolClient, terminal: Terminal, url: str, sr: str = "") -> list[str]:
+def import_url(client: PoolClient, terminal: Terminal, url: str, **query: str) -> list[str]:
     """Make the pool import the file at a URL, and return the new VDI's or VMs' references.
 
-    The function creates a task for the import, waits for it, and shows its progress. `sr` is the
-    reference of the destination SR, or "" for the pool's default SR. An ISO image is refused.
+    The function creates a task for the import, waits for it, and shows its progress. `query` has
+    further parameters of the request, of which empty ones are omitted. An ISO image is refused.
 
     Raises:
         ApiError: The import failed.
@@ -38,9 +38,10 @@ def import_url(client: PoolClient, terminal: Terminal, url: str, sr: str = "") -
     name = url_file_name(url)
     task = str(client.call("task.create", f"Import {name}", ""))
     connection, session = client.connection()
-    query = {"url": url, "name": name, "session_id": session, "task_id": task, "iso": "refuse"}
+    query = {key: value for key, value in query.items() if value}
+    query |= {"url": url, "name": name, "session_id": session, "task_id": task, "iso": "refuse"}
     with closing(connection), client.translate_errors():
-        connection.request("PUT", f"{FILE_PATH}?{urlencode(query | ({'sr_id': sr} if sr else {}))}")
+        connection.request("PUT", f"{FILE_PATH}?{urlencode(query)}")
         try:
             with terminal.track_task(f"Importing {name}") as meter:
                 result = wait_for_task(client, task, meter)

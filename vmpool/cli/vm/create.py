@@ -8,12 +8,13 @@ from vmpool.cli.disks.cloud_init import (
     CloudInitOption,
     NetworkConfigOption,
     SshKeysOption,
-    add_seed_disk,
+    encode_cloud_init,
 )
 from vmpool.cli.disks.cloud_init import cloud_init as read_cloud_init
-from vmpool.cli.disks.contents import add_tpm, create_vm, destroy_vm_on_error, show_new_vm
+from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
-from vmpool.client.interfaces import create_vifs, networks_for
+from vmpool.client.installation import Installation, install_vms
+from vmpool.client.interfaces import networks_for
 from vmpool.client.lookup import find
 from vmpool.client.options import (
     FirmwareOption,
@@ -94,7 +95,7 @@ def create(
 ) -> None:
     """Create a halted VM, and print its UUID."""
     terminal = Terminal(is_json=as_json)
-    settings = read_cloud_init(cloud_init, network_config, ssh_key)
+    seed = encode_cloud_init(read_cloud_init(terminal, cloud_init, network_config, ssh_key))
     record = vm_record(
         name=name or name_option,
         memory=parse_capacity(memory) if memory else 0,
@@ -109,11 +110,9 @@ def create(
         PV_args=args,
         name_description=description,
     )
+    disks = [{"virtual_size": parse_capacity(disk), "type": "system"}] if disk else []
     with pool_session(context) as client:
-        networks = networks_for(client, network)
-        ref = create_vm(client, record, disk, sr=find(client, "SR", sr) if sr else "")
-        with destroy_vm_on_error(client, ref):
-            create_vifs(client, ref, networks)
-            add_tpm(client, ref, is_wanted=tpm)
-            add_seed_disk(client, terminal, ref, settings)
-        show_new_vm(client, terminal, ref)
+        vifs = [{"network": ref} for ref in networks_for(client, network)]
+        options = {"SR": find(client, "SR", sr) if sr else "", "TPM": tpm}
+        new = Installation(record=record, disks=disks, vifs=vifs, options=options, cloud_init=seed)
+        show_new_vm(client, terminal, *install_vms(client, terminal, new))

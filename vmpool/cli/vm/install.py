@@ -1,5 +1,6 @@
 """`vmpool vm install`: creates a VM and boots it from an installation ISO."""
 
+import shlex
 from collections.abc import Collection
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -9,12 +10,12 @@ import typer
 from shared.storage.drivers.directory import ISO_SUFFIX
 from shared.storage.sr_types import type_or_default
 from shared.xenapi.enums import VdiType
-from vmpool.cli.disks.contents import add_tpm, attach, create_vm, destroy_vm_on_error
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.cli.vm.actions import run_vm_task
 from vmpool.client.disks import default_sr
-from vmpool.client.errors import NotFound, UsageError
-from vmpool.client.interfaces import create_vifs, networks_for
+from vmpool.client.errors import ApiError, NotFound, UsageError
+from vmpool.client.installation import Installation, install_vms
+from vmpool.client.interfaces import networks_for
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of, find
 from vmpool.client.options import (
     FirmwareOption,
@@ -81,19 +82,15 @@ def install(
     )
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else default_sr(client)
-        installer, driver_cd = _find_cds(client, iso, drivers, sr_ref)
-        networks = networks_for(client, network)
-        vm = create_vm(client, record, disk, sr=sr_ref)
-        start = ("VM.start", vm, False, False)
-        with destroy_vm_on_error(client, vm):
-            create_vifs(client, vm, networks)
-            add_tpm(client, vm, is_wanted=tpm)
-            attach(client, vm, installer, is_cd=True)
-            if driver_cd:  # The firmware tries the drives in the order of their creation.
-                attach(client, vm, driver_cd, is_cd=True, is_read_only=True)
-            run_vm_task(
-                client, start, f"Starting {record['name_label']}", is_waiting=True, as_json=as_json
-            )
+        installation = Installation(
+            record=record,
+            disks=[{"virtual_size": parse_capacity(disk), "type": "system"}] if disk else [],
+            cds=_find_cds(client, iso, drivers, sr_ref),
+            vifs=[{"network": ref} for ref in networks_for(client, network)],
+            options={"SR": sr_ref, "TPM": tpm, "assert_can_start": True},
+        )
+        (vm,) = install_vms(client, terminal, installation)
+        _start(client, terminal, vm, installation.name)
         has_screen = GRAPHICAL_CONSOLE in consoles_of(client, vm)
     option = " --vnc" if has_screen else ""
     terminal.print_text(
@@ -101,13 +98,26 @@ def install(
     )
 
 
-def _find_cds(client: PoolClient, iso: str, drivers: str, sr: str) -> tuple[str, str]:
-    """Return the VDIs of the installer and of the driver CD, which is "" without `drivers`."""
+def _start(client: PoolClient, terminal: Terminal, vm: str, name: str) -> None:
+    """Start the new VM. If that fails, tell the user that the VM exists, and raise the error."""
+    call = ("VM.start", vm, False, False)
+    try:
+        run_vm_task(client, call, f"Starting {name}", is_waiting=True, as_json=terminal.is_json)
+    except ApiError:
+        terminal.print_note(
+            f"{name} was created, but did not start. Remove the cause, and then run: "
+            f"vmpool vm start {shlex.quote(name)}"
+        )
+        raise
+
+
+def _find_cds(client: PoolClient, iso: str, drivers: str, sr: str) -> list[str]:
+    """Return the VDIs of the installer and, if `drivers` is given, of the driver CD."""
     installer = _find_iso(client, iso, sr)
     driver_cd = _find_iso(client, drivers, sr) if drivers else ""
     if driver_cd == installer:
         raise UsageError(f"--iso and --drivers are both {iso}: omit --drivers, or change it")
-    return installer, driver_cd
+    return [installer, driver_cd] if driver_cd else [installer]
 
 
 def _find_iso(client: PoolClient, name: str, sr: str) -> str:

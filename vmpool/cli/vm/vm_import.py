@@ -2,30 +2,32 @@
 
 import tarfile
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import PurePath
 from typing import Annotated, Any, Final
 
 import typer
 
+from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.shell.transfers.ovf import EMULATED_HARDWARE, OvfVm
 from shared.storage.disk_images import ImageError
 from shared.storage.image_files import assert_not_iso
+from shared.xenapi.installation import IMPORT_FILE, UPLOAD
 from shared.xenapi.xva import INDEX
 from vmpool.cli.disks.cloud_init import (
     CloudInitOption,
     NetworkConfigOption,
     SshKeysOption,
     add_seed_disk,
+    encode_cloud_init,
 )
 from vmpool.cli.disks.cloud_init import cloud_init as read_cloud_init
 from vmpool.cli.disks.contents import (
     assert_image_fits,
-    attach,
+    fill_disk,
     identify_disk_file,
-    import_disk,
     import_xva,
     show_new_vm,
 )
@@ -33,9 +35,10 @@ from vmpool.cli.disks.ovf_import import import_package
 from vmpool.cli.disks.ovf_package import is_ovf_descriptor, open_package
 from vmpool.cli.disks.url_import import import_url, is_url, url_file_name
 from vmpool.cli.disks.vdi import SizeOption, SrOption
-from vmpool.client.errors import OperationError, UsageError, undo_on_error
+from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.input_file import InputFile, decompressed_head, open_input
-from vmpool.client.interfaces import create_vifs, disconnect_vifs, networks_for
+from vmpool.client.installation import Installation, install_vms
+from vmpool.client.interfaces import disconnect_vifs, networks_for
 from vmpool.client.lookup import find
 from vmpool.client.options import (
     DisconnectedFlag,
@@ -48,7 +51,6 @@ from vmpool.client.options import (
 )
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import parse_capacity
-from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.vm_record import vm_record
 
@@ -96,7 +98,8 @@ OnlyOption = Annotated[
 class _ImportOptions:
     """The options of `vm import`. An empty or zero value means that it was not given.
 
-    `only` selects VMs in a package, `sr` is a reference, and `memory` and `size` are in bytes.
+    `only` selects VMs in a package, `sr` and `networks` are references, and `memory` and `size` are
+    in bytes.
     """
 
     name: str
@@ -107,6 +110,22 @@ class _ImportOptions:
     has_secure_boot: bool
     sr: str
     size: int
+    networks: tuple[str, ...]
+    is_disconnected: bool
+    cloud_init: CloudInit
+
+    def installation(self, record: dict[str, Any]) -> Installation:
+        """Return the installation of a VM without disks and NICs."""
+        cloud_init = encode_cloud_init(self.cloud_init)
+        return Installation(record=record, options={"SR": self.sr}, cloud_init=cloud_init)
+
+    def image_installation(self, name: str, source: str, image_size: int = 0) -> Installation:
+        """Return the installation of a VM for one disk image. `name` is the VM's default name."""
+        return replace(
+            self.installation(self.record(name=name, memory=0, vcpus=1)),
+            disks=[{"source": source, "virtual_size": self.size or image_size}],
+            vifs=[{"network": ref, "disconnected": self.is_disconnected} for ref in self.networks],
+        )
 
     def record(
         self,
@@ -173,7 +192,7 @@ def import_vm(
 ) -> None:
     """Import a disk image or exported VMs as halted VMs, and print their UUIDs."""
     terminal = Terminal(is_json=as_json)
-    settings = read_cloud_init(cloud_init, network_config, ssh_key)
+    settings = read_cloud_init(terminal, cloud_init, network_config, ssh_key)
     with ExitStack() as stack:
         source = None if is_url(file) else stack.enter_context(open_input(file))
         kind = detect_export_format(source) if source else ""
@@ -191,14 +210,11 @@ def import_vm(
                 has_secure_boot=secure_boot,
                 sr=find(client, "SR", sr) if sr else "",
                 size=_capacity(size),
+                networks=() if kind else networks_for(client, network),
+                is_disconnected=disconnected,
+                cloud_init=settings,
             )
-            networks = () if kind else networks_for(client, network)
             vms, kind = _import(client, terminal, source or file, options)
-            for vm in vms:
-                create_vifs(client, vm, () if kind else networks)
-                if disconnected:
-                    disconnect_vifs(client, vm)
-                add_seed_disk(client, terminal, vm, settings)
             _show_vms(client, terminal, vms, is_export=bool(kind))
     if source is None and kind:
         _fail_on_unapplied_options(given_options(context), vm_count=len(vms))
@@ -309,12 +325,20 @@ def _import(
 def _import_image(
     client: PoolClient, terminal: Terminal, source: InputFile, options: _ImportOptions
 ) -> list[str]:
-    record = options.record(name=source.stem, memory=0, vcpus=1)
-    name = f"{record['name_label']} disk"
     with source.as_seekable() as seekable:
         image = identify_disk_file(seekable)
-        vdi = import_disk(client, terminal, image, name=name, sr=options.sr, size=options.size)
-    return _create_vm_with_disk(client, record, vdi)
+        assert_image_fits(source.name, image.header.virtual_size, options.size)
+
+        def upload(_task: str, vdis: list[str]) -> None:
+            seekable.file.seek(0)
+            fill_disk(client, terminal, image, *vdis)
+
+        installation = options.image_installation(source.stem, UPLOAD, image.header.virtual_size)
+        return install_vms(client, terminal, replace(installation, upload=upload))
+
+
+class _ExportedVms(Exception):
+    """Ends the installation for a URL that contained exported VMs. `args` are their references."""
 
 
 def _import_from_url(
@@ -322,37 +346,37 @@ def _import_from_url(
 ) -> tuple[list[str], str]:
     """Make the pool import the file at a URL, and create a VM for it if it is a disk image.
 
-    The disk is named after the VM, and enlarged if --size exceeds its size. Exported VMs are not
-    changed, except that --name renames a single VM. The caller reports the other options.
+    The disk is enlarged if --size exceeds its size. Exported VMs keep their hardware, and the
+    caller reports the options that were not applied to them.
 
     Returns:
         The references of the new VMs, and "" for a disk image or OVF for exported VMs of any
         format.
     """
-    ref, *others = import_url(client, terminal, url, options.sr)
-    if ref in client.call("VM.get_all"):
-        if options.name and not others:
-            client.call("VM.set_name_label", ref, options.name)
-        return [ref, *others], OVF
-    record = options.record(name=PurePath(url_file_name(url)).stem, memory=0, vcpus=1)
-    with undo_on_error(client.call, "VDI.destroy", ref):
-        client.call("VDI.set_name_label", ref, f"{record['name_label']} disk")
-        image_size = int(client.call("VDI.get_virtual_size", ref))
-        assert_image_fits(url_file_name(url), image_size, options.size)
-        if options.size > image_size:
-            run_command_task(
-                client, terminal, "VDI.resize", ref, options.size, label="Resizing the disk"
-            )
-    return _create_vm_with_disk(client, record, ref), ""
+    name = url_file_name(url)
+
+    def download(task: str, vdis: list[str]) -> None:
+        refs = import_url(client, terminal, url, sr_id=options.sr, installation=task)
+        if refs != vdis:
+            raise _ExportedVms(*refs)
+        assert_image_fits(name, client.call("VDI.get_virtual_size", *vdis), options.size)
+
+    installation = options.image_installation(PurePath(name).stem, IMPORT_FILE)
+    try:
+        return install_vms(client, terminal, replace(installation, upload=download)), ""
+    except _ExportedVms as exported:
+        return _adjust_exported_vms(client, [*exported.args], options), OVF
 
 
-def _create_vm_with_disk(client: PoolClient, record: dict[str, Any], vdi: str) -> list[str]:
-    """Create a VM with this disk, and return [reference]. On failure, destroy both."""
-    with undo_on_error(client.call, "VDI.destroy", vdi):
-        vm = str(client.call("VM.create", record))
-        with undo_on_error(client.call, "VM.destroy", vm):
-            attach(client, vm, vdi)
-    return [vm]
+def _adjust_exported_vms(client: PoolClient, vms: list[str], options: _ImportOptions) -> list[str]:
+    """Apply --name, --disconnected and cloud-init to VMs that the pool imported, and return them."""
+    if options.name and len(vms) == 1:
+        client.call("VM.set_name_label", *vms, options.name)
+    for vm in vms:
+        if options.is_disconnected:
+            disconnect_vifs(client, vm)
+        add_seed_disk(client, vm, options.cloud_init)
+    return vms
 
 
 def _import_ovf(
@@ -360,8 +384,10 @@ def _import_ovf(
 ) -> list[str]:
     with open_package(source) as package:
         selected = _select_vms(package.vms, options)
-        records = [(each, _record_of(each, source, options)) for each in selected]
-        vms = import_package(client, terminal, package, records, sr=options.sr)
+        bases = [(x, options.installation(_record_of(x, source, options))) for x in selected]
+        vms = import_package(
+            client, terminal, package, bases, is_disconnected=options.is_disconnected
+        )
     if left_out := dict.fromkeys(chain.from_iterable(each.left_out for each in selected)):
         terminal.print_note(f"Not imported: {'; '.join(left_out)}.")
     for each in (each for each in selected if each.adjusted):
@@ -404,10 +430,7 @@ def _import_xva(
     client: PoolClient, terminal: Terminal, source: InputFile, options: _ImportOptions
 ) -> list[str]:
     query = {"sr_id": options.sr} if options.sr else {}
-    (vm,) = import_xva(client, terminal, source, **query)
-    if options.name:
-        client.call("VM.set_name_label", vm, options.name)
-    return [vm]
+    return _adjust_exported_vms(client, import_xva(client, terminal, source, **query), options)
 
 
 def _print_driver_hints(client: PoolClient, terminal: Terminal, vms: list[str]) -> None:

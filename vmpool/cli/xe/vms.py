@@ -2,16 +2,14 @@
 
 from collections.abc import Callable
 from typing import Final
-from xml.etree import ElementTree
-
-import defusedxml.ElementTree
 
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.methods import run_with_progress
 from vmpool.cli.xe.params import find_object
 from vmpool.cli.xe.selection import for_each, select_vms
 from vmpool.cli.xe.xe_classes import XE_CLASSES
-from vmpool.client.errors import NotFound, OperationError, UsageError, undo_on_error
+from vmpool.client.errors import NotFound, OperationError, UsageError
+from vmpool.client.installation import Installation, install_vms
 from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal, print_raw
 from vmpool.client.pool_client import NULL, PoolClient
@@ -26,7 +24,6 @@ Command = Callable[[PoolClient, Terminal, Arguments], None]
 TEMPLATE_KEYS: Final = ("template", "template-uuid", "template-name", "template-name-label")
 SR_KEYS: Final = ("sr-uuid", "sr-name-label")
 INSTALL_KEYS: Final = (*TEMPLATE_KEYS, *SR_KEYS, "new-name-label", "new-name-description")
-DISKS: Final = "disks"
 
 
 def _install(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
@@ -50,40 +47,18 @@ def _install(client: PoolClient, terminal: Terminal, arguments: Arguments) -> No
     if not client.call("VM.get_is_a_template", template):
         raise OperationError(f"{template_name} is not a template. Use vm-clone to copy a VM.")
     sr_name = next((given[key] for key in SR_KEYS if key in given), "")
-    sr = find(client, "SR", sr_name) if sr_name else NULL
-    call = ("VM.copy", template, name, sr) if sr_name else ("VM.clone", template, name)
-    vm, _ = run_with_progress(client, terminal, *call)
-    with undo_on_error(client.call, "VM.destroy", vm):
-        description = given.get("new-name-description", "Installed via xe CLI")
-        client.call("VM.set_name_description", vm, description)
-        _choose_sr(client, vm, sr)
-        run_with_progress(client, terminal, "VM.provision", vm)
+    description = given.get("new-name-description", "Installed via xe CLI")
+    installation = Installation(
+        template=template,
+        record={"name_label": name, "name_description": description},
+        options={"SR": find(client, "SR", sr_name), "full_copy": True} if sr_name else {},
+    )
+    (vm,) = install_vms(client, terminal, installation)
     uuid = client.call("VM.get_uuid", vm)
     if terminal.is_json:
         terminal.print_json({"ref": vm, "uuid": uuid, "name_label": name})
     else:
         print_raw(uuid)
-
-
-def _choose_sr(client: PoolClient, vm: str, sr: str) -> None:
-    """Set the SR for the disks that `VM.provision` will create: `sr`, or the default if NULL.
-
-    The SR's UUID is written to every disk in the XML under "disks" in the VM's `other_config`.
-    Nothing is done if that key is missing.
-
-    Raises:
-        OperationError: `sr` is NULL, and the pool has no default SR.
-    """
-    config = client.call("VM.get_other_config", vm)
-    if DISKS not in config:
-        return
-    if sr == NULL:
-        sr = default_sr(client)
-    root = defusedxml.ElementTree.fromstring(config[DISKS])
-    for disk in root.iter("disk"):
-        disk.set("sr", client.call("SR.get_uuid", sr))
-    xml = ElementTree.tostring(root, encoding="unicode")
-    client.call("VM.set_other_config", vm, {**config, DISKS: xml})
 
 
 def default_sr(client: PoolClient) -> str:

@@ -2,7 +2,6 @@
 
 from contextlib import nullcontext
 from pathlib import Path
-from typing import Any
 from unittest.mock import Mock
 
 import pytest
@@ -11,7 +10,7 @@ from typer.testing import CliRunner
 
 from vmpool.cli.backup.command import app as backup_app
 from vmpool.cli.vm import vm_import
-from vmpool.client.errors import ApiError, OperationError, UsageError
+from vmpool.client.errors import OperationError, UsageError
 
 
 def error_of(app: typer.Typer, line: str) -> BaseException | None:
@@ -69,33 +68,31 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Mock:
     """A client whose pool imports every URL as the object "imported"."""
     client = Mock()
     monkeypatch.setattr(vm_import, "pool_session", lambda _: nullcontext(client))
-    monkeypatch.setattr(vm_import, "import_url", lambda *_: ["imported"])
-    for name in ("networks_for", "create_vifs", "show_new_vm", "_print_driver_hints"):
-        monkeypatch.setattr(vm_import, name, Mock())
+    monkeypatch.setattr(vm_import, "import_url", lambda *_, **_query: ["imported"])
+    for name in ("networks_for", "show_new_vm", "_print_driver_hints"):
+        monkeypatch.setattr(vm_import, name, lambda *_, **_named: ())
     return client
 
 
-def test_an_option_is_reported_if_a_url_turns_out_to_contain_exported_vms(client: Mock) -> None:
-    client.call.return_value = ["imported"]  # The result of VM.get_all.
+def expect_disk(monkeypatch: pytest.MonkeyPatch, vdi: str) -> None:
+    """Make each installation run its upload for the disk `vdi`."""
+    monkeypatch.setattr(vm_import, "install_vms", lambda _client, _terminal, x: x.upload("", [vdi]))
+
+
+@pytest.mark.usefixtures("client")
+def test_an_option_is_reported_if_a_url_turns_out_to_contain_exported_vms(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    expect_disk(monkeypatch, "another")
     assert import_error("download --name web") is None
     error = import_error("download --name web --vcpus 2")
     assert isinstance(error, OperationError)
     assert "has finished without --vcpus," in str(error)
 
 
-def test_an_import_whose_disk_cannot_be_attached_leaves_nothing_behind(client: Mock) -> None:
-    def respond(method: str, *_: object) -> Any:
-        if method == "VBD.create":
-            raise ApiError(["OPERATION_NOT_ALLOWED", "refused"])
-        return {"VM.get_all": [], "VM.create": "vm"}.get(method, "0")
-
-    client.call.side_effect = respond
-    assert isinstance(import_error("web.qcow2 --vcpus 2"), ApiError)
-    last_calls = [call.args for call in client.call.call_args_list[-2:]]
-    assert last_calls == [("VM.destroy", "vm"), ("VDI.destroy", "imported")]
-
-
-def test_a_size_below_that_of_a_downloaded_image_is_refused(client: Mock) -> None:
-    client.call.side_effect = lambda method, *_: [] if method == "VM.get_all" else str(2 << 30)
+def test_a_size_below_that_of_a_downloaded_image_is_refused(
+    client: Mock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expect_disk(monkeypatch, "imported")
+    client.call.return_value = 2 << 30  # The result of VDI.get_virtual_size.
     assert "cannot be smaller" in str(import_error("web.qcow2 --size 1GiB"))
-    client.call.assert_called_with("VDI.destroy", "imported")

@@ -26,7 +26,10 @@ from vmpool.client.connections import (
     translate_connection_errors,
 )
 from vmpool.client.errors import ApiError, OperationError, Unreachable
+from vmpool.client.installation import Installation, install_vms
+from vmpool.client.output.advice import explain
 from vmpool.client.pool_client import PoolClient, open_client
+from vmpool.client.progress import BackgroundProgress
 from vmpool.client.settings import Target
 
 Answer = Callable[[str, tuple[Any, ...]], list[str] | Any]
@@ -179,6 +182,19 @@ def test_a_call_that_starts_a_task_fails_if_no_leader_returns(
     ):
         client.call("Async.VM.clone", "x", "web")
     assert (old.asked.count("session.login_with_password") == 1) == is_fixed
+
+
+def test_an_installation_at_an_older_leader_changes_nothing_and_says_to_finish_the_update() -> None:
+    def older(method: str, parameters: tuple[Any, ...]) -> Any:
+        if method == "Async.VM.install":
+            refuse("MESSAGE_METHOD_UNKNOWN", method)
+        return master(method, parameters)
+
+    with serving(older) as leader, open_client(target(leader.address)) as client:
+        with pytest.raises(ApiError) as refused:
+            install_vms(client, BackgroundProgress(), Installation(record={"name_label": "web"}))
+        assert leader.asked == ["session.login_with_password", "Async.VM.install"]
+    assert "Finish the update" in explain(refused.value)
 
 
 def test_masters_that_name_each_other_are_not_followed_for_ever() -> None:

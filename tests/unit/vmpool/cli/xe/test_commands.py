@@ -87,7 +87,8 @@ def pool() -> FakePool:
     )
 
 
-INSTALLED = ("VM.set_name_description", NEW, "Installed via xe CLI")
+INSTALLED = {"name_label": "new", "name_description": "Installed via xe CLI"}
+FULL_COPY = {"SR": SR, "full_copy": "true"}
 SIZES = ["static-min=1MiB", "dynamic-min=2MiB", "dynamic-max=3MiB", "static-max=4MiB"]
 
 
@@ -96,16 +97,16 @@ SIZES = ["static-min=1MiB", "dynamic-min=2MiB", "dynamic-max=3MiB", "static-max=
     [
         (
             ["vm-install", "template=debian", "new-name-label=new"],
-            [("VM.clone", TEMPLATE, "new"), INSTALLED, ("VM.provision", NEW)],
+            [("VM.install", TEMPLATE, INSTALLED, [], (), [], {}, {})],
         ),
         (
             [
                 "vm-install",
                 f"template-uuid={TEMPLATE_UUID}",
-                "new-name-label=n",
+                "new-name-label=new",
                 f"sr-uuid={SR_UUID}",
             ],
-            [("VM.copy", TEMPLATE, "n", SR), INSTALLED, ("VM.provision", NEW)],
+            [("VM.install", TEMPLATE, INSTALLED, [], (), [], FULL_COPY, {})],
         ),
         (["vm-clone", "vm=debian", "new-name-label=new"], [("VM.clone", TEMPLATE, "new")]),
         (["vm-clone", "vm=db", "new-name-label=new"], [("VM.clone", DB, "new")]),

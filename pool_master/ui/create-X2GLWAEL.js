@@ -1,1 +1,0 @@
-import{g as o,h as r,i as m}from"./chunk-7FQK2ODV.js";import"./chunk-OMARIMGC.js";import"./chunk-EEITD4UB.js";import"./chunk-33BXOOQJ.js";import"./chunk-ZJ5JYCZB.js";import"./chunk-J5DDDJK2.js";import"./chunk-XJCTGXBX.js";import"./chunk-CY6IX5JG.js";import"./chunk-2NOLUKW4.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-HS4JQEFH.js";import"./chunk-PFTWOZM2.js";import"./chunk-ZSKT6TTT.js";import"./chunk-FKV26MR4.js";import"./chunk-PIEZYX2P.js";import"./chunk-HGGETEO3.js";import"./chunk-2NOLUKW4.js";export{o as HostTable};
