@@ -5,7 +5,7 @@ The settings and methods come from the API's registries, so new ones are tested 
 
 import random
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, get_origin
 
 import pytest
 
@@ -22,7 +22,7 @@ from pool_master.core.state.network import VifConfig
 from pool_master.core.state.vm import VmConfig
 from pool_master.shell.http.calls import Success
 from shared.xenapi.enums import Role
-from shared.xenapi.refs import derive
+from shared.xenapi.refs import NULL, derive
 from tests.fuzz.pools import typed
 from tests.support.scopes import WEB, Teams, User, two_teams
 from vmpool.simulator.clients.client import NEW_VM
@@ -62,6 +62,8 @@ def test_a_field_declares_the_role_of_its_setter_if_a_lower_role_can_pass_the_fi
         for parameter, class_name in record_parameters(message):
             assert message.request is not None
             record = constructor_type(message.request, parameter.name)
+            if get_origin(record) is dict:  # VM.install passes it to VM.create and the setters.
+                continue
             for name in getattr(record, "__args__", (record,))[0].__struct_fields__:
                 field = CLASS_BY_NAME[class_name].field(name)
                 setters = (f"{class_name}.{verb}_{name}" for verb in ("set", "add", "add_to"))
@@ -161,6 +163,7 @@ def call_with(teams: Teams, user: User, method: str, records: dict[str, Any]) ->
         vm = user.call("VM.create", NEW_VM)
     values = {
         "VM.create": [records["VM"]],
+        "VM.install": [NULL, {"name_label": "installed", **records["VM"]}],
         "VIF.create": [{**records["VIF"], "VM": vm}],
         "VM.import_record": [records["VM"], [], [records["VIF"]], {}, "", "preserve"],
         "VM.prepare_replica": [uuid, records["VM"], "rome"],
@@ -185,7 +188,7 @@ def test_a_record_parameter_gives_exactly_the_settings_of_the_role(
             for setting in SETTINGS.get(class_name, ()):
                 vm = call_with(teams, user, method, new_records(teams, class_name, setting))
                 case = f"{method} {setting.name}"
-                if method.endswith(".create"):
+                if method.endswith((".create", ".install")):
                     assert (vm is not None) == role.includes(setting.role), case
                     continue
                 assert vm is not None, case

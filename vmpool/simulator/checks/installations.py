@@ -71,15 +71,14 @@ class InstallationChecks:
             case ev.TaskSucceeded(task=ref) if task := pool.tasks.get(ref):
                 if task.method == INSTALLATION_METHOD:
                     self._check_complete(installed_vm(task.command_id))
-                elif task.name_label == "VM.snapshot" and task.vm in self._disks:
-                    self._remember(VmRef(pool.linked_refs("VM.snapshots", task.vm)[-1]))
+            case ev.VmCreated(vm=snapshot, snapshot_of=vm) if vm in self._disks:
+                self._disks[snapshot] = []
+            case sev.VbdCreated(config=config) if config.VM in self._disks:
+                self._disks[config.VM].append(config.VDI)
             case ev.VmDestroyed(vm=vm) if is_uninstall:
                 self._disks.pop(vm, None)
             case _:
                 pass
-
-    def _remember(self, vm: VmRef) -> None:
-        self._disks[vm] = [vbd.config.VDI for vbd in vbds_of_vm(self._checks.pool, vm)]
 
     def _check_complete(self, ref: VmRef) -> None:
         pool = self._checks.pool
@@ -91,12 +90,13 @@ class InstallationChecks:
         if name in self._installed_names:
             self._checks.fail(COMPLETE_OR_ABSENT, f"{name} was installed twice")
         self._installed_names.add(name)
-        self._remember(ref)
+        self._disks[ref] = [vbd.config.VDI for vbd in vbds_of_vm(pool, ref)]
 
     def problems(self) -> list[str]:
         """Describe each object that is left over or lost. An installation in progress counts."""
         pool = self._checks.pool
-        vms = (vm for vm in pool.vms.values() if vm.ref in self and vm.ref not in self._disks)
+        own = (vm for vm in pool.vms.values() if vm.ref in self)
+        vms = (x for x in own if (x.snapshot_of if x.is_a_snapshot else x.ref) not in self._disks)
         tasks = (x for x in pool.tasks.values() if x.method == INSTALLATION_METHOD)
         return [
             *(f"the installation {x.ref} has not ended" for x in tasks if not x.is_finished),

@@ -99,7 +99,8 @@ def given_fields() -> Iterator[tuple[str, Field]]:
     """Yield each field that a client can give in a record, with the name of its message."""
     for name, message, parameter in parameters():
         kind = parameter.type.item or parameter.type
-        if kind.kind is Kind.RECORD:
+        # VM.install passes its record to VM.create and to the setters.
+        if kind.kind is Kind.RECORD and name != "VM.install":
             assert message.request is not None
             record = constructor_type(message.request, parameter.name)
             members = (get_args(record) or (record,))[0].__struct_fields__

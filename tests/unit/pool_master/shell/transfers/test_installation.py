@@ -8,7 +8,9 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.api.classes import method_table
 from pool_master.core.log import events as ev
+from pool_master.core.vm.installation import steps
 from pool_master.shell.http.calls import Call, Success
 from pool_master.shell.log.writer import Commit
 from pool_master.shell.transfers.http import IMPORT_PATH
@@ -137,6 +139,10 @@ def test_a_snapshot_gives_a_vm_with_its_nics_and_a_new_tpm(teams: Teams) -> None
     assert [x["network"] for x in devices(teams, vm, "VIF", "device")] == [teams.network]
     assert [x["virtual_size"] for x in disks(teams, vm)] == [8 * MIB]
     assert len(vm["VTPMs"]) == 1
+
+
+def test_every_field_that_can_differ_from_the_template_has_a_setter() -> None:
+    assert [name for name in steps._SETTABLE if f"VM.set_{name}" not in method_table()] == []
 
 
 def test_the_nics_of_a_template_change_only_on_request(teams: Teams) -> None:
