@@ -31,7 +31,7 @@ ENTRIES: Final = (
 )
 TEXTS: Final = ("", "restart", "best-effort", "eth0", "5", "migrate", "0000:03:00.0")
 RECORDS: Final[dict[str, dict[str, Any]]] = {
-    "VM": {**NEW_VM, "name_label": "new", "ha_restart_priority": "restart"},
+    "VM": NEW_VM,
     "VDI": {**NEW_DISK, "SR": NULL},
     "VBD": {**NEW_DRIVE, "userdevice": "autodetect", "VM": NULL, "VDI": NULL},
     "VIF": {"device": "7", "MAC": "", "VM": NULL, "network": NULL},
@@ -141,6 +141,7 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
         values.append(entry[each.name] if is_entry else _draw(pool, each.type, chance))
     if method == "VM.install":
         values[0] = chance.choice([NULL, *(x.ref for x in pool.vms.values() if x.is_a_snapshot)])
+        values[1] = {"name_label": "new", "ha_restart_priority": "restart"}
     if method == "VM.uninstall" and values[0] in pool.vms:
         confirmed = get_uninstalled_objects(pool, pool.vms[values[0]])
         values[1] = {vm: list(disks) for vm, disks in confirmed.items()}
