@@ -7,8 +7,8 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
@@ -25,7 +25,6 @@ pytestmark = [
     pytest.mark.nats,
     pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd"),
 ]
-CREATE: Final = ("create", "web", "--disk", "16MiB")
 HOST: Final = "host1"
 
 
@@ -53,6 +52,22 @@ class Stage:
                 yield command
             finally:
                 command.kill()
+
+    @contextmanager
+    def creating(self) -> Iterator[tuple["subprocess.Popen[str]", Callable[[], None]]]:
+        """Hold `vm create --disk` at its disk. Yield the command, and a function that ends the hold.
+
+        The agent is frozen only when the command has started up and reads its record, because the
+        host would otherwise be declared dead on a slow machine.
+        """
+        os.mkfifo(record := self.cluster.data / f"{self.sr_name}.json")
+        words = ("create", "web", "--disk", "16MiB", "--from-json", str(record))
+        with self.running(*words) as command, ExitStack() as hold:
+            with record.open("w") as pipe:
+                hold.enter_context(self.cluster.parts[HOST].frozen())
+                pipe.write("{}")
+            self.await_disk_creation()
+            yield command, hold.close
 
     def call(self, method: str, *parameters: Any) -> Any:
         return self.cluster.call_with_retry(lambda xenapi: getattr(xenapi, method)(*parameters))
@@ -90,21 +105,18 @@ def stage(cluster: RunningCluster, tmp_path: Path) -> Stage:
 
 
 def test_ctrl_c_during_vm_create_leaves_nothing(stage: Stage) -> None:
-    os.kill(stage.cluster.parts[HOST].pid, signal.SIGSTOP)
-    with stage.running(*CREATE) as command:
-        try:
-            stage.await_disk_creation()
-            command.send_signal(signal.SIGINT)
-            until(lambda: stage.installations("cancelling"), what="the task is cancelled")
-        finally:
-            os.kill(stage.cluster.parts[HOST].pid, signal.SIGCONT)
+    with stage.creating() as (command, release):
+        command.send_signal(signal.SIGINT)
+        until(lambda: stage.installations("cancelling"), what="the task is cancelled")
+        release()
         assert command.wait(WAIT_TIMEOUT_S) == 130
     assert stage.outcome() == ([], [])
 
 
 def test_the_pool_completes_the_vm_of_a_killed_client(stage: Stage) -> None:
-    with stage.cluster.parts[HOST].frozen(), stage.running(*CREATE):
-        stage.await_disk_creation()
+    with stage.creating() as (command, _):
+        command.kill()
+        command.wait()
     stage.assert_one_complete_vm()
 
 
@@ -128,13 +140,9 @@ def test_a_client_that_is_killed_during_its_upload_leaves_nothing(
 def test_vm_create_gives_one_complete_vm_although_the_leader_dies(stage: Stage) -> None:
     cluster = stage.cluster
     leader = cluster.wait_for_leader()
-    os.kill(cluster.parts[HOST].pid, signal.SIGSTOP)
-    with stage.running(*CREATE) as command:
-        try:
-            stage.await_disk_creation()
-            cluster.parts[leader].kill()
-        finally:
-            os.kill(cluster.parts[HOST].pid, signal.SIGCONT)
+    with stage.creating() as (command, release):
+        cluster.parts[leader].kill()
+        release()
         uuid, errors = command.communicate(timeout=WAIT_TIMEOUT_S)
     assert (command.returncode, "starts again" in errors) == (0, True), errors
     stage.assert_one_complete_vm()
