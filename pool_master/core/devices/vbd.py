@@ -128,7 +128,7 @@ def guard_devices(vm: Vm) -> None:
 
 def allowed_devices(pool: Pool, vm: VmRef) -> tuple[str, ...]:
     """Return the free device numbers of a VM."""
-    taken = [vbd.config.userdevice for vbd in vbds_of_vm(pool, vm)]
+    taken = {vbd.config.userdevice for vbd in vbds_of_vm(pool, vm)}
     return tuple(str(n) for n in range(DISKS_MAX) if str(n) not in taken)
 
 

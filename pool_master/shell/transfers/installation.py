@@ -18,7 +18,7 @@ therefore fails the task instead of continuing it.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -106,7 +106,7 @@ class Installations:
         installer = Installer(self._transfer_caller(caller, services), caller.label)
         try:
             plan = plan_installation(services.writer.pool, request, caller.command_id)
-            installer.try_out([plan])
+            installer.try_out(plan)
         except errors.XenApiError as error:
             if not error.retry_timeout_s:
                 raise
@@ -147,7 +147,7 @@ async def _install(installer: "Installer", request: InstallVm, identity: str) ->
     if plan.uploads:
         await installer.wait_for_uploads(plan)
     await installer.commit_each(plan, vm_steps)
-    await installer.finish([plan], plan.vm)
+    await installer.finish(plan, plan.vm)
 
 
 async def _prepare(installer: "Installer", request: InstallVm, identity: str) -> tuple[Plan, bytes]:
@@ -157,7 +157,7 @@ async def _prepare(installer: "Installer", request: InstallVm, identity: str) ->
     not restrict where the VM can run.
     """
     plan = plan_installation(installer.caller.pool, request, identity)
-    pool = installer.try_out([plan])
+    pool = installer.try_out(plan)
     if plan.cloud_init is None:
         return plan, b""
     vm = pool.vms[plan.vm]
@@ -166,7 +166,7 @@ async def _prepare(installer: "Installer", request: InstallVm, identity: str) ->
     image = await seed_image_for(installer.caller, vm, plan.cloud_init)
     seed = NewDisk(field=SEED, name=seed_name(vm), sr=sr, size=len(image), is_bootable=False)
     plan = replace(plan, disks=(*plan.disks, seed))
-    installer.try_out([plan])
+    installer.try_out(plan)
     return plan, image
 
 
@@ -219,20 +219,19 @@ class Installer:
     def __post_init__(self) -> None:
         self._subjects = dict(subject_digests(self.caller.pool, self.caller.session.subjects))
 
-    def try_out(self, plans: Iterable[Plan]) -> Pool:
-        """Return the state in which the installations would end. Nothing is committed.
+    def try_out(self, plan: Plan) -> Pool:
+        """Return the state in which the installation would end. Nothing is committed.
 
         Raises:
             XenApiError: one of the calls would be refused.
         """
         draft = Draft(self.caller.pool, self._context(""))
-        for plan in plans:
-            calls = _DraftCalls(self.caller, draft, plan.identity)
-            for step in steps.all_steps(plan):
-                step(calls)
-                calls.assume_success()
-            if plan.options.assert_can_start:
-                calls.call("options.assert_can_start", "VM.start", plan.vm, False, False)
+        calls = _DraftCalls(self.caller, draft, plan.identity)
+        for step in steps.all_steps(plan):
+            step(calls)
+            calls.assume_success()
+        if plan.options.assert_can_start:
+            calls.call("options.assert_can_start", "VM.start", plan.vm, False, False)
         return draft.pool
 
     async def commit_each(self, plan: Plan, pending: Iterable[steps.Step]) -> None:
@@ -254,12 +253,11 @@ class Installer:
         if self.step_count and not plan.uploads:
             draft.add(ev.TaskUpdated(task=self.task, progress=self._steps_done / self.step_count))
 
-    async def finish(self, plans: Sequence[Plan], result: str | list[str]) -> None:
-        """Complete the VMs, and end the task with `result`, in one commit."""
+    async def finish(self, plan: Plan, result: str | list[str]) -> None:
+        """Complete the VM, and end the task with `result`, in one commit."""
 
         def decide(draft: Draft) -> None:
-            for plan in plans:
-                steps.finish(plan, _DraftCalls(self.caller, draft, plan.identity))
+            steps.finish(plan, _DraftCalls(self.caller, draft, plan.identity))
             draft.add(ev.TaskSucceeded(task=self.task, result=value_text(result)))
 
         await self._commit(decide)

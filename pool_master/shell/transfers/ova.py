@@ -2,7 +2,7 @@
 
 Each disk is forwarded to its host as it arrives, and nothing is stored on the master. If the
 archive has a manifest and a checksum does not match, the import fails and its objects are removed.
-The VMs are created as by VM.install, all in one commit.
+Each VM is created with the steps of VM.install.
 """
 
 import asyncio
@@ -11,6 +11,7 @@ import io
 import tarfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, repeat
 from posixpath import normpath, splitext
 from typing import Any, Final, cast
@@ -24,7 +25,7 @@ from pool_master.core.schema.default_records import (
 )
 from pool_master.core.vm.installation.plan import NewDisk, Plan, call_id, plan_installation
 from pool_master.core.vm.installation.request import InstallVm
-from pool_master.core.vm.installation.steps import disk_steps, vm_steps
+from pool_master.core.vm.installation.steps import disk_steps, finish, vm_steps
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
 from pool_master.shell.transfers.installation import Installer
 from pool_master.shell.transfers.new_disk import import_new_disk
@@ -87,26 +88,28 @@ class OvaImport:
             )
         vms = await parse_ovf_async(first.name, await _read_small_file(first))
         self._hole_bytes_max = self.caller.pool.srs[SrRef(self.sr)].physical_size
-        caller = self.caller
-        plans = [
-            plan_installation(caller.pool, self._request(vm), caller.access.sources.new_id())
-            for vm in vms
-        ]
+        installer, plans = Installer(self.caller, self.caller.method), list[Plan]()
+        for vm in vms:
+            identity = self.caller.access.sources.new_id()
+            plans.append(plan_installation(self.caller.pool, self._request(vm), identity))
+            installer.try_out(plans[-1])
+            await asyncio.sleep(0)  # An archive can have thousands of VMs.
         disks = [
             _ImportedDisk(plan, planned, normpath(unquote(disk.file)))
             for vm, plan in zip(vms, plans, strict=True)
             for disk, planned in zip(vm.disks, plan.disks, strict=True)
             if disk.file
         ]
-        installer, refs = Installer(caller, caller.method), [str(plan.vm) for plan in plans]
-        installer.try_out(plans)
+        refs = [str(plan.vm) for plan in plans]
         await self.task.begin(*refs, *(x.plan.vdi(x.disk) for x in disks))
         installer.task = self.task.ref
         await self._import_disks(disks)
         self._verify_checksums()
         for plan in plans:
             await installer.commit_each(plan, [*disk_steps(plan), *vm_steps(plan)])
-        await installer.finish(plans, refs)
+        for plan in plans[:-1]:
+            await installer.commit_each(plan, [partial(finish, plan)])
+        await installer.finish(plans[-1], refs)
         return refs
 
     def _request(self, vm: OvfVm) -> InstallVm:
