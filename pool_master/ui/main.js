@@ -1,1 +1,1 @@
-import"./chunk-MBEM5WXQ.js";
+import"./chunk-IYCPEAHY.js";

@@ -52,9 +52,9 @@ def orphan(xenapi: Any, vm: str, name: str) -> tuple[str, str]:
 
 
 def assert_is_complete_vm(xenapi: Any, name: str) -> None:
-    """Check that the VM with this name has one disk, and starts."""
+    """Check that the VM with this name has one disk and a TPM, and starts."""
     (vm,) = xenapi.VM.get_by_name_label(name)
-    assert len(xenapi.VM.get_own_disks(vm)) == 1
+    assert len(xenapi.VM.get_own_disks(vm)) == len(xenapi.VM.get_VTPMs(vm)) == 1
     xenapi.VM.start(vm, False, False)
     xenapi.VM.hard_shutdown(vm)
 
@@ -88,12 +88,14 @@ def test_the_cli_lists_clones_and_deletes_an_orphaned_snapshot(
     listed = {x["ref"]: x["orphaned_disks"] for x in json_output(pool, "vm", "list", "--orphaned")}
     assert (listed[snapshot], other in listed) == (["ledger disk"], False)
     xenapi.VM.destroy(other)
-    vmpool(pool, "vm", "clone", "year-end", "ledger again")
+    for command in ("clone", "copy"):
+        vmpool(pool, "vm", command, "year-end", f"ledger {command}")
     vmpool(pool, "vm", "destroy", "year-end", "--disks", "--yes")
 
     assert snapshot not in xenapi.VM.get_all()
     assert disk not in xenapi.VDI.get_all()
-    assert_is_complete_vm(xenapi, "ledger again")
+    for command in ("clone", "copy"):
+        assert_is_complete_vm(xenapi, f"ledger {command}")
 
 
 @pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")

@@ -4,13 +4,14 @@ import { computed } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { hasDetails, loadDeferred, pastRecords, records } from "../api/live";
 import { byName, type Vm } from "../api/records";
-import { reportFailure, runTask, showNotice } from "../api/tasks";
+import { reportFailure, showNotice } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { formatBytes, formatNames, parseTime } from "../model/view";
 import { Table, type Column } from "../table";
 import { formatMoment } from "../time";
+import { installVm } from "../vm/changes";
 import { confirmAndDelete } from "../vm/deletion";
 import { OperationButton } from "../vm/operation-button";
 
@@ -112,7 +113,7 @@ async function createVm(snapshot: Vm): Promise<void> {
       "without the contents of its TPM. The snapshot is kept.",
     confirmLabel: "Create VM",
     text: { label: "Name of the new VM", value: snapshot.name_label },
-    run: ({ text }) => runTask("VM.install", snapshot.ref, { name_label: text }),
+    run: ({ text }) => installVm([snapshot.ref, { name_label: text }]),
   });
   if (input) showNotice(`Create VM ${input.text}`, "The VM is halted, and listed under Inventory.");
 }

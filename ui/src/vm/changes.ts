@@ -44,16 +44,19 @@ export const templateDiskSize = (template: Vm | undefined) =>
 /** Return whether VMs from a template get a new disk whose size can be chosen. */
 export const getsNewDisk = (template: Vm | undefined) => templateDiskSize(template) > 0;
 
+/** Create a halted VM from a template, and return its reference. `onTask` receives the task of each attempt. */
+export const createVm = (desired: NewVm, onTask: (task: Ref) => void): Promise<Ref> =>
+  installVm(installParameters(desired), onTask);
+
 /**
- * Create a halted VM from a template, and return its reference. The pool completes the VM, or removes its parts before
+ * Call VM.install, and return the reference of the new VM. The pool completes the VM, or removes its parts before
  * the task fails. The installation is therefore repeated if a leader change has failed it, at most LEADER_CHANGES_MAX
  * times. `onTask` receives the task of each attempt.
  */
-export async function createVm(desired: NewVm, onTask: (task: Ref) => void): Promise<Ref> {
-  const parameters = installParameters(desired);
+export async function installVm(parameters: unknown[], onTask?: (task: Ref) => void): Promise<Ref> {
   for (let changes = 0; ; changes++) {
     const task = await call<Ref>("Async.VM.install", ...parameters);
-    onTask(task);
+    onTask?.(task);
     try {
       return await waitForTask(task);
     } catch (error) {

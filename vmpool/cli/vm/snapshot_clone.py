@@ -6,6 +6,7 @@ import typer
 
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.vm.actions import show_state
+from vmpool.client.installation import Installation, install_vms
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
@@ -98,11 +99,15 @@ def _create_from(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
-        sr_argument = () if storage is None else (find(client, "SR", storage) if storage else NULL,)
+        sr = find(client, "SR", storage) if storage else ""
+        if method in {"clone", "copy"} and client.call("VM.get_is_a_snapshot", ref):
+            # In XenAPI, a clone of a snapshot is a template, which cannot be started.
+            options: dict[str, str | bool] = {"SR": sr, "full_copy": method == "copy"}
+            new = Installation(template=ref, record={"name_label": name}, options=options)
+            show_new_vm(client, terminal, *install_vms(client, terminal, new))
+            return
+        sr_argument = () if storage is None else (sr or NULL,)
         call: tuple[Any, ...] = (f"VM.{method}", ref, name, *sr_argument)
         result = run_command_task(client, terminal, *call, label=f"{label} {name_of(client, ref)}")
         assert result is not None, "the task was awaited"
-        if method in {"clone", "copy"} and client.call("VM.get_is_a_snapshot", ref):
-            # In XenAPI, a clone of a snapshot is a template, which cannot be started.
-            client.call("VM.set_is_a_template", result.value, False)
         show_new_vm(client, terminal, result.value)

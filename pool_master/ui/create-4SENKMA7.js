@@ -1,1 +1,0 @@
-import{g as o,h as r,i as m}from"./chunk-6CT3HHS5.js";import"./chunk-HUHUGRIX.js";import"./chunk-DDJXH6UE.js";import"./chunk-54FCN3I5.js";import"./chunk-M5F7LLOF.js";import"./chunk-MBEM5WXQ.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-V6VKXQNU.js";import"./chunk-ZBN6CQTE.js";import"./chunk-5EF5NJ4X.js";import"./chunk-HS5EBQK5.js";import"./chunk-CDINZF77.js";import"./chunk-HGGETEO3.js";import"./chunk-MBEM5WXQ.js";export{o as HostTable};
