@@ -110,11 +110,10 @@ def _guard(pool: Pool, events: list[ev.Event], context: Context, failures: int) 
         return events
     if not any(may_affect_plan(pool, event) for event in events):
         return events
-    changed = _pool_after(pool, events, context)
-    is_changed = _check_plan(pool, changed, failures)
+    is_changed = _check_plan(pool, events, context, failures)
     # Migrations cannot give an effect to events that have none now, but a change of devices can.
     if (is_changed or DEVICE_CHANGES.total(pool)) and (settled := after_operations(pool, context)):
-        _check_plan(settled, _pool_after(settled, events, context), failures)
+        _check_plan(settled, events, context, failures)
     return events
 
 
@@ -134,9 +133,11 @@ def _cached_layout(pool: Pool) -> Layout:
     return layout_of(pool)
 
 
-def _check_plan(pool: Pool, changed: Pool, failures: int) -> bool:
-    """Raise an error if the fork `changed` breaks the plan; return whether its layout differs."""
-    layout, new_layout = _cached_layout(pool), _cached_layout(changed)
+def _check_plan(pool: Pool, events: list[ev.Event], context: Context, failures: int) -> bool:
+    """Raise an error if the events break the plan; return whether they change the layout."""
+    layout = _cached_layout(pool)  # Before the fork, which then inherits the cached parts.
+    changed = _pool_after(pool, events, context)
+    new_layout = _cached_layout(changed)
     if new_layout is layout or new_layout == layout:
         return False
     hosts = layout.capacity.memory.keys()
