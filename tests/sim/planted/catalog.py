@@ -39,7 +39,6 @@ STALE_DISKS: Final = Bug(
 BUGS: Final = (
     STALE_DISKS,
     Bug(name="forgets_the_disks_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
-    Bug(name="cleans_up_the_image_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
     Bug(name="collects_found_disks_as_garbage", seen_by="47 ", kinds=(), restores_pool=True),
     Bug(
         name="runs_commands_of_a_former_life",

@@ -11,7 +11,7 @@ import pytest
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import events as ev
 from pool_master.core.vm.installation import steps
-from pool_master.shell.http.calls import Call, Success
+from pool_master.shell.http.calls import Call
 from pool_master.shell.log.writer import Commit
 from pool_master.shell.transfers.http import IMPORT_PATH
 from shared.protocol.codec import encode
@@ -77,7 +77,7 @@ def wait_for(teams: Teams, task: str, condition: Callable[[Any], object]) -> dic
         if condition(record := teams.pool.call("task.get_record", task)):
             return dict(record)
         teams.pool.wait(0.1)
-    raise AssertionError(record)
+    raise AssertionError(teams.pool.call("task.get_record", task))
 
 
 def ended(teams: Teams, task: str) -> dict[str, Any]:
@@ -222,7 +222,7 @@ def test_a_repeated_key_gives_one_vm(teams: Teams) -> None:
         )
         return teams.pool.cluster.send_call(teams.pool.cluster.addresses[0], call)
 
-    async def send_all() -> list[Success]:
+    async def send_all() -> Any:
         return await asyncio.gather(*map(send, ("Async.VM.install", "VM.install") * 2))
 
     task, vm, *repeated = (x.value for x in teams.pool.run(send_all()))
@@ -277,7 +277,7 @@ def test_uploads_are_removed_before_the_task_ends(teams: Teams, end: str) -> Non
 def kill_leader_at(teams: Teams, is_due: Callable[[ev.RecordedEvent], bool], values: Any) -> str:
     """Start an installation, kill the master at the event that is due, and return the task."""
     cluster, due = teams.pool.cluster, asyncio.Event()
-    listen(teams, lambda recorded: is_due(recorded) and due.set())
+    listen(teams, lambda recorded: due.set() if is_due(recorded) else None)
 
     async def run() -> None:
         call = Call(method="Async.VM.install", parameters=[teams.pool._ref, *values])
