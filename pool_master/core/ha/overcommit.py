@@ -61,6 +61,8 @@ def guard_failover_plan(pool: Pool, events: list[ev.Event], context: Context) ->
             VM to its host, or take the capacity for a pending restart. A subclass names the SR or
             network that would tie the VM.
     """
+    if not pool.pools:  # A state without a pool record has no plan.
+        return events
     return _guard(pool, events, context, pool.record.ha_host_failures_to_tolerate)
 
 
