@@ -15,6 +15,7 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from threading import Thread
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
@@ -35,6 +36,8 @@ _CONTINUE, _OK, _FOUND = 100, 200, 302
 # leader.
 TASK_RESULT_TIMEOUT_S: Final = 60.0
 TASK_ERROR_TIMEOUT_S: Final = 5.0
+# How long an upload may continue to send after its receiver has closed the connection.
+_PEER_CLOSED_GRACE_PERIOD_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
 _ESTIMATE_INTERVAL_S: Final = 1.0
 # Distinguishes a full local disk from an interrupted connection.
@@ -145,7 +148,10 @@ def upload(
             _begin_upload(connection, host_target, announced)
         with closing(connection):
             sent = 0
-            with suppress(BrokenPipeError, ConnectionResetError):
+            with (
+                suppress(BrokenPipeError, ConnectionResetError),
+                _ending_with_peer(connection.sock),
+            ):
                 # An early response is an error, so stop sending. If the size is unknown, a response
                 # always comes early.
                 while sent < announced and (size is None or not _has_response(connection)):
@@ -160,9 +166,38 @@ def upload(
                 if size is None and redirect:
                     # Signal the end, or the host would wait for the rest of a truncated stream.
                     # This bypasses the TLS socket's own `shutdown`.
-                    socket.socket.shutdown(connection.sock, socket.SHUT_WR)
+                    with suppress(OSError):
+                        socket.socket.shutdown(connection.sock, socket.SHUT_WR)
             _check_status(connection.getresponse())
         return _task_result(client, task)
+
+
+@contextmanager
+def _ending_with_peer(sock: socket.socket) -> Iterator[None]:
+    """Make a blocked send in the block fail once the peer has closed its side of the connection.
+
+    A host that aborts an upload stops reading, and does not always reset the connection.
+    """
+    wakeup, stop = socket.socketpair()
+
+    def watch() -> None:
+        poll = select.poll()
+        poll.register(sock, select.POLLRDHUP)
+        poll.register(wakeup, select.POLLIN)
+        poll.poll()
+        poll.unregister(sock)
+        if not poll.poll(_PEER_CLOSED_GRACE_PERIOD_S * 1_000):
+            with suppress(OSError):
+                socket.socket.shutdown(sock, socket.SHUT_WR)
+
+    watcher = Thread(target=watch, daemon=True)
+    watcher.start()
+    try:
+        yield
+    finally:
+        stop.close()
+        watcher.join()
+        wakeup.close()
 
 
 def _send(connection: http.client.HTTPConnection, file: Source, length: int) -> int:

@@ -156,7 +156,7 @@ def test_an_upload_is_repeated_from_its_start_after_the_leader_has_died(
 ) -> None:
     cluster, content, image = stage.cluster, os.urandom(1 << 20), tmp_path / "web.vhd"
     leader = cluster.wait_for_leader()
-    create = ("qemu-img", "create", "-q", "-f", "vpc", "-o", "subformat=fixed", image, "1G")
+    create = ("qemu-img", "create", "-q", "-f", "vpc", "-o", "subformat=fixed", image, "128M")
     subprocess.run(create, check=True)
     with image.open("r+b") as opened:
         opened.write(content)
