@@ -95,6 +95,14 @@ def test_no_other_device_bypasses_a_limit(teams: Teams, user: User, vm: str) -> 
         assert (code, "an operator has limited" in text) == (DENIED, True), call
 
 
+def test_a_limited_vm_is_uninstalled_with_its_disk(teams: Teams, user: User, vm: str) -> None:
+    limit(teams, vm)
+    disk = teams.disk_of(vm)
+    user.call("VM.uninstall", vm, user.call("VM.get_uninstalled_objects", vm))
+    teams.pool.wait(5.0)
+    assert disk not in teams.pool.records("VDI")
+
+
 def test_a_snapshot_from_before_a_limit_does_not_lift_it(teams: Teams, user: User, vm: str) -> None:
     extra = add_disk(teams, vm)
     with_extra_disk = user.call("VM.snapshot", vm, "two disks")

@@ -84,7 +84,7 @@ def decide_authorized(
         if not role.includes(MANAGED_COPY_ROLE):
             releases += guard_managed_copies(pool, draft.pool, old=old, new=new, method=method)
     if not role.includes(LIMIT_ROLE):
-        assert_limits_outlast(pool, draft.events, method)
+        assert_limits_outlast(pool, draft.pool, draft.events, method)
     return [*draft.events, *releases, *_adjustment_alert(draft, request, adjustments)]
 
 

@@ -42,10 +42,11 @@ def assert_limits_intact(before: Pool, after: Pool, *, old: Any, new: Any, metho
         _assert_disk_unlimited(before, new.config.VDI, method)
 
 
-def assert_limits_outlast(pool: Pool, events: Sequence[Event], method: str) -> None:
+def assert_limits_outlast(pool: Pool, after: Pool, events: Sequence[Event], method: str) -> None:
     """Raise PermissionDenied if `events` start an operation that changes a limited VM's disks.
 
-    Such an operation changes the VBDs when it ends, long after the call.
+    Such an operation changes the VBDs when it ends, long after the call. `after` is the pool with
+    the events. A disk may be deleted there if the call has also destroyed its VM.
     """
     for event in events:
         if not isinstance(event, StorageOperationAccepted):
@@ -64,7 +65,7 @@ def assert_limits_outlast(pool: Pool, events: Sequence[Event], method: str) -> N
         if changes_disks and _has_limited_drive(pool, event.vm):
             raise _refusal(pool, event.vm, "disks", method)
         if event.kind is StorageTask.DESTROY:
-            _assert_disk_unlimited(pool, event.vdi, method)
+            _assert_disk_unlimited(after, event.vdi, method)
 
 
 def _assert_disk_unlimited(pool: Pool, vdi: VdiRef, method: str) -> None:
