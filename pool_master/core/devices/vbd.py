@@ -9,7 +9,12 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.access.managed_copies import assert_disk_writable
+from pool_master.core.rules.access.managed_copies import (
+    MANAGED_COPY_ROLE,
+    assert_disk_writable,
+    replica_release_events,
+)
+from pool_master.core.rules.access.protected_settings import role_of_actor
 from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of, vm_of
@@ -176,7 +181,7 @@ def _parse_device_number(device: str) -> str:
 
 
 @call(command, role=Role.VM_ADMIN, waits=True)
-def destroy(pool: Pool, self: Vbd) -> list[ev.Event]:
+def destroy(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Destroy the specified VBD instance, but keep its disk.
 
     The device must not be attached to a running guest. A VM with deletion protection keeps its
@@ -184,7 +189,12 @@ def destroy(pool: Pool, self: Vbd) -> list[ev.Event]:
     """
     if error := vbd_protection_error(pool, self):
         raise error
-    return [sev.VbdDestroyed(vbd=_require_detached(pool, self, "destroy").ref)]
+    destroyed = sev.VbdDestroyed(vbd=_require_detached(pool, self, "destroy").ref)
+    # For lower roles, a replica stays a managed copy, so that authorization.py refuses the call.
+    may_release = role_of_actor(context.actor).includes(MANAGED_COPY_ROLE)
+    if may_release and pool.vms[self.config.VM].is_a_snapshot:
+        return [destroyed, *replica_release_events(pool, self.config.VDI)]
+    return [destroyed]
 
 
 def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:

@@ -6,7 +6,10 @@ from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.access.managed_copies import assert_disk_writable
+from pool_master.core.rules.access.managed_copies import (
+    assert_disk_writable,
+    replica_release_events,
+)
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
@@ -229,7 +232,8 @@ def destroy(pool: Pool, context: Context, self: Vdi) -> list[ev.Event]:
     XenAPI reference 5.3; refused while a guest uses it.
     """
     guard_vdi(pool, self, VdiOperation.DESTROY)
-    return [_accept_on_disk(pool, self, StorageTask.DESTROY, context)]
+    accepted = _accept_on_disk(pool, self, StorageTask.DESTROY, context)
+    return [accepted, *replica_release_events(pool, self.ref)]
 
 
 def _accept_on_disk(
@@ -311,7 +315,7 @@ def forget(pool: Pool, vdi: Vdi) -> list[ev.Event]:
     XenAPI reference 5.3.
     """
     guard_vdi(pool, vdi, VdiOperation.FORGET)
-    return [sev.VdiForgotten(vdi=vdi.ref)]
+    return [sev.VdiForgotten(vdi=vdi.ref), *replica_release_events(pool, vdi.ref)]
 
 
 @call(command, role=Role.VM_ADMIN)

@@ -19,14 +19,14 @@ from pool_master.core.rules.access.managed_copies import (
     is_site_replica,
     managed_copy_with_disk,
     refusal,
+    release_events,
 )
-from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
-from shared.xenapi.enums import SnapshotState, VdiOperation, VmOperation
+from shared.xenapi.enums import VdiOperation, VmOperation
 from shared.xenapi.errors import PermissionDenied
 from shared.xenapi.start_blocks import StartBlock, decode_start_block
 
@@ -82,21 +82,12 @@ def _guard_disk(
     is_foreign = is_site_replica(before, copy)
     if new is None or VdiOperation.DESTROY in _started(old, new):
         if not is_foreign and (copy.working_snapshot or copy.held_replica or copy.replicates):
-            return _release(copy)
+            return release_events(copy)
     elif not _differs(old, new, _VDI_STATE):
         allowed = _READING_VDI if is_foreign else (*_READING_VDI, VdiOperation.MIRROR)
         if all(operation in allowed for operation in _started(old, new)):
             return []
     raise refusal(before, copy, method)
-
-
-def _release(snapshot: Vm) -> list[Event]:
-    """Return the events that make a managed snapshot an ordinary one, unless it is being deleted."""
-    working = snapshot.working_snapshot
-    if working is not None and working.state is SnapshotState.DELETING:
-        return []
-    empty = {"working_snapshot": None, "held_replica": None, "replicates": ""}
-    return [set_state(snapshot.ref, x, empty[x]) for x in empty if getattr(snapshot, x)]
 
 
 def _changed_copies(before: Pool, after: Pool, old: Any, new: Any) -> Iterator[Vm]:

@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.networks.vifs import INTERNAL_NETWORKS
 from pool_master.core.rules.replica_queries import replicas_of
+from pool_master.core.rules.storage.disks import disks_of
 from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive_ref
 from tests.support.facts import (
     GIB,
@@ -188,6 +189,21 @@ def test_the_replica_of_a_protected_vm_stays_until_the_protection_ends() -> None
     example.when_called("VM.uninstall", replica.ref, confirmed).then_refused(SR_NOT_SHARED, SR)
     example.when_called("VM.set_ha_restart_priority", VM, "").then_apply()
     example.when_called("VM.stop_replication", VM).then_apply()
+
+
+@pytest.mark.parametrize("method", ["VDI.destroy", "VBD.destroy"])
+def test_a_replica_that_loses_a_disk_is_no_replica(method: str) -> None:
+    example = replicated()
+    (replica,) = replicas_of(example.pool, example.vm())
+    (vbd,) = disks_of(example.pool, replica)
+    removal = method, vbd.config.VDI if method == "VDI.destroy" else vbd.ref
+    example.when_called(*removal).then_refused(SR_NOT_SHARED, SR)
+    example.when_called("VM.set_ha_restart_priority", VM, "").then_apply()
+    example.when_called(*removal).then_apply()
+    assert not replicas_of(example.pool, example.vm())
+    go_on(example.after(3600))
+    (new,) = replicas_of(example.pool, example.vm())
+    assert len(disks_of(example.pool, new)) == 1
 
 
 def test_a_replication_cannot_move_to_a_host_without_room_for_the_vm() -> None:
