@@ -133,7 +133,7 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
     mandatory = sum(each.default is MANDATORY for each in parameters)
     key, text = chance.choice(ENTRIES)
     entry = {"key": key, "value": text or chance.choice(list(pool.hosts.values())).uuid}
-    values = []
+    values: list[Any] = []
     for each in parameters[
         : chance.choice((mandatory, chance.randint(mandatory, len(parameters))))
     ]:
