@@ -376,13 +376,14 @@ class Watcher:
         self.records: dict[str, bytes] = {}
         self._first_records = {} if first_records is None else first_records
         self.token = ""
+        self._may_lose_events = False
         self._world = world
         self._checks = checks
         self._session = Session(world, random.Random(f"watcher/{world.random.random()}"))
 
-    def reset(self) -> None:
-        """Discard the records and the token, so that the next poll reads everything."""
-        self.records, self.token = {}, ""
+    def expect_lost_events(self) -> None:
+        """Accept one EVENTS_LOST, because the pool has been restored from a backup."""
+        self._may_lose_events = True
 
     async def watch(self) -> None:
         """Apply events until the task is cancelled, or `event.from` fails, which is a violation."""
@@ -403,10 +404,13 @@ class Watcher:
 
         Adding a known object, or changing or deleting an unknown one, is a violation of I10.
         """
-        token = self.token
-        batch = await self._session.call("event.from", ["*"], token, timeout_s)
-        if token != self.token:  # The watcher was reset during the call.
-            return
+        try:
+            batch = await self._session.call("event.from", ["*"], self.token, timeout_s)
+        except Refused as refused:
+            if refused.code != "EVENTS_LOST" or not self._may_lose_events:
+                raise
+            self.records, self.token, self._may_lose_events = {}, "", False
+            batch = await self._session.call("event.from", ["*"], self.token, timeout_s)
         events = batch["events"]
         events.reverse()
         while events:  # Each event is freed once it is applied.

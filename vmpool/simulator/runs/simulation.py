@@ -221,7 +221,7 @@ class Simulation:
         self.clients[0].excluded = ReservedVms(self.replication_checks, self.checks)
         self.operator = Operator(self.cluster, self.checks, timeout_s=config.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
-        self.checks.rewind_listeners.append(self.watcher.reset)
+        self.checks.rewind_listeners.append(self.watcher.expect_lost_events)
         self.recovered_s = 0.0
 
     def _slow_down(self, client: DiskClient) -> None:
