@@ -29,6 +29,8 @@ USER_KEYS: Final = {
     "postinstall": "names a program that root has installed for this purpose",
     "owner": "never selects an ISO or a disk that another VM has",
     "destroy_at_end": "has the effect of task.destroy, which the task's owner may call",
+    "uploads": "only lets the task's owner create a disk, with that user's rights",
+    "uploads_complete": "only continues an installation that the writer may also cancel",
 }
 # A change of these keys can move an object into a scope; rules/access/scopes.py checks that (I32).
 SCOPE_KEYS: Final = ("folder", "scope")
