@@ -381,7 +381,7 @@ def open_client(
 def add_names(client: PoolClient, refusal: ApiError) -> None:
     """Look up the names of the references in an error, and store them in its `names`.
 
-    Only VMs, hosts, tasks and PCI groups are resolved. Errors are ignored.
+    Only VMs, hosts, SRs, networks, tasks and PCI groups are resolved. Errors are ignored.
     """
     for word in refusal.description[1:]:
         if word.startswith(REFERENCE_PREFIX) and (name := name_of(client, word)):
@@ -389,11 +389,11 @@ def add_names(client: PoolClient, refusal: ApiError) -> None:
 
 
 def name_of(client: PoolClient, ref: str) -> str:
-    """Return the name of the VM, host, task or PCI group with this reference, or else "".
+    """Return the name of the VM, host, SR, network, task or PCI group with this reference, or "".
 
     The result is also "" if the lookup fails.
     """
-    for class_name in ("VM", "host", "task", "PCI_group"):
+    for class_name in ("VM", "host", "SR", "network", "task", "PCI_group"):
         with suppress(ClientError):
             return str(client.call(f"{class_name}.get_name_label", ref))
     return ""

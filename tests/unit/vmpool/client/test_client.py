@@ -237,6 +237,24 @@ def test_a_refusal_leaves_with_the_names_of_what_it_is_about() -> None:
     assert refused.value.names == {"OpaqueRef:1": "web"}
 
 
+@pytest.mark.parametrize("class_name", ["SR", "network"])
+def test_a_refusal_names_the_sr_or_network_that_would_tie_a_vm(class_name: str) -> None:
+    def strict(method: str, parameters: tuple[Any, ...]) -> Any:
+        if method == "VM.start":
+            refuse(f"HA_CONSTRAINT_VIOLATION_{class_name.upper()}_NOT_SHARED", "OpaqueRef:1")
+        if method.endswith(".get_name_label") and not method.startswith(class_name):
+            refuse("HANDLE_INVALID", method.partition(".")[0], "OpaqueRef:1")
+        return "local" if method.startswith(class_name) else master(method, parameters)
+
+    with (
+        serving(strict) as server,
+        pytest.raises(ApiError) as refused,
+        open_client(target(server.address)) as client,
+    ):
+        client.call("VM.start", "OpaqueRef:1", False, False)
+    assert refused.value.names == {"OpaqueRef:1": "local"}
+
+
 def test_the_next_server_is_tried_where_one_is_silent() -> None:
     with socket.socket() as unused:
         unused.bind(("127.0.0.1", 0))  # and never listens
