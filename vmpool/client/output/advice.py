@@ -1,11 +1,12 @@
 """Explains each XenAPI error code in one line, with advice on what to do next.
 
 In a template, `{n}` is the nth element of ErrorDescription, where 0 is the code. References are
-replaced by names. `{n:size}` formats a number of bytes, `{n:or}` joins a list with "or", and
-`{n:list}` is the list command of a class. An error without a template, or with too few parameters
-for it, is shown with its raw parameters.
+replaced by names. `{n:size}` formats a number of bytes, `{n:or}` joins a list with "or",
+`{n:list}` is the list command of a class, and `{n:word}` quotes a name in a command. An error
+without a template, or with too few parameters for it, is shown with its raw parameters.
 """
 
+import shlex
 from typing import Final
 
 from shared.xenapi.totp import (
@@ -48,7 +49,7 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "HOST_DISABLED": (
         "{1} is disabled and accepts no new VMs: choose another host, or run `vmpool host enable "
-        "{1}`."
+        "{1:word}`."
     ),
     "HOST_CANNOT_ATTACH_NETWORK": (
         "{3}: give the host its own address on that network, or choose another network."
@@ -74,7 +75,7 @@ ADVICE: Final[dict[str, str]] = {
     "HOST_IS_LIVE": (
         "{1} may still run guests: stop them with `vmpool vm stop --force`. If `vmpool host list` "
         "shows the host as unreachable, make sure that it is powered off, then run `vmpool host "
-        "declare-dead {1} --reason WHY`. If its operations are stuck, run `vmpool host recover {1}`."
+        "declare-dead {1:word} --reason WHY`. If its operations are stuck, run `vmpool host recover {1:word}`."
     ),
     "HOST_IS_SLAVE": "this server is a standby master, and the leader is at {1}: use --server.",
     "HOST_NOT_ENOUGH_FREE_MEMORY": (
@@ -87,7 +88,7 @@ ADVICE: Final[dict[str, str]] = {
     "HOST_NOT_LIVE": "the host is not live: choose another host (`vmpool host list`).",
     "HOST_OFFLINE": (
         "{1} does not respond: start the host again. If it is permanently powered off, run `vmpool"
-        " host declare-dead {1} --reason WHY` so that its VMs can start elsewhere."
+        " host declare-dead {1:word} --reason WHY` so that its VMs can start elsewhere."
     ),
     "HOST_STILL_BOOTING": (
         "the pool has no leader yet: try again in a few seconds. If the error persists, the "
@@ -137,7 +138,7 @@ ADVICE: Final[dict[str, str]] = {
     "VLAN_TAG_INVALID": "{1} is not a valid VLAN tag: use 0 to 4094.",
     "OPERATION_BLOCKED": (
         "this operation is blocked for {1}: {2}. `vmpool vm show` lists the blocks. To allow a "
-        "deletion, run `vmpool vm set {1} --no-deletion-protection`."
+        "deletion, run `vmpool vm set {1:word} --no-deletion-protection`."
     ),
     "OPERATION_NOT_ALLOWED": "operation not allowed: {1}.",
     "OTHER_OPERATION_IN_PROGRESS": (
@@ -266,7 +267,7 @@ ADVICE: Final[dict[str, str]] = {
     "VTPM_MAX_AMOUNT_REACHED": "the VM already has a TPM, and can have at most {1}.",
     "VMSS_HAS_VM": "the schedule still has VMs: remove them with `vmpool schedule remove-vm VM`.",
     "VM_ASSIGNED_TO_SNAPSHOT_SCHEDULE": (
-        "{1} is in a snapshot schedule: remove it with `vmpool schedule remove-vm {1}`."
+        "{1} is in a snapshot schedule: remove it with `vmpool schedule remove-vm {1:word}`."
     ),
     "VM_BAD_POWER_STATE": "{1} is {3}, but must be {2:or}.",
     "VM_BIOS_STRINGS_ALREADY_SET": "the VM's BIOS strings are already set, and cannot be changed.",
@@ -346,7 +347,7 @@ ADVICE: Final[dict[str, str]] = {
     "VM_REQUIRES_SR": (
         "{1} needs storage that the host cannot access: choose another host. If {1} is running, "
         "`vmpool vm migrate` also moves its disks. If only a CD is affected, eject it with `vmpool"
-        " vm eject-cd {1}`."
+        " vm eject-cd {1:word}`."
     ),
     "VM_SNAPSHOT_WITH_QUIESCE_NOT_SUPPORTED": (
         "quiesced snapshots are not supported: use `vm-snapshot`."
@@ -379,8 +380,8 @@ DISK_LOCKED_ADVICE: Final = (
 class _ErrorParameter(str):
     """A parameter of a XenAPI error, with extra format specifiers for the texts in `ADVICE`.
 
-    "size" formats a number of bytes, "or" replaces commas by "or", and "list" turns a class name
-    into the command that lists its objects.
+    "size" formats a number of bytes, "or" replaces commas by "or", "list" turns a class name into
+    the command that lists its objects, and "word" quotes the text for a shell.
     """
 
     __slots__ = ()
@@ -391,6 +392,8 @@ class _ErrorParameter(str):
                 return format_size(int(self)) if self.isdecimal() else str(self)
             case "or":
                 return self.replace(", ", " or ")
+            case "word":
+                return shlex.quote(self)
             case "list":
                 name = self.lower().replace("_", "-")
                 return f"{name} list" if name in {"vm", "host", "task"} else f"{name}-list"

@@ -320,6 +320,13 @@ def test_advice_replaces_references_with_names() -> None:
     assert explain(refusal) == "VM_BAD_POWER_STATE: web is running, but must be halted."
 
 
+def test_a_name_in_a_suggested_command_is_one_shell_word() -> None:
+    refusal = ApiError(["OPERATION_BLOCKED", "OpaqueRef:1", "precious"])
+    refusal.names["OpaqueRef:1"] = "before upgrade; reboot"
+    assert "blocked for before upgrade; reboot: precious" in explain(refusal)
+    assert "`vmpool vm set 'before upgrade; reboot' --no-deletion-protection`" in explain(refusal)
+
+
 def test_advice_gives_memory_in_readable_units() -> None:
     told = explain(ApiError(["HOST_NOT_ENOUGH_FREE_MEMORY", str(2**31), str(96 * MIB)]))
     assert "96 MiB of free memory, but 2 GiB is required" in told
