@@ -1,1 +1,1 @@
-import"./chunk-IYCPEAHY.js";
+import"./chunk-5NLTCOIE.js";

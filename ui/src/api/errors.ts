@@ -42,7 +42,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   NETWORK_CONTAINS_VIF: "The network is used by VMs or snapshots.",
   NO_HOSTS_AVAILABLE:
     "No host can run this VM. It requires an enabled host with enough free memory.",
-  OPERATION_BLOCKED: "This operation is blocked for the VM: {1}",
+  OPERATION_BLOCKED: "This operation is blocked for {0}: {1}",
   OPERATION_NOT_ALLOWED: "Operation not allowed: {0}",
   OTHER_OPERATION_IN_PROGRESS: "Another operation is in progress on {1}. Wait for it to finish.",
   PIF_BOND_NEEDS_MORE_MEMBERS: "A bond requires at least two interfaces.",

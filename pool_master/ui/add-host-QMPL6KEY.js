@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-SF6YADTF.js";import"./chunk-IYCPEAHY.js";export{o as addHost};

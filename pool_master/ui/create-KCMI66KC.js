@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-YTTZ7XAH.js";import"./chunk-6ABVMDTX.js";import"./chunk-UCT4BD6L.js";import"./chunk-SBXIHZHA.js";import"./chunk-AUA7FYO2.js";import"./chunk-6JEJTONR.js";import"./chunk-IYCPEAHY.js";export{o as CreateVm,m as images,r as isos};

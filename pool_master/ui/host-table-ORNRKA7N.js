@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-67VKGUJZ.js";import"./chunk-CGGGVWAF.js";import"./chunk-E4JDWO73.js";import"./chunk-G65UP2I7.js";import"./chunk-XGYAMXPP.js";import"./chunk-HGGETEO3.js";import"./chunk-IYCPEAHY.js";export{o as HostTable};
