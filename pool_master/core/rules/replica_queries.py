@@ -8,7 +8,9 @@ from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
+from pool_master.core.log.events import Event
 from pool_master.core.log.live_events import VmReplicationAdvanced
+from pool_master.core.rules.access.managed_copies import managed_copy_with_disk
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.capacity.impairments import impairment_error, usage_of
 from pool_master.core.rules.capacity.placement import eligible_hosts, host_error, requirements_of
@@ -19,6 +21,7 @@ from pool_master.core.rules.host_conditions import (
     conditions_of,
     effect_of,
 )
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     can_access_sr,
@@ -49,7 +52,7 @@ from shared.settings.definitions import REPLICA_RETENTION
 from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_of
 from shared.storage.space_reserve import reserve_bytes
 from shared.storage.sr_types import QCOW2
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, SnapshotState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
 from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
@@ -99,6 +102,27 @@ def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     ):
         return []
     return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
+
+
+def release_events(snapshot: Vm) -> list[Event]:
+    """Return the events that make a managed snapshot an ordinary one, unless it is being deleted."""
+    working = snapshot.working_snapshot
+    if working is not None and working.state is SnapshotState.DELETING:
+        return []
+    empty = {"working_snapshot": None, "held_replica": None, "replicates": ""}
+    return [set_state(snapshot.ref, x, empty[x]) for x in empty if getattr(snapshot, x)]
+
+
+def replica_release_events(pool: Pool, vdi: VdiRef) -> list[Event]:
+    """Return the events that make a replica on another host an ordinary snapshot, if it has `vdi`.
+
+    They accompany the loss of that disk for every role. The failover plan would otherwise count on
+    the replica, and a failover would start the VM without the disk.
+    """
+    copy = managed_copy_with_disk(pool, vdi)
+    if copy is None or copy.snapshot_of not in pool.vms or not is_replica(pool, copy):
+        return []
+    return release_events(copy)
 
 
 def is_overdue(vm: Vm) -> bool:

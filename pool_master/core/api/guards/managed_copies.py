@@ -19,8 +19,8 @@ from pool_master.core.rules.access.managed_copies import (
     is_site_replica,
     managed_copy_with_disk,
     refusal,
-    release_events,
 )
+from pool_master.core.rules.replica_queries import release_events
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi

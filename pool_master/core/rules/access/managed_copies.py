@@ -10,18 +10,15 @@ api/guards/managed_copies.py checks the changes of records.
 
 from typing import Final
 
-from pool_master.core.log.events import Event
 from pool_master.core.rules.access.protected_settings import role_of_actor
 from pool_master.core.rules.access.replicator import source_of
-from pool_master.core.rules.managed_state import set_state
-from pool_master.core.rules.replica_queries import is_replica
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import CopyingReplication
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.subject import Actor
 from pool_master.core.state.vm import Vm
-from shared.xenapi.enums import Role, SnapshotState, VbdType
+from shared.xenapi.enums import Role, VbdType
 from shared.xenapi.errors import OperationNotAllowed, PermissionDenied
 from shared.xenapi.refs import VdiRef, VmRef
 
@@ -88,27 +85,6 @@ def managed_copy_with_disk(pool: Pool, vdi: VdiRef) -> Vm | None:
         if is_own and is_managed_copy(pool, vbd.config.VM):
             return pool.vms[vbd.config.VM]
     return None
-
-
-def release_events(snapshot: Vm) -> list[Event]:
-    """Return the events that make a managed snapshot an ordinary one, unless it is being deleted."""
-    working = snapshot.working_snapshot
-    if working is not None and working.state is SnapshotState.DELETING:
-        return []
-    empty = {"working_snapshot": None, "held_replica": None, "replicates": ""}
-    return [set_state(snapshot.ref, x, empty[x]) for x in empty if getattr(snapshot, x)]
-
-
-def replica_release_events(pool: Pool, vdi: VdiRef) -> list[Event]:
-    """Return the events that make a replica on another host an ordinary snapshot, if it has `vdi`.
-
-    They accompany the loss of that disk for every role. The failover plan would otherwise count on
-    the replica, and a failover would start the VM without the disk.
-    """
-    copy = managed_copy_with_disk(pool, vdi)
-    if copy is None or copy.snapshot_of not in pool.vms or not is_replica(pool, copy):
-        return []
-    return release_events(copy)
 
 
 def refusal(pool: Pool, copy: Vm, method: str) -> PermissionDenied:
