@@ -141,7 +141,7 @@ def is_needed_for_cleanup(pool: Pool, task: Task) -> bool:
     """Return whether a transfer's task must be kept because its objects may need removal."""
     if task.method not in METHODS_WITH_CLEANUP or task.status is TaskStatus.SUCCESS:
         return False
-    return not task.is_finished or any(_needs_removal(pool, ref) for ref in _created_refs(task))
+    return not task.is_finished or any(x in pool.vms or x in pool.vdis for x in _created_refs(task))
 
 
 _TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method in METHODS_WITH_CLEANUP)
@@ -180,9 +180,15 @@ def _error_of(task: Task) -> tuple[str, ...]:
     return tuple(VdiIoError("the leader changed during the transfer").description)
 
 
-def _objects_in_use(pool: Pool, refs: Iterable[str]) -> Iterator[str]:
-    """Yield the VMs among `refs` whose start was ever accepted, with their snapshots and disks."""
+def _objects_in_use(pool: Pool, refs: set[str]) -> Iterator[str]:
+    """Yield the objects that a user has begun to use.
+
+    These are the VMs among `refs` whose start was ever accepted, with their snapshots and disks, and
+    the disks among `refs` that another VM has.
+    """
     for ref in refs:
+        if any(vbd.config.VM not in refs for vbd in vbds_of_vdi(pool, VdiRef(ref))):
+            yield ref
         if (vm := pool.vms.get(VmRef(ref))) and vm.placed_us:
             for owner in (ref, *pool.linked_refs("VM.snapshots", ref)):
                 yield owner
@@ -200,8 +206,8 @@ def _next_cleanup_step(pool: Pool, task: Task, context: Context) -> list[ev.Even
     The result is empty while an object is busy or still being created, and if the task has already
     finished and nothing can be removed. An object whose removal is refused is skipped.
     """
-    if in_use := set(_objects_in_use(pool, _created_refs(task))):
-        # Forget them, so that the disks also survive a later VM.destroy.
+    if in_use := set(_objects_in_use(pool, set(_created_refs(task)))):
+        # Forget them, so that the disks also survive a later VM.destroy or VBD.destroy.
         parameters = tuple(x for x in task.parameters if x not in in_use)
         return [ev.TaskUpdated(task=task.ref, parameters=parameters)]
     writing = _tasks_that_write(pool, set(_created_refs(task)))

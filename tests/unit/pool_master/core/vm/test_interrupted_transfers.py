@@ -42,8 +42,7 @@ def test_a_disk_is_removed_when_its_unreachable_host_returns() -> None:
 
     example.when_lost().then_apply()
     example.and_given(master_elected(2))
-    (end,) = next_step(example)
-    assert isinstance(end, ev.TaskFailed)
+    run_until_stable(example, decide_transfer_cleanup)
     example.when_called("task.destroy", OWN).then_apply()
     assert example.pool.tasks[OWN].status is TaskStatus.FAILURE
     assert decide_task_expiry(example.pool) == next_step(example) == []

@@ -19,7 +19,7 @@ from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.enums import Role
 from shared.xenapi.installation import UPLOAD_IDLE_TIMEOUT_S, UPLOADS_COMPLETE_KEY, UPLOADS_KEY
 from shared.xenapi.refs import NULL
-from tests.fuzz.pools import NEW_DISK
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, Teams, two_teams
 from vmpool.simulator.clients.client import Refused
 from vmpool.simulator.world.http_requests import HttpRequest, send_request
@@ -272,6 +272,18 @@ def test_uploads_are_removed_before_the_task_ends(teams: Teams, end: str) -> Non
     assert error[0] == ("TASK_CANCELLED" if end == "cancel" else "VDI_IO_ERROR")
     assert ("has failed" in error[1]) == (end == "broken upload")
     assert objects(teams) == before
+
+
+def test_a_disk_that_another_vm_had_during_the_cleanup_is_never_removed(teams: Teams) -> None:
+    task, vdi = begin_upload(teams)
+    vbd = teams.pool.call(
+        "VBD.create", {**NEW_DRIVE, "VM": teams.db, "VDI": vdi, "userdevice": "1"}
+    )
+    teams.pool.call("task.cancel", task)
+    ended(teams, task)
+    teams.pool.call("VBD.destroy", vbd)
+    teams.pool.wait(10)
+    assert vdi in objects(teams)
 
 
 def kill_leader_at(teams: Teams, is_due: Callable[[ev.RecordedEvent], bool], values: Any) -> str:
