@@ -12,6 +12,7 @@ import msgspec
 from starlette.requests import Request
 
 from pool_master.core.rules.hardware.cloud_init import (
+    SEED_SUFFIX,
     CloudInit,
     cloud_identity,
     host_name,
@@ -106,7 +107,7 @@ async def _attach_seed_disk(
 
 def seed_name(vm: Vm) -> str:
     """Return the name of the VM's seed disk."""
-    return f"{vm.config.name_label} cloud-init"
+    return vm.config.name_label + SEED_SUFFIX
 
 
 async def seed_image_for(caller: TransferCaller, vm: Vm, settings: CloudInit) -> bytes:

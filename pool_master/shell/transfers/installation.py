@@ -396,7 +396,7 @@ class _DraftCalls:
             operation = self.pool.operations.get(self._started.pop())
             if not isinstance(operation, StorageOperationRecord):
                 continue
-            if operation.kind is StorageTask.RESIZE:
+            if operation.kind in {StorageTask.RESIZE, StorageTask.DESTROY}:
                 self.draft.add(task_succeeded(operation))
                 continue
             context = self.draft.context

@@ -15,7 +15,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.shell.transfers.http import IMPORT_PATH
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.storage.sr_types import NFS
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VbdMode, VbdType
 from shared.xenapi.errors import InstallationInterrupted
 from shared.xenapi.installation import IF_SUPPORTED, UPLOAD, UPLOADS_COMPLETE_KEY, UPLOADS_KEY
 from shared.xenapi.refs import NULL, VmRef
@@ -118,6 +118,9 @@ class InstallClient(Client):
         has_cd = rng.random() < 0.3 and all(image != x.config.VDI for x in inherited)
         vifs = [{"network": x} for x in list(pool.networks)[: rng.randint(0, 1)]]
         cloud_init = CLOUD_INIT if rng.random() < 0.4 else {}
+        if cloud_init:  # The new seed disk replaces the source's, its only read-only disk.
+            seed = VbdType.DISK, VbdMode.RO
+            inherited = [x for x in inherited if (x.config.type, x.config.mode) != seed]
         options = {"SR": rng.choice(list(pool.srs)), "TPM": rng.choice(("false", IF_SUPPORTED))}
         options["full_copy"] = "true" if rng.random() < 0.2 else "false"
         provisions = source is not None and "disks" in source.config.other_config

@@ -25,6 +25,8 @@ _NON_ALPHANUMERIC: Final = re.compile(r"[^A-Za-z\d]+")
 _GERMAN: Final = str.maketrans(
     {"ß": "ss", **{x: f"{unicodedata.normalize('NFD', x)[0]}e" for x in "äöüÄÖÜ"}}
 )
+# The name of a seed disk is that of its VM with this suffix.
+SEED_SUFFIX: Final = " cloud-init"
 NO_USER_DATA: Final = b"#cloud-config\n{}\n"
 # A boothook runs at each boot, before the user data's modules and before sshd starts. This one acts
 # once, and only if networkd manages the interfaces that cloud-init has configured.

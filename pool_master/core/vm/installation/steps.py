@@ -1,7 +1,7 @@
 """The ordinary API calls that make up an installation, grouped into steps.
 
-Each step is one commit, and starts at most one operation on a host. The next step follows when that
-operation has succeeded. The order is:
+Each step is one commit, and may start operations on hosts. The next step follows when these
+operations have succeeded. The order is:
 
 1. `disk_steps` create the new disks. The client then uploads their content.
 2. `vm_steps` name and grow those disks, clone the template, and provision the clone.
@@ -18,13 +18,14 @@ from itertools import count
 from typing import Any, Final, Protocol
 from xml.etree import ElementTree
 
-from pool_master.core.rules.hardware.cloud_init import cloud_identity
+from pool_master.core.rules.hardware.cloud_init import SEED_SUFFIX, cloud_identity
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.networks.vifs import free_devices, vifs_of
 from pool_master.core.rules.storage.disks import disks_of, has_no_disk, vbds_of_vm, vdi_in
 from pool_master.core.schema.datamodel import Kind, fields_of
 from pool_master.core.schema.default_records import (
     OWNED_BOOT_VBD,
+    OWNER,
     PLAIN_VBD,
     PLAIN_VM,
     disk_record,
@@ -36,7 +37,7 @@ from pool_master.core.state.vm import VmConfig
 from pool_master.core.vm.cloning import DISKS_KEY
 from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan
 from pool_master.core.vm.installation.request import VifEntry, naming_field
-from shared.xenapi.enums import VbdType, VmOperation
+from shared.xenapi.enums import VbdMode, VbdType, VmOperation
 from shared.xenapi.errors import (
     FeatureRestricted,
     InvalidValue,
@@ -91,7 +92,8 @@ def vm_steps(plan: Plan) -> list[Step]:
     if plan.template == NULL_VM:
         return steps
     changes = (partial(_change_cloned_disk, plan, device) for device in plan.changed)
-    return [*steps, partial(_clone, plan), *changes, partial(_provision, plan)]
+    removals = [partial(_remove_cloned_seeds, plan)] if plan.cloud_init else []
+    return [*steps, partial(_clone, plan), *changes, *removals, partial(_provision, plan)]
 
 
 def all_steps(plan: Plan) -> list[Step]:
@@ -155,6 +157,16 @@ def _change_cloned_disk(plan: Plan, device: str, calls: Calls) -> None:
             calls.call(field, "VDI.set_name_label", vbd.config.VDI, entry.name_label)
         if vbd.config.userdevice == device and entry.virtual_size is not None:
             calls.call(field, "VDI.resize", vbd.config.VDI, entry.virtual_size)
+
+
+def _remove_cloned_seeds(plan: Plan, calls: Calls) -> None:
+    """Delete the clone's copies of the template's seed disks, because cloud-init reads only one."""
+    for vbd in disks_of(calls.pool, vm_of(calls.pool, plan.vm)):
+        vdi, field = vdi_in(calls.pool, vbd), f"{SEED}[{vbd.config.userdevice}]"
+        is_own = vbd.config.mode is VbdMode.RO and OWNER in vbd.config.other_config
+        if is_own and vdi.config.name_label.endswith(SEED_SUFFIX):
+            calls.call(field, "VBD.destroy", vbd.ref)
+            calls.call(field, "VDI.destroy", vdi.ref)
 
 
 def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:

@@ -141,6 +141,17 @@ def test_a_snapshot_gives_a_vm_with_its_nics_and_a_new_tpm(teams: Teams) -> None
     assert len(vm["VTPMs"]) == 1
 
 
+def test_new_cloud_init_data_replaces_that_of_the_template(teams: Teams) -> None:
+    anna = teams.user("anna", Role.VM_ADMIN, WEB)
+    template = anna.call("VM.install", *parameters(disks=[EMPTY], cloud_init=CLOUD_INIT))
+    anna.call("VM.set_is_a_template", template, True)
+    for cloud_init in ({}, {"ssh_keys": "ssh-ed25519 AAAA"}):
+        before, values = objects(teams), parameters(template, cloud_init=cloud_init)
+        made = disks(teams, teams.pool.record("VM", anna.call("VM.install", *values)))
+        assert [x["name_label"] for x in made] == ["new disk", "new cloud-init"]
+        assert len((objects(teams) - before) & teams.pool.records("VDI").keys()) == 2
+
+
 def test_every_field_that_can_differ_from_the_template_has_a_setter() -> None:
     assert [name for name in steps._SETTABLE if f"VM.set_{name}" not in method_table()] == []
 
