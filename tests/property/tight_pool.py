@@ -142,6 +142,7 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
     if method == "VM.install":
         values[0] = chance.choice([NULL, *(x.ref for x in pool.vms.values() if x.is_a_snapshot)])
         values[1] = {"name_label": "new", "ha_restart_priority": "restart"}
+        values[1] |= {"memory_static_max": str(256 << 20)} if values[0] == NULL else {}
     if method == "VM.uninstall" and values[0] in pool.vms:
         confirmed = get_uninstalled_objects(pool, pool.vms[values[0]])
         values[1] = {vm: list(disks) for vm, disks in confirmed.items()}

@@ -152,8 +152,14 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
     )
 
 
-# The names by which ordinary calls refer to a member of a disk or VIF, where they differ.
-_MEMBER_NAMES: Final = {"size": "virtual_size", "VDI": "source"}
+# The names by which ordinary calls refer to a member of a record or map, where they differ.
+_MEMBER_NAMES: Final = {
+    "size": "virtual_size",
+    "VDI": "source",
+    "VCPUs-max": "VCPUs_max",
+    "VCPUs-at-startup": "VCPUs_at_startup",
+    "actions-after-crash": "actions_after_crash",
+}
 # The refusals that do not name a field, each with the member at fault and the reason.
 _REFUSALS: Final[Mapping[type[errors.XenApiError], tuple[str, str]]] = {
     errors.InvalidDevice: ("device", "no such device number"),
@@ -182,7 +188,8 @@ def naming_field(name: str) -> Iterator[None]:
         yield
     except (errors.InvalidValue, errors.ValueNotSupported, errors.FieldTypeError) as error:
         member, *rest = error.parameters
-        field_name = path(member if member.partition(":")[0].isidentifier() else "value")
+        is_name = member in _MEMBER_NAMES or member.partition(":")[0].isidentifier()
+        field_name = path(member if is_name else "value")
         raise type(error)(field_name, *rest) from error
     except errors.HandleInvalid as error:
         class_name, ref = error.parameters

@@ -18,6 +18,7 @@ from itertools import count
 from typing import Any, Final, Protocol
 from xml.etree import ElementTree
 
+from pool_master.core.rules.capacity.placement import config_error
 from pool_master.core.rules.hardware.cloud_init import SEED_SUFFIX, cloud_identity
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.networks.vifs import free_devices, vifs_of
@@ -99,7 +100,21 @@ def vm_steps(plan: Plan) -> list[Step]:
 def all_steps(plan: Plan) -> list[Step]:
     """Return all steps for a trial, in which an empty disk stands for each imported file."""
     creations = (partial(_create_disk, plan, disk) for disk in plan.disks)
-    return [*creations, *vm_steps(plan), partial(finish, plan)]
+    return [*creations, *vm_steps(plan), partial(finish, plan), partial(_check_settings, plan)]
+
+
+def _check_settings(plan: Plan, calls: Calls) -> None:
+    """Refuse settings with which no host could start the VM. VM.create and the setters accept them.
+
+    An existing VM must remain recoverable, so an imported record and a VM whose template has
+    invalid settings are not checked.
+    """
+    template = calls.pool.vms.get(plan.template)
+    if plan.record.get("uuid") or (template and config_error(template)):
+        return
+    if error := config_error(calls.pool.vms[plan.vm]):
+        with naming_field(RECORD):
+            raise error
 
 
 def finish(plan: Plan, calls: Calls) -> None:

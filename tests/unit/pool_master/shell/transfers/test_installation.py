@@ -182,6 +182,11 @@ BAD_INPUTS: Final[list[tuple[str, dict[str, Any]]]] = [
     ("record.name_label", {"record": {}}),
     ("record.VCPUs_max", {"record": RECORD | {"VCPUs_max": "many"}}),
     ("record.ha_restart_priority", {"record": RECORD | {"ha_restart_priority": "x"}}),
+    ("record.VCPUs_at_startup", {"record": RECORD | {"VCPUs_max": "1", "VCPUs_at_startup": "2"}}),
+    (
+        "record.HVM_boot_params:firmware",
+        {"record": RECORD | {"HVM_boot_params": {"firmware": "x"}}},
+    ),
     ("disks[1]", {"disks": [EMPTY, {"size": "1"}]}),
     ("disks[1].virtual_size", {"disks": [EMPTY, {"virtual_size": "-1"}]}),
     ("disks[1].SR", {"disks": [EMPTY, EMPTY | {"SR": NOTHING}]}),
@@ -206,6 +211,14 @@ def test_bad_input_is_refused_before_anything_is_created(teams: Teams) -> None:
         assert refusal.value.description[1] == field
         assert PASSWORD not in str(refusal.value)
     assert [x for x in recorded if x.actor.is_client] == []
+
+
+def test_a_vm_needs_memory_but_may_inherit_an_invalid_setting(teams: Teams) -> None:
+    with pytest.raises(Refused, match="MEMORY_CONSTRAINT_VIOLATION"):
+        install(teams, NULL, {"name_label": "new"})
+    teams.pool.call("VM.add_to_platform", teams.web, "vga", "unknown")
+    snapshot = teams.pool.call("VM.snapshot", teams.web, "before")
+    assert install(teams, snapshot)["platform"]["vga"] == "unknown"
 
 
 def test_a_vm_that_could_not_start_is_refused_on_request(teams: Teams) -> None:
