@@ -155,10 +155,15 @@ def provisional_objects(pool: Pool) -> set[str]:
 def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next cleanup step of one failed or interrupted transfer."""
     for task in _TRANSFERS.find(pool):
-        if not _has_stopped(pool, task) or not is_needed_for_cleanup(pool, task):
+        if not is_needed_for_cleanup(pool, task):
             continue
-        step = f"cleanup after {task.name_label}"
-        if events := contain_errors(pool, step, partial(_next_cleanup_step, pool, task, context)):
+        if _has_stopped(pool, task):
+            decide = partial(_next_cleanup_step, pool, task, context)
+        elif task.method == INSTALLATION_METHOD:  # Its disks can wait hours for an upload.
+            decide = partial(_release_objects_in_use, pool, task)
+        else:
+            continue
+        if events := contain_errors(pool, f"cleanup after {task.name_label}", decide):
             return events
     return []
 
@@ -195,6 +200,18 @@ def _objects_in_use(pool: Pool, refs: set[str]) -> Iterator[str]:
                 yield from (vbd.config.VDI for vbd in vbds_of_vm(pool, VmRef(owner)))
 
 
+def _release_objects_in_use(pool: Pool, task: Task) -> list[ev.Event]:
+    """Return the event that exempts the objects in use from the task's cleanup, permanently.
+
+    The disks thus also survive a later VM.destroy or VBD.destroy.
+    """
+    in_use = set(_objects_in_use(pool, set(_created_refs(task))))
+    parameters = tuple(x for x in task.parameters if x not in in_use)
+    if parameters == task.parameters:
+        return []
+    return [ev.TaskUpdated(task=task.ref, parameters=parameters)]
+
+
 def _needs_removal(pool: Pool, ref: str) -> bool:
     """Return whether `ref` is an existing VM, or an existing disk that no VM has."""
     return ref in pool.vms or (ref in pool.vdis and not vbds_of_vdi(pool, VdiRef(ref)))
@@ -206,10 +223,8 @@ def _next_cleanup_step(pool: Pool, task: Task, context: Context) -> list[ev.Even
     The result is empty while an object is busy or still being created, and if the task has already
     finished and nothing can be removed. An object whose removal is refused is skipped.
     """
-    if in_use := set(_objects_in_use(pool, set(_created_refs(task)))):
-        # Forget them, so that the disks also survive a later VM.destroy or VBD.destroy.
-        parameters = tuple(x for x in task.parameters if x not in in_use)
-        return [ev.TaskUpdated(task=task.ref, parameters=parameters)]
+    if events := _release_objects_in_use(pool, task):
+        return events
     writing = _tasks_that_write(pool, set(_created_refs(task)))
     if cancellable := [x for x in writing if x in pool.tasks and pool.tasks[x].is_cancellable]:
         return [ev.CancelRequested(task=ref) for ref in cancellable]

@@ -298,15 +298,18 @@ def test_uploads_are_removed_before_the_task_ends(teams: Teams, end: str) -> Non
     assert objects(teams) == before
 
 
-def test_a_disk_that_another_vm_had_during_the_cleanup_is_never_removed(teams: Teams) -> None:
+@pytest.mark.parametrize("is_detached_first", [False, True])
+def test_a_disk_that_another_vm_has_had_is_never_removed(
+    teams: Teams, *, is_detached_first: bool
+) -> None:
     task, vdi = begin_upload(teams)
-    vbd = teams.pool.call(
-        "VBD.create", {**NEW_DRIVE, "VM": teams.db, "VDI": vdi, "userdevice": "1"}
-    )
-    teams.pool.call("task.cancel", task)
+    drive = {**NEW_DRIVE, "VM": teams.db, "VDI": vdi, "userdevice": "1"}
+    calls = [("task.cancel", task), ("VBD.destroy", teams.pool.call("VBD.create", drive))]
+    for call in reversed(calls) if is_detached_first else calls:
+        teams.pool.wait(5)
+        teams.pool.call(*call)
     ended(teams, task)
-    teams.pool.call("VBD.destroy", vbd)
-    teams.pool.wait(10)
+    teams.pool.wait(5)
     assert vdi in objects(teams)
 
 
