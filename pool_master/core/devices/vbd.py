@@ -12,13 +12,13 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.access.managed_copies import (
     MANAGED_COPY_ROLE,
     assert_disk_writable,
-    replica_release_events,
 )
 from pool_master.core.rules.access.protected_settings import role_of_actor
 from pool_master.core.rules.allowed.vbd_operations import busy_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.managed_state import is_validation
+from pool_master.core.rules.replica_queries import replica_release_events
 from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
 from pool_master.core.rules.storage.disks import (
     DISKS_MAX,

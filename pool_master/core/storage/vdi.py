@@ -8,12 +8,12 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.managed_copies import (
     assert_disk_writable,
-    replica_release_events,
 )
 from pool_master.core.rules.allowed.storage_operations import online_resize_vbd, vdi_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import inherited_job, owning_job
+from pool_master.core.rules.replica_queries import replica_release_events
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     is_suspended_and_idle,
