@@ -10,7 +10,7 @@ Meanwhile guests write, and snapshots are created and destroyed. The client chec
 import base64
 from typing import Final
 
-from host_agent.shell.simulated.storage import disk_key, read_content
+from host_agent.shell.simulated.storage import SAVED_IMAGE_PREFIX, disk_key, read_content
 from pool_master.shell.transfers.http import EXPORT_PATH, IMPORT_PATH
 from shared.protocol.messages import DomainState
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
@@ -100,7 +100,9 @@ class TransferClient(DiskClient):
         is_snapshot = self._rng.random() < 0.7
         if vdi := await self._random_disk(SNAPSHOTS if is_snapshot else NON_SNAPSHOTS):
             content = content_from_bytes(await self._transfer(EXPORT_PATH, vdi))
-            if is_partial(content) and content not in {ZEROS, *self._unrecorded_imports}:
+            # After a pool restore, a memory image can be an ordinary disk.
+            is_import = content != ZEROS and not content.startswith(SAVED_IMAGE_PREFIX)
+            if is_import and is_partial(content) and content not in self._unrecorded_imports:
                 self._checks.fail(
                     ONE_DISK_WRITER, f"the export of {vdi} contains a partial import: {content}"
                 )
