@@ -108,20 +108,23 @@ class Operator:
     async def choose_images(self, is_current: Callable[[VdiRef], bool]) -> None:
         """Act on the alerts about the disks that a restore has blocked, until cancelled.
 
-        The operator prefers a candidate that `is_current`, and destroys a disk that has none.
+        The operator prefers a candidate that `is_current`, and destroys a disk that has none. An
+        image that was chosen for one disk is not chosen for another.
         """
         session = Session(self._cluster, random.Random("choices"))
+        decided: set[VdiRef] = set()
         while True:
             await asyncio.sleep(CHOICE_INTERVAL_S)
             for alert in active_alerts(self._checks.pool, catalog.RESTORE_NEEDS_DECISION):
                 pool = self._checks.pool
                 for disk in [x for x in pool.vdis.values() if x.uuid == alert.obj_uuid]:
-                    image = _select_image(pool, disk, is_current)
+                    image = _select_image(pool, disk, is_current, decided - {disk.ref})
                     try:
                         if image is None:
                             await session.call("VDI.destroy", disk.ref)
                         else:
                             await session.call("VDI.choose_image", disk.ref, image)
+                            decided.add(disk.ref)
                     except (Refused, ConnectionDropped) as error:
                         self._checks.log(f"operator: {error!r}")
 
@@ -211,10 +214,12 @@ class Operator:
         return max(began_at, self.faults_end_at) + grace_period_s + ENABLE_TIMEOUT_S
 
 
-def _select_image(pool: Pool, disk: Vdi, is_current: Callable[[VdiRef], bool]) -> VdiRef | None:
+def _select_image(
+    pool: Pool, disk: Vdi, is_current: Callable[[VdiRef], bool], taken: set[VdiRef]
+) -> VdiRef | None:
     """Return a candidate that stems from the disk, preferably beside its VM's verified disks."""
     owners = owners_of(pool, disk)
-    held = open_images(pool, except_vms=owners)
+    held = {*taken, *open_images(pool, except_vms=owners)}
     related = (disk, *successors_of(pool, disk), *replica_disks_of(pool, disk))
     siblings = [vdi_in(pool, vbd) for vm in owners for vbd in disks_of(pool, vm)]
     srs = [x.config.SR for x in siblings if not x.is_unverified]
