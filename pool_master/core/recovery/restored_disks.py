@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Final
+from typing import Final, NamedTuple
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.planner import ALIVE
@@ -113,7 +113,8 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
     """vmpool extension: choose the current image of a disk that a pool restore could not verify.
 
     `image` is the disk itself, a disk without a VM, or the disk of a replica. The two VDIs swap their
-    images, so no data is deleted. XenAPI reference 6.11.
+    images, so no data is deleted. The choice of a replica's disk also applies to the VM's other
+    unverified disks. XenAPI reference 6.11.
     """
     name = self.config.name_label or self.uuid
     if not self.is_unverified or is_auxiliary(pool, self):
@@ -136,7 +137,41 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
         raise VdiInUse(self.ref if has_guest else image.ref, "choose_image")
     guests = guests_with_images(pool)
     settled = [rev.GuestImagesSettled(vm_uuid=vm.uuid) for vm in owners if vm.uuid in guests]
-    return [*settled, *_adopt(pool, self, image, context)]
+    draft = Draft(pool, context)
+    for disk, chosen in ((self, image), *_rest_of_replica(pool, self, image)):
+        draft.add(*_adopt(draft.pool, disk, chosen, context))
+    for vm in owners:
+        draft.add(*_keep_replica(vm, draft.pool.vms[vm.ref]))
+    return [*settled, *draft.events]
+
+
+def _rest_of_replica(pool: Pool, disk: Vdi, image: Vdi) -> list[tuple[Vdi, Vdi]]:
+    """Pair the VM's other unverified disks with those of the replica that has `image`, if any.
+
+    A failover switches all disks. The replica is no candidate any more once it has lost one image.
+    """
+    vbds = (vbd for vm in owners_of(pool, disk) for vbd in disks_of(pool, vm))
+    others = {x.ref: x for vbd in vbds if (x := vdi_in(pool, vbd)).ref != disk.ref}
+    replicas = owners_of(pool, image) if image.ref != disk.ref else []
+    return [
+        (other, copy)
+        for other in others.values()
+        for copy in replica_disks_of(pool, other)
+        if other.is_unverified and copy.ref != other.ref and is_compared(pool, copy)
+        if any(vm in replicas for vm in owners_of(pool, copy))
+    ]
+
+
+def _keep_replica(before: Vm, after: Vm) -> list[ev.Event]:
+    """Return the event that keeps the next replica from replacing one that was not chosen.
+
+    The VM may have failed over to that replica, which then has the only copy of its writes (I27).
+    """
+    replication = after.replication
+    if not isinstance(replication, ActiveReplication) or replication != before.replication:
+        return []
+    kept = replication.without_replica()
+    return [] if kept == replication else [ev.VmReplicationAdvanced(vm=after.ref, replication=kept)]
 
 
 # --- disks that no guest has open
@@ -215,7 +250,7 @@ def _follow_replication(
         return [ev.VmReplicationAdvanced(vm=vm.ref, replication=reverse)]
     replicas = [x.ref for x in owners_of(pool, new)]
     if isinstance(replication, StoppedReplication) and replication.replica in replicas:
-        return [ev.VmReplicationAdvanced(vm=vm.ref, replication=replication.failed_over())]
+        return [ev.VmReplicationAdvanced(vm=vm.ref, replication=replication.without_replica())]
     return []
 
 
@@ -229,6 +264,15 @@ def _follow_vtpm(pool: Pool, vm: Vm) -> list[ev.Event]:
 
 
 # --- the disks of guests
+
+
+class _GuestDisk(NamedTuple):
+    """A device of a guest. `is_same` means that `image` is a state of the disk in `vbd`."""
+
+    device: str
+    vbd: Vbd | None
+    image: Vdi
+    is_same: bool
 
 
 def _settle_guest(
@@ -246,7 +290,9 @@ def _settle_guest(
         return []
     draft = Draft(pool, context)
     for device, vbd, image in _pair_with_vbds(pool, vm, disks):
-        draft.add(*_attach(draft.pool, vm, (device, vbd, image), context))
+        # This uses `pool`, because a replica is no candidate any more once it has lost one image.
+        is_same = vbd is not None and _is_same_disk(pool, vdi_in(pool, vbd), image)
+        draft.add(*_attach(draft.pool, vm, _GuestDisk(device, vbd, image, is_same), context))
     return [*draft.events, settled]
 
 
@@ -275,17 +321,14 @@ def _may_succeed(pool: Pool, disk: Vdi, image: Vdi) -> bool:
     return image in (*successors_of(pool, disk), *replica_disks_of(pool, disk))
 
 
-def _attach(
-    pool: Pool, vm: Vm, paired: tuple[str, Vbd | None, Vdi], context: Context
-) -> list[ev.Event]:
+def _attach(pool: Pool, vm: Vm, guest_disk: _GuestDisk, context: Context) -> list[ev.Event]:
     """Return the events that make one of the VM's VBDs match a device of its guest.
 
     The VBD's disk adopts the image, unless the two are different disks. The VBD is then replaced.
     """
-    device, vbd, image = paired
-    disk = None if vbd is None else vdi_in(pool, vbd)
-    if vbd and disk and (disk.ref == image.ref or _is_same_disk(pool, disk, image)):
-        events, ref = _adopt(pool, disk, image, context), vbd.ref
+    device, vbd, image, is_same = guest_disk
+    if vbd and is_same:
+        events, ref = _adopt(pool, vdi_in(pool, vbd), image, context), vbd.ref
         is_plugged = vbd.currently_attached and vbd.device == device
     else:
         config = with_changes(vbd.config, VDI=image.ref) if vbd else _new_config(pool, vm, image)
@@ -301,7 +344,9 @@ def _attach(
 
 
 def _is_same_disk(pool: Pool, disk: Vdi, image: Vdi) -> bool:
-    """Return whether an image that a guest has in the place of `disk` is a later state of it."""
+    """Return whether an image that a guest has in the place of `disk` is a state of that disk."""
+    if disk.ref == image.ref:
+        return True
     is_unshared = len(owners_of(pool, disk)) == 1
     if _may_succeed(pool, disk, image):
         # After a revert or a failover, a disk that other VMs have too stays as it is.

@@ -240,7 +240,8 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     if isinstance(vm.replication, ActiveReplication):
         draft.add(*_reverse_replication(draft.pool, vm, self, context))
     elif isinstance(vm.replication, StoppedReplication) and is_stopped_replica(vm, self):
-        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.failed_over()))
+        replication = vm.replication.without_replica()
+        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=replication))
     return draft.events
 
 

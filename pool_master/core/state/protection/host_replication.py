@@ -139,6 +139,13 @@ class _Configured(_Steps, frozen=True, kw_only=True):
     def _base_refs(self) -> tuple[VmRef, ...]:
         return ()
 
+    def without_replica(self) -> Self:
+        """Forget the last replica, so that no later one replaces it.
+
+        After a failover to a retained replica, that snapshot has data that exists nowhere else (I27).
+        """
+        return with_changes(self, replica=NULL_VM, snapshot_time=EPOCH)
+
     def stopped(self, *, keeps_replica: bool) -> "StoppedReplication":
         """Stop replicating, and delete everything except the last replica if `keeps_replica`."""
         obsolete = self._base_refs() if keeps_replica else (self.replica, *self._base_refs())
@@ -155,13 +162,6 @@ class StoppedReplication(_Configured, frozen=True, kw_only=True, tag="stopped"):
     def reconfigured(self, new: "IdleReplication") -> "IdleReplication":
         """Resume with the SR and settings of `new`. The first replica is a full copy."""
         return _convert(self, IdleReplication, unused=self.leftover_refs, **_settings_of(new))
-
-    def failed_over(self) -> Self:
-        """Forget the retained replica, to which the VM has failed over.
-
-        That snapshot now holds the VM's former disks, which no later replica may replace (I27).
-        """
-        return with_changes(self, replica=NULL_VM, snapshot_time=EPOCH)
 
 
 class _Active(_Configured, frozen=True, kw_only=True):

@@ -20,10 +20,11 @@ from pool_master.core.state.storage import NewDisk
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, decide_transfer_cleanup
+from shared.protocol.codec import EPOCH
 from shared.protocol.storage import DiskObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import PowerState
-from shared.xenapi.refs import SrRef, VmRef, VtpmRef, derive
+from shared.xenapi.refs import SrRef, VdiRef, VmRef, VtpmRef, derive
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import GIB, HOST_2, OTHER_VM, OTHER_VM_UUID, VM, task, vm_created
 from tests.support.rewound_pool import LOCAL_SR, SECOND_SR, RewoundPool
@@ -416,6 +417,37 @@ def test_a_failover_after_the_backup_is_not_undone(*, is_running: bool) -> None:
     replication = pool.example.vm().replication
     assert isinstance(replication, IdleReplication)
     assert (replication.sr, replica in replication.leftover_refs) == (SR, False)
+
+
+def test_a_replica_that_was_not_chosen_is_not_replaced_by_the_next_one() -> None:
+    pool, replica = replicated()
+    pool.back_up().call("VM.fail_over", replica).restore()
+    choose(pool, pool.disk().uuid)
+    replication = pool.example.vm().replication
+    assert isinstance(replication, IdleReplication)
+    copying = replication.copy_started(OTHER_VM, 1, EPOCH)
+    assert replica not in copying.copy_completed(OTHER_VM, 0).leftover_refs
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_all_disks_of_a_vm_follow_its_failover(*, is_running: bool) -> None:
+    second, copies = VdiRef("OpaqueRef:second"), [VdiRef(f"OpaqueRef:copy-{x}") for x in "ab"]
+    pool = RewoundPool(vdi_created(second), *(vdi_created(x, sr=LOCAL_SR) for x in copies))
+    pool.example.and_given(vbd_created(OTHER_VBD, vdi=second, userdevice="1"))
+    snapshot = pool.example.vm(pool.snapshot())
+    copied = [vbd.config.VDI for vbd in disks_of(pool.example.pool, snapshot)]
+    pool.call("VM.add_replica", snapshot.ref, "replica", dict(zip(copied, copies, strict=True)))
+    (replica,) = replicas_of(pool.example.pool, pool.example.vm())
+    pool.back_up().call("VM.fail_over", replica.ref).start(host=2)
+    if not is_running:
+        toggle_power(pool)
+    pool.restore()
+    if not is_running:
+        pool.call("VDI.choose_image", VDI, copies[0])
+    assert decisions(pool) == []
+    assert [x[0] for x in pool.chains()] == [x[0] for x in pool.chains(of=pool.lost)]
+    disks = disks_of(pool.example.pool, pool.example.vm())
+    assert [vbd.config.VDI for vbd in disks] == [VDI, second]
 
 
 def test_a_replica_whose_disk_is_gone_is_not_used_for_a_failover() -> None:
