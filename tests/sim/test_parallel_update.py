@@ -51,13 +51,16 @@ class Client(PoolClient):
         self.responses = SimpleQueue[Any]()
         self.updated: list[list[str]] = []
 
+    def login(self) -> None:
+        """Do nothing, because the simulation has its own session."""
+
     def simulate(self, request: Callable[[ScenarioRun], Awaitable[Any]]) -> Any:
         self.requests.put(request)
         if isinstance(result := self.responses.get(timeout=600), Refused):
             raise ApiError(result.description)
         return result
 
-    def _call(self, method: str, parameters: Iterable[Any]) -> Any:
+    def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> Any:
         if method == "pool.get_masters":
             return {}
         values = [str(x) if type(x) is int else x for x in parameters]
@@ -82,7 +85,7 @@ class Client(PoolClient):
 class ClientWithExpiringTasks(Client):
     """Loses all finished evacuations whenever the coordinator has read the result of one."""
 
-    def _call(self, method: str, parameters: Iterable[Any]) -> Any:
+    def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> Any:
         result = super()._call(method, parameters)
         if method == "task.destroy":
             time.sleep(10)

@@ -71,7 +71,7 @@ class MemoryPool:
         pool = self
 
         class Client(runner.RevocableClient):
-            def _call(self, method: str, parameters: Iterable[Any]) -> object:
+            def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> object:
                 return pool.answer(method, *[*parameters][:1])
 
         places = [Place(host=x, host_name=x, sr="sr", sr_name="SR") for x in HOSTS]

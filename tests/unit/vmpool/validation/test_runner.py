@@ -57,7 +57,7 @@ class MemoryPool:
         pool = self
 
         class Client(RevocableClient):
-            def _call(self, method: str, _parameters: object) -> str:
+            def _call(self, method: str, _parameters: object, key: str = "") -> str:
                 return pool.answer(method)
 
         runner = Runner(lambda: Client(TARGET), OwningJob(JobPurpose.VALIDATION, "job"))
