@@ -157,7 +157,8 @@ def _describe_candidate(pool: Pool, disk: Vdi, image: Vdi) -> str:
         facts.append(f"a disk of '{owners[0].config.name_label}'")
     else:
         facts.append(f"{format_size(image.physical_utilisation)} allocated")
-        facts += ["created as a replica"] if was_created_as_replica(image) else []
+        if was_created_as_replica(image):
+            facts.append("created as a replica, and possibly incomplete")
     return f"{image.uuid} ({', '.join(facts)})"
 
 

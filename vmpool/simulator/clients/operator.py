@@ -17,6 +17,7 @@ from pool_master.core.rules.image_candidates import (
     successors_of,
 )
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.rules.storage.lineage import was_created_as_replica
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.alerts import catalog
@@ -224,5 +225,8 @@ def _select_image(
     siblings = [vdi_in(pool, vbd) for vm in owners for vbd in disks_of(pool, vm)]
     srs = [x.config.SR for x in siblings if not x.is_unverified]
     usable = [x for x in assess(pool, disk).candidates if x in related and x.ref not in held]
+    # The alert warns that a copy which belongs to no replica may be incomplete.
+    loose = [x for x in usable if was_created_as_replica(x) and not owners_of(pool, x)]
+    usable = [x for x in usable if x not in loose or x == disk or is_current(x.ref)]
     best = max(usable, key=lambda x: (x.config.SR in srs, is_current(x.ref)), default=None)
     return None if best is None else best.ref

@@ -472,6 +472,7 @@ def test_a_replica_from_after_the_backup_is_not_taken_for_the_disk() -> None:
     pool.images[LOCAL_SR] = [an_image(f"{lineage.as_replica(planned, pool.disk()).uuid}.qcow2")]
     assert_blocked(pool.destroy(VM).restore())  # The disk may have moved to an unknown SR.
     assert "is a replica" in decisions(pool)[0]
+    assert "possibly incomplete" in decisions(pool)[0]
 
 
 def test_an_image_that_was_rejected_once_is_not_adopted_by_the_next_restore() -> None:
