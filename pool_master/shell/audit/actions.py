@@ -119,6 +119,8 @@ def task_entry(catalog: Catalog, ref: str, sequence: int) -> TaskEntry | None:
 
 def _rank(recorded: ev.RecordedEvent) -> int:
     """Return how well an event describes its whole command. The lowest rank is the best."""
+    if isinstance(recorded.event, ev.VmDestroyed) and recorded.cause.endswith("VM.uninstall"):
+        return -1  # The deletions of the VM's disks are its steps.
     if isinstance(recorded.event, AcceptanceEvent):
         return 0
     if isinstance(recorded.event, ev.VmCreated | ev.VmDestroyed | ev.HostForgotten):

@@ -65,11 +65,11 @@ def test_each_action_is_one_line_with_its_steps_beneath(pool: RunningPool) -> No
     lines = audit(pool, "--vm", "payroll")
     assert lines[0] == "root payroll was created"
     assert "root payroll was deleted" in lines
-    assert "root deleted the disk payroll disk of payroll" in lines
     succeeded = audit(pool, "--actor", "root", "--outcome", "success")
     assert "root exported payroll (disk payroll disk)" in succeeded
     assert len(audit(pool, "--vm", "payroll", "--outcome", "denied")) == 2
     steps = [line for line in audit(pool, "--vm", "payroll", "--steps") if line not in lines]
+    assert "root asked to delete the disk payroll disk of payroll" in steps
     assert "vmpool-machine" in {line.split()[0] for line in steps}
     assert "vmpool-machine" not in {line.split()[0] for line in lines}
 

@@ -50,7 +50,7 @@ def test_the_audit_log_shows_who_did_what_to_one_vm(pool: RunningPool) -> None:
     vmpool(pool, "vm", "destroy", uuid)
     story = vmpool(pool, "audit", "--vm", uuid, "--steps").stdout
     wanted = (
-        "watched was created  VM.create",
+        "watched was created  VM.install",
         "started watched on host1  VM.start_on",
         "watched is Running on host1",
         "watched is Halted",
@@ -184,7 +184,8 @@ def test_an_export_of_events_continues_where_the_last_one_stopped(
         vmpool(pool, "log", "export", "--format", "json", "--resume", str(resume), str(target))
     events = [json.loads(line) for line in target.read_text().splitlines()]
     assert [int(event["sequence"]) for event in events] == list(range(1, len(events) + 1))
-    assert "exported-after" in events[-1]["detail"] + events[-2]["detail"]
+    created = [event["detail"] for event in events if event["type"] == "VmCreated"]
+    assert "exported-after" in created[-1]
 
 
 class Follower:
