@@ -1,1 +1,1 @@
-import"./chunk-5NLTCOIE.js";
+import"./chunk-7HIOSTDB.js";

@@ -17,9 +17,9 @@ const ERROR_MESSAGES: Record<string, string> = {
     "No host supports this feature ({0}). A TPM requires the swtpm-tools package on the host.",
   HANDLE_INVALID: "The object no longer exists.",
   HA_CONSTRAINT_VIOLATION_NETWORK_NOT_SHARED:
-    "A protected VM could not restart elsewhere: other hosts lack {0}. Use another network, or end the VM's protection.",
+    "A protected VM requires {0} on another host. Choose another network, or disable its protection first.",
   HA_CONSTRAINT_VIOLATION_SR_NOT_SHARED:
-    "A protected VM could not restart elsewhere: other hosts lack {0}. Use shared storage, or end the VM's protection.",
+    "A protected VM requires {0} on another host. Choose shared storage, or disable its protection first.",
   HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN:
     "This operation would leave too little capacity to restart all protected VMs after a host failure.",
   HOST_CANNOT_ATTACH_NETWORK:
@@ -37,8 +37,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   INVALID_VALUE: "Invalid value for {0}: {1}.",
   MAC_DOES_NOT_EXIST: "No host has unused network interfaces with these names.",
   MEMORY_CONSTRAINT_VIOLATION: "The memory size is below the minimum for a guest.",
-  MESSAGE_METHOD_UNKNOWN:
-    "The leader runs an older version of vmpool. Finish the update of the pool, and try again.",
+  MESSAGE_METHOD_UNKNOWN: "The leader does not support this operation. Finish the update first.",
   NETWORK_CONTAINS_VIF: "The network is used by VMs or snapshots.",
   NO_HOSTS_AVAILABLE:
     "No host can run this VM. It requires an enabled host with enough free memory.",
@@ -70,13 +69,11 @@ const ERROR_MESSAGES: Record<string, string> = {
   VM_INCOMPATIBLE_WITH_THIS_HOST: "{0} cannot run on {1}: {2}.",
   VM_IS_PROTECTED:
     "{0} is protected by high availability. Edit the VM and disable its protection first.",
-  VM_LACKS_FEATURE:
-    "The guest does not support this operation. Use Power off or Reset, which do not depend on the guest.",
+  VM_LACKS_FEATURE: "The guest does not support this operation. Use Power off or Reset.",
   VM_MIGRATE_FAILED: "The migration of {0} failed: {3}.",
   VM_REQUIRES_NETWORK: "The host is not connected to network {1}, which {0} requires.",
   VM_REQUIRES_SR: "The host cannot access storage {1}, where {0} has a disk.",
-  VM_SHUTDOWN_TIMEOUT:
-    "{0} did not shut down within {1} seconds. Use Power off to stop it without waiting for the guest.",
+  VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Use Power off.",
 };
 
 /** Further messages, by code. Lazily loaded modules add them, which keeps the first load small. */

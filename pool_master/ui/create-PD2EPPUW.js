@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-ER4QC3JC.js";import"./chunk-2AMTPDSI.js";import"./chunk-PVSANMAX.js";import"./chunk-MDZFBNTM.js";import"./chunk-FA4HYLYN.js";import"./chunk-HXQUVC5H.js";import"./chunk-5NLTCOIE.js";export{o as CreateVm,m as images,r as isos};

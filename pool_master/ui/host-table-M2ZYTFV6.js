@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-EIV7PXMH.js";import"./chunk-HI7AHR5S.js";import"./chunk-L4LWUQX3.js";import"./chunk-7CCLB23F.js";import"./chunk-5HOISOI3.js";import"./chunk-HGGETEO3.js";import"./chunk-5NLTCOIE.js";export{o as HostTable};
