@@ -71,6 +71,9 @@ class MemoryPool:
         pool = self
 
         class Client(runner.RevocableClient):
+            def login(self) -> None:
+                pass
+
             def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> object:
                 return pool.answer(method, *[*parameters][:1])
 

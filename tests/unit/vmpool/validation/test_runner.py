@@ -57,6 +57,9 @@ class MemoryPool:
         pool = self
 
         class Client(RevocableClient):
+            def login(self) -> None:
+                pass
+
             def _call(self, method: str, _parameters: object, key: str = "") -> str:
                 return pool.answer(method)
 
