@@ -2,7 +2,8 @@
 
 from typing import Final
 
-# The VMs, snapshots and disks that one call deletes. The call must fit into one record of the event
-# log, and leases wait while it is decided. A VM or snapshot with the most disks fits by itself, so
-# clients delete the snapshots of a larger VM first.
+# The maximum number of VMs, snapshots and disks that one call deletes. The call's events must fit
+# into one log record, and the leader renews no lease while it computes them. One VM or snapshot
+# with its disks never exceeds this limit. If a VM and its snapshots do, clients delete some of the
+# snapshots first.
 UNINSTALLED_OBJECTS_MAX: Final = 500
