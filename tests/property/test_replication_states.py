@@ -29,7 +29,8 @@ _STEP: Final = {**_UNCHANGED, PendingDeletion: {PendingDeletion}}
 TABLE: Final[dict[str, dict[Any, Any]]] = {
     "reconfigured": {IDLE: {IDLE}, COPYING: {COPYING, IDLE}, STOPPED: {IDLE}},
     "stopped": {IDLE: {STOPPED}, COPYING: {STOPPED}, STOPPED: {STOPPED}},
-    "failed_over": {IDLE: {IDLE}, COPYING: {IDLE}, STOPPED: {STOPPED}},
+    "failed_over": {IDLE: {IDLE}, COPYING: {IDLE}},
+    "without_replica": _UNCHANGED,
     "redirected": {IDLE: {IDLE}, COPYING: {IDLE}},
     "rewound": {IDLE: {IDLE}, COPYING: {IDLE}},
     "marked_overdue": {IDLE: {IDLE}, COPYING: {COPYING}},
@@ -53,7 +54,7 @@ def take(old: Any, name: str, now: datetime, *, choice: bool) -> Any:
     sr = old.sr if choice else SrRef(f"{new}-sr")
     arguments: dict[str, Callable[[], tuple[Any, ...]]] = {
         "reconfigured": lambda: (IdleReplication(sr=sr, every_s=60, ordered_at=now),),
-        "failed_over": lambda: () if isinstance(old, STOPPED) else (sr, now),
+        "failed_over": lambda: (sr, now),
         "redirected": lambda: (sr,),
         "copy_started": lambda: (new, 1, now),
         "precloned": lambda: (f"{new}-disk", new),
@@ -90,7 +91,7 @@ def check_objects(old: Any, name: str, new: Any, *, choice: bool) -> None:
         released = set(old.unused[:1])
     elif name == "copy_completed":
         released = set(old.copies.values())  # They now belong to the replica.
-    elif name == "failed_over":
+    elif name in {"failed_over", "without_replica"}:
         released = {old.replica}  # A user now decides when it is deleted.
     elif name == "with_common_base":
         released = {old.base}  # There is none after a failover.
