@@ -239,16 +239,12 @@ def _index_page() -> str:
 
 
 def _effects_page() -> str:
-    rows = [
-        (f"`{name}`", effect.kvm or "none", effect.xen or "none", effect.note)
-        for name, effect in EFFECTS.items()
-    ]
+    rows = [(f"`{name}`", effect.kvm or "none", effect.note) for name, effect in EFFECTS.items()]
     return _page(
         "VM field effects",
-        "The table shows how each field of a VM affects a QEMU guest and a guest of libvirt's "
-        "Xen driver. The Xen driver gets the same domain definition, but vmpool has never been "
-        "tested with it. A field without an effect is only stored, or is used by the pool itself.",
-        _table(("field", "effect on a KVM guest", "effect on a Xen guest", "notes"), rows),
+        "The table shows how each field of a VM affects a QEMU guest. "
+        "A field without an effect is only stored, or is used by the pool itself.",
+        _table(("field", "effect on a KVM guest", "notes"), rows),
     )
 
 

@@ -194,17 +194,10 @@ def heartbeat_store_of(config: AgentConfig) -> BlockingHeartbeatStore | None:
     return VolumeHeartbeatStore(Path("/dev"), config.host_uuid) if is_real else None
 
 
-def watchdog_of(
-    config: AgentConfig,
-    targets: Callable[[UnboundGuests], Targets] | None,
-) -> Watchdog:
-    """Return the watchdog that stops the guests if the agent hangs.
-
-    The result is a NoWatchdog if the watchdog is disabled, or if the hypervisor provides no
-    `targets`.
-    """
+def watchdog_of(config: AgentConfig, targets: Callable[[UnboundGuests], Targets]) -> Watchdog:
+    """Return the watchdog that stops the guests if the agent hangs, or NoWatchdog if disabled."""
     directory = Path(config.data_dir)
-    if targets is None or not config.watchdog_enabled:
+    if not config.watchdog_enabled:
         return NoWatchdog(directory)
     hardware = None
     if config.watchdog_device not in ("", AUTO):

@@ -26,7 +26,7 @@ ENVIRONMENT_PREFIX: Final = "VMPOOL_AGENT_"
 HEARTBEAT_S_MAX: Final = GRANT_GAP_S_MAX / 2
 POOL_NAME: Final = re.compile(r"[A-Za-z0-9-]{1,64}")
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-HYPERVISOR_URI: Final = re.compile(r"(qemu|test|xen|simulated)(\+[a-z]+)?:.+")
+HYPERVISOR_URI: Final = re.compile(r"(qemu|test|simulated)(\+[a-z]+)?:.+")
 
 PEER_PORT: Final = 7463
 # A relative path would resolve to a different directory in each process that reads it.
@@ -232,7 +232,9 @@ def _validate(config: AgentConfig) -> None:
         raise ConfigError(f"accelerator: {config.accelerator!r} is neither kvm nor tcg")
     if not HYPERVISOR_URI.fullmatch(config.hypervisor_uri):
         raise ConfigError(
-            f"hypervisor_uri: {config.hypervisor_uri!r} is not a supported hypervisor URI"
+            f"hypervisor_uri: {config.hypervisor_uri!r} is not a supported hypervisor URI. "
+            "vmpool runs guests only with QEMU and KVM, not with Xen or other hypervisors. "
+            "Use qemu:///system."
         )
     if config.batch_reports_max > REPORTS_PER_MESSAGE_MAX:
         raise ConfigError(f"batch_reports_max: must be at most {REPORTS_PER_MESSAGE_MAX}")

@@ -70,7 +70,6 @@ from shared.storage.sr_types import SrDriver
 
 SIMULATED_POLL_INTERVAL_S: Final = 0.5
 QEMU: Final = "qemu"
-XEN: Final = "xen"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,12 +77,11 @@ class Backends:
     """A hypervisor with its related backends: storage, consoles, metrics and others.
 
     `watchdog_targets` returns the processes that the watchdog must stop, given the guests that need
-    no lease. It is None if a watchdog cannot stop the guests. The host then has no watchdog, and
-    the pool is informed.
+    no lease.
     """
 
     hypervisor: Hypervisor
-    watchdog_targets: Callable[[UnboundGuests], Targets] | None
+    watchdog_targets: Callable[[UnboundGuests], Targets]
     storage: Storage
     consoles: Consoles
     console_logs: ConsoleLogs
@@ -150,8 +148,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
     return Backends(
         hypervisor=hypervisor,
-        # Xen guests are not processes that the watchdog could kill.
-        watchdog_targets=None if uri.startswith(XEN) else partial(libvirt_targets, uri),
+        watchdog_targets=partial(libvirt_targets, uri),
         storage=machine_storage(hypervisor, groups, coordinator),
         coordinator=coordinator,
         luns=luns,

@@ -150,7 +150,7 @@ _OS: Final = Node(
     {"firmware": "bios|efi"},
     {
         "type": Node(
-            {"arch": "x86_64|i686", "machine": r"pc|q35|xenfv|pc-[\w.+-]{1,40}"}, text="(hvm)?"
+            {"arch": "x86_64|i686", "machine": r"pc|q35fv|pc-[\w.+-]{1,40}"}, text="(hvm)?"
         ),
         "bootmenu": Node({"enable": _YES_NO, "timeout": Range(0, 65_535)}),
     },
@@ -171,7 +171,7 @@ _DISK: Final = Node(
     {"type": "file|block", "device": "disk|cdrom"},
     {
         "target": Node(
-            {"dev": "(xvd|vd|sd|hd)[a-z]{1,2}", "bus": "virtio|sata|ide|scsi|usb|xen"}
+            {"dev": "(vd|sd|hd)[a-z]{1,2}", "bus": "virtio|sata|ide|scsi|usb"}
             | {"tray": "open|closed"}
         ),
         "readonly": Node(),
@@ -213,7 +213,7 @@ _INTERFACE: Final = Node(
 )
 _CONTROLLER: Final = Node(
     {
-        "type": "pci|usb|sata|ide|scsi|fdc|virtio-serial|ccid|xenbus",
+        "type": "pci|usb|sata|ide|scsi|fdc|virtio-serial|ccidbus",
         "index": Range(0, 255),
         "model": "pci-root|pcie-root|pcie-root-port|pci-bridge|pcie-to-pci-bridge|dmi-to-pci-bridge"
         "|pcie-switch-(up|down)stream-port|none|(qemu|nec)-xhci|ehci|piix[34](-uhci)?|ich6"
@@ -243,7 +243,7 @@ _VIDEO: Final = Node(
     children={
         "model": Node(
             {
-                "type": "vga|cirrus|vmvga|qxl|virtio|bochs|ramfb|xen|none",
+                "type": "vga|cirrus|vmvga|qxl|virtio|bochs|ramfb|none",
                 **dict.fromkeys(("ram", "vram", "vram64", "vgamem"), _VIDEO_KIB),
                 "heads": Range(1, 16),
                 "primary": _YES_NO,
@@ -263,7 +263,7 @@ _DEVICES: Final = {
     "controller": _CONTROLLER,
     "video": _VIDEO,
     "input": Node(
-        {"type": "mouse|tablet|keyboard", "bus": "ps2|usb|virtio|xen", "model": _VIRTIO_MODELS},
+        {"type": "mouse|tablet|keyboard", "bus": "ps2|usb|virtio", "model": _VIRTIO_MODELS},
         _PLUGGED,
         essential=("type",),
         count_max=8,
@@ -293,7 +293,7 @@ _DEVICES: Final = {
         count_max=2,
     ),
     "memballoon": Node(
-        {"model": f"{_VIRTIO_MODELS}|xen|none", "autodeflate": _SWITCH}
+        {"model": f"{_VIRTIO_MODELS}|none", "autodeflate": _SWITCH}
         | {"freePageReporting": _SWITCH},
         {"stats": Node({"period": Range(0, 3600)}), **_PLUGGED},
         essential=("model",),

@@ -117,8 +117,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         memory_limit: The memory to which DIMMs can grow the guest, or 0 for no DIMM slots.
         vcpus_limit: The number of VCPUs to which the guest can grow, or 0 for `vcpus_max`.
         vcpus_params: The scheduler parameters weight, cap and mask.
-        kernel: The kernel for a direct boot. Without one, the firmware boots, or on Xen
-            `bootloader`.
+        kernel: The kernel for a direct boot. Without one, the firmware boots.
         boot_order: As in XenAPI's HVM_boot_params: c is disk, d is CD and n is network.
         bios_strings: The SMBIOS strings.
         uefi: The UEFI configuration, or None for BIOS firmware.

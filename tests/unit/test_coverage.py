@@ -28,7 +28,7 @@ def test_the_datamodel_has_every_field_and_each_has_its_effect() -> None:
     model = CLASS_BY_NAME["VM"]
     assert list(FIELDS) == list(EFFECTS)
     assert [name for name in FIELDS if model.field(name) is None] == []
-    said = [name for name, effect in EFFECTS.items() if effect.kvm or effect.xen or effect.note]
+    said = [name for name, effect in EFFECTS.items() if effect.kvm or effect.note]
     assert said == list(EFFECTS)
 
 

@@ -127,7 +127,7 @@ def has_free_slot(xml: str, *, is_emulated: bool = False) -> bool:
 
     On Q35, a virtio device needs its own PCIe port. An i440FX keeps SPARE_SLOTS free, because a
     start without a slot for another bridge would change the addresses of all devices. The result is
-    True for a domain without PCI controllers, as on Xen.
+    True for a domain without PCI controllers.
     """
     domain: Element = defusedxml.ElementTree.fromstring(xml)
     if not (buses := _buses(domain)):

@@ -78,9 +78,9 @@ def changed_limits(xml: str, limits: DeviceLimits) -> tuple[DeviceLimits, Device
 
 
 def _devices(domain: Element) -> Iterator[tuple[str, Element]]:
-    """Yield each drive and NIC with its key in `DeviceLimits`. Xen's "xvda" has the key "vda"."""
+    """Yield each drive and NIC with its key in `DeviceLimits`."""
     for disk in domain.iterfind("devices/disk"):
-        yield _attribute(disk, "target", "dev").removeprefix("x"), disk
+        yield _attribute(disk, "target", "dev"), disk
     for interface in domain.iterfind("devices/interface"):
         yield _attribute(interface, "mac", "address").lower(), interface
 

@@ -18,7 +18,7 @@ def with_backing_chains(xml: str, images: Images) -> str:
     """Return the XML of a domain or disk with an explicit backing chain for every image.
 
     `images(path, format)` returns the chain of a file or volume, beginning with itself. Existing
-    chains are replaced. A disk without a `<driver>` element, as on Xen, gets no chain.
+    chains are replaced. A disk without a `<driver>` element gets no chain.
     """
     root: Element = defusedxml.ElementTree.fromstring(xml)
     for disk in [root] if root.tag == "disk" else root.findall("devices/disk"):
@@ -30,7 +30,7 @@ def with_backing_chains(xml: str, images: Images) -> str:
         for known in disk.findall("backingStore"):
             disk.remove(known)
         if driver is None:
-            continue  # Xen opens it.
+            continue
         above = disk
         for image in below:
             kind, attribute = source_kind(str(image))

@@ -8,16 +8,14 @@ import re
 from typing import Final
 
 _HOST: Final = r"([A-Za-z0-9][\w.-]*|\[[0-9A-Fa-f:.]+\])(:\d{1,5})?"
-_URI: Final = re.compile(
-    rf"(qemu|xen)(\+(tls|tcp|ssh))?://([A-Za-z0-9][\w.-]*@)?{_HOST}/\w*", re.ASCII
-)
+_URI: Final = re.compile(rf"qemu(\+(tls|tcp|ssh))?://([A-Za-z0-9][\w.-]*@)?{_HOST}/\w*", re.ASCII)
 _ADDRESS: Final = re.compile(rf"((tcp|rdma)://)?{_HOST}|[0-9A-Fa-f:]*", re.ASCII)
 
 
 def is_destination(uri: str) -> bool:
     """Return whether `uri` is the URI of a remote libvirt, without query parameters.
 
-    It must name a host, the driver `qemu` or `xen`, and no transport other than TLS, TCP or SSH.
+    It must name a host, the driver `qemu`, and no transport other than TLS, TCP or SSH.
     """
     return _URI.fullmatch(uri) is not None
 

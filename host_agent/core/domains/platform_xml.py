@@ -32,7 +32,7 @@ def add_platform(
 ) -> None:
     """Add the features, CPU and clock that `VM.platform` selects to a domain definition.
 
-    ACPI, the APIC and, on Xen, PAE are enabled unless `platform` disables them. With KVM,
+    ACPI and the APIC are enabled unless `platform` disables them. With KVM,
     `viridian` enables version 1's enlightenments, and the CPU is the baseline `cpu` or, with None,
     this host's model. With QEMU or KVM, `cores-per-socket` sets the topology. The clock is UTC plus
     `timeoffset`.
@@ -41,7 +41,7 @@ def add_platform(
         InvalidValue: `timeoffset` is not a number of seconds.
     """
     features = SubElement(domain, "features")
-    for name in ("acpi", "apic", *(("pae",) if domain_type == "xen" else ())):
+    for name in ("acpi", "apic"):
         if is_not_disabled(platform, name):
             SubElement(features, name)
     # hyperv.py adds the enlightenments of later hardware versions.

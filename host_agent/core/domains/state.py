@@ -44,7 +44,7 @@ _STOPPED_SAVED: Final = 4
 _STOPPED_FAILED: Final = 5
 
 _STATES: Final = {
-    # Xen's driver returns this for a domain that waits for a CPU.
+    # An unknown state must not count as stopped.
     _NOSTATE: DomainState.RUNNING,
     _RUNNING: DomainState.RUNNING,
     _BLOCKED: DomainState.RUNNING,

@@ -70,7 +70,6 @@ from shared.protocol.storage import DiskConfig
 from shared.storage.disk_names import drive_letters
 from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
-from shared.xenapi.errors import BootloaderFailed, UnknownBootloader
 from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE
 
 METADATA_NAMESPACE: Final = "urn:vmpool:domain:1"
@@ -84,17 +83,11 @@ register_namespace(METADATA_KEY, METADATA_NAMESPACE)
 _UNPRINTABLE: Final = re.compile("[^\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]+")
 _UNSAFE_IN_NAME: Final = re.compile(r"[^A-Za-z0-9-]+")
 
-_BOOT_DEVICES: Final = {"c": "hd", "d": "cdrom", "n": "network"}
 _BOOT_PATHS: Final = {
     "c": "devices/disk[@device='disk']",
     "d": "devices/disk[@device='cdrom']",
     "n": "devices/interface",
 }
-_BOOTLOADER: Final = "pygrub"
-# The arguments that only select something on the guest's disk. Others can make pygrub, which Xen
-# runs as root, write to host files.
-_BOOTLOADER_ARGUMENT: Final = r"(-q|--quiet|--(entry|offset|kernel|ramdisk|args)[= ][^-\s]\S*)"
-_BOOTLOADER_ARGUMENTS: Final = re.compile(rf"({_BOOTLOADER_ARGUMENT}( {_BOOTLOADER_ARGUMENT})*)?")
 _DOMAIN_TYPES: Final = {("qemu", "kvm"): "kvm", ("qemu", "tcg"): "qemu"}
 
 _ON_CRASH: Final = {
@@ -115,7 +108,7 @@ class DomainEmulation:
     """The host-specific settings for building domain XML.
 
     Attributes:
-        driver: libvirt's driver, "qemu" or "xen".
+        driver: libvirt's driver, "qemu", or "test" in tests.
         accelerator: "kvm" or "tcg".
         console_directory: the directory for serial console logs, one file per VM; "" for none.
         socket_directory: holds the guest agent and VNC sockets, if libvirt's own directory has
@@ -159,8 +152,6 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     Raises:
         InvalidValue: `VCPUs_params` or `platform` has an invalid value, or a disk or a Ceph setting
             has an invalid name.
-        BootloaderFailed: on Xen, the bootloader's arguments would do more than select what to boot.
-        UnknownBootloader: on Xen, the bootloader is not pygrub.
     """
     domain_type = _DOMAIN_TYPES.get((emulation.driver, emulation.accelerator), emulation.driver)
     domain = Element("domain", type=domain_type)
@@ -287,8 +278,7 @@ def disk_xml(
     preserved. An invalid path, format or server raises InvalidValue.
     """
     holder = Element("devices")
-    is_xen = emulation.driver == "xen" and disk.device.startswith("vd")
-    target = _add_disk(holder, disk, f"x{disk.device}" if is_xen else disk.device, emulation)
+    target = _add_disk(holder, disk, disk.device, emulation)
     if present is not None:
         # libvirt refuses to change the bus, the address, the boot order and the rate limit.
         for known in present.iterfind("target"):
@@ -298,7 +288,7 @@ def disk_xml(
 
 
 def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
-    """Return a domain's disks and CD drives in order, with hypervisor-independent device names.
+    """Return a domain's disks and CD drives in order.
 
     The source is a path, PROTOCOL:NAME for a network disk, or "" for an empty drive.
     """
@@ -307,8 +297,7 @@ def read_disks(xml: str) -> tuple[AttachedDisk, ...]:
     for disk in domain.iterfind("devices/disk"):
         target, source = disk.find("target"), disk.find("source")
         device = "" if target is None else target.get("dev", "")
-        name = device.removeprefix("x") if device.startswith("xvd") else device
-        found.append(AttachedDisk(device=name, source=disk_source(source)))
+        found.append(AttachedDisk(device=device, source=disk_source(source)))
     return tuple(found)
 
 
@@ -378,12 +367,8 @@ def _add_vcpus(domain: Element, config: DomainConfig, emulation: DomainEmulation
 
 
 def _add_boot(domain: Element, config: DomainConfig, emulation: DomainEmulation) -> None:
-    has_loader = emulation.driver == "xen" and bool(config.bootloader) and not config.kernel
-    if has_loader:
-        _add_bootloader(domain, config)
     os = SubElement(domain, "os")
-    is_paravirtual = has_loader or (emulation.driver == "xen" and bool(config.kernel))
-    machine = _add_text(os, "type", "linux" if is_paravirtual else "hvm", arch=emulation.arch)
+    machine = _add_text(os, "type", "hvm", arch=emulation.arch)
     if emulation.driver == "qemu":
         add_machine(machine, config)
         add_firmware(os, config.uefi)
@@ -393,12 +378,6 @@ def _add_boot(domain: Element, config: DomainConfig, emulation: DomainEmulation)
             _add_text(os, "initrd", config.ramdisk)
         if arguments := _printable(config.kernel_args):
             _add_text(os, "cmdline", arguments)
-        return
-    if has_loader or emulation.driver == "qemu":
-        return
-    for letter in dict.fromkeys(config.boot_order):
-        if device := _BOOT_DEVICES.get(letter):
-            SubElement(os, "boot", dev=device)
 
 
 def _set_boot_order(domain: Element, boot_order: str, first_disk: int) -> None:
@@ -415,22 +394,6 @@ def _set_boot_order(domain: Element, boot_order: str, first_disk: int) -> None:
         SubElement(device, "boot", order=str(order))
 
 
-def _add_bootloader(domain: Element, config: DomainConfig) -> None:
-    """Add the pygrub bootloader and its arguments to a Xen domain's definition.
-
-    Raises:
-        UnknownBootloader: the VM has another bootloader.
-        BootloaderFailed: the arguments are not allowed.
-    """
-    if config.bootloader != _BOOTLOADER:
-        raise UnknownBootloader(config.vm_uuid, config.bootloader)
-    _add_text(domain, "bootloader", config.bootloader)
-    if not _BOOTLOADER_ARGUMENTS.fullmatch(config.bootloader_args):
-        raise BootloaderFailed(config.vm_uuid, config.bootloader_args)
-    if config.bootloader_args:
-        _add_text(domain, "bootloader_args", config.bootloader_args)
-
-
 def _add_devices(domain: Element, config: DomainConfig, emulation: DomainEmulation) -> None:
     devices = SubElement(domain, "devices")
     has_q35 = emulation.driver == "qemu" and is_q35(config)
@@ -438,7 +401,7 @@ def _add_devices(domain: Element, config: DomainConfig, emulation: DomainEmulati
         add_root_ports(devices, config)
     cdroms = 0
     for index, disk in enumerate(config.disks):
-        name = _target_name(disk, index - cdroms, cdroms, emulation)
+        name = _target_name(disk, index - cdroms, cdroms)
         target = _add_disk(devices, disk, name, emulation)
         if disk.is_cdrom and has_q35:
             attach_to_sata(devices[-1], target, cdroms)
@@ -476,9 +439,7 @@ def _add_devices(domain: Element, config: DomainConfig, emulation: DomainEmulati
         add_first_functions(devices, config.pci_devices)
 
 
-def _target_name(
-    disk: DiskConfig, disk_index: int, cdrom_index: int, emulation: DomainEmulation
-) -> str:
+def _target_name(disk: DiskConfig, disk_index: int, cdrom_index: int) -> str:
     """Return a drive's libvirt target name, such as "vda" or "hdc".
 
     The name follows from the drive's position among the VM's disks (`disk_index`) or CD drives
@@ -491,7 +452,7 @@ def _target_name(
             if cdrom_index < 2
             else f"sd{drive_letters(cdrom_index)}"
         )
-    return ("xvd" if emulation.driver == "xen" else "vd") + drive_letters(disk_index)
+    return f"vd{drive_letters(disk_index)}"
 
 
 def _add_disk(
@@ -528,7 +489,7 @@ def _add_disk(
     elif disk.source:
         path = validate(disk.source, is_directory_path, "location")
         SubElement(element, "source", {attribute: path})
-    bus = {"hd": "ide", "sd": "sata", "vd": "virtio"}.get(target[:2], "xen")
+    bus = {"hd": "ide", "sd": "sata"}.get(target[:2], "virtio")
     target_element = SubElement(element, "target", dev=target, bus=bus)
     if disk.serial:
         _add_text(element, "serial", disk.serial)

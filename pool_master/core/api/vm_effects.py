@@ -10,29 +10,21 @@ class Effect:
 
     Attributes:
         kvm: the effect on a QEMU guest.
-        xen: the effect on a guest of libvirt's Xen driver, which gets the same domain definition
-            but has never been tested.
         note: an additional remark, or the purpose of a field without an effect.
     """
 
     kvm: str = ""
-    xen: str = ""
     note: str = ""
-
-
-def _on_both(text: str) -> Effect:
-    """Return an effect that is the same on KVM and Xen."""
-    return Effect(text, text)
 
 
 _MAINTAINED: Final = "maintained by the pool"
 
 EFFECTS: Final[dict[str, Effect]] = {
-    "uuid": _on_both("the domain's uuid and part of its name"),
+    "uuid": Effect("the domain's uuid and part of its name"),
     "allowed_operations": Effect(note=_MAINTAINED),
     "current_operations": Effect(note=_MAINTAINED),
     "power_state": Effect(note=f"{_MAINTAINED}, from host reports"),
-    "name_label": _on_both("the domain's title"),
+    "name_label": Effect("the domain's title"),
     "name_description": Effect(note="informational"),
     "user_version": Effect(note="for the authors of templates"),
     "is_a_template": Effect(note="a template is never started"),
@@ -42,41 +34,38 @@ EFFECTS: Final[dict[str, Effect]] = {
     ),
     "resident_on": Effect(note=f"{_MAINTAINED}, from host reports"),
     "affinity": Effect(note="the preferred host whenever the pool places the VM"),
-    "memory_static_max": _on_both("the domain's memory, and the upper limit of its balloon"),
-    "memory_dynamic_max": _on_both("the balloon's target, at boot and while it runs"),
+    "memory_static_max": Effect("the domain's memory, and the upper limit of its balloon"),
+    "memory_dynamic_max": Effect("the balloon's target, at boot and while it runs"),
     "memory_dynamic_min": Effect(note="the minimum reservation for a VM with memory_overcommit"),
     "memory_static_min": Effect(note="the lower limit of the dynamic values"),
     "VCPUs_params": Effect(
         "weight: CPU shares; cap: CPU quota (both need a CPU cgroup); mask: the CPUs it runs on",
-        "weight, cap and mask of the definition",
     ),
-    "VCPUs_max": _on_both("the maximum number of VCPUs that can be plugged in"),
-    "VCPUs_at_startup": _on_both(
+    "VCPUs_max": Effect("the maximum number of VCPUs that can be plugged in"),
+    "VCPUs_at_startup": Effect(
         "the number of VCPUs at boot, or the current number if it was changed live"
     ),
     "actions_after_shutdown": Effect(note="restart: a new incarnation on the same host"),
-    "actions_after_reboot": _on_both("restart: a reset in place; destroy: the domain is stopped"),
-    "actions_after_crash": _on_both(
+    "actions_after_reboot": Effect("restart: a reset in place; destroy: the domain is stopped"),
+    "actions_after_crash": Effect(
         "preserve: the crashed domain stays; coredump: its memory is dumped into an SR first; restart: a new incarnation"
     ),
-    "consoles": Effect("VNC and the serial console, where the host offers them", "the console"),
-    "VIFs": _on_both("network interfaces on the hosts' bridges"),
-    "VBDs": _on_both("disks, where the pool has storage"),
+    "consoles": Effect("VNC and the serial console, where the host offers them"),
+    "VIFs": Effect("network interfaces on the hosts' bridges"),
+    "VBDs": Effect("disks, where the pool has storage"),
     "crash_dumps": Effect(note="memory dumps of crashes, on the crash dump SR"),
     "VTPMs": Effect("a TPM 2.0 emulated by swtpm, whose state moves with the VM"),
     "PV_bootloader": Effect(
-        xen="pygrub: the kernel is read from the VM's disk if HVM_boot_policy is empty",
         note="a guest without PV_kernel boots through firmware",
     ),
-    "PV_kernel": Effect("booted directly", "booted directly, paravirtualized"),
-    "PV_ramdisk": _on_both("the initrd of that kernel"),
-    "PV_args": _on_both("the command line of that kernel"),
-    "PV_bootloader_args": Effect(xen="the arguments of pygrub"),
+    "PV_kernel": Effect("booted directly"),
+    "PV_ramdisk": Effect("the initrd of that kernel"),
+    "PV_args": Effect("the command line of that kernel"),
+    "PV_bootloader_args": Effect(note="only stored"),
     "PV_legacy_args": Effect(note="ignored, as in current xapi"),
     "HVM_boot_policy": Effect(note="a VM without PV_kernel boots through firmware"),
     "HVM_boot_params": Effect(
         "order: the devices that the firmware tries; firmware: bios or uefi",
-        "order: the devices that the firmware tries",
     ),
     "platform": Effect(
         "acpi, apic: enabled unless false; timeoffset: the RTC's offset from UTC in "
@@ -94,7 +83,6 @@ EFFECTS: Final[dict[str, Effect]] = {
         "KVM only, not with TCG: nx, pae: enabled unless false; viridian: Hyper-V enlightenments "
         "for Windows; nested-virt: nested virtualization; cloud-init: the instance ID and host "
         "name",
-        "acpi, apic, pae and timeoffset",
         "the pool enforces nomigrate, nested-virt (both with their values at boot) and "
         "vcpu-unrestricted; other keys are only stored",
     ),

@@ -231,7 +231,7 @@ ADVICE: Final[dict[str, str]] = {
     "VDI_READONLY": "{1} is read-only.",
     "INSTALLATION_INTERRUPTED": "the leader changed, so the VM was not created: try again.",
     "TASK_CANCELLED": "the task was cancelled.",
-    "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}: Xen hosts support pygrub.",
+    "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}. Set PV_bootloader to pygrub, or clear it.",
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",
     "JOB_ABORTED": "the job was aborted: {1}.",
     "VALIDATION_ABORTED": "the validation has no result: {1}.",

@@ -5,8 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.__main__ import watchdog_of
-from host_agent.config import AgentConfig
+from host_agent.config import AgentConfig, _validate
 from host_agent.shell.hypervisors import choose_backends
 from shared.process.config import ConfigError
 from shared.protocol.messages import MigrateDomain
@@ -34,11 +33,8 @@ async def test_simulated_migrations_take_the_configured_time(tmp_path: Path) -> 
     assert time.monotonic() - began >= 1.0
 
 
-@pytest.mark.libvirt
-@pytest.mark.parametrize(("uri", "can_kill"), [("qemu:///system", True), ("xen:///system", False)])
-def test_a_host_has_a_watchdog_only_where_that_can_kill_its_guests(
-    uri: str, can_kill: bool
-) -> None:
-    """The leader starts a lost host's VMs elsewhere because its watchdog has killed them (I12)."""
-    named = config(uri)
-    assert watchdog_of(named, choose_backends(named).watchdog_targets).is_enabled is can_kill
+@pytest.mark.parametrize("uri", ["xen:///system", "xen+tls://n1/"])
+def test_a_xen_host_is_refused(uri: str) -> None:
+    """A Xen guest would see the qcow2 container as its disk, and a write would destroy it."""
+    with pytest.raises(ConfigError, match=r"not with Xen.*Use qemu:///system"):
+        _validate(config(uri))

@@ -13,7 +13,7 @@ from host_agent.core.domains.default_devices import with_nic_queues
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.hyperv import read_offered_enlightenments, read_used_enlightenments
 from host_agent.core.domains.migration_xml import xml_for_migration, xml_for_resume
-from host_agent.core.domains.xml import DomainEmulation, domain_xml, nic_xml
+from host_agent.core.domains.xml import domain_xml, nic_xml
 from host_agent.core.incoming_migration.calls import Procedure, read_call
 from host_agent.core.incoming_migration.definitions import validate_definition, with_local_io_modes
 from host_agent.shell.qemu import io_uring, processes
@@ -82,11 +82,6 @@ def test_a_vm_has_a_tablet_unless_it_is_disabled(
     domain = tree(config(platform={**CURRENT, **platform}))
     assert values(domain, "devices/input[@bus='usb']", "type") == inputs
     assert domain.findtext("devices/rng[@model='virtio']/backend") == "/dev/urandom"
-
-
-def test_xen_gets_no_qemu_devices() -> None:
-    domain = tree(config(platform=WINDOWS, nics=(NIC,)), DomainEmulation(driver="xen"))
-    assert not [each for each in domain.iter() if each.tag in {"input", "rng", "driver", "timer"}]
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ from shared.protocol.messages import (
 from shared.protocol.storage import DiskConfig
 from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
-from shared.xenapi.errors import BootloaderFailed, InvalidValue, UnknownBootloader
+from shared.xenapi.errors import InvalidValue
 from tests.unit.host_agent.core.domains.definitions import KVM, TCG, VM, attributes, config, tree
 
 
@@ -65,7 +65,7 @@ configs = st.builds(
 )
 
 
-@given(wanted=configs, driver=st.sampled_from(["qemu", "test", "xen"]))
+@given(wanted=configs, driver=st.sampled_from(["qemu", "test"]))
 def test_a_definition_round_trips_for_any_vm_name(wanted: DomainConfig, driver: str) -> None:
     xml = domain_xml(wanted, DomainEmulation(driver=driver, console_directory="/console"))
 
@@ -122,7 +122,6 @@ def test_memory_and_vcpus_have_a_maximum_and_a_current_value() -> None:
         (TCG, "qemu"),
         (KVM, "kvm"),
         (DomainEmulation(driver="test"), "test"),
-        (DomainEmulation(driver="xen"), "xen"),
     ],
 )
 def test_the_type_of_a_domain_follows_driver_and_accelerator(
@@ -182,19 +181,6 @@ def test_firmware_tries_the_disk_with_a_boot_sector_before_the_others() -> None:
     xml = domain_xml(config(boot_order="c", disks=disks), TCG, first_disk=1)
     found = defusedxml.ElementTree.fromstring(xml).findall("devices/disk/boot")
     assert [boot.get("order") for boot in found] == ["2", "1", "3"]
-
-
-def test_xen_firmware_gets_the_boot_order() -> None:
-    boots = tree(config(boot_order="dnxdc"), DomainEmulation(driver="xen")).findall("os/boot")
-
-    assert [boot.get("dev") for boot in boots] == ["cdrom", "network", "hd"]
-
-
-def test_a_xen_guest_with_a_kernel_is_paravirtual() -> None:
-    xen = DomainEmulation(driver="xen")
-
-    assert text_of(tree(config(kernel="/k"), xen), "os/type") == "linux"
-    assert text_of(tree(config(), xen), "os/type") == "hvm"
 
 
 def test_cpu_scheduling_is_not_tuned_by_default() -> None:
@@ -326,14 +312,6 @@ def test_disk_names_continue_after_z() -> None:
     assert [attributes(disk, "target")["dev"] for disk in found[25:]] == ["vdz", "vdaa", "vdab"]
 
 
-def test_a_xen_disk_uses_the_xen_bus() -> None:
-    disks = (DiskConfig(device="0", source="/dev/a"),)
-    target = tree(config(disks=disks), DomainEmulation(driver="xen")).find("devices/disk/target")
-
-    assert target is not None
-    assert target.attrib == {"dev": "xvda", "bus": "xen"}
-
-
 def test_a_nic_is_on_its_bridge_or_on_none() -> None:
     nics = (
         NicConfig(device="0", mac="52:54:00:00:00:01", bridge="xenbr0", mtu=9000),
@@ -426,7 +404,7 @@ def _namespaced(element: str) -> str:
     return f'<vmpool:domain xmlns:vmpool="urn:vmpool:domain:1"{inner}</vmpool:domain>'
 
 
-@pytest.mark.parametrize("driver", ["qemu", "xen"])
+@pytest.mark.parametrize("driver", ["qemu", "test"])
 def test_disks_are_read_back_by_names_that_no_hypervisor_changes(driver: str) -> None:
     disks = (SHARED, DiskConfig(device="hdc", source="", is_cdrom=True))
     xml = domain_xml(config(disks=disks), DomainEmulation(driver=driver))
@@ -463,24 +441,3 @@ def test_the_guest_agent_socket_has_the_configured_path_or_libvirts_default() ->
     assert attributes(tree(wanted, emulation), "devices/channel/source")["path"] == path
     assert tree(wanted).find("devices/channel/source") is None
     assert tree(wanted).find("devices/channel/target") is not None
-
-
-def test_a_paravirtual_xen_guest_without_a_kernel_boots_by_the_hosts_loader() -> None:
-    xen = DomainEmulation(driver="xen")
-    domain = tree(config(bootloader="pygrub", bootloader_args="--offset=1"), xen)
-
-    assert text_of(domain, "os/type") == "linux"
-    assert text_of(domain, "bootloader") == "pygrub"
-    assert text_of(domain, "bootloader_args") == "--offset=1"
-    with pytest.raises(UnknownBootloader) as refused:
-        domain_xml(config(bootloader="eliloader"), xen)
-    assert refused.value.parameters == (VM, "eliloader")
-    for evil in (
-        "--output=/etc/passwd",
-        "-q /dev/other",
-        "--kernel=/a\n--output=/b",
-        "--kernel -q",
-    ):
-        with pytest.raises(BootloaderFailed):
-            domain_xml(config(bootloader="pygrub", bootloader_args=evil), xen)
-    assert text_of(tree(config(bootloader="eliloader")), "os/type") == "hvm"

@@ -101,7 +101,7 @@ def test_a_restored_guest_uses_the_current_images_of_its_disks() -> None:
     assert metadata.config.disks == (now,)
 
 
-@pytest.mark.parametrize("driver", ["xen", "test"])
+@pytest.mark.parametrize("driver", ["test"])
 def test_only_qemu_supports_hardware_options(driver: str) -> None:
     domain = tree(config(platform={"device-model": "q35"}), DomainEmulation(driver=driver))
     assert attributes(domain, "os/type") == {"arch": "x86_64"}

@@ -15,7 +15,6 @@ from host_agent.core.domains.migration_destinations import is_destination, is_mi
         "qemu+tcp://10.0.0.1:16509/system",
         "qemu+ssh://vmpool@n1/system",
         "qemu+tls://[fd00::1]/system",
-        "xen://n1/",
     ],
 )
 def test_another_hosts_libvirt_is_a_destination(uri: str) -> None:
@@ -27,6 +26,7 @@ def test_another_hosts_libvirt_is_a_destination(uri: str) -> None:
     [
         "",
         "qemu:///system",
+        "xen://n1/",
         "qemu+ext:///system?command=/shared/evil",
         "qemu+ssh://n1/system?command=/shared/evil",
         "qemu+tls://n1/system?no_verify=1",

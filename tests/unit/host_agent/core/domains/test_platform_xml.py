@@ -91,9 +91,9 @@ def test_the_clock_offset_is_in_seconds() -> None:
 
 
 @pytest.mark.libvirt
-@pytest.mark.parametrize("emulation", [KVM, TCG, DomainEmulation(driver="xen")])
+@pytest.mark.parametrize("emulation", [KVM, TCG])
 def test_libvirt_accepts_every_definition(emulation: DomainEmulation) -> None:
-    """Given no KVM and no Xen here: its test driver holds a definition of its own type to the same schema."""
+    """Given no KVM here: its test driver holds a definition of its own type to the same schema."""
     connection = libvirt.open("test:///default")
     platform = {"viridian": "true", "timeoffset": "60", "nx": "false", "cloud-init": "i=1;h=web"}
     platform["cores-per-socket"] = "1"
