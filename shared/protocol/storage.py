@@ -360,13 +360,14 @@ class MergeImages(Action, frozen=True, kw_only=True):
 class ImportDisk(Action, frozen=True, kw_only=True):
     """Replace a disk's content with the data of a transfer (see requests/transfer.py).
 
-    If the data is shorter than the disk, the rest reads as zeros. A differencing VHD changes only
-    the blocks that it contains. A failure with `was_started` False has not changed the disk.
+    If the data is shorter than the disk, the rest reads as zeros. A differencing VHD or a qcow2
+    delta changes only the blocks that it contains. A failure with `was_started` False has not
+    changed the disk.
 
     Attributes:
         format: The format of the disk in its SR.
         content: The format of the transferred data.
-        holds: The UUIDs of the images whose content the disk has. If a differencing VHD names a
+        holds: The UUIDs of the images whose content the disk has. If a differencing image names a
             parent, it must be one of these.
     """
 
@@ -406,7 +407,7 @@ class ExportDisk(Action, frozen=True, kw_only=True):
         layers: All backing files of the disk, from the top down.
         start: The first byte of a partial export.
         end: If nonzero, export only the bytes, or the changes, from `start` up to this offset. The
-            result is a VHD for a disk that already has all earlier bytes.
+            result is a difference for a disk that already has all earlier bytes.
         parent: The UUID of that disk's content.
     """
 

@@ -23,6 +23,11 @@ VMDK: Final = "vmdk"
 IMPORT_FORMATS: Final = (RAW, VHD, QCOW2, VMDK, VHDX)
 # The formats in which disks are exported.
 EXPORT_FORMATS: Final = (RAW, VHD, QCOW2)
+VHD_BYTES_MAX: Final = 2040 * 1024**3
+# A format of transfers, not of files: a qcow2 image whose clusters are applied to the content of a
+# disk (ADR 154). Only hosts with the capability export and import it.
+QCOW2_DELTA: Final = "qcow2-delta"
+QCOW2_DELTA_CAPABILITY: Final = "qcow2-deltas"
 
 _SECTOR: Final = 512
 _VHD_COOKIE: Final = b"conectix"
@@ -35,7 +40,7 @@ DISK_BYTES_MAX: Final = 1 << 60
 _QCOW2_CLUSTER_BYTES_MAX: Final = 2 << 20
 _QCOW2_NAME_BYTES_MAX: Final = 1_023
 _QCOW2_DATA_FILE: Final = 0x4
-_QCOW2_BACKING_FORMAT: Final = 0xE2792ACA
+QCOW2_BACKING_FORMAT: Final = 0xE2792ACA
 _VMDK_DESCRIPTION_BYTES: Final = 20 * _SECTOR
 _VMDK_REFERENCE: Final = b"parentFileNameHint"
 _VMDK_KIND: Final = b"createType"
@@ -177,21 +182,26 @@ def read_qcow2_header(read: ReadAt) -> Qcow2Header:
     return Qcow2Header(
         virtual_size=size,
         below=os.fsdecode(name),
-        format_below=_backing_format(head[:end], start),
+        format_below=qcow2_extension(head[:end], start, QCOW2_BACKING_FORMAT).decode(
+            errors="replace"
+        ),
         has_data_file=bool(features & _QCOW2_DATA_FILE),
         is_encrypted=bool(encryption),
     )
 
 
-def _backing_format(head: bytes, start: int) -> str:
-    """Return the backing format from the last header extension that names one, or ""."""
-    found = ""
+def qcow2_extension(head: bytes, start: int, wanted: int) -> bytes:
+    """Return the data of the last header extension of the type `wanted`, or no bytes.
+
+    The extensions begin at the offset `start` of `head`.
+    """
+    found = b""
     while start + 8 <= len(head):
         kind, length = struct.unpack_from(">II", head, start)
         if not kind:
             break
-        if kind == _QCOW2_BACKING_FORMAT:
-            found = head[start + 8 :][:length].decode(errors="replace")
+        if kind == wanted:
+            found = head[start + 8 :][:length]
         start += 8 + length + -length % 8
     return found
 

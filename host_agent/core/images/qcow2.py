@@ -7,6 +7,7 @@ compression of backups.
 """
 
 import struct
+import uuid
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -14,13 +15,18 @@ from typing import Final
 
 from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.parts import DiskRange, Part
+from shared.storage.disk_images import QCOW2, QCOW2_BACKING_FORMAT
 
 _CLUSTER: Final = BLOCK_BYTES
 _ENTRIES: Final = _CLUSTER // 8  # table entries per cluster
 _COUNTS: Final = _CLUSTER // 2  # refcounts per cluster
 _COPIED: Final = 1 << 63
 _ZERO: Final = 1
-_HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
+HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
+# vmpool's header extension, which QEMU ignores: the content ID of the disk that results from the
+# image, and whether the image is a whole disk.
+IDENTITY_EXTENSION: Final = int.from_bytes(b"vmpl")
+IDENTITY: Final = struct.Struct(">16s?7x")
 
 
 def _clusters(entries: int, per_cluster: int) -> int:
@@ -31,10 +37,16 @@ class Qcow2Layout:
     """The layout of a qcow2 image that holds the given data `blocks` of a disk.
 
     `zeros` are clusters that take no space, and read as zeros whatever a backing file contains.
+
+    For the format `qcow2-delta`, `own` is the UUID of the image, and `parent` is that of its base,
+    or "" for a whole disk. The base is named as the backing file PARENT.qcow2.
     """
 
-    def __init__(self, blocks: Blocks, zeros: Blocks | None = None) -> None:
+    def __init__(
+        self, blocks: Blocks, zeros: Blocks | None = None, *, own: str = "", parent: str = ""
+    ) -> None:
         self._blocks, self._zeros = blocks, zeros
+        self._own, self._parent = own, parent
         sets = [blocks] if zeros is None else [blocks, zeros]
         # For each run of data clusters: its first cluster, and the number of data clusters before
         # it.
@@ -108,12 +120,20 @@ class Qcow2Layout:
         return self._l2_table(self._tables[cluster - self._l2_tables_at])
 
     def _header(self) -> bytes:
-        header = _HEADER.pack(
-            *(b"QFI\xfb", 3, 0, 0, 16, self._blocks.size, 0, self._table_count),
+        extensions, name = b"", b""
+        if self._own:
+            identity = IDENTITY.pack(uuid.UUID(self._own).bytes, not self._parent)
+            extensions = _extension(IDENTITY_EXTENSION, identity)
+        if self._parent:
+            name = f"{uuid.UUID(self._parent)}.{QCOW2}".encode()
+            extensions += _extension(QCOW2_BACKING_FORMAT, QCOW2.encode()) + _extension(0, b"")
+        name_at = HEADER.size + len(extensions) if name else 0
+        header = HEADER.pack(
+            *(b"QFI\xfb", 3, name_at, len(name), 16, self._blocks.size, 0, self._table_count),
             *(self._l1_at * _CLUSTER, self._refcount_table_at * _CLUSTER),
-            *(self._refcount_blocks_at - self._refcount_table_at, 0, 0, 0, 0, 0, 4, _HEADER.size),
+            *(self._refcount_blocks_at - self._refcount_table_at, 0, 0, 0, 0, 0, 4, HEADER.size),
         )
-        return header.ljust(_CLUSTER, b"\0")
+        return (header + extensions + name).ljust(_CLUSTER, b"\0")
 
     def _l1_cluster(self, number: int) -> bytes:
         """Return cluster `number` of the L1 table, which points to the L2 tables."""
@@ -147,6 +167,10 @@ class Qcow2Layout:
                 entries[cluster - first] = _ZERO
         entries.byteswap()
         return entries.tobytes()
+
+
+def _extension(kind: int, data: bytes) -> bytes:
+    return struct.pack(">II", kind, len(data)) + data + bytes(-len(data) % 8)
 
 
 def _table(entries: Iterator[int]) -> bytes:

@@ -31,7 +31,6 @@ _NOWHERE: Final = 0xFFFF_FFFF_FFFF_FFFF
 _CREATOR: Final = b"tap\0"
 _FOOTER: Final = struct.Struct(">8sIIQI4sI4sQQHBBII16sB427x")
 _DYNAMIC_HEADER: Final = struct.Struct(">8sQQIIII16sII512s")
-SIZE_MAX: Final = 2040 * 1024**3
 TABLE_BYTES_MAX: Final = 64 << 20
 
 Read = Callable[[int, int], bytes]

@@ -343,7 +343,7 @@ class DiskTransfers:
     ) -> str:
         """Receive an image into a staging file, validate it, and then write it to `disk`.
 
-        A full image replaces the disk's content, and a differencing VHD is applied on top of it.
+        A full image replaces the disk's content, and a difference is applied on top of it.
         `name` identifies the transfer, and `check` raises if the disk must no longer be accessed.
 
         Space is claimed in the SR before the disk is changed. The staging file is deleted in any

@@ -13,12 +13,12 @@ from host_agent.core.images.parts import DiskRange, ImageLayout, Zeros
 from host_agent.core.images.qcow2 import Qcow2Layout
 from host_agent.core.images.raw import RawLayout
 from host_agent.core.images.stored import StoredData
-from host_agent.core.images.vhd import SIZE_MAX, VhdLayout
+from host_agent.core.images.vhd import VhdLayout
 from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks, read_padded
 from host_agent.shell.ports.images import Images, OpenImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
 from shared.protocol.storage import BaseDisk, ExportDisk
-from shared.storage.disk_images import RAW, VHD
+from shared.storage.disk_images import QCOW2_DELTA, RAW, VHD, VHD_BYTES_MAX
 from shared.xenapi.errors import VdiIoError
 
 # Below this number of changed blocks (16 MiB), sending discarded blocks as zeros costs less than
@@ -88,11 +88,11 @@ async def build_layout(
     """Return the layout of the image that `action` exports.
 
     If `action` has a base disk, the image contains only the blocks that may differ from that disk.
-    If `action.end` is set, a VHD is limited to the range from `action.start` to `action.end`.
+    If `action.end` is set, the image is limited to the range from `action.start` to `action.end`.
 
-    The format is `action.content`: raw, VHD, or otherwise qcow2. A VHD names `action.parent`, or
-    else the base disk, as its parent. A qcow2 delta of 16 MiB or more lists the changed blocks
-    without data separately from those with data.
+    The format is `action.content`: raw, VHD, qcow2 or qcow2-delta. A VHD and a qcow2-delta name
+    `action.parent`, or else the base disk, as their parent. From 16 MiB of changes on, both qcow2
+    formats have zero clusters for the changed blocks without data.
 
     Args:
         options: The options that open the disk.
@@ -107,19 +107,22 @@ async def build_layout(
     )
     if action.content == RAW:
         return RawLayout(blocks)
-    if action.content != VHD:
-        if action.base is None or len(blocks) < _DISCARD_SEARCH_BLOCKS_MIN:
-            return Qcow2Layout(blocks)
-        data = await _blocks_with_data(storage, ((action, options),), size, control, images=images)
-        return Qcow2Layout(
-            blocks.select(data, is_member=True), blocks.select(data, is_member=False)
-        )
-    if size > SIZE_MAX:
-        raise VdiIoError(f"a VHD holds at most {SIZE_MAX} bytes; export the disk as raw or qcow2")
     if action.end:
         blocks.restrict_to(action.start, action.end)
     parent = action.parent or (action.base.uuid if action.base else "")
-    return VhdLayout(blocks, own=action.uuid, parent=parent, is_compact=action.is_compact)
+    if action.content == VHD:
+        if size > VHD_BYTES_MAX:
+            raise VdiIoError(
+                f"a VHD holds at most {VHD_BYTES_MAX} bytes; export the disk as raw or qcow2"
+            )
+        return VhdLayout(blocks, own=action.uuid, parent=parent, is_compact=action.is_compact)
+    zeros = None
+    if action.base is not None and len(blocks) >= _DISCARD_SEARCH_BLOCKS_MIN:
+        data = await _blocks_with_data(storage, ((action, options),), size, control, images=images)
+        blocks, zeros = blocks.select(data, is_member=True), blocks.select(data, is_member=False)
+    if action.content == QCOW2_DELTA:
+        return Qcow2Layout(blocks, zeros, own=action.uuid, parent=parent)
+    return Qcow2Layout(blocks, zeros)
 
 
 async def blocks_to_export(

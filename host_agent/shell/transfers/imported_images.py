@@ -1,7 +1,8 @@
 """Validates uploaded images before a disk is changed, and writes them to the disk.
 
-An image either contains a whole disk, or is a differencing VHD that is applied to the disk's
-current content.
+An image either contains a whole disk, or is a difference that is applied to the disk's current
+content: a differencing VHD or a qcow2 delta. QEMU never opens a difference, because that would also
+open the files that it names (I29).
 """
 
 import os
@@ -13,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from host_agent.core.images.qcow2_delta import Qcow2Delta, read_qcow2_delta
 from host_agent.core.images.vhd import (
     SECTOR,
     Read,
@@ -31,6 +33,7 @@ from shared.protocol.requests.transfer import is_zero
 from shared.protocol.storage import ImportDisk
 from shared.storage.disk_images import (
     QCOW2,
+    QCOW2_DELTA,
     VHD,
     VHDX,
     VMDK,
@@ -39,6 +42,8 @@ from shared.storage.disk_images import (
     read_image_header,
 )
 from shared.xenapi.errors import SrBackendFailure, VdiContentIdMismatch, VdiIoError
+
+Difference = VhdDifference | Qcow2Delta
 
 _CHUNK_BYTES: Final = 1024 * 1024
 # QEMU's driver names where they differ, and the options that preserve the disk's exact size.
@@ -103,15 +108,15 @@ class WholeImage:
 
 @dataclass(frozen=True, slots=True)
 class DifferenceImage:
-    """An uploaded differencing VHD, which is applied to a disk's current content."""
+    """An uploaded difference, which is applied to a disk's current content."""
 
-    difference: VhdDifference
+    difference: Difference
     path: Path
     is_difference: bool = True
 
     @property
     def uuid(self) -> str:
-        """The UUID of the differencing VHD itself, not of its parent."""
+        """The UUID of the image itself, not of its parent."""
         return self.difference.own
 
     async def estimate(self, target: ImageOptions, control: CommandControl) -> int:
@@ -120,7 +125,8 @@ class DifferenceImage:
         The result is the expected growth of the disk: whole clusters, plus qcow2 metadata.
         """
         async with _open_reader_in_thread(self.path) as read:
-            ranges = ((start, length) for _, start, length in self.difference.ranges(read))
+            changes = self.difference.ranges(read)
+            ranges = ((start, length) for offset, start, length in changes if offset is not None)
             return await estimate_overwrite_bytes(ranges, target, control, source=self.path)
 
     async def apply(self, target: ImageOptions, control: CommandControl) -> None:
@@ -133,14 +139,17 @@ async def load_uploaded_image(path: Path, action: ImportDisk) -> WholeImage | Di
 
     The log of a VHDX is replayed into the file.
 
-    The result is a `DifferenceImage` for a differencing VHD, and otherwise a `WholeImage`, whose
-    `uuid` is "" unless it is a VHD.
+    The result is a `DifferenceImage` for a difference, and otherwise a `WholeImage`, whose `uuid`
+    is "" unless its format is VHD or qcow2-delta.
 
     Raises:
-        VdiContentIdMismatch: The parent of a differencing VHD is not the disk's content.
+        VdiContentIdMismatch: The parent of a difference is not the disk's content.
         VdiIoError: The image is damaged, incomplete, unsafe or larger than the disk.
     """
     difference = await on_sr_file(load_difference, path, action, action.size)
+    if isinstance(difference, Qcow2Delta) and difference.is_whole:
+        source = await validate_image(path, QCOW2, action.size)
+        return WholeImage(source, action.size, difference.own)
     if difference is not None:
         return DifferenceImage(difference, path)
     source = await validate_image(path, action.content, action.size)
@@ -149,34 +158,47 @@ async def load_uploaded_image(path: Path, action: ImportDisk) -> WholeImage | Di
     )
 
 
-def load_difference(path: Path, action: ImportDisk, size: int) -> VhdDifference | None:
-    """Validate and return a differencing VHD, or return None for any other kind of file.
-
-    `size` is the disk's size in bytes.
-
-    Raises:
-        VdiContentIdMismatch: The VHD's parent is not the disk's content.
-        VdiIoError: The VHD is damaged, incomplete or larger than the disk.
-    """
-    if action.content != VHD:
-        return None
+def load_difference(path: Path, action: ImportDisk, size: int) -> Difference | None:
+    """Return the result of `parse_difference` for a file."""
     with _open_reader(path) as read:
         return parse_difference(read, path.stat().st_size, action, size)
 
 
 def parse_difference(
     read: Read, image_size: int, action: ImportDisk, size: int
-) -> VhdDifference | None:
-    """Validate and return the metadata of a differencing VHD, or None for any other kind of image.
+) -> Difference | None:
+    """Validate and return the metadata of a differencing VHD or a qcow2 delta, or else None.
 
     `read(offset, length)` reads the image, which has `image_size` bytes. `size` is the size in
     bytes of the disk that `action` imports into. The parent is checked against `action.holds`,
-    unless the VHD names no parent.
+    unless the image names no parent.
 
     Raises:
-        VdiContentIdMismatch: The VHD's parent is not the disk's content.
-        VdiIoError: The VHD is damaged, incomplete or larger than the disk.
+        VdiContentIdMismatch: The image's parent is not the disk's content.
+        VdiIoError: The image is damaged, incomplete, unsupported or larger than the disk.
     """
+    difference: Difference | None = None
+    if action.content == QCOW2_DELTA:
+        difference = _parse_qcow2_delta(read, image_size, size)
+    elif action.content == VHD:
+        difference = _parse_vhd_difference(read, image_size, size)
+    if difference is not None and difference.parent and difference.parent not in action.holds:
+        raise VdiContentIdMismatch(difference.parent, " or ".join(action.holds) or "unknown")
+    return difference
+
+
+def _parse_qcow2_delta(read: Read, image_size: int, size: int) -> Qcow2Delta:
+    try:
+        delta = read_qcow2_delta(read)
+        if delta.size > size:
+            raise _too_large_error(delta.size, size)
+        delta.check(read, image_size)
+    except (struct.error, ValueError) as error:
+        raise VdiIoError(f"the image cannot be imported as {QCOW2_DELTA}: {error}") from error
+    return delta
+
+
+def _parse_vhd_difference(read: Read, image_size: int, size: int) -> VhdDifference | None:
     try:
         difference = vhd_difference(read)
         if difference is None:
@@ -190,22 +212,27 @@ def parse_difference(
         raise VdiIoError("the image is incomplete")
     if difference.size > size:
         raise _too_large_error(difference.size, size)
-    if difference.parent and difference.parent not in action.holds:
-        raise VdiContentIdMismatch(difference.parent, " or ".join(action.holds) or "unknown")
     return difference
 
 
 async def apply_difference(
-    difference: VhdDifference, path: Path, target: ImageOptions, control: CommandControl
+    difference: Difference, path: Path, target: ImageOptions, control: CommandControl
 ) -> None:
-    """Write the changed ranges of the differencing VHD at `path` to `target`, and flush it."""
+    """Write the changed ranges of the difference at `path` to `target`, and flush it.
+
+    A range of zeros releases its space if the storage supports that.
+    """
     async with _open_reader_in_thread(path) as read, open_nbd_image(target, writes=True) as image:
         ranges = difference.ranges(read)
         while changed := await in_sr_thread(path.parent, lambda: next(ranges, None)):
             file_offset, start, length = changed
             control.check()
             control.on_progress(start / max(1, difference.size))
+            if file_offset is None:
+                await image.clear(start, length)
+                continue
             for done in range(0, length, _CHUNK_BYTES):
+                control.check()
                 piece = partial(read, file_offset + done, min(_CHUNK_BYTES, length - done))
                 await image.write(start + done, await in_sr_thread(path.parent, piece))
         await image.flush()

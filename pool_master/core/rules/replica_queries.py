@@ -22,6 +22,7 @@ from pool_master.core.rules.host_conditions import (
     effect_of,
 )
 from pool_master.core.rules.managed_state import set_state
+from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     can_access_sr,
@@ -57,8 +58,6 @@ from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenAp
 from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
 
-# The maximum size of a VHD, the format in which hosts send disks to each other.
-REPLICA_DISK_BYTES_MAX: Final = 2040 * 1024**3
 # A host is declared dead about this long after its grace period. The margin covers the last lease
 # and the time to stop the guests.
 _LEASE_MARGIN_S: Final = 3
@@ -200,10 +199,6 @@ def replica_error(  # noqa: PLR0911 - one return per case
         return OperationNotAllowed("only VMs with disks can be replicated")
     if error := vtpm_failover_error(pool, vm):
         return error
-    if any(disk.config.virtual_size > REPLICA_DISK_BYTES_MAX for disk in disks):
-        return OperationNotAllowed(
-            f"only disks of up to {REPLICA_DISK_BYTES_MAX} bytes can be replicated"
-        )
     if sr is None or type_of(sr).has_isos or sr.content_type == "iso":
         return OperationNotAllowed("replicas need an SR that can store VM disks")
     if any(sr.ref == disk.config.SR for disk in disks):
@@ -212,6 +207,8 @@ def replica_error(  # noqa: PLR0911 - one return per case
         )
     if not (hosts := hosts_with_access(pool, [sr.ref])):
         return SrHasNoPbds(sr.ref)
+    if error := next(filter(None, (disk_send_error(pool, x, sr.ref) for x in disks)), None):
+        return error
     needs = replace(
         requirements_of(pool, vm), srs=(sr.ref,), is_alone=True, ignores_conditions=True
     )

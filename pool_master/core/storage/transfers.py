@@ -16,6 +16,12 @@ from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
+from pool_master.core.rules.storage.delta_formats import (
+    delta_format,
+    delta_format_error,
+    has_qcow2_deltas,
+    prefer_qcow2_deltas,
+)
 from pool_master.core.rules.storage.disks import (
     assert_available,
     backing_locations,
@@ -34,7 +40,7 @@ from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.operations import (
     StorageSaga,
     accept_storage,
-    host_for_srs,
+    pick_host,
     task_succeeded,
     validated_host,
 )
@@ -42,7 +48,7 @@ from pool_master.core.storage.vdi import finish_disk_change, guard_unused_vdi, g
 from shared.protocol.messages import CommandFailed
 from shared.protocol.requests.transfer import partial_content_id
 from shared.protocol.storage import BaseDisk, ExportDisk, ImportDisk, StorageObservation
-from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, QCOW2, RAW, VHD
+from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, QCOW2, QCOW2_DELTA, RAW, VHD
 from shared.xenapi.enums import VdiOperation
 from shared.xenapi.errors import (
     OperationNotAllowed,
@@ -102,7 +108,8 @@ def _import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Even
     vdi = vdi_of(pool, request.vdi)
     assert_disk_writable(pool, context.actor, vdi, context.label)
     guard_vdi(pool, vdi, VdiOperation.DATA_DESTROY)
-    _check_format(request, (RAW,) if type_of(pool.srs[vdi.config.SR]).has_isos else IMPORT_FORMATS)
+    has_isos = type_of(pool.srs[vdi.config.SR]).has_isos
+    _check_format(request, (RAW,) if has_isos else (*IMPORT_FORMATS, QCOW2_DELTA))
     if is_disk_of_replica(pool, vdi) and (error := replica_reserve_error(pool, vdi.config.SR)):
         raise error
     size = vdi.config.virtual_size
@@ -125,15 +132,24 @@ def decide_disk_send(
     The two disks may be on different hosts. With `base`, only the changes since that snapshot are
     sent, and the destination must have its content. `holds` is the UUID of a snapshot whose content
     the caller knows the destination to have; by default, the recorded content IDs are used. The
-    call's task is that of the import.
+    call's task is that of the import. The format is that of `delta_format`.
 
     Raises:
         XenApiError: the export or the import is refused.
     """
     sending = replace(context, command_id=f"{context.command_id}/sending")
     base_ref = NULL_VDI if base is None else base.ref
-    sent = DiskTransfer(vdi=vdi.ref, content=VHD, base=base_ref, is_compact=base is not None)
-    received = DiskTransfer(vdi=destination.ref, content=VHD, sender=sending.task, holds=holds)
+    sent = DiskTransfer(vdi=vdi.ref, content=QCOW2_DELTA, base=base_ref)
+    received = DiskTransfer(
+        vdi=destination.ref, content=QCOW2_DELTA, sender=sending.task, holds=holds
+    )
+    source, target = _choose_host(pool, sent, sending), _choose_host(pool, received, context)
+    if source is not None and target is not None:  # Otherwise the checks below refuse.
+        if error := delta_format_error(pool, vdi, source, target):
+            raise error
+        if delta_format(pool, vdi, source, target) == VHD:
+            sent = replace(sent, content=VHD, is_compact=base is not None)
+            received = replace(received, content=VHD)
     return [*decide_export(pool, sent, sending), *decide_import(pool, received, context)]
 
 
@@ -146,12 +162,14 @@ def decide_export(pool: Pool, request: DiskTransfer, context: Context) -> list[e
 
     def export() -> list[ev.Event]:
         guard_unused_vdi(pool, vdi_of(pool, request.vdi), VdiOperation.COPY)
-        _check_format(request, EXPORT_FORMATS)
+        _check_format(request, (*EXPORT_FORMATS, QCOW2_DELTA))
         if request.base != NULL_VDI:
             _check_base(pool, request)
-        if request.end and request.content != VHD:
+        if request.end and request.content not in {VHD, QCOW2_DELTA}:
             raise ValueNotSupported(
-                "part", str(request.end), f"a partial export requires the format {VHD}"
+                "part",
+                str(request.end),
+                f"a partial export requires the format {VHD} or {QCOW2_DELTA}",
             )
         arguments = args.Transfer(
             content=request.content,
@@ -169,14 +187,16 @@ def decide_export(pool: Pool, request: DiskTransfer, context: Context) -> list[e
 def _check_base(pool: Pool, request: DiskTransfer) -> None:
     """Raise a XenAPI error unless the changes since `request.base` can be exported.
 
-    The format must be vhd or qcow2. The base must not be missing, must be related to the disk, and
+    The format must not be raw. The base must not be missing, must be related to the disk, and
     must be accessible to a host that can also access the disk. If `request.base_name` is set, it
     must be one of the base's content IDs.
     """
     vdi, base = pool.vdis[request.vdi], vdi_of(pool, request.base)
-    if request.content not in {VHD, QCOW2}:
+    if request.content == RAW:
         raise ValueNotSupported(
-            "format", request.content, f"an export with a base requires the format {VHD} or {QCOW2}"
+            "format",
+            request.content,
+            f"an export with a base requires the format {VHD}, {QCOW2} or {QCOW2_DELTA}",
         )
     assert_available(base)
     # One host must access both disks, but the VM may have moved with its disks to another host
@@ -201,18 +221,30 @@ def _accept(
     arguments: args.Transfer,
 ) -> ev.Event:
     """Return the event that starts a transfer, under the client's task if it has named one."""
-    sr, base = pool.vdis[request.vdi].config.SR, pool.vdis.get(request.base)
-    srs = [sr] if base is None else [sr, base.config.SR]
-    tested = validated_host(pool, pool.vdis[request.vdi].job)
-    host = host_for_srs(
-        pool, srs, context, first=tested if request.host == NULL_HOST else request.host
-    )
+    sr, host = pool.vdis[request.vdi].config.SR, _choose_host(pool, request, context)
     assert host is not None, "the caller has checked that a host can access the SRs"
+    if request.content == QCOW2_DELTA and not has_qcow2_deltas(pool, host):
+        # A master of release 0.2.0 refuses the format with the same code and parameter.
+        reason = f"the version of vmpool on host {pool.hosts[host].name_label} lacks this format"
+        raise ValueNotSupported("format", QCOW2_DELTA, f"{reason}; update that host")
     accepted = accept_storage(context, kind, host=host, sr=sr, vdi=request.vdi, arguments=arguments)
     if request.task == NULL_TASK:
         return accepted
     task = pool.tasks[request.task]
     return with_changes(accepted, task=task.ref, task_uuid=task.uuid, name_label=task.name_label)
+
+
+def _choose_host(pool: Pool, request: DiskTransfer, context: Context) -> HostRef | None:
+    """Return the host for a transfer, or None if no live host can access the disk and its base."""
+    vdi, base = pool.vdis[request.vdi], pool.vdis.get(request.base)
+    srs = list(dict.fromkeys(x.config.SR for x in (vdi, base) if x is not None))
+    hosts = hosts_with_access(pool, srs)
+    first = validated_host(pool, vdi.job) if request.host == NULL_HOST else request.host
+    if first in hosts or not hosts:
+        return first if hosts else None
+    if request.content == QCOW2_DELTA:
+        hosts = prefer_qcow2_deltas(pool, hosts)
+    return pick_host(pool, hosts, srs, context)
 
 
 def decide_under_task(

@@ -4,12 +4,13 @@ Query parameters:
 
 - `vdi`: the disk's reference or UUID.
 - `format`: the format of the content. With "tar", the disk is exported in pieces, as in an XVA.
+  With "qcow2-delta", a qcow2 image takes the place of a VHD, and an import applies its changes.
 - `task_id`: a task from `task.create`, which receives the progress and the result.
-- `base`: an earlier snapshot. An exported VHD then contains only the changes since that snapshot.
+- `base`: an earlier snapshot. The export then contains only the changes since that snapshot.
 - `base_name`: the UUID by which the receiver knows `base`, if that differs. This is the case if the
   snapshot's content was imported from the receiver.
-- `part`: a byte range such as 0-1073741824. The VHD then contains only this range, for a disk that
-  has received the preceding ranges in the same way. This allows sending a large disk in parts.
+- `part`: a byte range such as 0-1073741824. The image then contains only this range, for a disk
+  that has received the preceding ranges in the same way. A large disk is sent in such parts.
 - `compact`: with "true", the changes since `base` are a VHD with blocks as small as 64 KiB instead
   of 2 MiB. Other programs than vmpool may be unable to read it.
 

@@ -1,36 +1,40 @@
-"""In-memory receipt of VHD images, the format in which hosts send disk replicas."""
+"""In-memory receipt of qcow2 deltas and VHDs, the formats in which hosts send disk replicas."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from host_agent.core.images.vhd import SECTOR, VHD_BLOCK, VhdDifference, footer_uuid
+from host_agent.core.images.qcow2_delta import Qcow2Delta
+from host_agent.core.images.vhd import SECTOR, VHD_BLOCK, footer_uuid
 from host_agent.shell.ports.images import ReceivedImage
 from host_agent.shell.ports.storage import CommandControl, ImageOptions
-from host_agent.shell.transfers.imported_images import parse_difference
+from host_agent.shell.transfers.imported_images import Difference, parse_difference
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import ImportDisk
+from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.errors import VdiIoError
 from vmpool.simulator.memory.images import DISK_BYTES, MemoryImages
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryReceivedImage:
-    """A received VHD. `difference` is set if it is a differencing VHD."""
+    """A received image. `difference` is None for a VHD of a whole disk."""
 
     data: bytes
-    difference: VhdDifference | None
+    difference: Difference | None
     images: MemoryImages
 
     @property
     def uuid(self) -> str:
-        """The UUID in the VHD's footer."""
-        return footer_uuid(self.data[-SECTOR:])
+        """The UUID of the image."""
+        return self.difference.own if self.difference else footer_uuid(self.data[-SECTOR:])
 
     @property
     def is_difference(self) -> bool:
-        """Whether this is a differencing VHD."""
+        """Whether the image is applied to the disk's current content."""
+        if isinstance(self.difference, Qcow2Delta):
+            return not self.difference.is_whole
         return self.difference is not None
 
     def _read(self, offset: int, length: int) -> bytes:
@@ -41,17 +45,18 @@ class MemoryReceivedImage:
         return 0
 
     async def apply(self, target: ImageOptions, control: CommandControl) -> None:
-        """Write the VHD's data to the target disk in chunks, so that it can be interrupted."""
+        """Write the image's data to the target disk in chunks, so that it can be interrupted."""
         async with self.images.open_image(target, writes=True) as image:
             for offset, start, length in self._ranges():
                 for done in range(0, length, CHUNK_BYTES_MAX):
                     control.check()
-                    chunk = self._read(offset + done, min(CHUNK_BYTES_MAX, length - done))
+                    count = min(CHUNK_BYTES_MAX, length - done)
+                    chunk = bytes(count) if offset is None else self._read(offset + done, count)
                     await image.write(start + done, chunk)
             image.mark_complete()
 
-    def _ranges(self) -> list[tuple[int, int, int]]:
-        """Return the data ranges as (offset in the VHD, offset in the disk, length)."""
+    def _ranges(self) -> list[tuple[int | None, int, int]]:
+        """Return the changes as (offset in the image or None for zeros, offset in the disk, length)."""
         if self.difference is not None:
             return list(self.difference.ranges(self._read))
         # A simulated disk is smaller than a VHD block, so there is at most one block, directly
@@ -82,14 +87,14 @@ class MemoryReceivedFile:
         self.data += bytes(max(0, length - len(self.data)))
 
     async def image(self, action: ImportDisk, length: int) -> ReceivedImage:
-        """Validate the first `length` bytes as a VHD for this import, and return it.
+        """Validate the first `length` bytes as an image for this import, and return it.
 
         Raises:
-            VdiContentIdMismatch, VdiIoError: the VHD is incomplete, or belongs to another disk.
+            VdiContentIdMismatch, VdiIoError: the image is incomplete, or belongs to another disk.
         """
         self._grow(length)
         data = bytes(self.data[:length])
-        if data[:SECTOR] != data[-SECTOR:]:
+        if action.content != QCOW2_DELTA and data[:SECTOR] != data[-SECTOR:]:
             raise VdiIoError("the image is incomplete")
         difference = parse_difference(
             lambda offset, count: data[offset : offset + count], length, action, action.size

@@ -1,0 +1,150 @@
+"""Validates and reads the images of the transfer format `qcow2-delta` (ADR 154).
+
+Such an image is a qcow2 overlay from a client or from another pool, so it is untrusted. QEMU would
+open the backing file and the data file that it names. This module therefore reads the tables
+itself, through a function that can read only the image. The name of the backing file is compared
+with the disk's content IDs, and is never used as a path (I29).
+"""
+
+import uuid
+from array import array
+from collections.abc import Iterator
+from dataclasses import dataclass
+from itertools import compress
+from typing import Final
+
+from host_agent.core.images.blocks import BLOCK_BYTES
+from host_agent.core.images.qcow2 import HEADER, IDENTITY, IDENTITY_EXTENSION
+from host_agent.core.images.vhd import Read
+from shared.storage.disk_images import QCOW2, qcow2_extension, read_qcow2_header
+
+_CLUSTER: Final = BLOCK_BYTES
+_ENTRIES: Final = _CLUSTER // 8  # table entries per cluster
+_OFFSET: Final = (1 << 56) - 512
+_COMPRESSED: Final = 1 << 62
+_ZERO: Final = 1
+# A file may exceed twice the size of its disk by this much, for the tables of a small disk.
+_EXCESS_BYTES_MAX: Final = 64 << 20
+_REWRITE: Final = "rewrite it with `qemu-img convert -O qcow2 -F qcow2 -B BASE`"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Qcow2Delta:
+    """The metadata of a qcow2 delta for a disk of `size` bytes.
+
+    Attributes:
+        own: The content ID of the disk after the import, or "" if vmpool has not written the image.
+        parent: The content ID that the disk must have before, or "" if the image names none.
+        is_whole: The image has no base, and replaces the disk's content.
+    """
+
+    own: str
+    parent: str
+    size: int
+    is_whole: bool
+    _l1_offset: int
+
+    def ranges(self, read: Read) -> Iterator[tuple[int | None, int, int]]:
+        """Yield (file offset, disk offset, length) in bytes for each range that the image changes.
+
+        The file offset is None for a range of zeros. The ranges are in the order of the disk.
+        """
+        for table, first in self._tables(read):
+            for offset, start, length in _runs(self._clusters(read, table, first)):
+                yield offset, start, min(length, self.size - start)
+
+    def check(self, read: Read, file_size: int) -> None:
+        """Verify that all tables and data are in the file, and that no cluster has two uses.
+
+        The work of an import is thereby limited by the length of the upload.
+
+        Raises:
+            ValueError: The image is damaged, incomplete or compressed.
+        """
+        if file_size > 2 * self.size + _EXCESS_BYTES_MAX:
+            raise ValueError(f"the file is much larger than its disk; {_REWRITE}")
+        used = bytearray(-(-file_size // _CLUSTER))
+
+        def use(offset: int, length: int) -> None:
+            first, count = offset // _CLUSTER, -(-length // _CLUSTER)
+            if offset + length > file_size:
+                raise ValueError("it is incomplete")
+            if offset % _CLUSTER or not offset or used.find(1, first, first + count) >= 0:
+                raise ValueError("one of its clusters overlaps other content")
+            used[first : first + count] = b"\1" * count
+
+        use(self._l1_offset, 8 * _table_count(self.size))
+        for table, _ in self._tables(read):
+            use(table, _CLUSTER)
+        for offset, _, length in self.ranges(read):
+            if offset is not None:
+                use(offset, length)
+
+    def _tables(self, read: Read) -> Iterator[tuple[int, int]]:
+        """Yield the file offset of each L2 table, and the disk offset at which its range starts."""
+        for number, entry in enumerate(_entries(read, self._l1_offset, _table_count(self.size))):
+            if entry & _OFFSET:
+                yield entry & _OFFSET, number * _ENTRIES * _CLUSTER
+
+    def _clusters(self, read: Read, table: int, first: int) -> Iterator[tuple[int | None, int]]:
+        """Yield (file offset or None for zeros, disk offset) for the clusters of one L2 table."""
+        entries = _entries(read, table, _ENTRIES)
+        starts = range(first, min(self.size, first + _ENTRIES * _CLUSTER), _CLUSTER)
+        for start, entry in compress(zip(starts, entries, strict=False), entries):
+            if entry & _COMPRESSED:
+                raise ValueError(f"it is compressed; {_REWRITE}")
+            yield None if entry & _ZERO else entry & _OFFSET, start
+
+
+def read_qcow2_delta(read: Read) -> Qcow2Delta:
+    """Return the metadata in the header of a qcow2 delta. The caller must then `check` the tables.
+
+    Raises:
+        struct.error, ValueError: The image is not a qcow2 image, is damaged, or is unsupported.
+    """
+    header, head = read_qcow2_header(read), read(0, _CLUSTER)
+    _, version, name_at, _, bits, size, _, l1_count, l1_offset, *more = HEADER.unpack_from(head)
+    features, header_bytes = more[4], more[-1]
+    if header.has_data_file:
+        raise ValueError(f"its data is in another file; {_REWRITE}")
+    if header.is_encrypted or (version, bits, features) != (3, _CLUSTER.bit_length() - 1, 0):
+        raise ValueError(f"it does not have the default options of qcow2; {_REWRITE}")
+    if l1_count < _table_count(size):
+        raise ValueError("its L1 table is too short")
+    identity = qcow2_extension(head[: name_at or None], header_bytes, IDENTITY_EXTENSION)
+    own, is_whole = IDENTITY.unpack(identity) if identity else (b"", False)
+    if is_whole and header.below:
+        raise ValueError("it is a whole disk, but names a backing file")
+    name = header.below.rpartition("/")[2].removesuffix(f".{QCOW2}") or header.below
+    return Qcow2Delta(
+        own=str(uuid.UUID(bytes=own)) if own else "",
+        parent=name.encode("unicode_escape").decode(),  # An error message may quote it.
+        size=size,
+        is_whole=is_whole,
+        _l1_offset=l1_offset,
+    )
+
+
+def _table_count(size: int) -> int:
+    return -(-size // (_ENTRIES * _CLUSTER))
+
+
+def _entries(read: Read, offset: int, count: int) -> "array[int]":
+    entries = array("Q", read(offset, 8 * count))
+    entries.byteswap()
+    return entries
+
+
+def _runs(clusters: Iterator[tuple[int | None, int]]) -> Iterator[tuple[int | None, int, int]]:
+    """Join consecutive clusters of zeros, and clusters of data that are also adjacent in the file."""
+    run_offset: int | None = None
+    run_start = length = 0
+    for offset, start in clusters:
+        following = None if run_offset is None else run_offset + length
+        if not length or (offset, start) != (following, run_start + length):
+            if length:
+                yield run_offset, run_start, length
+            run_offset, run_start, length = offset, start, 0
+        length += _CLUSTER
+    if length:
+        yield run_offset, run_start, length
