@@ -160,6 +160,9 @@ def _vms_of(operation: StorageOperationRecord) -> list[tuple[VmRef, VmOperation]
     match operation.arguments:
         case args.Revert(vm_operation=kind, snapshot=snapshot):
             return [(operation.vm, kind), (snapshot, VmOperation.REVERT)]
+        case args.Clone(vm_operation=VmOperation.CLONE) if operation.kind is not StorageTask.CLONE:
+            # The clone of a guest conflicts with the same operations as its snapshot.
+            return [(operation.vm, VmOperation.SNAPSHOT)]
         case (
             args.Clone(vm_operation=kind)
             | args.Provision(vm_operation=kind)

@@ -84,6 +84,16 @@ def create_template_vtpm(
     return [_creation_event(pool, context, vm, is_unique=False, new_srs=new_srs)]
 
 
+def create_clone_vtpm(pool: Pool, identity: str, clone: VmRef, srs: Sequence[SrRef]) -> ev.Event:
+    """Return the event that gives a new clone, whose disks are in `srs`, an empty VTPM."""
+    return vev.VtpmCreated(
+        vtpm=VtpmRef(derive_ref(identity, "VTPM")),
+        uuid=derive(identity, "VTPM"),
+        vm=clone,
+        sr_uuid=choose_vtpm_sr(pool, srs),
+    )
+
+
 def _creation_event(
     pool: Pool, context: Context, vm: Vm, *, is_unique: bool, new_srs: Sequence[SrRef] = ()
 ) -> ev.Event:

@@ -341,6 +341,8 @@ class Clone(Arguments, frozen=True):
     """Arguments of a VM clone or copy, which creates `new_vm`.
 
     `scope` is the caller's scope, if the caller has a scoped role. `job` owns the new VM.
+    `device_names` maps each disk to which the running domain of `incarnation` writes to its device
+    name. With `adds_vtpm`, the new VM gets an empty VTPM.
     """
 
     vm_operation: VmOperation
@@ -348,18 +350,18 @@ class Clone(Arguments, frozen=True):
     new_name: str
     scope: tuple[str, ...] = ()
     job: OwningJob | None = None
+    incarnation: int = 0
+    device_names: dict[VdiRef, str] = field(default_factory=dict)
+    adds_vtpm: bool = False
 
 
 class Snapshot(Clone, frozen=True):
     """Arguments of a VM snapshot.
 
-    `device_names` maps each disk to which the running domain of `incarnation` writes to its device
-    name. `quiescence` applies unless the host reports the result of a freeze. `working_snapshot`,
+    `quiescence` applies unless the host reports the result of a freeze. `working_snapshot`,
     `held_replica` and `resume_points` become those fields of the snapshot.
     """
 
-    incarnation: int = 0
-    device_names: dict[VdiRef, str] = field(default_factory=dict)
     quiescence: Quiescence = Quiescence.UNAVAILABLE
     working_snapshot: WorkingSnapshot | None = None
     held_replica: HeldReplica | None = None

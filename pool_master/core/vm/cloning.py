@@ -9,7 +9,7 @@ from xml.etree.ElementTree import ParseError
 import defusedxml.ElementTree
 
 from pool_master.core.devices.vbd import choose_userdevice
-from pool_master.core.devices.vtpm import create_template_vtpm
+from pool_master.core.devices.vtpm import create_clone_vtpm, create_template_vtpm
 from pool_master.core.ha.desired_state import decide_always_run
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -20,7 +20,10 @@ from pool_master.core.rules.access.protected_settings import (
     role_of_task,
 )
 from pool_master.core.rules.access.scopes import create_in_scope
-from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.allowed.vm_operations import (
+    assert_vm_operation_allowed,
+    live_clone_error,
+)
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.adjustments import label_with_device, report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
@@ -48,6 +51,7 @@ from pool_master.core.state.storage import (
 )
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.live_disks import DeviceNames, accept_live
 from pool_master.core.storage.operations import (
     accept_storage,
     host_for_srs,
@@ -65,6 +69,7 @@ from pool_master.core.storage.vdi import (
 from pool_master.core.vm.creation import created_vm, new_vm
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import (
+    PowerState,
     Role,
     VbdMode,
     VbdType,
@@ -115,19 +120,61 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
     return decide_clone(pool, context, vm, new_name=new_name)
 
 
+@call(
+    operation,
+    operation=VmOperation.CLONE,
+    role=Role.VM_ADMIN,
+    result=created_vm,
+    errors=("SR_FULL",),
+)
+def clone_live(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
+    """vmpool extension: clone a VM in any power state, making a new, halted VM.
+
+    The disks of a guest are captured at the same instant, as in VM.snapshot, and its memory is not
+    copied. If the VM has a VTPM, the clone gets an empty one. XenAPI reference 1.2.
+    """
+    if error := live_clone_error(vm):
+        raise error
+    if created_vm(context) in pool.vms:
+        return []
+    plain = _clone_arguments(context, vm, VmOperation.CLONE, new_name=new_name)
+    arguments = with_changes(plain, adds_vtpm=bool(vm.VTPMs))
+    disks = disks_of(pool, vm)
+    if vm.power_state is PowerState.HALTED or vm.is_a_snapshot or not disks:
+        return _accept_clone(pool, context, vm, _cloned_disks(pool, context, vm), arguments)
+
+    def build_arguments(devices: DeviceNames) -> args.Clone:
+        return with_changes(arguments, incarnation=vm.incarnation, device_names=devices)
+
+    accepted = accept_live(
+        pool, vm, disks, context, kind=VdiOperation.CLONE, arguments=build_arguments
+    )
+    named = tuple(_named_after_clone(pool, vm, disk, new_name) for disk in accepted.new_disks)
+    return [with_changes(accepted, new_disks=named)]
+
+
 def decide_clone(
     pool: Pool, context: Context, vm: Vm, *, new_name: str, job: OwningJob | None = None
 ) -> list[ev.Event]:
     """Return the events that begin a clone of the VM. The new VM belongs to `job`, if given."""
     assert_vm_operation_allowed(vm, VmOperation.CLONE)
-    new_disks = tuple(
+    arguments = _clone_arguments(context, vm, VmOperation.CLONE, new_name=new_name, job=job)
+    return _accept_clone(pool, context, vm, _cloned_disks(pool, context, vm), arguments)
+
+
+def _clone_arguments(
+    context: Context, vm: Vm, kind: VmOperation, *, new_name: str, job: OwningJob | None = None
+) -> args.Clone:
+    job = job or inherited_job(vm.job, context.actor)
+    return args.Clone(vm_operation=kind, new_vm=created_vm(context), new_name=new_name, job=job)
+
+
+def _cloned_disks(pool: Pool, context: Context, vm: Vm) -> tuple[NewDisk, ...]:
+    return tuple(
         cloned_disk(
             pool, context, guard_unused_vdi(pool, vdi_in(pool, vbd), VdiOperation.CLONE), number
         )
         for number, vbd in enumerate(disks_of(pool, vm))
-    )
-    return _accept_clone(
-        pool, vm, VmOperation.CLONE, new_disks, context, new_name=new_name, job=job
     )
 
 
@@ -154,18 +201,12 @@ def copy(
         vdi = guard_unused_vdi(pool, vdi_in(pool, vbd), VdiOperation.COPY)
         disk_sr = vdi.config.SR if target == NULL_SR else target
         new_disks.append(copied_disk(context, vdi, disk_sr, number))
-    return _accept_clone(pool, vm, VmOperation.COPY, tuple(new_disks), context, new_name=new_name)
+    arguments = _clone_arguments(context, vm, VmOperation.COPY, new_name=new_name)
+    return _accept_clone(pool, context, vm, tuple(new_disks), arguments)
 
 
 def _accept_clone(
-    pool: Pool,
-    vm: Vm,
-    kind: VmOperation,
-    new_disks: tuple[NewDisk, ...],
-    context: Context,
-    *,
-    new_name: str,
-    job: OwningJob | None = None,
+    pool: Pool, context: Context, vm: Vm, new_disks: tuple[NewDisk, ...], arguments: args.Clone
 ) -> list[ev.Event]:
     """Return the event that accepts a clone or copy. A VM without disks is created immediately.
 
@@ -174,15 +215,16 @@ def _accept_clone(
     Raises:
         NoHostsAvailable: no host has access to all source and destination SRs.
     """
-    new = created_vm(context)
+    new, new_name = arguments.new_vm, arguments.new_name
     if new in pool.vms:
         return []
-    job = job or inherited_job(vm.job, context.actor)
     if not new_disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new}</value>")
         role = role_of_actor(context.actor)
         created, *devices = _clone_events(pool, vm, context.command_id, new_name, {}, role=role)
-        return [with_changes(created, job=job), *devices, done]
+        if arguments.adds_vtpm:
+            devices.append(create_clone_vtpm(pool, context.command_id, new, []))
+        return [with_changes(created, job=arguments.job), *devices, done]
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
@@ -192,12 +234,12 @@ def _accept_clone(
     return [
         accept_storage(
             context,
-            StorageTask.CLONE if kind is VmOperation.CLONE else StorageTask.COPY,
+            StorageTask.CLONE if arguments.vm_operation is VmOperation.CLONE else StorageTask.COPY,
             host=host,
             sr=new_disks[0].config.SR,
             vm=vm.ref,
             new_disks=tuple(_named_after_clone(pool, vm, disk, new_name) for disk in new_disks),
-            arguments=args.Clone(vm_operation=kind, new_vm=new, new_name=new_name, job=job),
+            arguments=arguments,
         )
     ]
 
@@ -220,6 +262,9 @@ def complete_clone(
     assert isinstance(created, ev.VmCreated)
     assert isinstance(operation.arguments, args.Clone)
     created = with_changes(created, job=operation.arguments.job)
+    if operation.arguments.adds_vtpm:
+        srs = [new_disk.config.SR for new_disk in operation.new_disks]
+        devices.append(create_clone_vtpm(pool, operation.identity, created.vm, srs))
     return [*create_in_scope(pool, created, operation.arguments.scope), *devices]
 
 

@@ -90,7 +90,7 @@ _TYPES_BY_OUTCOME: Final = {
 }
 # The API methods that give their caller a copy of a guest's data.
 COPYING_METHODS: Final = frozenset(
-    {"VM.clone", "VM.clone_replica", "VM.copy", "VDI.clone", "VDI.copy"}
+    {"VM.clone", "VM.clone_live", "VM.clone_replica", "VM.copy", "VDI.clone", "VDI.copy"}
 )
 # A denied request for one of these methods and routes has the category AUTHORIZATION. A search for
 # DATA_ACCESS finds it too, so that one search shows who read data and who tried to.

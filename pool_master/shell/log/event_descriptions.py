@@ -372,6 +372,7 @@ _METHOD_DESCRIPTIONS: Final = {
     "VM.create_working_snapshot": "a snapshot",
     "VM.checkpoint": "a checkpoint",
     "VM.clone": "a clone",
+    "VM.clone_live": "a clone",
     "VM.clone_replica": "a clone",
     "VM.copy": "a full copy",
     "VM.revert": "a revert to a snapshot",

@@ -484,3 +484,23 @@ def test_after_a_power_cut_guests_with_auto_poweron_run_again_and_others_stay_of
         assert api.VM.get_power_state(guest.vm) == "Running"
         assert api.VM.get_power_state(other.vm) == "Halted"
         api.VM.hard_shutdown(guest.vm)
+
+
+@pytest.mark.nightly
+def test_a_running_guest_is_cloned_without_a_restart(stage: LabPool) -> None:
+    api, guest = stage.api, stage.guest("original")
+    api.VM.start(guest.vm, False, False)
+    guest.wait_for_output(r"tick 3 ")
+    domain = api.VM.get_domid(guest.vm)
+
+    clone = stage.guest_of(api.VM.clone_live(guest.vm, "clone"))
+
+    api.VM.set_PV_args(clone.vm, f"{FAST_TICKS} vmpool.mark=clone")
+    api.VM.start(clone.vm, False, False)
+    mark, tick = clone.wait_for_output(HELD).groups()
+    assert (mark, int(tick) >= 2) == ("original", True)
+    clone.wait_for_output(r"tick 2 ")
+    assert api.VM.get_domid(guest.vm) == domain
+    for each in (guest, clone):
+        api.VM.hard_shutdown(each.vm)
+    assert [stage.first_disk_line(x.vm).split()[0] for x in (guest, clone)] == ["original", "clone"]

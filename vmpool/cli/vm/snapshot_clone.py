@@ -6,6 +6,7 @@ import typer
 
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.vm.actions import show_state
+from vmpool.client.errors import ApiError
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
@@ -38,11 +39,18 @@ def snapshot(
 
 
 def clone(context: typer.Context, vm: VmName, name: NewName, *, as_json: JsonFlag = False) -> None:
-    """Create a linked clone of a halted VM or a snapshot, and print its UUID.
+    """Create a linked clone of a VM in any power state or of a snapshot, and print its UUID.
 
-    Cloning is fast, because the disks share their unchanged blocks.
+    The disks share their unchanged blocks. The clone is halted. It gets new MAC addresses, and an
+    empty TPM if the original has a TPM.
     """
-    _create_from(context, vm, "clone", name, label="Cloning", as_json=as_json)
+    try:
+        _create_from(context, vm, "clone_live", name, label="Cloning", as_json=as_json)
+    except ApiError as error:
+        if error.code != "MESSAGE_METHOD_UNKNOWN":
+            raise
+        # A leader of version 0.2.0 clones only halted VMs.
+        _create_from(context, vm, "clone", name, label="Cloning", as_json=as_json)
 
 
 def copy(
@@ -100,7 +108,7 @@ def _create_from(
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         sr = find(client, "SR", storage) if storage else ""
-        if method in {"clone", "copy"} and client.call("VM.get_is_a_snapshot", ref):
+        if method in {"clone", "clone_live", "copy"} and client.call("VM.get_is_a_snapshot", ref):
             # In XenAPI, a clone of a snapshot is a template, which cannot be started.
             options: dict[str, str | bool] = {"SR": sr, "full_copy": method == "copy"}
             new = Installation(template=ref, record={"name_label": name}, options=options)

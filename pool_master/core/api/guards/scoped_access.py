@@ -48,7 +48,7 @@ _SCOPED_METHODS: Final = {
     "message": "get get_since",
     "task": "create destroy cancel set_progress set_result set_error_info set_status",
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
-        create_working_snapshot import_VIF install uninstall get_uninstalled_objects
+        clone_live create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
@@ -82,6 +82,7 @@ SCOPED_PERMISSIONS: Final = frozenset(
 # These methods only read the default template or ISO that they name.
 _READ_ONLY_USES: Final = {
     "VM.clone": Vm,
+    "VM.clone_live": Vm,
     "VM.copy": Vm,
     "VM.install": Vm,
     "VBD.insert": Vdi,

@@ -140,7 +140,7 @@ def _create_overlays_action(pool: Pool, operation: StorageOperationRecord) -> Ho
     If no disk needs one, the result is step 2. It is None if the VM or a source disk is gone, or the
     host lacks the SR.
     """
-    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(operation.arguments, args.Clone | args.LiveDisk)
     if not is_creating_overlays(operation, operation.arguments.device_names):
         return _live_snapshot_action(pool, operation)
     if not _is_possible(pool, operation):
@@ -155,7 +155,7 @@ def _live_snapshot_action(pool: Pool, operation: StorageOperationRecord) -> Host
     if the VM or a source disk is gone, or the host lacks the SR.
     """
     arguments = operation.arguments
-    assert isinstance(arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(arguments, args.Clone | args.LiveDisk)
     if not _is_possible(pool, operation):
         return None
     memory = [x for x in operation.new_disks if x.source == NULL_VDI]
@@ -172,7 +172,7 @@ def _live_snapshot_action(pool: Pool, operation: StorageOperationRecord) -> Host
 
 def _live_copy_action(pool: Pool, operation: StorageOperationRecord) -> HostAction | None:
     arguments = operation.arguments
-    assert isinstance(arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(arguments, args.Clone | args.LiveDisk)
     if not _is_possible(pool, operation):
         return None
     specs = _specs_with_source(pool, operation)
@@ -194,7 +194,7 @@ def _live_copy_action(pool: Pool, operation: StorageOperationRecord) -> HostActi
 
 def _specs_with_source(pool: Pool, operation: StorageOperationRecord) -> tuple[DiskSpec, ...]:
     disks = [x for x in planned_disks(pool, operation) if x.source != NULL_VDI]
-    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(operation.arguments, args.Clone | args.LiveDisk)
     written = {pool.vdis[ref].location for ref in operation.arguments.device_names}
     return tuple(
         with_changes(spec, is_live=True) if spec.is_linked and spec.source in written else spec
@@ -205,7 +205,7 @@ def _specs_with_source(pool: Pool, operation: StorageOperationRecord) -> tuple[D
 def _on_live_snapshot_result(
     pool: Pool, operation: StorageOperationRecord, observed: StorageObservation, context: Context
 ) -> list[ev.Event]:
-    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(operation.arguments, args.Clone | args.LiveDisk)
     if not is_creating_overlays(operation, operation.arguments.device_names):
         return _on_disks_created(pool, operation, observed, context)
     overlays = record_overlays(pool, operation, operation.arguments.device_names, observed)
@@ -215,7 +215,7 @@ def _on_live_snapshot_result(
 
 
 def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
-    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(operation.arguments, args.Clone | args.LiveDisk)
     abandoned = (
         record_abandoned_overlays(pool, operation, operation.arguments.device_names)
         if is_creating_overlays(operation, operation.arguments.device_names)
@@ -241,7 +241,7 @@ def _on_failure(
 def _on_live_snapshot_failure(
     pool: Pool, operation: StorageOperationRecord, failure: CommandFailed
 ) -> list[ev.Event]:
-    assert isinstance(operation.arguments, args.Snapshot | args.LiveDisk)
+    assert isinstance(operation.arguments, args.Clone | args.LiveDisk)
     is_first = is_creating_overlays(operation, operation.arguments.device_names)
     if is_first and may_have_left_disks(pool, operation, failure.code):
         return [*record_abandoned_overlays(pool, operation, operation.arguments.device_names)]

@@ -168,6 +168,11 @@ def restart_error(vm: Vm) -> XenApiError | None:
     return operation_error(with_changes(vm, power_state=_H, current_operations={}), _Op.START)
 
 
+def live_clone_error(vm: Vm) -> XenApiError | None:
+    """Return why VM.clone_live is not allowed now: any error of a clone, except the power state."""
+    return operation_error(with_changes(vm, power_state=_H), _Op.CLONE)
+
+
 def assert_vm_operation_allowed(vm: Vm, kind: VmOperation) -> None:
     """Raise the `operation_error` for this operation, if any. The host's state is not checked."""
     if error := operation_error(vm, kind):

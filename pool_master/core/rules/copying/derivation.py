@@ -78,8 +78,8 @@ _VM_POLICIES: Final = tuple(
 )
 # The columns are the members of `Derivation`, in order. Clones follow XenAPI reference 1.2. A
 # migrated guest keeps its identity. A new generation ID shows Windows domain controllers that they
-# were rolled back. A clone gets no TPM, because a secret that two VMs share is no longer secret. A
-# restored VM keeps its TPM, because its encrypted disks are useless without it.
+# were rolled back. A clone gets no TPM state, because a secret that two VMs share is no longer
+# secret. A restored VM keeps its TPM, because its encrypted disks are useless without it.
 TABLE: Final[Mapping[str, str]] = {
     # Identity: the parts that distinguish this VM from all others.
     "uuid":                          "new   new   kept  new   kept  new   kept  kept",

@@ -424,3 +424,25 @@ def test_a_suspended_guests_disks_are_copied_in_full_because_its_image_names_the
     example.when_called("VM.resume", VM, False, False).then_refused(
         "OTHER_OPERATION_IN_PROGRESS", "VM", VM, "snapshot", task(1)
     )
+
+
+def cloning_live() -> Example:
+    """A guest is being cloned. It has its overlay, and the leader has changed since."""
+    example = sharing().when_called("VM.clone_live", VM, "twin").then_apply()
+    example = host_succeeded(example, 1, disk_observation(overlay_of("c1"))).then_apply()
+    again = decode_pool(encode_pool(example.pool))
+    assert plan_commands(again, [task(1)]) == plan_commands(example.pool, [task(1)])
+    return example
+
+
+def test_the_clone_of_a_guest_is_thin_and_appears_with_its_disks_in_one_commit() -> None:
+    example = cloning_live()
+    assert KEPT not in example.pool.vms
+    assert example.vm().current_operations == {task(1): VmOperation.SNAPSHOT}
+
+    example = host_succeeded(example, 1, *made_by("c1", "VDI/0")).then_apply()
+
+    disk = example.pool.vdis[KEPT_VDI]
+    assert (disk.parent, disk.is_a_snapshot) == (example.pool.vdis[VDI].parent, False)
+    assert not example.pool.vms[KEPT].config.is_a_template
+    assert example.pool.operations == {}
