@@ -3,10 +3,11 @@
 A guest must never run on both hosts (split brain). MigrateDomain therefore leaves it paused on the destination,
 and only CommitMigration lets it run, after the source's success is in the event log.
 
-The destination images of moving disks already exist, as empty disks of the same size.
+The destination images of moving disks already exist, as empty disks of the same size. libvirt cannot
+mirror a read-only disk to another host, so such a disk already has its content there.
 """
 
-from typing import ClassVar
+from typing import ClassVar, Final
 
 from msgspec import Struct, field
 
@@ -15,6 +16,9 @@ from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.certificate import HostCa
 from shared.protocol.devices import NicConfig
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
+
+# The capability of hosts that can send a guest whose read-only disks have been copied beforehand.
+READ_ONLY_MIGRATION: Final = "read-only-disk-migration"
 
 
 class MigrateDomain(Action, frozen=True, kw_only=True):
@@ -25,7 +29,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
 
     Attributes:
         disks: The disks that move with the domain, as configured on the destination. The source
-            images are not modified afterwards.
+            images are not modified afterwards. Read-only disks need READ_ONLY_MIGRATION.
         nics: The NICs as configured on the destination, if that is in another pool.
         above: An image for each device, if the destination disks have backing files with the same
             content. Only the data above these images is then copied. All data is copied if the
@@ -57,6 +61,11 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
     rate_mib: int = 0
     qemu_version: tuple[int, ...] = ()
     vtpm_target: StorageConfig | None = None
+
+
+def mirrored_disks(disks: tuple[DiskConfig, ...]) -> tuple[DiskConfig, ...]:
+    """Return the disks of a `MigrateDomain` whose content the migration itself copies."""
+    return tuple(disk for disk in disks if not disk.read_only)
 
 
 class MigrationProgress(Struct, frozen=True, kw_only=True, omit_defaults=True):

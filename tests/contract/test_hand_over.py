@@ -103,3 +103,34 @@ async def test_a_guest_uses_the_moved_disk_at_its_destination(kind: str, tmp_pat
             changed = await b.change(guest.vm_uuid, 1, UseMirror(disk=beside))
             assert disk_of(changed) == (AttachedDisk(device="vda", source=beside.source),)
         assert (await b.unpause(guest.vm_uuid, 1)).state is DomainState.RUNNING
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        MEMORY,
+        pytest.param(DAEMON, marks=[pytest.mark.libvirt, pytest.mark.lab, pytest.mark.nightly]),
+    ],
+)
+async def test_a_read_only_disk_moves_with_its_guest(kind: str, tmp_path: Path) -> None:
+    system = [empty_disk(tmp_path / name) for name in ("here.qcow2", "there.qcow2")]
+    paths = [tmp_path / name for name in ("here.raw", "there.raw", "beside.raw")]
+    for path, byte in zip(paths, (b"s", b"s", b"\0"), strict=True):
+        path.write_bytes(byte * 65_536)
+    here, there, beside = (DiskConfig(device="vdb", source=str(x), read_only=True) for x in paths)
+
+    async with two_hypervisors(kind) as (a, b, to_b):
+        guest = config(disks=(system[0], here))
+        await a.start(guest, paused=False)
+        control = CommandControl(lambda _: None, lambda: False)
+        await a.run_disk_job(guest.vm_uuid, 1, MirrorDisk(disk=beside), control)
+        await a.pause(guest.vm_uuid, 1)
+        changed = await a.change(guest.vm_uuid, 1, UseMirror(disk=beside))
+        assert AttachedDisk(device="vdb", source=beside.source) in (changed.disks or ())
+        await a.unpause(guest.vm_uuid, 1)
+
+        await a.migrate(guest.vm_uuid, 1, replace(to_b, disks=(system[1], there)))
+        settled = await b.settle_incoming(guest.vm_uuid, 1)
+        assert settled is not None
+        assert [disk.source for disk in settled.disks or ()] == [system[1].source, there.source]
+    assert kind == MEMORY or paths[2].read_bytes() == paths[0].read_bytes()

@@ -89,6 +89,7 @@ SUBCOMMANDS: Final = {
     "vm": {
         "create": "vm.create:create",
         "install": "vm.install:install",
+        "migrate": "vm.migrate:migrate",
         "snapshot": "vm.snapshot_clone:snapshot",
         "revert": "vm.snapshot_clone:revert",
         "clone": "vm.snapshot_clone:clone",

@@ -51,13 +51,13 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
     """Migrate the domain, and return when it is gone here and paused at the destination.
 
     The migration is live and peer-to-peer, with auto-converge. Running merges are aborted first,
-    and the disks in `target.disks` are copied along. libvirt's check for unsafe migrations is
+    and the disks in `target.mirrored` are copied along. libvirt's check for unsafe migrations is
     disabled if the domain has other disks, and its metadata shows them all as shared or read-only.
     """
     flags = _FLAGS
     # libvirt cannot detect that a directory is shared between hosts, but the domain's metadata
     # records it.
-    is_unsafe = has_only_shared_disks(domain.XMLDesc(0), target.disks)
+    is_unsafe = has_only_shared_disks(domain.XMLDesc(0), target.mirrored)
     flags |= libvirt.VIR_MIGRATE_UNSAFE if is_unsafe else 0
     flags |= libvirt.VIR_MIGRATE_COMPRESSED if target.is_compressed else 0
     flags |= libvirt.VIR_MIGRATE_TLS if target.is_encrypted else 0
@@ -77,7 +77,7 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
 
 def shares_bandwidth(target: MigrationTarget) -> bool:
     """Return whether the migration's memory and disks must share a bandwidth limit."""
-    return bool(target.rate_mib and target.disks)
+    return bool(target.rate_mib and target.mirrored)
 
 
 class BandwidthShare:
@@ -96,7 +96,7 @@ class BandwidthShare:
         if current_job(domain).get(OPERATION) != MIGRATION_OUT:
             return
         now_s = time.monotonic()
-        written = [_mirrored_bytes(domain, disk.device) for disk in self._target.disks]
+        written = [_mirrored_bytes(domain, disk.device) for disk in self._target.mirrored]
         if self._last is not None:
             last_s, before = self._last
             rates = [
@@ -152,15 +152,15 @@ def disconnect_mirrors(domain: Any) -> None:
 
 
 def _disk_copy_flag(xml: str, target: MigrationTarget) -> int:
-    """Return the flag that copies the moving disks, or 0 if no disk moves.
+    """Return the flag that copies the moving disks, or 0 if no disk is mirrored.
 
     Only the top images are copied if each is directly backed by the image in `target.above`.
     Otherwise the disks are copied in full.
     """
-    if not target.disks:
+    if not target.mirrored:
         return 0
     backing_images = {
-        disk.device: next(iter(backing_indexes(xml, disk.device)), "") for disk in target.disks
+        disk.device: next(iter(backing_indexes(xml, disk.device)), "") for disk in target.mirrored
     }
     is_same = backing_images == dict(target.above)
     return int(
@@ -205,11 +205,11 @@ def migration_parameters(
             f"<name>{escape(name)}</name>", f"<name>{pool_name}</name>", 1
         ),
     }
-    if target.disks:
-        names = [disk.device for disk in target.disks]
+    if target.mirrored:
+        names = [disk.device for disk in target.mirrored]
         parameters[libvirt.VIR_MIGRATE_PARAM_MIGRATE_DISKS] = names
     if target.rate_mib:
-        rate_mib = disk_rate_mib(target.rate_mib, len(target.disks))
+        rate_mib = disk_rate_mib(target.rate_mib, len(target.mirrored))
         parameters[libvirt.VIR_MIGRATE_PARAM_BANDWIDTH] = rate_mib
     if is_adopted:
         parameters[libvirt.VIR_MIGRATE_PARAM_DEST_NAME] = pool_name

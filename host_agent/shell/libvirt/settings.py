@@ -35,6 +35,7 @@ from shared.hardware.machine_types import MACHINE_TYPES
 from shared.limits.names import is_device
 from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
+from shared.protocol.migration import READ_ONLY_MIGRATION, mirrored_disks
 from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
@@ -51,6 +52,7 @@ QEMU_CAPABILITIES: Final = (
     "live-resize",
     "checkpoints",
     "storage-migration",
+    READ_ONLY_MIGRATION,
     HOTPLUG,
 )
 _TRUE: Final = ("true", "on", "1", "yes")
@@ -155,6 +157,11 @@ class MigrationTarget:
     above: Mapping[str, str] = field(default_factory=dict)
     has_proxy: bool = False
     qemu_version: tuple[int, ...] = ()
+
+    @property
+    def mirrored(self) -> tuple[DiskConfig, ...]:
+        """The moving disks that libvirt copies. The destination already has the others."""
+        return mirrored_disks(self.disks)
 
 
 def migration_target(

@@ -24,6 +24,7 @@ from host_agent.shell.simulated.fabric_store import FabricStore, MemoryStore, Si
 from host_agent.shell.simulated.merges import merge, roll_back_unrecorded_merges
 from host_agent.shell.simulated.storage import copy_content, disk_key
 from shared.protocol.messages import DomainChange, DomainState
+from shared.protocol.migration import mirrored_disks
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
 from shared.xenapi.errors import OperationNotAllowed
@@ -249,8 +250,8 @@ class SimulatedFabric:
         The domain is marked as migrating, and a paused incoming copy is created on the destination.
 
         Args:
-            disks: For a storage migration, the disks on the destination. They are filled
-                immediately.
+            disks: For a storage migration, the disks on the destination. The writable ones are
+                filled immediately.
             above: For each device, the image above which the disk is copied; see `mirror`.
 
         Returns:
@@ -265,7 +266,7 @@ class SimulatedFabric:
             is_taken = existing is not None and (existing.domid >= 0 or bool(existing.comes_from))
             if is_taken or self.store.is_dead(destination):
                 return False
-            for disk in disks:
+            for disk in mirrored_disks(disks):
                 self.mirror(host, domain, destination, disk, above=above.get(disk.device, ""))
             leaving = replace(domain, moves_to=destination, moves_at=ends_at, moves_disks=disks)
             # Write the source first, because any access removes a copy whose source is not

@@ -6,6 +6,7 @@ from typing import Final
 from host_agent.shell.networks.interfaces import MachineNetworks
 from shared.hardware.pci import PciDevice, PciObstacle
 from shared.protocol.devices import HostNetwork
+from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.usb import UsbDevice
 
 
@@ -54,6 +55,7 @@ class SimulatedMachine:
         "live-resize",
         "checkpoints",
         "storage-migration",
+        READ_ONLY_MIGRATION,
         "memory-hotplug",
         "crash-detection",
         "vtpm",

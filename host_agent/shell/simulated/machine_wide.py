@@ -25,6 +25,7 @@ from host_agent.shell.simulated.images import IMAGE_PREFIX
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from host_agent.shell.simulated.storage import DirectoryMapping, copy_content, disk_key
 from shared.protocol.messages import MigrateDomain, StopMachine
+from shared.protocol.migration import mirrored_disks
 from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
 
@@ -157,8 +158,8 @@ class MachineWideHypervisor(SimulatedHypervisor):
     ) -> None:
         """Move a guest and its disks to `host` in the fabric at `directory`, paused.
 
-        The guest gets the NICs of `destination`. Only the disks in `destination.disks` are copied,
-        and their sources are not deleted.
+        The guest gets the NICs of `destination`. Only the writable disks in `destination.disks` are
+        copied, and their sources are not deleted.
 
         Raises:
             VmMigrateFailed: `host` has no power, or already has a started domain of the VM.
@@ -170,7 +171,7 @@ class MachineWideHypervisor(SimulatedHypervisor):
                 vm_uuid, self._name, host, "the destination cannot accept the domain"
             )
         old = {disk.device: disk for disk in guest.config.disks}
-        for disk in destination.disks:
+        for disk in mirrored_disks(destination.disks):
             source, target = disk_key(self._name, old[disk.device]), disk_key(host, disk)
             content = copy_content(
                 open_disks(self._directory), source, target, open_disks(directory)

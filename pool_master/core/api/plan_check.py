@@ -50,7 +50,7 @@ _ADDS: Final = "It only gives VMs more hosts. The VMs that did not fit so far ma
 EXEMPTIONS: Final[dict[str, Exemption]] = {
     "VM.start": Exemption(_TRIES_HOSTS),
     "VM.resume": Exemption(_TRIES_HOSTS),
-    "VM.pool_migrate": Exemption(_MIGRATES),
+    "VM.pool_migrate": Exemption(_MIGRATES, lambda pool, x: _is_alive(pool, x.vm)),
     "VM.migrate_send": Exemption(_MIGRATES, lambda pool, x: _is_alive(pool, x.vm)),
     "host.apply_balance_recommendation": Exemption(_MIGRATES),
     "host.disable": Exemption(_HAS_OVERRIDE),

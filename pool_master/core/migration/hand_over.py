@@ -347,12 +347,12 @@ def incoming_permits(pool: Pool, host: HostRef, vm_uuid: str) -> tuple[IncomingV
 
 
 def _destination_disks(pool: Pool, operation: Operation, vm: Vm) -> tuple[DiskConfig, ...]:
-    """Return the destination host's configuration of each disk that moves."""
+    """Return the destination host's configuration of each attached disk that moves."""
     vdis = moves_of(operation)
     return tuple(
         disk_config(pool, vbd, pool.vdis[vdis[vbd.config.VDI]], operation.destination, vbd.device)
         for vbd in vbds_of_vm(pool, vm.ref)
-        if vbd.config.VDI in vdis
+        if vbd.config.VDI in vdis and vbd.currently_attached
     )
 
 

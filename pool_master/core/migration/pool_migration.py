@@ -1,11 +1,14 @@
-"""VM.pool_migrate: live migration of a running VM to another host of the pool.
+"""VM.pool_migrate: migration of a VM to another host of the pool, and its preview.
 
-Disks on local storage move with the VM only if the destination has their latest replicas, so that
-only the changes are sent. Whole disks are sent only if the client requests that with
-VM.migrate_send. hand_over.py implements the hand-over.
+By default, the VM must be running, and disks on local storage move with it only if the destination
+has their latest replicas, so that only the changes are sent. Whole disks are sent only with the
+option MOVE_DISKS, as migration_plan.py decides. hand_over.py implements the hand-over.
 """
 
+from contextlib import suppress
+
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import (
     accept_migration,
@@ -15,29 +18,46 @@ from pool_master.core.migration.acceptance import (
 )
 from pool_master.core.migration.disk_migration import (
     HOST,
+    DiskMoves,
     Relocation,
     accept_migrate_send,
     common_base_images,
+    validate_migrate_send,
+)
+from pool_master.core.migration.migration_plan import (
+    DESTINATION_SR,
+    MOVE_DISKS,
+    MigrationPlan,
+    plan_migration,
 )
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.replica_queries import is_replication_busy
-from pool_master.core.rules.storage.disks import can_access_sr, disks_of, merge_error, vdi_in
-from pool_master.core.schema.datamodel import EMPTY_MAP, operation
+from pool_master.core.rules.storage.disks import (
+    can_access_sr,
+    disks_of,
+    inaccessible_media,
+    merge_error,
+    vdi_in,
+)
+from pool_master.core.rules.storage.space import allocated_bytes
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation, query
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ConfiguredReplication
+from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
-from shared.xenapi.enums import Role, VmOperation
-from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
-from shared.xenapi.refs import HostRef
+from shared.xenapi.enums import PowerState, Role, VmOperation
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, OtherOperationInProgress
+from shared.xenapi.refs import NULL_SR, HostRef, SrRef, VdiRef
 
 
 @call(
     operation,
     operation=VmOperation.POOL_MIGRATE,
     role=Role.VM_POWER_ADMIN,
-    errors=("VM_MIGRATE_FAILED", "HOST_CANNOT_ATTACH_NETWORK"),
+    errors=("VM_MIGRATE_FAILED", "SR_FULL", "HOST_CANNOT_ATTACH_NETWORK"),
 )
 def pool_migrate(
     pool: Pool, context: Context, vm: Vm, host: Host, options: dict[str, str] = EMPTY_MAP
@@ -51,66 +71,133 @@ def pool_migrate(
     If the host has no access to the VM's disks, the VM can migrate only if it is replicated to that
     host. Only the data written since the last replica is then sent.
 
+    vmpool extension: with the option `move_disks` ("true"), the disks that the host cannot access
+    move to SRs that the pool chooses, or all disks move to the SR in the option `sr`. The VM may
+    then also be Halted, Suspended or a template. VM.get_migration_plan shows what would be copied.
+
     XenAPI reference 6.6: memory is reserved on both hosts until the migration ends. If the VM is
     already on the host, it stays there, even if it was only evacuated there for another host's
     maintenance.
     """
-    force = is_forced(options)
-    if error := operation_error(
-        vm,
-        VmOperation.POOL_MIGRATE,
-        is_host_offline=pool.is_host_offline(vm),
-        cannot_migrate=pool.cannot_migrate(vm),
-        is_forced=force,
-    ):
-        raise error
+    if request := _relocation(pool, vm, host.ref, options):
+        media = (
+            ()
+            if vm.power_state is PowerState.RUNNING
+            else inaccessible_media(pool, vm.ref, [host.ref])
+        )
+        ejected = (sev.VbdEjected(vbd=vbd.ref) for vbd in media)
+        return [*ejected, *accept_migrate_send(pool, context, request)]
     if vm.resident_on == host.ref:
         # Nothing moves, but the pool must record that the user wants the VM on this host.
         accepted = accept_migration(pool, vm, host.ref, context, options=options)
         return [accepted, ev.TaskSucceeded(task=context.task)]
-    if migration := _migrate_to_replica_host(pool, context, vm, host.ref, options):
-        return migration
     check_destination(pool, vm, host.ref, options=options)
     guard_migration_failover_plan(pool, vm, host.ref, context)
     return [accept_migration(pool, vm, host.ref, context, options=options)]
 
 
-def _migrate_to_replica_host(
-    pool: Pool, context: Context, vm: Vm, host: HostRef, options: dict[str, str]
-) -> list[ev.Event]:
-    """Return the events that accept a migration to the host that has the VM's replica.
+@call(query)
+def get_migration_plan(
+    pool: Pool, vm: Vm, host: Host, options: dict[str, str] = EMPTY_MAP
+) -> list[dict[str, str]]:
+    """vmpool extension: return what VM.pool_migrate with `move_disks` would copy and eject.
 
-    The list is empty if the VM is not replicated, or if the host has access to the VM's disks or
-    does not have the replica's SR.
+    Each entry has an `action` ("copy" or "eject"), a `VDI` and its `name_label`. A copy also has the
+    destination `SR`, its `SR_name_label`, and the estimated `size` in bytes. The call raises the
+    migration's error, if there is one, but checks neither the failover plan nor other operations.
+
+    XenAPI reference 6.6.
+    """
+    options = {**options, MOVE_DISKS: "true"}
+    with suppress(OtherOperationInProgress):  # The migration would wait for that operation.
+        if request := _relocation(pool, vm, host.ref, options):
+            validate_migrate_send(pool, request)
+        elif vm.resident_on != host.ref:
+            check_destination(pool, vm, host.ref, options=options)
+    plan = _plan(pool, vm, host.ref, options)
+    bases = common_base_images(pool, vm, _moves(pool, vm, plan.vdi_map))
+    entries = []
+    for ref, sr in plan.vdi_map.items():
+        vdi = pool.vdis[ref]
+        size = vdi.physical_utilisation if ref in bases else allocated_bytes(pool, vdi)
+        target = {"SR": sr, "SR_name_label": pool.srs[sr].name_label, "size": str(size)}
+        entries.append(_entry("copy", vdi) | target)
+    return [*entries, *(_entry("eject", vdi_in(pool, vbd)) for vbd in plan.ejected)]
+
+
+def _entry(action: str, vdi: Vdi) -> dict[str, str]:
+    return {"action": action, "VDI": vdi.ref, "name_label": vdi.config.name_label}
+
+
+def _plan(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> MigrationPlan:
+    named = options.get(DESTINATION_SR, "")
+    sr = sr_of(pool, SrRef(pool.uuids.get(("SR", named), named))).ref if named else NULL_SR
+    return plan_migration(pool, vm, host, sr)
+
+
+def _moves(pool: Pool, vm: Vm, vdi_map: dict[VdiRef, SrRef]) -> DiskMoves:
+    return [(x, vdi_map[x.config.VDI]) for x in disks_of(pool, vm) if x.config.VDI in vdi_map]
+
+
+def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Relocation | None:
+    """Return the VM.migrate_send that the migration amounts to, or None if only a guest moves.
 
     Raises:
-        OtherOperationInProgress: a replica is being created. The migration is possible afterwards.
-        OperationNotAllowed: the disks differ from the last replica by more than the guest's writes
-            since then.
-        XenApiError: a merge of the disks, or a check of VM.migrate_send, prevents the migration.
+        OperationNotAllowed: without MOVE_DISKS, the disks differ from their replica on the host by
+            more than the guest's writes since then.
+        XenApiError: the VM's state does not allow the migration, or the host has no suitable SR.
+    """
+    if (value := options.get(MOVE_DISKS, "false")) not in {"true", "false"}:
+        raise InvalidValue(f"options:{MOVE_DISKS}", value)
+    moves_disks = value == "true" or DESTINATION_SR in options
+    is_stopped = moves_disks and vm.power_state in {PowerState.HALTED, PowerState.SUSPENDED}
+    if error := operation_error(
+        vm,
+        VmOperation.MIGRATE_SEND if is_stopped else VmOperation.POOL_MIGRATE,
+        is_host_offline=pool.is_host_offline(vm),
+        cannot_migrate=pool.cannot_migrate(vm),
+        is_forced=is_forced(options),
+    ):
+        raise error
+    vdi_map = _plan(pool, vm, host, options).vdi_map if moves_disks else _to_replica(pool, vm, host)
+    if not vdi_map and not is_stopped:
+        return None
+    if not is_stopped and not _is_incremental(pool, vm, vdi_map) and not moves_disks:
+        raise OperationNotAllowed(
+            "the VM's disks cannot be sent incrementally to the last replica on that host; create a "
+            "new replica with VM.replicate, or send the whole disks with `vmpool vm migrate`"
+        )
+    return Relocation(vm.ref, {HOST: host}, vdi_map, vif_map=EMPTY_MAP, options=options)
+
+
+def _to_replica(pool: Pool, vm: Vm, host: HostRef) -> dict[VdiRef, SrRef]:
+    """Map the disks that the host cannot access to the SR of the VM's replica, if the host has it."""
+    replication = vm.replication
+    if not isinstance(replication, ConfiguredReplication) or vm.resident_on == host:
+        return {}
+    if not can_access_sr(pool, host, replication.sr):
+        return {}
+    disks = (vdi_in(pool, vbd) for vbd in disks_of(pool, vm))
+    return {x.ref: replication.sr for x in disks if not can_access_sr(pool, host, x.config.SR)}
+
+
+def _is_incremental(pool: Pool, vm: Vm, vdi_map: dict[VdiRef, SrRef]) -> bool:
+    """Return whether only the changes since the VM's last replica have to be sent.
+
+    Raises:
+        OtherOperationInProgress: a replica is being created in the destination SR, or disks are
+            being merged. The changes can be sent afterwards.
     """
     replication = vm.replication
-    inaccessible = [
-        vbd
-        for vbd in disks_of(pool, vm)
-        if not can_access_sr(pool, host, vdi_in(pool, vbd).config.SR)
-    ]
-    if not isinstance(replication, ConfiguredReplication):
-        return []
-    if not inaccessible or not can_access_sr(pool, host, replication.sr):
-        return []
+    if not isinstance(replication, ConfiguredReplication) or replication.sr not in vdi_map.values():
+        return False
     if error := merge_error(pool, [vm.ref, replication.replica]):
         raise error
-    if common_base_images(pool, vm, [(vbd, replication.sr) for vbd in inaccessible]):
-        vdi_map = {vbd.config.VDI: replication.sr for vbd in inaccessible}
-        request = Relocation(vm.ref, {HOST: host}, vdi_map, vif_map=EMPTY_MAP, options=options)
-        return accept_migrate_send(pool, context, request)
+    if common_base_images(pool, vm, _moves(pool, vm, vdi_map)):
+        return True
     if is_replication_busy(pool, replication):
         # Name the object that will change next, so that a waiting caller retries at that point.
         is_task_running = replication.task in pool.operations
         name, busy = ("task", replication.task) if is_task_running else ("VM", vm.ref)
         raise OtherOperationInProgress(name, busy, {replication.task: VmOperation.SNAPSHOT})
-    raise OperationNotAllowed(
-        "the VM's disks cannot be sent incrementally to the last replica on that host; create a "
-        "new replica with VM.replicate, or send the whole disks with VM.migrate_send"
-    )
+    return False

@@ -8,13 +8,11 @@ from rich.text import Text
 from shared.alerts import catalog
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.client.batch import Batch
-from vmpool.client.disks import disks_of
-from vmpool.client.interfaces import matching_network
 from vmpool.client.lookup import active_alerts
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
-from vmpool.client.pool_client import NULL, PoolClient, name_of
+from vmpool.client.pool_client import PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
 from vmpool.client.tasks import follow_task, start_task
 
@@ -91,37 +89,10 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
         )
 
 
-def disks_outside(client: PoolClient, vm: str, sr: str) -> dict[str, str]:
-    """Return a `vdi_map` that maps each of the VM's disks outside `sr` to `sr`."""
-    return {vdi: sr for vdi in disks_of(client, vm) if client.call("VDI.get_SR", vdi) != sr}
-
-
 def fetch_hosts(client: PoolClient) -> tuple[Mapping[str, Any], frozenset[str]]:
     """Return all host records by reference, and the references of the hosts that are lost."""
     hosts = client.call("host.get_all_records")
     return hosts, view.lost_hosts(hosts, client.call("host_metrics.get_all_records"))
-
-
-def prepare_cross_pool_migration(
-    source: PoolClient, destination: PoolClient, vm: str, host: str, sr: str
-) -> tuple[dict[str, str], bool, dict[str, str], dict[str, str]]:
-    """Call `host.migrate_receive` in the other pool, and return the migration's parameters.
-
-    All disks are mapped to `sr`, and each VIF to the matching network of the destination pool.
-    `host` and `sr` are references in that pool, whose first network is passed as the migration
-    network.
-
-    Returns:
-        The parameters `dest`, `live` (always True), `vdi_map` and `vif_map` of `VM.migrate_send`.
-    """
-    vifs = {}
-    for vif in source.call("VM.get_VIFs", vm):
-        source_network = source.call("network.get_record", source.call("VIF.get_network", vif))
-        vifs[vif] = matching_network(destination, source_network, "the other pool")
-    network = next(iter(destination.call("network.get_all")), NULL)
-    dest = destination.call("host.migrate_receive", host, network, {})
-    disks = dict.fromkeys(disks_of(source, vm), sr)
-    return dest, True, disks, vifs
 
 
 def storage_errors(client: PoolClient) -> dict[str, str]:

@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated, Any, Final
 
 import typer
@@ -12,9 +11,7 @@ from rich.text import Text
 from shared.xenapi.tags import matches_tags
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from vmpool.cli.vm.actions import (
-    disks_outside,
     fetch_hosts,
-    prepare_cross_pool_migration,
     run_vm_task,
     run_vm_tasks,
     show_state,
@@ -28,11 +25,9 @@ from vmpool.cli.vm.replicas import (
     describe_replication,
     replica_time,
     replicas_of,
-    request_replica_for_migration,
 )
 from vmpool.client.batch import Batch
 from vmpool.client.confirmation import confirm
-from vmpool.client.disks import default_sr
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import (
@@ -41,17 +36,14 @@ from vmpool.client.options import (
     VmName,
     VmNames,
     YesFlag,
-    options_of,
     pool_session,
 )
 from vmpool.client.output import views as view
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
 from vmpool.client.output.sizes import format_size
-from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import PoolClient, name_of, open_client
+from vmpool.client.pool_client import PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
-from vmpool.client.settings import options_from_directory, resolve_target
 from vmpool.client.tables import read_tables
 from vmpool.client.uninstallation import DisksByVm, list_objects, uninstall, uninstalled_objects
 
@@ -414,83 +406,6 @@ def resume(
     _run_operation(
         context, vms, "Resuming", "resume", paused, force, on=on, no_wait=no_wait, as_json=as_json
     )
-
-
-DestinationPoolOption = Annotated[
-    str,
-    typer.Option(
-        metavar="DIR",
-        help="Data directory (with vmpool.json) of the destination pool, for a cross-pool "
-        "migration.",
-    ),
-]
-ForceMigrationFlag = Annotated[
-    bool,
-    typer.Option(
-        "--force", help="Allow a host with a different CPU, and ignore the VM's nomigrate flag."
-    ),
-]
-DestinationSrOption = Annotated[
-    str,
-    typer.Option("--sr", metavar="SR", help="SR to move the VM's disks to during the migration."),
-]
-MigrationNetworkOption = Annotated[
-    str, typer.Option(metavar="NETWORK", help="Network to use instead of the migration network.")
-]
-
-
-@app.command()
-def migrate(
-    context: typer.Context,
-    vm: VmName,
-    *,
-    to: Annotated[str, typer.Option(metavar="HOST", help="Destination host.")],
-    pool: DestinationPoolOption = "",
-    force: ForceMigrationFlag = False,
-    storage: DestinationSrOption = "",
-    network: MigrationNetworkOption = "",
-    no_wait: NoWaitFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Live-migrate a running VM to another host, in this pool or another one."""
-    options = {"force": "true"} if force else {}
-    if network and pool:
-        raise typer.BadParameter("--network applies only within a pool, so omit it or --pool")
-    call: tuple[Any, ...]
-    with pool_session(context) as client:
-        ref = find(client, "VM", vm)
-        if network:
-            options["network"] = find(client, "network", network)
-        if pool:
-            codes = options_of(context).second_factor
-            remote = replace(options_from_directory(Path(pool)), second_factor=codes)
-            with open_client(resolve_target(remote)) as destination:
-                host = find(destination, "host", to)
-                sr = find(destination, "SR", storage) if storage else default_sr(destination)
-                prepared = prepare_cross_pool_migration(client, destination, ref, host, sr)
-                call = ("VM.migrate_send", ref, *prepared, options)
-                label = f"Migrating {name_of(client, ref)} to {to} in another pool"
-                terminal = Terminal(is_json=as_json)
-                result = run_command_task(
-                    client, terminal, *call, label=label, is_waiting=not no_wait
-                )
-                if result is not None:
-                    show_state(destination, result.value, terminal, seconds=result.seconds)
-            return
-        host = find(client, "host", to)
-        call = ("VM.pool_migrate", ref, host, options)
-        if storage:
-            disks = disks_outside(client, ref, find(client, "SR", storage))
-            call = ("VM.migrate_send", ref, {"host": host}, True, disks, {}, options)
-        label = f"Migrating {name_of(client, ref)} to {client.call('host.get_name_label', host)}"
-        try:
-            run_vm_task(client, call, label, is_waiting=not no_wait, as_json=as_json)
-        except ApiError as error:
-            may_need_replica = error.code == "OPERATION_NOT_ALLOWED" and not storage
-            if not (may_need_replica and request_replica_for_migration(client, ref, host)):
-                raise
-            # The migration starts when the new replica is complete.
-            run_vm_task(client, call, label, is_waiting=not no_wait, as_json=as_json)
 
 
 @app.command()

@@ -288,27 +288,6 @@ def _full_copy_warning(client: PoolClient, vm: str, status: dict[str, str]) -> s
     )
 
 
-def request_replica_for_migration(client: PoolClient, vm: str, host: str) -> bool:
-    """Request a fresh replica of a VM on `host`, to prepare a migration to that host.
-
-    The function repeats `VM.replicate` with the current settings, and does not wait for the
-    replica.
-
-    Returns:
-        Whether a replica was requested. This requires an active replication to that host that needs
-        no full copies because of raw disks.
-    """
-    status = client.call("VM.get_replication", vm)
-    if status.get("host") != name_of(client, host) or "full_copy_side" in status:
-        return False
-    if status["state"] in {"ending", "off"}:
-        return False
-    is_anywhere = status["is_anywhere"] == "true"
-    sr = NULL if is_anywhere else client.call("SR.get_by_uuid", status["sr"])
-    client.call("VM.replicate", vm, NULL, sr, int(status["every"]), int(status["max_loss"]))
-    return True
-
-
 def _wait_for_replica(
     client: PoolClient, terminal: Terminal, vm: str, field: str
 ) -> dict[str, str]:

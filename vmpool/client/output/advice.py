@@ -345,9 +345,9 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "NETWORK_CONTAINS_VIF": "running VMs are on this network: unplug their interfaces first.",
     "VM_REQUIRES_SR": (
-        "{1} needs storage that the host cannot access: choose another host. If {1} is running, "
-        "`vmpool vm migrate` also moves its disks. If only a CD is affected, eject it with `vmpool"
-        " vm eject-cd {1:word}`."
+        "{1} needs {2}, which the host cannot access. Choose another host, or move the VM with its "
+        "disks: `vmpool vm migrate {1:word} --to HOST`, without --sr or with an SR of that host. If "
+        "only a CD is affected, eject it with `vmpool vm eject-cd {1:word}`."
     ),
     "VM_SNAPSHOT_WITH_QUIESCE_NOT_SUPPORTED": (
         "quiesced snapshots are not supported: use `vm-snapshot`."

@@ -29,7 +29,6 @@ from tests.support.storage import (
     OTHER_VBD,
     OTHER_VDI,
     SR,
-    VDI,
     an_sr,
     pbd_ref,
     vbd_created,
@@ -172,7 +171,15 @@ CASES = (
         refused=("VM.pool_migrate", VM, HOST_2, {}),
         code="VM_REQUIRES_SR",
         named="vmpool vm migrate",
-        cure=("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: THERE}, {}, {}),
+        cure=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"}),
+        is_instead=True,
+    ),
+    Case(
+        facts=tuple(each.event for each in apart().log),
+        refused=("VM.pool_migrate", VM, HOST_2, {"sr": SR}),
+        code="VM_REQUIRES_SR",
+        named="vmpool vm migrate",
+        cure=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"}),
         is_instead=True,
     ),
     Case(
@@ -206,7 +213,7 @@ CASES = (
         refused=("VM.migrate_send", VM, {"host": HOST_2}, True, {}, {}, {}),
         code="VDI_NOT_IN_MAP",
         named="vmpool vm migrate --sr",
-        cure=("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: THERE}, {}, {}),
+        cure=("VM.pool_migrate", VM, HOST_2, {"sr": THERE}),
         is_instead=True,
     ),
     Case(
