@@ -31,10 +31,27 @@ from tests.support.refusals import assert_documented
 from tests.support.spec import bind
 
 DRAWS: Final = 30
+DRAWS_MAX: Final = 300  # For an operation, until one call is valid.
 # These classes concern only the caller's session, which their methods could end or block.
 SESSION_CLASSES: Final = ("session", "event")
 # These calls make a host fail. `is_excused` has the other intended exceptions.
 FAILURES: Final = ("host.fence", "host.declare_dead")
+# No valid call of these operations is drawn.
+UNREACHED: Final = (
+    # They take no host from a running VM.
+    *("VM_backup.", "VMSS.", "VIF.add_", "SR.create", "VDI.create_for_job", "VDI.revert"),
+    *("VM.add_to_VCPUs_params_live", "VM.send_trigger", "VM.create_working_snapshot"),
+    *("VM.clone_replica", "VM.complete_replica", "VM.set_replica_disks", "VUSB.unplug"),
+    "crashdump.destroy",
+    # They need a foreign domain, a load or a machine service.
+    *("host.adopt", "host.apply_balance_recommendation", "pool.eject_machine"),
+)
+
+
+def must_be_reached(method: str) -> bool:
+    """Return whether the method starts an operation for which a valid call must be drawn."""
+    is_operation = method_table()[method][1].kind is MethodKind.OPERATION
+    return is_operation and not method.startswith(UNREACHED)
 
 
 def has_plan(pool: Pool) -> bool:
@@ -73,14 +90,20 @@ def calls_to_complete(
 ) -> Iterator[list[Any]]:
     """Decide random calls of a method, and yield the parameters of those that are not complete.
 
-    The others must keep the plan. `seen` counts the errors.
+    The others must keep the plan. `seen` counts the errors by code, and the valid calls by method.
     """
     context = Context(
         command_id="drawn", now=datetime_from_us(pool.time_us), actor=ALICE, label=method
     )
     facts = planner_facts(pool)
-    drawn = (draw_parameters(pool, method, chance) for _ in range(DRAWS))
-    for values in {repr(each): each for each in drawn}.values():
+    drawn = (draw_parameters(pool, method, chance) for _ in range(DRAWS_MAX))
+    tried = set[str]()
+    for number, values in enumerate(drawn):
+        if number >= DRAWS and (seen[method] or not must_be_reached(method)):
+            return
+        if repr(values) in tried:
+            continue
+        tried.add(repr(values))
         try:
             message, request = bind(method, *values)
             events = message.decide(pool, request, context) if message.decide else []
@@ -88,7 +111,9 @@ def calls_to_complete(
             seen[error.code] += 1
             if isinstance(error, HaOperationWouldBreakFailoverPlan):
                 assert_documented(method, error.code)
+                seen[method] += 1
             continue
+        seen[method] += 1
         draft = Draft(pool, context)
         draft.add(*events)
         if not any(may_affect_plan(pool, event) for event in events):
@@ -150,3 +175,4 @@ def test_every_accepted_call_keeps_the_failover_plan(seed: int, completed: int) 
     seen = check_methods(methods, seed, completed)
     refusals = {code for code in seen if code.startswith(("HA_CONSTRAINT", "HA_OPERATION"))}
     assert len(refusals) == 3, "the calls no longer reach each kind of refusal"
+    assert [x for x in methods if must_be_reached(x) and not seen[x]] == []

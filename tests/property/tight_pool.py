@@ -29,6 +29,7 @@ ENTRIES: Final = (
     *(("secureboot", "true"), ("firmware", "uefi"), ("videoram", "16"), ("pci", "0/0000:03:00.0")),
     *(("assume_network_is_shared", "true"), ("virtual_size", str(4 * MIB)), ("location", "/new")),
 )
+FREE_NICS: Final = ("eth6", "eth7", "eth8", "eth9")
 TEXTS: Final = ("", "restart", "best-effort", "eth0", "5", "migrate", "0000:03:00.0")
 RECORDS: Final[dict[str, dict[str, Any]]] = {
     "VM": NEW_VM,
@@ -50,7 +51,9 @@ class TightPool(WholePool):
 
     async def _begin(self) -> None:
         for host in self.cluster.hosts[1:]:
-            host.machine = SimulatedMachine(memory_total=HOST_MEMORY, bridges=("xenbr0",))
+            host.machine = SimulatedMachine(
+                memory_total=HOST_MEMORY, bridges=("xenbr0",), free_interfaces=FREE_NICS
+            )
         await super()._begin()
 
     def __init__(self) -> None:
@@ -76,6 +79,7 @@ class TightPool(WholePool):
             call("VM.start_on", vm, hosts[number], False, False)
         self.complete("VM.replicate", [vms[3], hosts[1], NULL, 3600, 0])
         self._add_unprotected_objects(vms[0], local)
+        self._add_rare_objects(vms[1], vlan)
         call("pool.enable_ha", [], {})
         call("pool.set_ha_host_failures_to_tolerate", self.state.record.ref, 1)
 
@@ -113,6 +117,39 @@ class TightPool(WholePool):
         for sr in local:
             call("VDI.create", {**NEW_DISK, "SR": sr})
 
+    def _add_rare_objects(self, protected: str, network: str) -> None:
+        """Add the objects without which some operations would always be refused."""
+        call, hosts = self.call, list(self.state.hosts)
+        call("pool.set_suspend_image_SR", self.state.record.ref, self.sr)
+        paused, suspended, template = (self._create_vm(128, self.sr) for _ in range(3))
+        call("VTPM.create", template, False)
+        call("VM.set_is_a_template", template, True)
+        disk = call("VDI.create", {**NEW_DISK, "SR": self.sr})
+        drive = {**RECORDS["VBD"], "VM": suspended, "VDI": disk, "type": "CD", "mode": "RO"}
+        call("VBD.create", drive)
+        call("VBD.create", drive | {"VM": template})
+        call("VM.start_on", paused, hosts[0], True, False)
+        call("VM.start", suspended, False, False)
+        call("VM.suspend", suspended)
+        call("VIF.create", {**RECORDS["VIF"], "VM": protected, "network": network})
+        _, unplugged = (self._create_local_sr(hosts[0]) for _ in range(2))
+        call("PBD.unplug", *call("SR.get_PBDs", unplugged))
+        for host in hosts[:2]:
+            call("PIF.scan", host)
+        free = [
+            x.ref
+            for x in self.state.pifs.values()
+            if x.device in FREE_NICS[2:] and x.host == hosts[1]
+        ]
+        call(
+            "Bond.create",
+            call("network.create", {"name_label": "bonded"}),
+            free,
+            "",
+            "active-backup",
+            {},
+        )
+
     def complete(self, method: str, values: list[Any]) -> None:
         """Make a call, which may fail, and wait for a limited time until no operation is left."""
         api = self.cluster.masters[0].api
@@ -143,6 +180,10 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
         values[0] = chance.choice([NULL, *(x.ref for x in pool.vms.values() if x.is_a_snapshot)])
         values[1] = {"name_label": "new", "ha_restart_priority": "restart"}
         values[1] |= {"memory_static_max": str(256 << 20)} if values[0] == NULL else {}
+    if method == "Bond.create":
+        host = chance.choice(list(pool.hosts))
+        pifs = [x for x in pool.pifs.values() if x.host == host and x.physical]
+        values[1:3] = [x.ref for x in chance.sample(pifs, min(2, len(pifs)))], ""
     if method == "VM.uninstall" and values[0] in pool.vms:
         confirmed = get_uninstalled_objects(pool, pool.vms[values[0]])
         values[1] = {vm: list(disks) for vm, disks in confirmed.items()}

@@ -11,6 +11,9 @@ from pool_master.core.log import backup_events, schedule_events, subject_events
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.ha_events import FailoverForecastRequested
+from pool_master.core.log.pci_events import PciGroupCreated
+from pool_master.core.log.validation_events import ValidationAccepted
 from pool_master.core.log.vm_group_events import VmGroupCreated
 from pool_master.core.state import alert
 from pool_master.core.state.pool import Pool
@@ -29,7 +32,9 @@ _IGNORED_EVENTS: Final = frozenset(
     {
         *(ev.TaskCreated, ev.TaskUpdated, ev.TaskSucceeded, ev.TaskDestroyed),
         *(ev.OperationProgressed, ev.VmSiteReplicationConfigured, ev.VmSiteReplicationAdvanced),
-        *(sev.VdiCreated, nev.NetworkCreated, VmGroupCreated),  # No VM uses the new object yet.
+        *(FailoverForecastRequested, ValidationAccepted),
+        # No VM uses the new object yet.
+        *(sev.VdiCreated, nev.NetworkCreated, VmGroupCreated, PciGroupCreated),
     }
 )
 # The fields that the planner reads in no class.
@@ -43,7 +48,11 @@ _IGNORED_FIELDS: Final = frozenset(
         *("default_SR", "suspend_SR", "suspend_image_SR", "crash_dump_SR", "space_reserve"),
         *("qos_algorithm_type", "qos_algorithm_params", "bootable", "unpluggable", "cbt_enabled"),
         *("locking_mode", "ipv4_allowed", "ipv6_allowed", "trunks", "disconnected"),
-        *("software_update", "machines", "machine_shutdowns"),
+        *("software_update", "machines", "machine_shutdowns", "coordinator_bias", "wlb_enabled"),
+        *("is_psr_pending", "live_patching_disabled", "migration_compression", "hostname"),
+        *("policy_no_vendor_device", "guest_VCPUs_params", "crash_dump_sr", "suspend_image_sr"),
+        *("frame_filter_allowed", "frame_filter_exempt", "default_locking_mode", "PV_legacy_args"),
+        "has_vendor_device",
     }
 )
 _IGNORED_OPERATIONS: Final = frozenset(
