@@ -55,6 +55,7 @@ WINDOW_S: Final = (
     AgentConfig.__dataclass_fields__["inventory_period_s"].default + INVENTORY_INTERVAL_S_MIN
 )
 OPERATIONS: Final = 40
+CALL_ROUNDS: Final = 10
 SNAPSHOT_CLIENTS: Final = 20
 STEPS_SHOWN: Final = 8
 FUNCTIONS_SHOWN: Final = 35
@@ -172,6 +173,25 @@ class SimulatedPool:
         del costs_s["VM.hard_shutdown"]
         await self._restore(vms)
         return costs_s
+
+    async def call_costs(self, field: str, value_of: Callable[[int], Any]) -> tuple[float, float]:
+        """Return the leader's CPU seconds for setting a VM's field, with and without the plan check.
+
+        The rounds alternate. The cheapest one of each kind has the least background work.
+        """
+        vms, costs_s = self._vms[:OPERATIONS], {False: list[float](), True: list[float]()}
+
+        async def call_each(number: int) -> None:
+            for vm in vms:
+                await self._call(f"VM.set_{field}", vm.ref, value_of(number))
+
+        for number in reversed(range(2 * CALL_ROUNDS)):
+            is_unchecked = bool(number % 2)
+            await self._call("pool.set_ha_allow_overcommit", self._pool.record.ref, is_unchecked)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            run = await self._measure(f"{len(vms)} times VM.set_{field}", call_each(number))
+            costs_s[is_unchecked].append(_work_s(run) / len(vms))
+        return min(costs_s[False]), min(costs_s[True])
 
     async def snapshots(self, count: int) -> Run:
         """Take snapshots of `count` VMs, as fast as SNAPSHOT_CLIENTS clients can."""

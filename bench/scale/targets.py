@@ -15,6 +15,7 @@ from tests.support.realistic_pool import HOST_CPUS
 PARTS: Final = (
     "idle",
     "operations",
+    "plan-check",
     "host-failure",
     "leader-failure",
     "evacuation",
@@ -34,6 +35,7 @@ OTHER_RUNS: Final = {
 SNAPSHOT_VMS: Final = 500
 BASELINE_HOSTS: Final = 4
 OPERATION_RATIO_GOAL: Final = 5.0
+HARMLESS_CALL_RATIO_GOAL: Final = 1.1
 RESTART_RATIO_GOAL: Final = 1.2
 EVENTS_PER_VM_DAY_GOAL: Final = 20.0
 
@@ -57,6 +59,8 @@ def measure_simulated(
                 _operation_result(method, cost_s, costs_s[method])
                 for method, cost_s in (await pool.operations()).items()
             ]
+        if part == "plan-check":
+            return await _plan_check_results(pool)
         if part in FAILURES:
             run = await FAILURES[part](pool)
             return [_restart_result(run, restarts[part], small), _elections(run)]
@@ -103,6 +107,26 @@ def _operation_result(method: str, cost_s: float, baseline_s: float) -> Benchmar
         floor=1_000 * baseline_s,
         goal=1_000 * baseline_s * OPERATION_RATIO_GOAL,
     )
+
+
+async def _plan_check_results(pool: SimulatedPool) -> list[BenchmarkResult]:
+    """Measure a call that cannot affect the failover plan, and one that could but does not."""
+    results = []
+    for field, value_of, ratio_goal in (
+        ("name_description", str, HARMLESS_CALL_RATIO_GOAL),
+        ("HVM_boot_params", lambda number: {"order": "cd" if number % 2 else "dc"}, None),
+    ):
+        checked_s, unchecked_s = await pool.call_costs(field, value_of)
+        result = BenchmarkResult(
+            name=f"leader's CPU for VM.set_{field}",
+            value=1_000 * checked_s,
+            unit="ms",
+            floor_name="without the plan check",
+            floor=1_000 * unchecked_s,
+            goal=ratio_goal and 1_000 * unchecked_s * ratio_goal,
+        )
+        results.append(result)
+    return results
 
 
 def _restart_result(run: Run, baseline: Run, small: Size) -> BenchmarkResult:
