@@ -3,6 +3,7 @@
 from typing import Any, Final
 
 from shared.xenapi.virtual_hardware import CRASH_BACKOFF
+from shared.xenapi.vm_keys import CLOUD_INIT
 
 # The constructor fields that have no default (XenAPI reference 1.2).
 PLAIN_VM: Final[dict[str, Any]] = {
@@ -50,6 +51,8 @@ PLAIN_VBD: Final[dict[str, Any]] = {
 }
 # A VM's boot device, whose disk is deleted with the VM.
 OWNED_BOOT_VBD: Final = PLAIN_VBD | {"bootable": True, "other_config": {OWNER: ""}}
+# A VM's cloud-init seed disk.
+SEED_VBD: Final = PLAIN_VBD | {"mode": "RO", "other_config": {OWNER: "", CLOUD_INIT: ""}}
 
 
 def disk_record(name: str, sr: str, size: int | str, **others: Any) -> dict[str, Any]:

@@ -119,6 +119,7 @@ class Caller:
         values: the parameters as received, without the session.
         subjects: the digests of the user's subjects at the start of the call.
         read: the call's access to views of the pool; None for the resumption of an `Async.` call.
+        preferred_scope: the scope selectors that a new VM should get, if the user has several.
     """
 
     session: Session
@@ -130,6 +131,7 @@ class Caller:
     command_id: str
     subjects: Mapping[SubjectRef, str] = field(default_factory=dict)
     read: Read | None = None
+    preferred_scope: tuple[str, ...] = ()
 
     @property
     def actor(self) -> Actor:
@@ -198,7 +200,9 @@ class Caller:
             # A replicator is exempt, because replicas carry the tags from their source pool.
             if self.session.role is not Role.REPLICATOR:
                 assert_scopes_unchanged(pool, events, method)
-            return assign_to_scope(rights, method, events) if rights else events
+            if not rights:
+                return events
+            return assign_to_scope(rights, method, events, self.preferred_scope)
 
         return decide_with_access_check
 

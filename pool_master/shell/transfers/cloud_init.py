@@ -20,7 +20,7 @@ from pool_master.core.rules.hardware.cloud_init import (
 )
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
-from pool_master.core.schema.default_records import OWNED_BOOT_VBD
+from pool_master.core.schema.default_records import SEED_VBD
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.vdi import created_vdi
@@ -99,9 +99,7 @@ async def _attach_seed_disk(
     vdi = await import_new_disk(caller, file, name=label, sr=sr, context=context, task=task)
     await call("VM.remove_from_platform", vm.ref, CLOUD_INIT)
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
-    await call(
-        "VBD.create", {**OWNED_BOOT_VBD, "VM": vm.ref, "VDI": vdi, "mode": "RO", "bootable": False}
-    )
+    await call("VBD.create", {**SEED_VBD, "VM": vm.ref, "VDI": vdi})
     return vdi
 
 

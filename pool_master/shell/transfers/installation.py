@@ -226,7 +226,7 @@ class Installer:
             XenApiError: one of the calls would be refused.
         """
         draft = Draft(self.caller.pool, self._context(""))
-        calls = _DraftCalls(self.caller, draft, plan.identity)
+        calls = _DraftCalls(self.caller, draft, plan)
         for step in steps.all_steps(plan):
             step(calls)
             calls.assume_success()
@@ -248,7 +248,7 @@ class Installer:
                     await self.caller.wait_for_success(each.event.task)
 
     def _decide_step(self, plan: Plan, step: steps.Step, draft: Draft) -> None:
-        step(_DraftCalls(self.caller, draft, plan.identity))
+        step(_DraftCalls(self.caller, draft, plan))
         draft.add(*record_new_objects(draft.pool, self.task, new_objects(draft.events)))
         if self.step_count and not plan.uploads:
             draft.add(ev.TaskUpdated(task=self.task, progress=self._steps_done / self.step_count))
@@ -257,7 +257,7 @@ class Installer:
         """Complete the VM, and end the task with `result`, in one commit."""
 
         def decide(draft: Draft) -> None:
-            steps.finish(plan, _DraftCalls(self.caller, draft, plan.identity))
+            steps.finish(plan, _DraftCalls(self.caller, draft, plan))
             draft.add(ev.TaskSucceeded(task=self.task, result=value_text(result)))
 
         await self._commit(decide)
@@ -356,7 +356,7 @@ class _DraftCalls:
 
     caller: TransferCaller
     draft: Draft
-    identity: str
+    plan: Plan
     _started: list[TaskRef] = field(default_factory=list)
 
     @property
@@ -374,7 +374,8 @@ class _DraftCalls:
             model=model,
             api_method=api_method,
             values=list(values),
-            command_id=call_id(self.identity, field, method),
+            command_id=call_id(self.plan.identity, field, method),
+            preferred_scope=self.plan.selectors,
         )
         assert step.decide is not None
         context = step.context(self.draft.context.now)

@@ -5,7 +5,7 @@ call requires the method's role for every object that it names, even inside a st
 object is reported as nonexistent. Objects that a user creates are placed in the user's scope.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, Final
 
 from pool_master.core.api.accessors import AccessorRequest
@@ -236,11 +236,14 @@ def _implicitly_changed_disks(rights: Rights, method: str, record: Any) -> list[
     return [vdi for ref in refs if (vdi := pool.vdis.get(ref)) and not rights.is_common(vdi)]
 
 
-def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list[ev.Event]:
+def assign_to_scope(
+    rights: Rights, method: str, events: list[ev.Event], preferred: Collection[str] = ()
+) -> list[ev.Event]:
     """Return a call's events, amended to keep new and detached objects in the user's scope.
 
     This covers the VMs and disks that the call creates, and the disks that it leaves without a VM.
-    The events of a user who is at least vm-admin for the whole pool are returned unchanged.
+    The events of a user who is at least vm-admin for the whole pool are returned unchanged. Of
+    several selectors of the user, a new VM gets one that is in `preferred`, if there is one.
 
     Raises:
         PermissionDenied: the call creates an object that cannot be in the user's scope.
@@ -252,9 +255,10 @@ def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list
     for event in events:
         match event:
             case ev.VmCreated() if event.snapshot_of == NULL_VM:
-                amended += create_in_scope(rights.pool, event, _creation_scope(rights, method))
+                scope = _creation_scope(rights, method, preferred)
+                amended += create_in_scope(rights.pool, event, scope)
             case sev.StorageOperationAccepted(arguments=clone) if type(clone) is args.Clone:
-                scope = _creation_scope(rights, method)
+                scope = _creation_scope(rights, method, preferred)
                 amended.append(with_changes(event, arguments=with_changes(clone, scope=scope)))
             case sev.StorageOperationAccepted() if method in _DISK_CREATING_METHODS:
                 disks = tuple(_disk_in_scope(rights, method, each) for each in event.new_disks)
@@ -273,11 +277,13 @@ def assign_to_scope(rights: Rights, method: str, events: list[ev.Event]) -> list
     return [*amended, *_scope_detached_disks(rights, method, detached)]
 
 
-def _creation_scope(rights: Rights, method: str) -> tuple[str, ...]:
+def _creation_scope(
+    rights: Rights, method: str, preferred: Collection[str] = ()
+) -> tuple[str, ...]:
     """Return the scope selectors in which the user may create VMs, or raise PermissionDenied.
 
     These are the selectors of grants with at least the role vm-admin, without VM groups that no
-    longer exist. The error is raised if none remain.
+    longer exist. Those in `preferred` come first. The error is raised if none remain.
     """
     scope = tuple(
         selector
@@ -290,7 +296,7 @@ def _creation_scope(rights: Rights, method: str) -> tuple[str, ...]:
         raise PermissionDenied(
             method, f"the VM groups in the scope of {rights.user} no longer exist"
         )
-    return scope
+    return tuple(sorted(scope, key=lambda selector: selector not in preferred))
 
 
 def _disk_in_scope(rights: Rights, method: str, disk: NewDisk) -> NewDisk:

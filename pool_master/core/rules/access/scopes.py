@@ -6,7 +6,7 @@ or out of a selector that is in some subject's scope (I32), and a revert does ne
 without a VM matches the selector in its `other_config:scope`.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Final
 
 from pool_master.core.log import events as ev
@@ -31,9 +31,13 @@ def selectors_of(pool: Pool, config: VmConfig, groups: Iterable[VmGroupRef] = ()
     These are a `tag:` selector for each tag, a `group:` selector for each existing group, and
     `folder:` selectors for the VM's folder and its ancestors.
     """
-    found = [WITH_TAG + tag for tag in config.tags]
-    found += [IN_GROUP + pool.vm_groups[ref].uuid for ref in groups if ref in pool.vm_groups]
-    return found + _folder_selectors(config.other_config.get(FOLDER, ""))
+    found = [IN_GROUP + pool.vm_groups[ref].uuid for ref in groups if ref in pool.vm_groups]
+    return found + settings_selectors(config.tags, config.other_config)
+
+
+def settings_selectors(tags: Iterable[str], other_config: Mapping[str, str]) -> list[str]:
+    """Return the scope selectors that match a VM's tags and its folder."""
+    return [WITH_TAG + tag for tag in tags] + _folder_selectors(other_config.get(FOLDER, ""))
 
 
 def _folder_selectors(path: str) -> list[str]:

@@ -5,15 +5,16 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from pool_master.core.ha.planner import PRIORITIES
+from pool_master.core.rules.access.scopes import settings_selectors
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.core.rules.lookup import sr_of, vm_of
 from pool_master.core.rules.networks.vifs import DEVICES
 from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
-from pool_master.core.schema.datamodel import STRING
+from pool_master.core.schema.datamodel import STRING, fields_of, map_of, set_of
 from pool_master.core.schema.marshal import assert_storable, from_wire
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm
+from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.storage.vdi import validate_disk_size
 from pool_master.core.vm.cloning import parse_template_disks, sr_for_template_disk
 from pool_master.core.vm.installation.request import (
@@ -35,6 +36,7 @@ from shared.xenapi.refs import NULL_SR, NULL_VM, SrRef, VdiRef, VmRef, derive, d
 # The field of the seed disk, and the field of the call that creates the VM.
 SEED: Final = "cloud_init"
 RECORD: Final = "record"
+_VM_FIELDS: Final = frozenset(x.name for x in (*fields_of(Vm), *fields_of(VmConfig)))
 # The fields that follow another field unless the record has them.
 _FOLLOWERS: Final = {
     "memory_dynamic_max": "memory_static_max",
@@ -70,6 +72,7 @@ class Plan:
 
     Attributes:
         identity: the ID from which the IDs of the installation's calls are derived.
+        selectors: the scope selectors that match the tags and the folder in `record`.
         provisioned: the attributes of the disks that VM.provision creates.
         changed: the field and the entry for each changed disk of the template, by device number.
     """
@@ -77,6 +80,7 @@ class Plan:
     identity: str
     template: VmRef
     record: Mapping[str, Any]
+    selectors: tuple[str, ...]
     disks: tuple[NewDisk, ...]
     provisioned: tuple[dict[str, str], ...]
     changed: Mapping[str, tuple[str, DiskEntry]]
@@ -151,6 +155,7 @@ def plan_installation(pool: Pool, request: InstallVm, identity: str) -> Plan:
         identity=identity,
         template=template.ref if template else NULL_VM,
         record=record,
+        selectors=_selectors(record),
         disks=_plan_new_disks(pool, entries, record["name_label"], options.SR),
         provisioned=provisioned,
         changed=changed,
@@ -163,6 +168,8 @@ def plan_installation(pool: Pool, request: InstallVm, identity: str) -> Plan:
 
 def _complete_record(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the record with the sizes that follow from the given ones. It must have a name."""
+    if unknown := [name for name in given if name not in _VM_FIELDS]:
+        raise ValueNotSupported(RECORD, unknown[0], "a new VM has no such field")
     with naming_field(RECORD):
         name = from_wire(given.get("name_label", ""), STRING, "name_label")
         assert_storable(name, "name_label")
@@ -175,6 +182,13 @@ def _complete_record(given: Mapping[str, Any]) -> dict[str, Any]:
         if leader in record:
             record.setdefault(follower, record[leader])
     return record
+
+
+def _selectors(record: Mapping[str, Any]) -> tuple[str, ...]:
+    with naming_field(RECORD):
+        tags = from_wire(record.get("tags", []), set_of(STRING), "tags")
+        settings = from_wire(record.get("other_config", {}), map_of(STRING, STRING), "other_config")
+    return tuple(settings_selectors(tags, settings))
 
 
 def _choose_sr(pool: Pool, field: str, *candidates: SrRef) -> SrRef:

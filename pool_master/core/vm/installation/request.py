@@ -195,6 +195,8 @@ def naming_field(name: str) -> Iterator[None]:
         class_name, ref = error.parameters
         field_name = name if "." in name else path(class_name)
         raise errors.InvalidValue(field_name, f"{ref} (no such {class_name})") from error
+    except (errors.MemoryConstraintViolation, errors.MemoryConstraintViolationOrder) as error:
+        raise type(error)("record.memory_static_max") from error
     except errors.XenApiError as error:
         if type(error) not in _REFUSALS:
             raise

@@ -29,6 +29,7 @@ from pool_master.core.schema.default_records import (
     OWNER,
     PLAIN_VBD,
     PLAIN_VM,
+    SEED_VBD,
     disk_record,
 )
 from pool_master.core.schema.marshal import from_wire, to_wire
@@ -178,8 +179,10 @@ def _remove_cloned_seeds(plan: Plan, calls: Calls) -> None:
     """Delete the clone's copies of the template's seed disks, because cloud-init reads only one."""
     for vbd in disks_of(calls.pool, vm_of(calls.pool, plan.vm)):
         vdi, field = vdi_in(calls.pool, vbd), f"{SEED}[{vbd.config.userdevice}]"
-        is_own = vbd.config.mode is VbdMode.RO and OWNER in vbd.config.other_config
-        if is_own and vdi.config.name_label.endswith(SEED_SUFFIX):
+        marks = vbd.config.other_config
+        # Release 0.2.0 did not mark its seed disks.
+        is_seed = CLOUD_INIT in marks or vdi.config.name_label.endswith(SEED_SUFFIX)
+        if is_seed and vbd.config.mode is VbdMode.RO and OWNER in marks:
             calls.call(field, "VBD.destroy", vbd.ref)
             calls.call(field, "VDI.destroy", vdi.ref)
 
@@ -192,7 +195,7 @@ def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:
     if disk.userdevice:
         record["userdevice"] = disk.userdevice
     if disk.field == SEED:
-        record["mode"] = "RO"
+        record |= SEED_VBD
         identity = cloud_identity(plan.name, calls.pool.vms[plan.vm].uuid)
         calls.call(SEED, "VM.remove_from_platform", plan.vm, CLOUD_INIT)
         calls.call(SEED, "VM.add_to_platform", plan.vm, CLOUD_INIT, identity)

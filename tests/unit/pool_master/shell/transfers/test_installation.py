@@ -34,6 +34,7 @@ PASSWORD: Final = "correct-horse-battery"
 CLOUD_INIT: Final = {
     "user_data": b64encode(f"#cloud-config\npassword: {PASSWORD}".encode()).decode()
 }
+SEED: Final = "new cloud-init"
 CLASSES: Final = ("VM", "VDI", "VBD", "VIF", "VTPM", "network")
 
 
@@ -145,10 +146,11 @@ def test_new_cloud_init_data_replaces_that_of_the_template(teams: Teams) -> None
     anna = teams.user("anna", Role.VM_ADMIN, WEB)
     template = anna.call("VM.install", *parameters(disks=[EMPTY], cloud_init=CLOUD_INIT))
     anna.call("VM.set_is_a_template", template, True)
-    for cloud_init in ({}, {"ssh_keys": "ssh-ed25519 AAAA"}):
+    anna.call("VDI.set_name_label", teams.pool.call("VDI.get_by_name_label", SEED)[0], "renamed")
+    for cloud_init, seed in (({}, "renamed"), ({"ssh_keys": "ssh-ed25519 AAAA"}, SEED)):
         before, values = objects(teams), parameters(template, cloud_init=cloud_init)
         made = disks(teams, teams.pool.record("VM", anna.call("VM.install", *values)))
-        assert [x["name_label"] for x in made] == ["new disk", "new cloud-init"]
+        assert [x["name_label"] for x in made] == ["new disk", seed]
         assert len((objects(teams) - before) & teams.pool.records("VDI").keys()) == 2
 
 
@@ -180,6 +182,10 @@ def test_every_disk_gets_a_distinct_name(teams: Teams) -> None:
 
 BAD_INPUTS: Final[list[tuple[str, dict[str, Any]]]] = [
     ("record.name_label", {"record": {}}),
+    ("record", {"record": RECORD | {"memory": "1"}}),
+    ("record.tags", {"record": RECORD | {"tags": "web"}}),
+    ("record.memory_static_max", {"record": RECORD | {"memory_static_max": "1"}}),
+    ("record.memory_static_max", {"record": RECORD | {"memory_static_min": str(1 << 40)}}),
     ("record.VCPUs_max", {"record": RECORD | {"VCPUs_max": "many"}}),
     ("record.ha_restart_priority", {"record": RECORD | {"ha_restart_priority": "x"}}),
     ("record.VCPUs_at_startup", {"record": RECORD | {"VCPUs_max": "1", "VCPUs_at_startup": "2"}}),
@@ -268,6 +274,15 @@ def test_the_role_and_the_scope_of_the_caller_apply(teams: Teams) -> None:
         refusal = anna.refusal("VM.install", *parameters(disks=[{"source": ref}]))
         assert refusal == ["INVALID_VALUE", "disks[0].source", f"{ref} (no such VDI)"]
     assert objects(teams) == before
+
+
+def test_a_user_with_several_scopes_chooses_one(teams: Teams) -> None:
+    anna = teams.user("anna", Role.VM_ADMIN, WEB, "tag:shop", "folder:/lab")
+    for record in ({"tags": ["shop"]}, {"other_config": {"folder": "/lab/new"}}):
+        values = parameters(default_template(teams), {"name_label": "new", **record}, disks=[EMPTY])
+        vm = anna.call("VM.get_record", anna.call("VM.install", *values))
+        assert vm["tags"] == record.get("tags", [])
+        assert ("folder" in vm["other_config"]) == ("other_config" in record)
 
 
 def test_a_slow_upload_completes_the_vm_only_when_the_client_confirms_it(teams: Teams) -> None:
