@@ -12,6 +12,15 @@ def written(number: int) -> bytes:
     return CONTENT[: MIB // 2] + b"change %d" % number + CONTENT[MIB // 2 + 8 :]
 
 
+def introduce(here: RunningPool, own: str, there: RunningPool, name: str) -> None:
+    """Let the pool `here`, called `own`, replicate to the pool `there`, called `name`."""
+    token = here.data / f"{name}.token"
+    asked = ("token", "create", own, "--role", "replicator", "--expires", "1d")
+    token.write_text(vmpool(there, *asked).stdout)
+    account = ("--as", own, "--server", there.server, "--password-file", str(token))
+    vmpool(here, "site", "add", name, *account)
+
+
 def replicate(xenapi: Any, vm: str, homes: dict[str, str]) -> str:
     """Give a VM a disk on one host and a replica on the other, and return the replica's host."""
     (_, here), (there, _) = homes.items()

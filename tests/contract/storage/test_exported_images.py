@@ -45,7 +45,7 @@ from shared.protocol.requests.transfer import (
     WriteTransfer,
 )
 from shared.protocol.storage import BaseDisk, ExportDisk, ImportDisk
-from shared.storage.disk_images import QCOW2, RAW, VHD
+from shared.storage.disk_images import QCOW2, QCOW2_DELTA, RAW, VHD
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 from shared.xenapi.errors import VdiContentIdMismatch, VdiIoError
@@ -56,7 +56,9 @@ from tests.support.clients.xen_orchestra import vhd_of
 pytestmark = needs_qemu
 
 
-@pytest.mark.parametrize(("content", "driver"), [(VHD, "vpc"), (QCOW2, QCOW2), (RAW, RAW)])
+@pytest.mark.parametrize(
+    ("content", "driver"), [(VHD, "vpc"), (QCOW2, QCOW2), (QCOW2_DELTA, QCOW2), (RAW, RAW)]
+)
 async def test_a_whole_export_is_what_qemu_reads_from_the_disk(
     content: str, driver: str, tmp_path: Path
 ) -> None:
@@ -74,7 +76,7 @@ async def test_a_whole_export_is_what_qemu_reads_from_the_disk(
     image = await bench.export(kept, content)
 
     assert bench.digest(image, driver) == bench.digest(kept)
-    if content == QCOW2:
+    if driver == QCOW2:
         await run(("check", image))
         assert image.stat().st_size < MIB
 
@@ -117,6 +119,34 @@ async def test_changes_that_were_sent_in_parts_make_the_same_disk(tmp_path: Path
         await image.apply(target, calm())
 
     assert bench.digest(there) == bench.digest(new)
+
+
+async def test_a_qcow2_delta_of_a_large_disk_carries_trimmed_ranges_as_zero_clusters(
+    tmp_path: Path,
+) -> None:
+    bench, far = Bench(tmp_path, (2 << 40) + 512), 2040 << 30
+    await bench.begin()
+    await bench.write(far, 20 * MIB)
+    common, old = await bench.snapshot()
+    options = await bench.storage.image_options(bench.sr, bench.top, QCOW2)
+    async with open_nbd_image(options, writes=True) as image:
+        await image.clear(far + MIB, 18 * MIB)
+    await bench.write(bench.size - 700, 700)
+    copy = await bench.image(old)
+
+    delta = await bench.export(bench.top, QCOW2_DELTA, base=bench.base(old), common=common)
+
+    assert delta.stat().st_size < MIB
+    disk: dict[str, Any] = {"storage": bench.sr, "location": copy, "format": QCOW2}
+    asked = ImportDisk(**disk, size=bench.size, content=QCOW2_DELTA, holds=(Path(old).stem,))
+    received = await load_uploaded_image(delta, asked)
+    target = await bench.storage.image_options(bench.sr, copy, QCOW2)
+    assert await received.estimate(target, calm()) < MIB
+    await received.apply(target, calm())
+    assert (tmp_path / "sr" / copy).stat().st_size < MIB
+    # QEMU finds the base of the delta by its name.
+    for result in (copy, delta.rename(tmp_path / "sr" / "delta")):
+        await run(("compare", tmp_path / "sr" / result, tmp_path / "sr" / bench.top))
 
 
 async def test_a_disk_of_2_tib_that_is_nearly_empty_is_a_small_file(tmp_path: Path) -> None:

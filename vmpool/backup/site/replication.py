@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from shared.backup.managed_state import HeldReplica, WorkingSnapshot, decode_state
 from shared.backup.resume_point import NO_RESUME_POINT, PART_BYTES_MIN, ResumePoint
 from shared.settings.definitions import SITE_REPLICATION_RATE
-from shared.storage.disk_images import VHD
+from shared.storage.disk_images import QCOW2_DELTA, VHD, VHD_BYTES_MAX
 from shared.xenapi.enums import SnapshotPurpose
 from vmpool.backup.errors import SiteError, SiteObjectNotFound
 from vmpool.backup.site.clocks import ClockSkew, format_iso
@@ -96,6 +96,16 @@ def interval_and_retention(policy: StringMap) -> tuple[int, list[int]]:
 def _reported_content(api_error: ApiError) -> str:
     """Return the disk's content IDs from a content mismatch error, or "" for other errors."""
     return api_error.description[-1] if api_error.code == CONTENT_MISMATCH else ""
+
+
+def _has_qcow2_deltas(client: PoolClient, vdi: str) -> bool:
+    """Return whether the pool can export and import this disk as a qcow2 delta."""
+    try:
+        return api(client).VDI.get_delta_format(vdi) == QCOW2_DELTA
+    except ApiError as api_error:
+        if api_error.code != "MESSAGE_METHOD_UNKNOWN":  # The response of release 0.2.0.
+            raise
+        return False
 
 
 def replicas_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
@@ -211,12 +221,13 @@ class SiteReplicator:
     skew: ClockSkew | None = None
     _report_at: float = 0.0
     mode: Mode = field(default=Mode.RESUMABLE, init=False)
-    # The state of the current transfer: the local snapshot, the remote VM's reference, and its VBDs
-    # and stored resume points by `userdevice`.
+    # The state of the current transfer: the local snapshot, the remote VM's reference, and its VBDs,
+    # stored resume points and transfer formats by `userdevice`.
     _snapshot: Snapshot = field(init=False)
     _replica: str = ""
     _disks: dict[str, AttachedDisk] = field(default_factory=dict)
     _resume_points: dict[str, ResumePoint] = field(default_factory=dict)
+    _formats: dict[str, str] = field(default_factory=dict)
 
     def run(self) -> str:
         """Create one replica, or complete an interrupted one, and return its timestamp.
@@ -299,6 +310,7 @@ class SiteReplicator:
         A full disk is always sent in resumable parts. A delta is sent in one piece, unless
         `in_parts` is set or an earlier transfer of it was interrupted.
         """
+        self._formats[disk.device] = self._choose_format(disk)
         if self.in_parts or point.partial_disk or not point.base:
             self._send_parts(disk, point, new_monitor)
         else:
@@ -348,6 +360,26 @@ class SiteReplicator:
                 }
         return {}
 
+    def _choose_format(self, disk: SnapshotDisk) -> str:
+        """Return qcow2-delta if both pools support it for this disk, and otherwise VHD.
+
+        Raises:
+            SiteError: One of the pools supports only VHD, and the disk is too large for that.
+        """
+        if not _has_qcow2_deltas(self.remote, self._disks[disk.device]["VDI"]):
+            outdated = f"pool {self.remote_name}"
+        elif not _has_qcow2_deltas(self.local, disk.vbd["VDI"]):
+            outdated = "this pool"
+        else:
+            return QCOW2_DELTA
+        if disk.size > VHD_BYTES_MAX:
+            raise SiteError(
+                f"disk {disk.vdi['name_label'] or disk.uuid} is larger than {VHD_BYTES_MAX >> 30} "
+                f"GiB, which the version of vmpool in {outdated} cannot transfer; update all of "
+                "its hosts"
+            )
+        return VHD
+
     def _save_resume_point(self, disk: SnapshotDisk, point: ResumePoint) -> None:
         """Store a disk's resume point with the remote VM, and increment `saved_resume_points`."""
         members = point.base, point.base_name, point.partial_disk, point.offset
@@ -384,19 +416,19 @@ class SiteReplicator:
             length = 2 * length if timer.was_quick() else max(PART_BYTES_MIN, length // 2)
 
     def _send(self, disk: SnapshotDisk, query: dict[str, str], new_monitor: MonitorFactory) -> None:
-        """Stream a VHD export of a local disk into the remote disk, and add to `sent_bytes`.
+        """Stream an export of a local disk into the remote disk, and add to `sent_bytes`.
 
         `query` has the export's URL parameters, which can select a base for a delta and a byte
         range.
         """
-        target = self._disks[disk.device]["VDI"]
+        target, content = self._disks[disk.device]["VDI"], self._formats[disk.device]
         sent = relay(
             (
                 self.local,
                 EXPORT_PATH,
-                {"vdi": disk.uuid, "format": VHD, "compact": "true", **query},
+                {"vdi": disk.uuid, "format": content, "compact": "true", **query},
             ),
-            (self.remote, IMPORT_PATH, {"vdi": target, "format": VHD}),
+            (self.remote, IMPORT_PATH, {"vdi": target, "format": content}),
             self._add_progress_reports(new_monitor(), disk, query.get("part", "")),
         )
         self.sent_bytes += sent

@@ -142,6 +142,7 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VTPM.create": _check_new_vtpm,
     "VTPM.destroy": _check_vtpm,
     "VTPM.set_contents": _check_vtpm,
+    "VDI.get_delta_format": _check_disk,
     IMPORT_DISK: _check_disk,
     # The account's own tasks, each of which tracks the import of a disk.
     "task.create": _allow_all,

@@ -72,7 +72,10 @@ def _done(example: Example, operation: StorageOperationRecord) -> None:
         uuid = example.pool.vdis[sent.vdi].uuid
         disks = (
             DiskObservation(
-                location=action.location, virtual_size=GIB, physical_utilisation=8192, content=uuid
+                location=action.location,
+                virtual_size=action.size,
+                physical_utilisation=8192,
+                content=uuid,
             ),
         )
     seen = StorageObservation(physical_size=100 * GIB, physical_utilisation=GIB, disks=disks)
