@@ -1,1 +1,1 @@
-import"./chunk-7HIOSTDB.js";
+import"./chunk-FQ5WES5J.js";

@@ -18,6 +18,7 @@ from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 SEQUENCE_MAX: Final = 10**15
 DAMAGE_CHARACTERS_MAX: Final = 200
+EXCLUDED_CHARACTERS_MAX: Final = 100
 # A backup that is dated later than the current time plus this tolerance was made under a wrong
 # clock.
 CLOCK_TOLERANCE: Final = timedelta(hours=1)
@@ -41,6 +42,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         quiescence: Whether the guest's file systems were quiesced, or why not.
         foreign: Whether another pool or schedule owns it, so that this schedule only reads it.
         deleting: Whether the pool has begun to delete it, so that its absence raises no alert.
+        excluded: The names of the disks whose data it omits, for display; empty if it has all.
     """
 
     made: str
@@ -54,6 +56,7 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     quiescence: Quiescence = Quiescence.UNKNOWN
     foreign: bool = False
     deleting: bool = False
+    excluded: Annotated[str, Meta(max_length=EXCLUDED_CHARACTERS_MAX)] = ""
 
     @property
     def moment(self) -> datetime:

@@ -121,7 +121,14 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         is_compact=True,
     ),
     args.Clone(
-        vm_operation=VmOperation.COPY, new_vm=OTHER_VM, new_name="copy", scope=("tag:web",), job=JOB
+        vm_operation=VmOperation.COPY,
+        new_vm=OTHER_VM,
+        new_name="copy",
+        scope=("tag:web",),
+        job=JOB,
+        incarnation=3,
+        device_names={_VDI: "vdb"},
+        adds_vtpm=True,
     ),
     args.Snapshot(
         vm_operation=VmOperation.SNAPSHOT,
@@ -131,6 +138,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         scope=("tag:web",),
         **VM_STATE,
         resume_points=_POINTS,
+        adds_vtpm=True,
         incarnation=3,
         device_names={_VDI: "vdb"},
     ),
@@ -142,6 +150,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         scope=("tag:web",),
         **VM_STATE,
         resume_points=_POINTS,
+        adds_vtpm=True,
         incarnation=3,
         device_names={_VDI: "vdb"},
         memory=_NEW,

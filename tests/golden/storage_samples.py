@@ -124,6 +124,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
             qos_algorithm_type="ionice",
             qos_algorithm_params={"sched": "rt"},
             unpluggable=False,
+            exclude_from_backups=True,
         ),
     ),
     sev.VbdDestroyed(vbd=VBD),

@@ -114,6 +114,8 @@ SUBCOMMANDS: Final = {
         "remove-nic": "vm.hotplug:remove_nic",
         "add-pci": "vm.pci:add_pci",
         "remove-pci": "vm.pci:remove_pci",
+        "exclude-disk": "vm.hotplug:exclude_disk",
+        "include-disk": "vm.hotplug:include_disk",
         "limit-disk": "vm.hotplug:limit_disk",
         "limit-nic": "vm.hotplug:limit_nic",
         "connect-nic": "vm.hotplug:connect_nic",

@@ -157,10 +157,11 @@ def _mark(pool: Pool, operation: StorageOperationRecord) -> Touched:
 
 
 def _vms_of(operation: StorageOperationRecord) -> list[tuple[VmRef, VmOperation]]:
+    is_live = operation.kind in {StorageTask.SNAPSHOT_LIVE, StorageTask.COPY_LIVE}
     match operation.arguments:
         case args.Revert(vm_operation=kind, snapshot=snapshot):
             return [(operation.vm, kind), (snapshot, VmOperation.REVERT)]
-        case args.Clone(vm_operation=VmOperation.CLONE) if operation.kind is not StorageTask.CLONE:
+        case args.Clone(vm_operation=VmOperation.CLONE) if is_live:
             # The clone of a guest conflicts with the same operations as its snapshot.
             return [(operation.vm, VmOperation.SNAPSHOT)]
         case (

@@ -226,6 +226,17 @@ def set_mode(pool: Pool, context: Context, self: Vbd, value: VbdMode) -> list[ev
     return [_set(vbd, "mode", value.value)]
 
 
+@call(command, role=Role.POOL_OPERATOR)
+def set_exclude_from_backups(self: Vbd, value: bool) -> list[ev.Event]:
+    """vmpool extension: exclude a disk from later backups of its VM, or include it again.
+
+    XenAPI reference 5.4.
+    """
+    if value and self.config.type is not VbdType.DISK:
+        raise ValueNotSupported("exclude_from_backups", "true", "backups never contain CDs")
+    return [_set(self, "exclude_from_backups", value)]
+
+
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
     """Set the type, CD or Disk. The device must be detached. XenAPI reference 5.4."""

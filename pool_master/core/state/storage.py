@@ -23,7 +23,15 @@ from shared.backup.managed_state import OwningJob
 from shared.hardware.key_rules import VBD_QOS_PARAMETERS
 from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
 from shared.protocol.codec import EPOCH
-from shared.xenapi.enums import OnBoot, StorageOperation, VbdMode, VbdType, VdiOperation, VdiType
+from shared.xenapi.enums import (
+    OnBoot,
+    Role,
+    StorageOperation,
+    VbdMode,
+    VbdType,
+    VdiOperation,
+    VdiType,
+)
 from shared.xenapi.refs import (
     NULL_TASK,
     NULL_VDI,
@@ -282,6 +290,13 @@ class VbdConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False)
         bool, constructor("vmpool extension: a vm-admin has set the rate limit, and may change it")
     ] = False
     unpluggable: Annotated[bool, rw("true if it supports hot-unplug")] = True
+    exclude_from_backups: Annotated[
+        bool,
+        rw(
+            "vmpool extension: backups omit this disk's data, and a restore creates it empty",
+            role=Role.POOL_OPERATOR,
+        ),
+    ] = False
 
 
 class Vbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

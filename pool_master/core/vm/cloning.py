@@ -286,11 +286,15 @@ def _clone_events(
         permitted, dropped = drop_privileges(role, vif.config)
         configs.append(permitted)
         adjustments += label_with_device(f"VIF {permitted.device}", dropped)
-    vbds = copy_vbds(pool, vm.ref, created.vm, disks, identity)
+    vbds = []
+    for vbd in copy_vbds(pool, vm.ref, created.vm, disks, identity):
+        allowed, dropped = drop_privileges(role, inherited_vbd(pool, vm, vbd.config, role))
+        vbds.append(with_changes(vbd, config=allowed))
+        adjustments += label_with_device(f"VBD {allowed.userdevice}", dropped)
     return [
         created,
         *copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity),
-        *(with_changes(x, config=inherited_vbd(pool, vm, x.config, role)) for x in vbds),
+        *vbds,
         *report_adjustments(created.uuid, config.name_label, adjustments, identity),
     ]
 

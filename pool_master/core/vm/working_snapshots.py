@@ -34,8 +34,8 @@ from pool_master.core.vm.snapshots import decide_snapshot
 from shared.backup.managed_state import WorkingSnapshot
 from shared.limits.names import is_uuid
 from shared.xenapi.enums import Role, SnapshotPurpose, SnapshotState, VmOperation
-from shared.xenapi.errors import InvalidValue, OperationNotAllowed
-from shared.xenapi.refs import NULL_SR
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
+from shared.xenapi.refs import NULL_SR, VdiRef
 from shared.xenapi.tags import matches_tags
 from shared.xenapi.vm_keys import SITE_NAME
 
@@ -55,13 +55,14 @@ def create_working_snapshot(
     target: str,
     *,
     resumable: bool = False,
+    ignore_vdis: tuple[VdiRef, ...] = (),
 ) -> list[ev.Event]:
     """vmpool extension: take and return the snapshot from which a backup or a replica is copied.
 
     `target` is the UUID of the backup store, or the name of the pool to which the VM is replicated.
     With `resumable`, the snapshot is incomplete until VM.complete_working_snapshot is called. Roles
     below pool-operator can take working snapshots only for a backup store that no schedule uses.
-    XenAPI reference 6.9.
+    A backup omits its excluded disks with `ignore_vdis`. XenAPI reference 6.9.
     """
     if created_vm(context) in pool.vms:
         return []
@@ -74,10 +75,14 @@ def create_working_snapshot(
     if is_for_site and not is_replicated_to(vm, target):
         # Garbage collection would delete the snapshot immediately.
         raise OperationNotAllowed(f"{vm.config.name_label} is not replicated to pool {target}")
+    if is_for_site and ignore_vdis:
+        raise ValueNotSupported("ignore_vdis", ignore_vdis[0], "a replica needs all disks")
     state = SnapshotState.INCOMPLETE if resumable else SnapshotState.COMPLETE
     name = f"for the replica in pool {target}" if is_for_site else f"backup for store {target}"
     working = WorkingSnapshot(purpose, target, state)
-    return decide_snapshot(pool, context, vm, new_name=name, working_snapshot=working)
+    return decide_snapshot(
+        pool, context, vm, new_name=name, working_snapshot=working, ignore_vdis=ignore_vdis
+    )
 
 
 @call(command, role=Role.POOL_OPERATOR)

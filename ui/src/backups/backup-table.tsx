@@ -133,6 +133,9 @@ function lastDueTime({ time, time_zone = "UTC", every_hours }: Schedule): string
 }
 
 const nameOf = ({ name_label, uuid }: Row) => name_label || uuid;
+/** Return the names of the disks whose data a backup omits, or "" if it has all disks. */
+const excludedDisks = ({ made, record }: RestorePoint) =>
+  lookUp(record.details, made)?.excluded ?? "";
 const keyOf = ({ made, record }: RestorePoint) => `${made}/${record.schedule}`;
 
 /** The keys of the restore points that the user has selected, by VM UUID. */
@@ -228,6 +231,7 @@ function PointSelect({ row }: { row: Row }) {
           {formatBackupTime(each.made)}
           {each.record.schedule && ` · ${each.record.schedule}`}
           {each.damage && " · damaged"}
+          {excludedDisks(each) && " · disks excluded"}
           {each.isPinned && " · pinned"}
           {each.isForeign && " · other owner"}
         </option>
@@ -245,6 +249,7 @@ function Verification({ point }: { point?: RestorePoint }) {
         {label}
       </Badge>
       <div class="detail">{quiescenceLabel(point.quiescence)}</div>
+      {excludedDisks(point) && <div class="detail">excludes {excludedDisks(point)}</div>}
       {!point.damage && !point.hasChecksums && (
         <div
           class="detail"
@@ -451,7 +456,9 @@ async function remove(name: string, { made, record }: RestorePoint): Promise<voi
 /** The input of each restore that has not succeeded, by VM UUID. The next attempt starts with it. */
 const lastInputs = new Map<string, { text: string; choice: boolean }>();
 
-async function restore(row: Row, { made, record }: RestorePoint): Promise<void> {
+async function restore(row: Row, point: RestorePoint): Promise<void> {
+  const { made, record } = point;
+  const excluded = excludedDisks(point);
   const [name, last] = [nameOf(row), lastInputs.get(row.uuid)];
   const input = await showDialog({
     title: `Restore ${name}`,
@@ -460,7 +467,9 @@ async function restore(row: Row, { made, record }: RestorePoint): Promise<void> 
       `${row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.` +
       (row.vm
         ? ""
-        : " If another pool created the backup, the VM gets a new UUID and new MAC addresses."),
+        : " If another pool created the backup, the VM gets a new UUID and new MAC addresses.") +
+      (excluded &&
+        ` These disks were excluded from the backup, and are created empty: ${excluded}.`),
     confirmLabel: "Restore",
     text: {
       label: "Name of the new VM",

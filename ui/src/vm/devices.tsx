@@ -2,6 +2,7 @@
 
 import { pastRecords, records } from "../api/live";
 import type { Vbd, Vif, Vm } from "../api/records";
+import { isPermitted } from "../api/role";
 import { reportFailure, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
@@ -140,6 +141,27 @@ function Limits({ kind, device, name }: { kind: "VBD" | "VIF"; device: Vbd | Vif
   );
 }
 
+/** The button and the dialog that exclude a disk from backups, or include it again. */
+function BackupSetting({ vbd, name }: { vbd: Vbd; name: string }) {
+  const method = "VBD.set_exclude_from_backups";
+  if (pastRecords.value || !isPermitted(method)) return null;
+  const edit = () =>
+    showDialog({
+      title: `Backup of ${name}`,
+      detail:
+        "Later backups omit the data of an excluded disk, and a restore creates the disk empty. " +
+        "Snapshots, replicas and moves still include it.",
+      choice: { label: "Exclude from backups", value: vbd.exclude_from_backups },
+      confirmLabel: "Save",
+      run: (input) => call(method, vbd.ref, input.choice),
+    });
+  return (
+    <button type="button" aria-label={`Backup of ${name}`} onClick={() => void edit()}>
+      Backup
+    </button>
+  );
+}
+
 function Disk({ vbd }: { vbd: Vbd }) {
   const vdi = records.vdi.value.get(vbd.VDI);
   const name = vdi?.name_label || "disk";
@@ -168,6 +190,7 @@ function Disk({ vbd }: { vbd: Vbd }) {
       <div>
         <strong>{name}</strong> {fault && <Badge tone="warning">{fault}</Badge>}
         {fault && <ExplainLink of={vbd.VDI} about={name} />}
+        {vbd.exclude_from_backups && <Badge>excluded from backups</Badge>}
         <PendingBadge device={vbd} />
         <div class="detail">
           {[
@@ -182,6 +205,7 @@ function Disk({ vbd }: { vbd: Vbd }) {
       <div class="actions">
         {vdi && <DiskActions vdi={vdi} />}
         <Limits kind="VBD" device={vbd} name={name} />
+        <BackupSetting vbd={vbd} name={name} />
         <button
           type="button"
           disabled={!!disabledReason}

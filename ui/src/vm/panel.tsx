@@ -2,8 +2,9 @@
 
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect } from "preact/hooks";
-import { hasDetails } from "../api/live";
+import { hasDetails, pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
+import { permissionError } from "../api/role";
 import { reportError, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
@@ -24,6 +25,7 @@ import {
 import { lastBackupTime } from "../backups/restore-points";
 import { Badge } from "../severity";
 import { formatMoment } from "../time";
+import { lookUp } from "../untrusted";
 import { useQuery } from "../use-query";
 import {
   performAction,
@@ -137,7 +139,9 @@ export function vmActions(vm: Vm): VmAction[] {
       action(move.operation, move.label, "host", () => (isChoosingHost.value = true)),
     ...power([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
     action("snapshot", "Snapshot", "snapshot", takeSnapshot),
-    action("clone", "Clone", "clone", clone),
+    vm.power_state === "Halted"
+      ? action("clone", "Clone", "clone", clone)
+      : { vm, label: "Clone", icon: "clone", run: () => clone(vm), blocker: whyNoLiveClone(vm) },
     action("make_into_template", "Convert to template", "template", convertToTemplate),
     ...power(FORCED_ACTIONS, { style: "danger" }),
     { ...action("destroy", "Delete", "delete", remove), style: "danger" },
@@ -167,13 +171,23 @@ function Actions({ vm }: { vm: Vm }) {
   );
 }
 
+/** `allowed_operations` lists "clone" only for a halted VM, so it does not apply here. */
+const whyNoLiveClone = (vm: Vm): string =>
+  pastRecords.value || lookUp(vm.blocked_operations, "clone")
+    ? whyUnavailable(vm, "clone")
+    : permissionError("VM.clone_live");
+
 async function clone(vm: Vm): Promise<void> {
   const text = { label: "Name of the clone", value: `${vm.name_label} clone` };
   await showDialog({
     title: `Clone ${vm.name_label}`,
+    detail:
+      vm.power_state === "Halted"
+        ? undefined
+        : "The clone is halted. It gets the current content of the disks, but not the guest's memory.",
     confirmLabel: "Clone",
     text,
-    run: (input) => runTask("VM.clone", vm.ref, input.text),
+    run: (input) => runTask("VM.clone_live", vm.ref, input.text),
   });
 }
 

@@ -133,6 +133,8 @@ def back_up_each(
             )
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} was backed up to {target.location_of(backup)} ({size})."
+            if backup.excluded_names:
+                text += f" Excluded disks: {backup.excluded_names}."
             # A leader change at this point must not make the completed backup count as failed.
             alert = partial(
                 create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm, about=attempts.about

@@ -1,10 +1,11 @@
 """Restores a backup as a new VM, and destroys the new objects if the restore fails."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.storage.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
@@ -25,9 +26,10 @@ from vmpool.backup.store.damage import (
 from vmpool.backup.store.description import Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
+from vmpool.client.alerts import create_alert
 from vmpool.client.api import Fields, ImportMode, StringMap, api
-from vmpool.client.disks import provisional_disk, restore_tpm
-from vmpool.client.errors import ClientError
+from vmpool.client.disks import create_disk, provisional_disk, restore_tpm
+from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.interfaces import disconnect_vifs
 from vmpool.client.lookup import find_by_uuid, pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
@@ -81,7 +83,8 @@ def restore(
     """Restore a backup as a halted VM, and return its reference. Damage raises an alert.
 
     If the restore fails, the new objects are destroyed, except after `PartialRestore`. If no host
-    supports VTPMs, the VM is restored without its TPM, with a warning.
+    supports VTPMs, the VM is restored without its TPM, with a warning. Each disk that was excluded
+    from the backup is created empty, which is reported too.
 
     Args:
         name: The new VM's name. The default is the original name, followed by " restored" if the
@@ -123,7 +126,8 @@ def restore(
         jobs = [(disk.size, partial(restore_disk, disk)) for disk in backup.disks]
         transfer_disks(client, progress, f"Restoring {backup.name}", jobs)
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
-        records = _build_import_records(backup, name, network=network, disks=disks)
+        empty = _create_excluded_disks(client, backup, rollback, name=name, sr=sr, job=job)
+        records = _build_import_records(backup, name, network=network, disks=disks, more=empty)
         vm = _import_record(client, records, "" if keeps_identity else backup.pool, job=job)
         rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
@@ -131,11 +135,53 @@ def restore(
         if is_disconnected:
             disconnect_vifs(client, vm)
         _restore_tpm(client, progress, vm, backup)
+        _report_excluded_disks(client, progress, vm, backup)
     if damage:
         with suppress(ClientError):
             report_damage(client, backup.vm, backup.name, dict.fromkeys(damage))
         raise _partial_restore_error(vm, name, damage, salvaged)
     return vm
+
+
+def _create_excluded_disks(
+    client: PoolClient,
+    backup: Backup,
+    rollback: list[Callable[[], None]],
+    *,
+    name: str,
+    sr: str,
+    job: OwningJob | None,
+) -> list[Fields]:
+    """Create an empty disk for each excluded disk, and return the records of their VBDs.
+
+    `name` is the name of the new VM. The function that destroys each disk is added to `rollback`.
+    """
+    vbds = []
+    for disk in backup.excluded_disks():
+        label = renamed_disk(disk.name, backup.name, name)
+        vdi = create_disk(client, label, disk.size, sr=sr, job=job)
+        rollback.append(partial(api(client).VDI.destroy, vdi))
+        vbds.append({**disk.vbd, "VDI": vdi})
+    return vbds
+
+
+def _report_excluded_disks(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:
+    """Report the empty disks of a restored VM, if any, as an alert that clients show with the VM.
+
+    A test VM, and a user whose role cannot create alerts, get a warning instead.
+    """
+    if not backup.excluded_names:
+        return
+    record = api(client).VM.get_record(vm)
+    text = (
+        f"{record['name_label']}: These disks were excluded from the backup, and were created "
+        f"empty: {backup.excluded_names}. The original disks were not changed."
+    )
+    if record["job"].get("purpose", JobPurpose.RESTORE) == JobPurpose.RESTORE:
+        with suppress(ApiError):
+            create_alert(client, catalog.VM_IMPORTED, text, vm=record["uuid"])
+            return
+    progress.notify(text, Notice.WARNING)
 
 
 def _identity_in_use(backup: Backup) -> BackupError:
@@ -192,7 +238,7 @@ def _description_damage(store: Store, backup: Backup) -> list[Damage]:
 
 
 def _build_import_records(
-    backup: Backup, name: str, *, network: str, disks: dict[str, str]
+    backup: Backup, name: str, *, network: str, disks: dict[str, str], more: Sequence[Fields] = ()
 ) -> _ImportRecords:
     """Return the records of the VM, its VBDs, VIFs and networks for `VM.import_record`.
 
@@ -202,13 +248,14 @@ def _build_import_records(
         name: The name of the new VM.
         network: The network for all VIFs, or "" to retain the original networks.
         disks: The reference of the new VDI for each backed-up disk, by the disk's UUID.
+        more: The records of further VBDs.
     """
     record = {**backup.record, "uuid": backup.vm, "name_label": name}
     vbds = [{**vbd, "VDI": disks.get(vbd["VDI"], NULL)} for vbd in backup.vbds]
     vifs = [{**vif, "network": network or vif["network"]} for vif in backup.vifs]
     # The pool would also map a chosen network, if it is one of the original networks.
     mapped = {} if network else backup.networks
-    return record, vbds, vifs, {ref: network_identity(old) for ref, old in mapped.items()}
+    return record, [*vbds, *more], vifs, {ref: network_identity(old) for ref, old in mapped.items()}
 
 
 def _partial_restore_error(

@@ -299,6 +299,9 @@ class SiteReplicator:
                 api(self.remote).VBD.set_qos_algorithm_type(vbd["ref"], algorithm)
             if vbd["qos_algorithm_params"] != (parameters := disk.vbd["qos_algorithm_params"]):
                 api(self.remote).VBD.set_qos_algorithm_params(vbd["ref"], parameters)
+            is_excluded = disk.vbd.get("exclude_from_backups", False)
+            if vbd.get("exclude_from_backups", is_excluded) != is_excluded:  # 0.2.0 lacks it.
+                api(self.remote).VBD.set_exclude_from_backups(vbd["ref"], is_excluded)
 
     def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
         """Return the resume point that the remote VM has for a disk, or NO_RESUME_POINT."""

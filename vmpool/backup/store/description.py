@@ -5,9 +5,9 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, ValidationError, convert, to_builtins
 
-from shared.backup.restore_points import SEQUENCE_MAX
+from shared.backup.restore_points import EXCLUDED_CHARACTERS_MAX, SEQUENCE_MAX
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.ownership import Owner
@@ -21,6 +21,9 @@ FORMAT: Final = 1
 # Earlier builds wrote FORMAT, without checksums.
 FORMAT_WITH_CHECKSUMS: Final = 2
 DAY_S: Final = 86_400
+# A key of `Backup.record`, and part of the backup format. Unlike a new member of `Backup`, the
+# record is covered by the checksum and preserved by version 0.2.0.
+EXCLUDED_KEY: Final = "excluded_disks"
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -43,6 +46,14 @@ class Disk(Struct, frozen=True, kw_only=True):
     def file(self) -> str:
         """The file name of the disk's qcow2 image."""
         return f"{self.vdi}.qcow2"
+
+
+class ExcludedDisk(Struct, frozen=True, kw_only=True):
+    """A disk whose data a backup omits: its name, its size in bytes, and its VBD's record."""
+
+    name: str
+    size: int
+    vbd: dict[str, Any]
 
 
 class PassedBootTest(Struct, frozen=True, kw_only=True):
@@ -103,6 +114,21 @@ class Backup(Struct, frozen=True, kw_only=True):
             if not is_safe_name(name):
                 raise ValueError(f"{name[:100]!r} is not a valid name for a VM, backup or disk")
         _parse_backup_name(self.made)
+        self.excluded_disks()
+
+    def excluded_disks(self) -> list[ExcludedDisk]:
+        """Return the disks whose data the backup omits. Raise ValueError if they are invalid."""
+        try:
+            return convert(self.record.get(EXCLUDED_KEY, ()), list[ExcludedDisk])
+        except ValidationError as error:
+            raise ValueError(f"{EXCLUDED_KEY}: {error}") from None
+
+    @property
+    def excluded_names(self) -> str:
+        """The names of the excluded disks for display, or "" if the backup has all disks."""
+        names = ", ".join(disk.name or "unnamed disk" for disk in self.excluded_disks())
+        is_long = len(names) > EXCLUDED_CHARACTERS_MAX
+        return f"{names[: EXCLUDED_CHARACTERS_MAX - 1]}…" if is_long else names
 
     @property
     def passed_test(self) -> PassedBootTest | None:
@@ -160,13 +186,17 @@ def describe_backup(
         disks.append(Disk(vdi=vdi, name=disk.vdi["name_label"], size=disk.size, snapshot=disk.uuid))
         vbds.append({**disk.vbd, "VDI": vdi})
     vbds += [{**vbd, "VDI": NULL, "empty": True} for vbd in snapshot.drives]
+    excluded = [
+        ExcludedDisk(name=x.vdi["name_label"], size=x.size, vbd=json_fields({**x.vbd, "VDI": NULL}))
+        for x in snapshot.excluded
+    ]
     return Backup(
         format=FORMAT_WITH_CHECKSUMS,
         vm=snapshot.vm["uuid"],
         name=snapshot.vm["name_label"],
         made=backup_name,
         sequence=sequence,
-        record=json_fields(snapshot.vm),
+        record=json_fields(snapshot.vm) | record_of_excluded(excluded),
         pool=pool_uuid(client),
         disks=tuple(disks),
         vbds=tuple(map(json_fields, vbds)),
@@ -175,6 +205,11 @@ def describe_backup(
         vtpm=snapshot.vtpm,
         quiescence=snapshot.quiescence,
     )
+
+
+def record_of_excluded(disks: list[ExcludedDisk]) -> dict[str, Any]:
+    """Return the member of `Backup.record` that lists these disks; empty if there are none."""
+    return {EXCLUDED_KEY: to_builtins(disks)} if disks else {}
 
 
 def select_untested(backups: Iterable[Backup]) -> list[Backup]:

@@ -104,6 +104,7 @@ from vmpool.backup.targets.tags import (
     BOOT_TESTED,
     DAMAGED,
     DISK_PREFIX,
+    EXCLUDED,
     IMAGE,
     KEY,
     OWNER_TAGS,
@@ -890,6 +891,7 @@ class Bucket:
             "stored": str(store.bytes_used(backup) + sum(x.length for x in images.values())),
         }
         values |= _writer_tags(backup)
+        values |= {EXCLUDED: backup.excluded_names} if backup.excluded_names else {}
         values |= {f"{DISK_PREFIX}{vdi}": top.encode() for vdi, top in images.items()}
         tags = encode_tags(values)
         add_snapshot(self.name, store.directory, *snapshot_options(tags))

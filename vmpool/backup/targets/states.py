@@ -48,6 +48,7 @@ def restore_points(items: Sequence[Item], damage: Sequence[Damage]) -> list[Rest
             damage=reasons.get(item.made, item.error)[-DAMAGE_CHARACTERS_MAX:],
             unreadable=item.backup is None,
             quiescence=item.backup.quiescence if item.backup else Quiescence.UNKNOWN,
+            excluded=item.backup.excluded_names if item.backup else "",
         )
         points.append(point)
     return points

@@ -9,7 +9,15 @@ from msgspec import Struct
 
 from shared.backup.restore_points import SEQUENCE_MAX
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from vmpool.backup.store.description import DAY_S, FORMAT, Backup, Disk, PassedBootTest
+from vmpool.backup.store.description import (
+    DAY_S,
+    FORMAT,
+    Backup,
+    Disk,
+    ExcludedDisk,
+    PassedBootTest,
+    record_of_excluded,
+)
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.image_chains import ImageRef, decode_ref
 
@@ -32,6 +40,8 @@ KEY: Final = "key"
 DISK_PREFIX: Final = "disk-"
 # The tag of a snapshot that records a takeover. Its value is the takeover's number.
 TAKEOVER: Final = "takeover"
+# The tag of a backup that omits disks. Its value lists their names.
+EXCLUDED: Final = "excluded"
 OWNER_TAGS: Final = ("vm", IMAGE, BOOT_TESTED, PIN, DAMAGED, VERIFIED)
 
 
@@ -95,7 +105,7 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
     """Return a partial description from the tags of a backup and of its boot tests.
 
     The description has the result of the latest test, no settings, and one placeholder disk with
-    the total size.
+    the total size. One more placeholder has the names of all excluded disks.
 
     Raises:
         KeyError, ValueError: A tag is missing or invalid.
@@ -112,6 +122,7 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
         for boot_test in boot_tests
     ]
     last = max(times, key=lambda each: max(each.values()), default={})
+    excluded = [ExcludedDisk(name=tags[EXCLUDED], size=0, vbd={})] if EXCLUDED in tags else []
     return Backup(
         vm=tags["vm"],
         name=tags["name"],
@@ -123,7 +134,7 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
         schedule=tags.get("schedule"),
         generation=numeric_tag(tags, "generation"),
         format=numeric_tag(tags, "format") or FORMAT,
-        record={},
+        record=record_of_excluded(excluded),
         disks=(Disk(vdi="all", name="", size=int(tags["size"]), snapshot=""),),
         proof=PassedBootTest(at=last["booted"], sign="") if "booted" in last else None,
         failed=last.get("failed"),

@@ -19,7 +19,7 @@ Safety:
   killed process.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
@@ -27,13 +27,14 @@ from typing import Final, Protocol, TypeVar
 
 from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
-from shared.xenapi.enums import Quiescence, SnapshotState
+from shared.xenapi.enums import Quiescence, SnapshotPurpose, SnapshotState
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.snapshots import (
     Snapshot,
     SnapshotDisk,
     describe_snapshot,
+    excluded_disks,
     find_working_snapshots,
     managed_disks,
     srs_of,
@@ -116,8 +117,10 @@ def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co
         ClientError: The transfer failed. With a resumable writer, the error can also come from the
             cleanup, after the new restore point is complete.
     """
-    with _working_snapshot(client, progress, vm, writer) as ref, ExitStack() as cleanup:
-        snapshot = describe_snapshot(client, vm, ref)
+    is_backup = writer.working_snapshot.purpose is SnapshotPurpose.BACKUP
+    excluded = excluded_disks(client, vm) if is_backup else ()
+    with _working_snapshot(client, progress, vm, writer, excluded) as ref, ExitStack() as cleanup:
+        snapshot = describe_snapshot(client, vm, ref, excluded=excluded)
         if snapshot.quiescence is Quiescence.FAILED:
             progress.notify(
                 f"the file systems of {snapshot.vm['name_label']} were not quiesced, so this "
@@ -161,7 +164,11 @@ def _incomplete(working: WorkingSnapshot) -> WorkingSnapshot:
 
 @contextmanager
 def _working_snapshot(
-    client: PoolClient, progress: Progress, vm: str, writer: Writer[object]
+    client: PoolClient,
+    progress: Progress,
+    vm: str,
+    writer: Writer[object],
+    excluded: Sequence[SnapshotDisk],
 ) -> Iterator[str]:
     """Yield the reference of the snapshot to transfer, which is new unless one is resumed.
 
@@ -177,7 +184,7 @@ def _working_snapshot(
         return
     before = api(client).VM.get_snapshots(vm)
     try:
-        yield take_snapshot(client, progress, vm, writer.working_snapshot)
+        yield take_snapshot(client, progress, vm, writer.working_snapshot, without=excluded)
     except BaseException:
         # An interrupted call may have left a partial response on the connection.
         client.disconnect()

@@ -1,7 +1,7 @@
 """Takes, finds and describes the working snapshots from which VMs are transferred."""
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -67,6 +67,7 @@ class Snapshot:
         networks: The records of the VIFs' networks, by reference.
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM has no TPM.
         quiescence: Whether the guest's file systems were quiesced, or why not.
+        excluded: The VM's own disks that the snapshot omits, because they are excluded from backups.
     """
 
     uuid: str
@@ -78,10 +79,31 @@ class Snapshot:
     networks: dict[str, NetworkRecord]
     vtpm: str | None
     quiescence: Quiescence
+    excluded: tuple[SnapshotDisk, ...] = ()
 
 
-def take_snapshot(client: PoolClient, progress: Progress, vm: str, working: WorkingSnapshot) -> str:
+def excluded_disks(client: PoolClient, vm: str) -> tuple[SnapshotDisk, ...]:
+    """Return the disks of a VM that are excluded from backups."""
+    vbds = (x for x in disks_by_device(client, vm).values() if x.get("exclude_from_backups"))
+    return tuple(_describe_disk(client, vbd) for vbd in vbds)
+
+
+def _describe_disk(client: PoolClient, vbd: VbdRecord) -> SnapshotDisk:
+    vdi = api(client).VDI.get_record(vbd["VDI"])
+    return SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
+
+
+def take_snapshot(
+    client: PoolClient,
+    progress: Progress,
+    vm: str,
+    working: WorkingSnapshot,
+    *,
+    without: Sequence[SnapshotDisk] = (),
+) -> str:
     """Take a working snapshot with this owner and state, and return its reference.
+
+    The snapshot omits the disks in `without`.
 
     While the VM is busy, for example with a snapshot for another target, the call is retried for up
     to SNAPSHOT_TIMEOUT_S. If the host goes offline, the call is retried once.
@@ -91,12 +113,13 @@ def take_snapshot(client: PoolClient, progress: Progress, vm: str, working: Work
     """
     progress_label = f"Snapshotting {api(client).VM.get_name_label(vm)}"
     arguments = working.purpose.value, working.target, working.state is SnapshotState.INCOMPLETE
+    ignored = [disk.vbd["VDI"] for disk in without]
     deadline, was_offline = time.monotonic() + SNAPSHOT_TIMEOUT_S, False
     while True:
         try:
-            return task_api(client, progress, progress_label).VM.create_working_snapshot(
-                vm, *arguments
-            )
+            create = task_api(client, progress, progress_label).VM.create_working_snapshot
+            # A leader of version 0.2.0 lacks the last parameter, but excludes no disk either.
+            return create(vm, *arguments, ignored) if ignored else create(vm, *arguments)
         except ApiError as api_error:
             if api_error.code == HOST_OFFLINE and not was_offline:
                 was_offline = True
@@ -116,8 +139,13 @@ def wait_for_snapshot(client: PoolClient, vm: str) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
+def describe_snapshot(
+    client: PoolClient, vm: str, snapshot: str, *, excluded: Sequence[SnapshotDisk] = ()
+) -> Snapshot:
     """Read the records that a transfer needs, given the references of a VM and its snapshot.
+
+    `excluded` are the disks that the snapshot was to omit. One that has been replaced in the
+    meantime, for example by a move, is in the snapshot after all.
 
     Raises:
         BackupError: The pool is deleting the snapshot, or a user has taken it over, so some of its
@@ -128,12 +156,7 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         api(client).VM.get_record(snapshot),
     )
     vbds = [api(client).VBD.get_record(ref) for ref in snapshot_record["VBDs"]]
-    disks = []
-    for vbd in filter(_is_disk, vbds):
-        vdi = api(client).VDI.get_record(vbd["VDI"])
-        disks.append(
-            SnapshotDisk(uuid=vdi["uuid"], size=int(vdi["virtual_size"]), vdi=vdi, vbd=vbd)
-        )
+    disks = [_describe_disk(client, vbd) for vbd in vbds if _is_disk(vbd)]
     # These checks must follow the reading of the disks. A working snapshot changes its state before
     # it loses its first disk.
     working = working_snapshot_of(api(client).VM.get_record(snapshot))
@@ -154,6 +177,7 @@ def describe_snapshot(client: PoolClient, vm: str, snapshot: str) -> Snapshot:
         vm=record,
         quiescence=Quiescence(snapshot_record["snapshot_quiescence"]),
         disks=tuple(disks),
+        excluded=tuple(x for x in excluded if all(x.device != y["userdevice"] for y in vbds)),
         drives=tuple(vbd for vbd in vbds if vbd["type"] == "CD"),
         vifs=vifs,
         networks={x["network"]: api(client).network.get_record(x["network"]) for x in vifs},

@@ -111,6 +111,7 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
         "size": sum(disk.size for disk in backup.disks),
         "stored": target.bytes_used(backup),
         "quiescence": backup.quiescence,
+        "excluded": backup.excluded_names,
         "booted": format_time(backup.passed_test.at) if backup.passed_test else "",
         "failed": format_time(backup.failed) if backup.failed else "",
         "location": str(target.path(backup)) if isinstance(target, Store) else target.name,

@@ -96,6 +96,7 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
             "quiescence": point.quiescence,
             "damage": point.damage,
             "foreign": point.foreign,
+            "excluded": point.excluded,
         }
         for each, point in found
     ]
@@ -371,9 +372,11 @@ def describe_state(point: RestorePoint) -> str:
     """Return the STATE cell of a restore point: "damaged", "no checksums" or "ok".
 
     For a pinned restore point, ", pinned" is appended, and for a foreign one ", other owner".
+    The names of excluded disks follow.
     """
     state = "damaged" if point.damage else "ok" if point.checksums else "no checksums"
-    return state + ", pinned" * point.pinned + ", other owner" * point.foreign
+    state += ", pinned" * point.pinned + ", other owner" * point.foreign
+    return f"{state}, excludes {point.excluded}" if point.excluded else state
 
 
 def schedule_records(client: PoolClient, schedule_name: str) -> list[Any]:

@@ -43,7 +43,8 @@ def _describe_disk(client: PoolClient, device: dict[str, Any]) -> str:
     disk = client.call("VDI.get_record", device["VDI"])
     sr = client.call("SR.get_name_label", disk["SR"])
     name, size = disk["name_label"] or disk["uuid"], format_size(int(disk["virtual_size"]))
-    return ", ".join(filter(None, [name, size, f"in {sr}", describe_limit(device)]))
+    exclusion = "excluded from backups" if device.get("exclude_from_backups") else ""
+    return ", ".join(filter(None, [name, size, f"in {sr}", describe_limit(device), exclusion]))
 
 
 def describe_limit(device: dict[str, Any]) -> str:

@@ -266,6 +266,37 @@ def _set_link(
     terminal.print_json([{"ref": vif["ref"], "disconnected": is_disconnected} for vif in vifs])
 
 
+def exclude_disk(
+    context: typer.Context, vm: VmName, disk: DiskArgument, *, as_json: JsonFlag = False
+) -> None:
+    """Exclude a disk from the backups of its VM. A restore creates the disk empty.
+
+    Snapshots, replicas, exports and moves still include the disk.
+    """
+    _set_exclusion(context, vm, disk, is_excluded=True, as_json=as_json)
+
+
+def include_disk(
+    context: typer.Context, vm: VmName, disk: DiskArgument, *, as_json: JsonFlag = False
+) -> None:
+    """Include an excluded disk in the backups of its VM again."""
+    _set_exclusion(context, vm, disk, is_excluded=False, as_json=as_json)
+
+
+def _set_exclusion(
+    context: typer.Context, vm: str, disk: str, *, is_excluded: bool, as_json: bool
+) -> None:
+    with pool_session(context) as client:
+        record = client.call("VM.get_record", find(client, "VM", vm))
+        vbd = _select_disk(client, record, disk)
+        client.call("VBD.set_exclude_from_backups", vbd["ref"], is_excluded)
+    terminal, state = Terminal(is_json=as_json), "excluded from" if is_excluded else "included in"
+    terminal.print_text(
+        f"The disk {vbd['userdevice']} of {record['name_label']} is {state} later backups."
+    )
+    terminal.print_json({"ref": vbd["ref"], "exclude_from_backups": is_excluded})
+
+
 def limit_disk(
     context: typer.Context,
     vm: VmName,

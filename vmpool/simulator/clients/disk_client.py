@@ -194,7 +194,7 @@ class DiskClient(Client):
     async def _clone(self, _sr: str) -> None:
         """Clone a random VM or snapshot, unless a clone exists."""
         if (vms := await self._vms()) and not await self._clones():
-            await self.session.call("VM.clone", self._rng.choice(vms), CLONE_NAME)
+            await self.session.call("VM.clone_live", self._rng.choice(vms), CLONE_NAME)
 
     async def _clones(self) -> list[str]:
         return list(await self.session.call("VM.get_by_name_label", CLONE_NAME))

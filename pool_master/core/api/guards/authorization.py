@@ -38,6 +38,7 @@ from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import ApiMethod, Kind
 from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vbd
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import PermissionDenied
@@ -96,12 +97,12 @@ def _violations(
     `before` and `after` are the pool states around the call. `old` is None for a created record,
     and `new` for a deleted one. `source` is the VM that the call names first, from which a new VM
     or VIF may inherit restrictions. Nothing is yielded for a deleted record, or for a new snapshot
-    and its VIFs.
+    and its devices.
     """
     if new is None or new is old:
         return
     origin: Any = None
-    if old is None and isinstance(new, Vm | Vif):
+    if old is None and isinstance(new, Vm | Vif | Vbd):
         vm = new if isinstance(new, Vm) else after.vms[new.config.VM]
         if vm.is_a_snapshot and vm.ref not in before.vms:
             return  # A snapshot cannot run. Its settings are checked at a clone or a revert.
@@ -109,7 +110,7 @@ def _violations(
             # A revert replaces each VIF by a new object with the same device number.
             old = _vif_with_same_device(vifs_of(before, vm.ref), new)
             origin = source and _vif_with_same_device(inherited_vifs(before, source, role), new)
-        else:
+        elif isinstance(new, Vm):
             origin = source
     yield from forbidden_changes(role, new, old)
     if isinstance(old, Vif) and old.config.network != new.config.network:

@@ -129,6 +129,7 @@ ACCESS_CHECKS: Final[Mapping[str, AccessCheck]] = {
     "VM.set_resume_point": _check_replica,
     "VM.get_VBDs": _check_replica,
     "VBD.get_record": _check_device,
+    "VBD.set_exclude_from_backups": _check_device,
     "VBD.set_mode": _check_device,
     "VBD.set_other_config": _check_device,
     "VBD.set_qos_algorithm_type": _check_device,

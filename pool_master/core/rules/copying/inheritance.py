@@ -20,7 +20,7 @@ from pool_master.core.rules.networks.vifs import (
     is_locked,
     vifs_of,
 )
-from pool_master.core.rules.storage.disks import vbds_of_vm
+from pool_master.core.rules.storage.disks import disks_of, vbds_of_vm, vdi_in
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
@@ -84,18 +84,38 @@ def inherited_vifs(pool: Pool, source: Vm, role: Role) -> list[Vif]:
 
 
 def inherited_vbd(pool: Pool, source: Vm, saved: VbdConfig, role: Role) -> VbdConfig:
-    """Return a VBD of `source` for a clone or a revert, with the VM's current protected limit.
+    """Return a VBD of `source` for a clone or a revert, with the VM's current protected settings.
 
     A disk that the VM no longer has gets the protected limit of another disk, if there is one,
-    unless `role` may lift it.
+    unless `role` may lift it. It is never excluded from backups.
     """
     current = [x.config for x in vbds_of_vm(pool, current_vm(pool, source).ref)]
+    saved = with_changes(saved, exclude_from_backups=_is_excluded_now(pool, source, saved))
     for vbd in current:
         if (vbd.userdevice, vbd.type) == (saved.userdevice, saved.type):
             return _with_current_limit(saved, vbd)
     if saved.type is not VbdType.DISK or role.includes(LIMIT_ROLE):
         return saved
     return _with_current_limit(saved, next(filter(protected_limit, current), None))
+
+
+def _is_excluded_now(pool: Pool, source: Vm, saved: VbdConfig) -> bool:
+    """Return whether the VM now excludes the disk that `source` has at the device of `saved`.
+
+    The disk is identified by its VDI, because another disk may have taken its device number. The
+    disk of a replica names no original, and is identified by that number.
+    """
+    for vbd in disks_of(pool, source):
+        if vbd.config.userdevice == saved.userdevice:
+            vdi = vdi_in(pool, vbd)
+            return any(
+                x.config.userdevice == saved.userdevice
+                if source.replicates
+                else x.config.VDI in {vdi.ref, vdi.snapshot_of}
+                for x in disks_of(pool, current_vm(pool, source))
+                if x.config.exclude_from_backups
+            )
+    return False
 
 
 def _with_current_limit(saved: Config, current: Config | None) -> Config:

@@ -97,7 +97,8 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         runtime(
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
             " damage, unreadable, stored (bytes), quiescence, foreign (another pool or schedule"
-            " owns it) and deleting; a missing key means 0, false, empty or unknown"
+            " owns it), deleting and excluded (the names of the disks whose data it omits); a"
+            " missing key means 0, false, empty or unknown"
         ),
     ] = NO_ENTRIES
     scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH

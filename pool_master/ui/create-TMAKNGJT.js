@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-CW2OWDHG.js";import"./chunk-DWBDJUVH.js";import"./chunk-CAVPDKAA.js";import"./chunk-D6AEB6GY.js";import"./chunk-K7C4WBDK.js";import"./chunk-4BL7MJ55.js";import"./chunk-7HIOSTDB.js";export{o as CreateVm,m as images,r as isos};

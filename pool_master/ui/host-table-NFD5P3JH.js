@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-EUHKSGQ7.js";import"./chunk-5VUHPMTH.js";import"./chunk-U2P2JFIZ.js";import"./chunk-EQ6NFEQA.js";import"./chunk-K2UMMEBG.js";import"./chunk-HGGETEO3.js";import"./chunk-7HIOSTDB.js";export{o as HostTable};
