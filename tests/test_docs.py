@@ -21,8 +21,15 @@ from deploy.lab.hosts import default_cache
 from docs import generate
 from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
+from pool_master.core.rules.allowed.vm_operations import (
+    ADVERTISED,
+    ALLOWED_ON_SNAPSHOT,
+    ALLOWED_ON_TEMPLATE,
+    ALLOWED_POWER_STATES,
+)
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
+from shared.xenapi.enums import PowerState
 from tests.source_files import name_of, python_files, text_files
 from tests.support.linux.packages import library_environment, unpacked_package
 
@@ -271,3 +278,16 @@ def test_the_example_of_nats_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
         check=False,
     )
     assert checked.returncode == 0, checked.stderr
+
+
+def test_the_xenapi_reference_has_the_pools_table_of_vm_operations() -> None:
+    text = (ROOT / "docs" / "reference" / "xenapi.md").read_text()
+    section = text[text.index("### 2.1 ") : text.index("### 2.2 ")]
+    rows = (line.split("|")[1:-1] for line in section.splitlines() if line.startswith("| `"))
+    documented = {name.strip(" `"): [x.strip() == "x" for x in cells] for name, *cells in rows}
+    states = (PowerState.HALTED, PowerState.PAUSED, PowerState.RUNNING, PowerState.SUSPENDED)
+    lists = (ADVERTISED, ALLOWED_ON_TEMPLATE, ALLOWED_ON_SNAPSHOT)
+    assert documented == {
+        name.value: [*(x in allowed for x in states), *(name in x for x in lists)]
+        for name, allowed in ALLOWED_POWER_STATES.items()
+    }

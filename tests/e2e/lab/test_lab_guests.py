@@ -489,8 +489,9 @@ def test_after_a_power_cut_guests_with_auto_poweron_run_again_and_others_stay_of
 @pytest.mark.nightly
 def test_a_running_guest_is_cloned_without_a_restart(stage: LabPool) -> None:
     api, guest = stage.api, stage.guest("original")
+    plugged(api, guest.vm, a_disk(api, stage.sr))
     api.VM.start(guest.vm, False, False)
-    guest.wait_for_output(r"tick 3 ")
+    guest.wait_for_output(r"tick 3 .* blocks=vda")
     domain = api.VM.get_domid(guest.vm)
 
     clone = stage.guest_of(api.VM.clone_live(guest.vm, "clone"))
