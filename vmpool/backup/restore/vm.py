@@ -132,15 +132,22 @@ def restore(
         rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
             raise _identity_in_use(backup)
-        if is_disconnected:
-            disconnect_vifs(client, vm)
-        _restore_tpm(client, progress, vm, backup)
-        _report_excluded_disks(client, progress, vm, backup)
+        _complete_vm(client, progress, vm, backup, is_disconnected=is_disconnected)
     if damage:
         with suppress(ClientError):
             report_damage(client, backup.vm, backup.name, dict.fromkeys(damage))
         raise _partial_restore_error(vm, name, damage, salvaged)
     return vm
+
+
+def _complete_vm(
+    client: PoolClient, progress: Progress, vm: str, backup: Backup, *, is_disconnected: bool
+) -> None:
+    """Take the steps of a restore that follow the creation of the VM."""
+    if is_disconnected:
+        disconnect_vifs(client, vm)
+    _restore_tpm(client, progress, vm, backup)
+    _report_excluded_disks(client, progress, vm, backup)
 
 
 def _create_excluded_disks(
