@@ -61,7 +61,6 @@ class PoolMachine(RuleBasedStateMachine):
         for ref, host in pool.records("host").items():
             model.hosts[ref] = int(pool.record("host_metrics", host["metrics"])["memory_total"])
             model.cpus[ref] = int(host["cpu_info"]["cpu_count"])
-        model.has_suspend_place = has_suspend_sr or pool.has_suspend_directory
         model.migrates = pool.migrates
         model.copies_live = pool.copies_live
         model.networks = dict.fromkeys(pool.records("network"), True)

@@ -55,7 +55,6 @@ class WholePool:
 
     hosts = 2
     bridges: tuple[str, ...] = ("xenbr0", "xenbr1")
-    has_suspend_directory = True
     copies_live = True
     migrates = True
     lacks: Sequence[str] = ()  # what its hypervisor may refuse with OPERATION_NOT_ALLOWED
@@ -187,7 +186,6 @@ class LibvirtPool(WholePool):
     """A pool on libvirt's test driver."""
 
     hosts = 1
-    has_suspend_directory = False
     copies_live = False
     migrates = False
     lacks: Sequence[str] = (

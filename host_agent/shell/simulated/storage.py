@@ -533,27 +533,43 @@ class SimulatedStorage(AlwaysActive, WithoutBlockLists):
         self._verify_marker(storage)
         if self._key(storage, location) not in self._disks:
             return None
-        return Path(
-            f"{self.content(storage, location).removeprefix(SAVED_IMAGE_PREFIX)}#{location}"
-        )
+        content = self.content(storage, location)
+        if content.startswith(IMAGE_PREFIX):  # Another host has sent the image.
+            data = self._require_images(storage).materialize(content, SAVED_IMAGE_SIZE).read_bytes()
+            content = data.rstrip(b"\0").decode()
+        return Path(f"{content.removeprefix(SAVED_IMAGE_PREFIX)}#{location}")
 
     async def image_options(
         self,
         storage: StorageConfig,
         location: str,
         _image_format: str,
-        _layers: tuple[str, ...] = (),
+        layers: tuple[str, ...] = (),
     ) -> ImageOptions:
         """Return the options that open a raw file with the disk's content.
 
         The file is created if the content is only a string, and is resized to the disk's size.
+        An import names no `layers`. The disk then gets a file of its own, which the import may change.
 
         Raises:
             SrOperationNotSupported: This storage has no `images`.
         """
         await self._simulate_call("image_options")
         content, size = self.content(storage, location), self._read(storage, location).size
-        return file_options(self._require_images(storage).materialize(content, size), "raw")
+        images = self._require_images(storage)
+        options = file_options(images.materialize(content, size), "raw")
+        others = (x for key, x in self._disks.items() if key != self._key(storage, location))
+        if (
+            layers
+            or not content.startswith(IMAGE_PREFIX)
+            or not any(content.encode() in x for x in others)
+        ):
+            return options
+        content, path = images.create(location, size)
+        control = CommandControl(lambda _share: None, lambda: False)
+        await copy_into(file_options(path, "raw"), options, size, control, is_empty=True)
+        self.write(storage, location, content)
+        return file_options(path, "raw")
 
     async def empty(self, disk: DiskSpec, _control: CommandControl) -> ImageOptions:
         """Give the disk a new, empty raw file, and return the options to open it.

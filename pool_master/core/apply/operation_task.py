@@ -5,6 +5,7 @@ from pool_master.core.log.events import (
     BackupJobAccepted,
     EjectionAccepted,
     EvacuationAccepted,
+    MoveAccepted,
     OperationAccepted,
     RecordedEvent,
     ValidationAccepted,
@@ -23,6 +24,7 @@ AcceptanceEvent = (
     | DeviceOperationAccepted
     | EvacuationAccepted
     | EjectionAccepted
+    | MoveAccepted
     | StorageOperationAccepted
     | BackupJobAccepted
     | SnapshotRunAccepted

@@ -76,13 +76,14 @@ def _set_vbd_disk(pool: Pool, vbd: Vbd, vdi: VdiRef) -> Touched:
 
 @applies
 def _(pool: Pool, event: sev.VdiMoved, _recorded: RecordedEvent) -> Touched:
-    """Switch all VBDs from the old disk to the new one, or complete a disk from another pool.
+    """Switch all VBDs from the old disk to the new one, or complete a disk that replaces none.
 
-    The old disk's snapshots move to the new one too. A null `event.vdi` means another pool.
+    The old disk's snapshots move to the new one too.
     """
     old, new = pool.vdis.get(event.vdi), pool.vdis.get(event.to)
     if new is not None and event.vdi == NULL_VDI:
-        pool.put(with_changes(new, image_of=NULL_VM, missing=False, is_incomplete=False))
+        complete = with_changes(new, image_of=NULL_VM, missing=False, is_incomplete=False)
+        pool.put(with_changes(complete, is_temporary=False))
         return touched_by_disk(pool, new.ref)
     if old is None or new is None:
         return []
@@ -93,6 +94,7 @@ def _(pool: Pool, event: sev.VdiMoved, _recorded: RecordedEvent) -> Touched:
         missing=False,
         is_incomplete=False,
         is_pristine=False,
+        is_temporary=False,
         physical_utilisation=new.physical_utilisation or old.physical_utilisation,
     )
     pool.put(moved)

@@ -34,6 +34,7 @@ def _(pool: Pool, event: ev.DiskRecordsOutdated, recorded: RecordedEvent) -> Tou
             is_pristine=False,
             content="",
             restore_result=RestoreResult.FOUND if vdi.ref in abandoned else None,
+            is_temporary=vdi.is_temporary and vdi.ref not in abandoned,
             image_of=NULL_VM if vdi.is_incomplete else vdi.image_of,
         )
         pool.put(unverified)

@@ -9,6 +9,7 @@ from pool_master.core.apply.evacuation import (
     end_evacuation_move,
 )
 from pool_master.core.apply.load import await_measurements
+from pool_master.core.apply.move import end_move, record_step_failure
 from pool_master.core.apply.operation_task import begin_task, move_task
 from pool_master.core.apply.pci import update_attached_pcis
 from pool_master.core.apply.plugging import end_device_operation, mark_written
@@ -31,6 +32,7 @@ from pool_master.core.schema.units import format_size
 from pool_master.core.state import arguments as args
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import Evacuation
+from pool_master.core.state.move import Move
 from pool_master.core.state.pci import PciClaim
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.protection.backup import BackupJobRecord
@@ -236,9 +238,9 @@ def _end_operation(
     The outcome is also recorded where it matters, such as in a parent evacuation or a merge retry.
     """
     operation = pool.operations.pop(event.task, None)
+    if operation is not None and isinstance(event, ev.TaskFailed):
+        record_step_failure(pool, event.task, event.error_info)
     match operation:
-        case None:
-            return []
         case Operation():
             return _end_vm_operation(pool, operation, event, recorded)
         case StorageOperationRecord():
@@ -247,7 +249,9 @@ def _end_operation(
             return end_device_operation(pool, operation, event)
         case Evacuation():
             return end_evacuation(pool, operation)
-        case BackupJobRecord() | Ejection() | SnapshotRun() | Validation():
+        case Move():
+            return end_move(pool, operation)
+        case None | BackupJobRecord() | Ejection() | SnapshotRun() | Validation():
             return []
     assert_never(operation)
 

@@ -53,7 +53,13 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
 from shared.protocol.version import earlier_build_error
 from shared.xenapi.enums import PowerState, Role, VbdType, VdiOperation, VmOperation
-from shared.xenapi.errors import OperationNotAllowed, VdiInUse, VdiNotInMap, VifNotInMap
+from shared.xenapi.errors import (
+    OperationNotAllowed,
+    VdiInUse,
+    VdiNotInMap,
+    VifNotInMap,
+    VmBadPowerState,
+)
 from shared.xenapi.refs import (
     NULL_HOST,
     ForeignRef,
@@ -261,11 +267,11 @@ def migrate_send(
 ) -> list[ev.Event]:
     """Migrate the VM to another host, optionally with its disks, and return the VM.
 
-    `dest` is the result of host.migrate_receive. Within the pool, the VM must be Running or Halted.
-    The disks in `vdi_map` move to the given SRs. The other disks stay in their SRs, to which the
-    host must have access.
+    `dest` is the result of host.migrate_receive. Within the pool, the VM may be Running, Halted or
+    Suspended, or a template. The disks in `vdi_map` move to the given SRs. The other disks stay in
+    their SRs, to which the host must have access. Snapshots, memory images and TPM state follow.
 
-    A VM migrates to another vmpool pool with all its disks. `vdi_map` and `vif_map` then name SRs
+    A Running or Halted VM migrates to another vmpool pool with all its disks. `vdi_map` and `vif_map` then name SRs
     and networks of that pool. The VM keeps its UUID and gets a new reference. The options are those
     of VM.pool_migrate. `live` and `vgpu_map` are ignored. XenAPI reference 6.6.
     """
@@ -313,6 +319,19 @@ def assert_can_migrate(
     return [accept(guest, kind, context, host=NULL_HOST, arguments=arguments)]
 
 
+def _leaving_vm(pool: Pool, request: Relocation) -> Vm:
+    """Return the request's VM, or raise an error if its state does not allow it to leave the pool."""
+    vm = vm_of(pool, request.vm)
+    is_host_offline, force = pool.is_host_offline(vm), is_forced(request.options)
+    kind = VmOperation.MIGRATE_SEND
+    if error := operation_error(vm, kind, is_host_offline=is_host_offline, is_forced=force):
+        raise error
+    if vm.power_state is PowerState.SUSPENDED:
+        expected = (PowerState.HALTED, PowerState.RUNNING)
+        raise VmBadPowerState(vm.ref, expected=expected, actual=vm.power_state)
+    return vm
+
+
 def _validate_outgoing(
     pool: Pool, request: Relocation, *, is_check: bool
 ) -> tuple[Vm, args.Outgoing]:
@@ -323,11 +342,7 @@ def _validate_outgoing(
     Raises:
         XenApiError: the VM cannot leave the pool.
     """
-    vm = vm_of(pool, request.vm)
-    is_host_offline, force = pool.is_host_offline(vm), is_forced(request.options)
-    kind = VmOperation.MIGRATE_SEND
-    if error := operation_error(vm, kind, is_host_offline=is_host_offline, is_forced=force):
-        raise error
+    vm = _leaving_vm(pool, request)
     if PROTOCOL not in request.dest:
         raise OperationNotAllowed(earlier_build_error("the destination pool"))
     is_halted = vm.power_state is PowerState.HALTED

@@ -123,7 +123,7 @@ def _pool_after(pool: Pool, events: list[ev.Event], context: Context) -> Pool:
     """Return a fork with the events, and with the expected results of the operations among them."""
     draft = Draft(pool, context)
     draft.add(*events)
-    accepted = ev.DeviceOperationAccepted | sev.StorageOperationAccepted
+    accepted = ev.DeviceOperationAccepted | sev.StorageOperationAccepted | ev.MoveAccepted
     tasks = [event.task for event in events if isinstance(event, accepted)]
     draft.add(*expected_device_changes(draft.pool, tasks))
     return draft.pool

@@ -22,12 +22,13 @@ from pool_master.core.rules.scheduling.affinity import effective_host, is_migrat
 from pool_master.core.rules.storage.disks import can_access_sr, inaccessible_media, srs_of_vm
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index
+from pool_master.core.state.move import Move, VtpmStep
 from pool_master.core.state.pool import AnyOperation, Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask
 from pool_master.core.state.task import DeviceOperation, Operation
 from pool_master.core.state.vm import Vm
 from shared.storage.sr_types import QCOW2
-from shared.xenapi.enums import VifOperation
+from shared.xenapi.enums import PowerState, VifOperation, VmOperation
 from shared.xenapi.refs import HostRef, PifRef, TaskRef, VifRef, VmRef
 
 
@@ -36,6 +37,11 @@ def _changes_devices(operation: AnyOperation) -> bool:
     if isinstance(operation, DeviceOperation):
         is_vif_plug = (operation.object_class, operation.operation) == ("VIF", VifOperation.PLUG)
         return is_vif_plug or operation.object_class == "PIF"
+    if isinstance(operation, Move):
+        return (
+            operation.kind is VmOperation.MIGRATE_SEND
+            and operation.power_state is not PowerState.RUNNING
+        )
     return isinstance(operation, StorageOperationRecord) and operation.kind is StorageTask.MOVE
 
 
@@ -65,6 +71,8 @@ def expected_device_changes(pool: Pool, tasks: Iterable[TaskRef]) -> list[ev.Eve
             events.append(_expected_connection(operation))
         elif isinstance(operation, StorageOperationRecord):
             events += _expected_move(pool, operation)
+        elif isinstance(operation, Move):
+            events += _expected_swaps(pool, operation)
     return events
 
 
@@ -83,6 +91,15 @@ def _expected_move(pool: Pool, move: StorageOperationRecord) -> list[ev.Event]:
     arguments, vm = move.arguments, pool.vms.get(move.vm)
     if vm and isinstance(arguments, args.Relocation) and arguments.vtpm_target:
         events += (vev.VtpmMoved(vtpm=x, sr_uuid=arguments.vtpm_target) for x in vm.VTPMs)
+    return events
+
+
+def _expected_swaps(pool: Pool, move: Move) -> list[ev.Event]:
+    events = expected_disks(disk for disk in move.new_disks if disk.vdi not in pool.vdis)
+    events += (sev.VdisSwapped(vdi=vdi, other=copy) for vdi, copy in move.copies.items())
+    for step in move.steps:
+        if isinstance(step, VtpmStep) and step.sr_uuid and (vm := pool.vms.get(step.vm)):
+            events += (vev.VtpmMoved(vtpm=x, sr_uuid=step.sr_uuid) for x in vm.VTPMs)
     return events
 
 

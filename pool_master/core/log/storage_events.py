@@ -121,7 +121,7 @@ class VdiCreated(Event, frozen=True, kw_only=True):
         is_incomplete: the content is not there yet. Either a migration is moving a disk of
             `image_of` to it, or the disk is not `managed`: a lost host may have created it for a
             failed snapshot, or a client will upload an ISO to it.
-        is_temporary: the disk is a snapshot that the pool will delete.
+        is_temporary: the pool will delete the disk (see `Vdi`).
         job: the job that has created the disk and will delete it.
         is_unverified, restore_result: set if a restored pool has found the image (see `Vdi`).
     """
@@ -191,7 +191,7 @@ class VdiReplaced(Event, frozen=True, kw_only=True):
 class VdiMoved(Event, frozen=True, kw_only=True):
     """The content of `vdi` moved to the disk `to`, which replaces it and inherits its snapshots.
 
-    `vdi` is null if the old disk is in another pool. `left_by` is the VM that no longer needs the
+    `vdi` is null if the old disk is in another pool, or was only copied. `left_by` is the VM that no longer needs the
     old disk, which the pool then deletes. If `left_by` is null, the old disk is retained.
     """
 

@@ -3,7 +3,8 @@
 Disks must move to other SRs without losing writes or leaking images, whichever host fails. This
 module validates and accepts the operation. For disks that no guest uses, one host copies them and
 then deletes the originals. The disks of a running guest are mirrored until the hand-over
-(hand_over.py).
+(hand_over.py). If no host has both SRs, or if more than the VM's disks must move, the operation is a
+move with several steps (moves.py).
 
 Safety: the destination disk of a live migration is recorded as incomplete before a host creates it,
 so the pool knows which disks to delete after any failure. hand_over.py decides which set
@@ -12,6 +13,8 @@ of disks the VM keeps.
 
 from typing import Final, NamedTuple
 
+from pool_master.core.devices.vtpm import choose_vtpm_host
+from pool_master.core.ha.settled_pool import expected_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
@@ -28,10 +31,10 @@ from pool_master.core.rules.hardware.vtpms import (
     can_access_vtpm_sr,
     choose_vtpm_target,
     has_shared_vtpm_state,
+    vtpm_error,
     vtpm_sr_of,
 )
 from pool_master.core.rules.lookup import host_of, sr_of, vdi_of, vm_of
-from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.migration_network import NETWORK, migration_route
 from pool_master.core.rules.replica_queries import MatchingBases, matching_bases
 from pool_master.core.rules.storage.disks import (
@@ -39,12 +42,15 @@ from pool_master.core.rules.storage.disks import (
     disks_of,
     has_no_disk,
     hosts_with_access,
+    hosts_with_sr,
+    srs_of_vm,
     users_of,
     vbds_of_vdi,
     vbds_of_vm,
     vdi_in,
+    vms_of_vdi,
 )
-from pool_master.core.rules.storage.lineage import as_successor
+from pool_master.core.rules.storage.space import allocated_bytes
 from pool_master.core.rules.storage.sr_types import (
     assert_can_mirror_to,
     new_disk_format,
@@ -52,15 +58,27 @@ from pool_master.core.rules.storage.sr_types import (
 )
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
 from pool_master.core.state import arguments as args
+from pool_master.core.state.move import HandOverStep, VtpmStep
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Sr, StorageTask, Vbd, Vdi
+from pool_master.core.state.task import NO_OWNER
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import needs_activation
-from pool_master.core.storage.operations import accept_storage, host_for_srs
+from pool_master.core.storage.move_plan import (
+    MovePlan,
+    PlannedCopy,
+    moving_snapshots,
+    planned_copies,
+    successor_disk,
+)
+from pool_master.core.storage.operations import accept_storage, choose_storage_host, host_for_srs
 from pool_master.core.storage.sr import guard_new_disk
-from pool_master.core.storage.vdi import copied_disk, created_vdi, guard_vdi, validate_disk_size
+from pool_master.core.storage.vdi import created_vdi, guard_vdi, validate_disk_size
 from pool_master.core.vm.operations import accept
+from pool_master.core.vm.suspend import cpu_error
+from shared.protocol.codec import EPOCH
+from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.xenapi.enums import (
     PowerState,
     Role,
@@ -74,6 +92,7 @@ from shared.xenapi.errors import (
     OperationNotAllowed,
     VdiInUse,
     VdiNotInMap,
+    VmBadPowerState,
     VmRequiresSr,
 )
 from shared.xenapi.refs import (
@@ -91,13 +110,15 @@ from shared.xenapi.refs import (
 # The capability of hosts that can migrate the disks of running guests.
 STORAGE_MIGRATION_CAPABILITY: Final = "storage-migration"
 HOST: Final = "host"
+_NO_COPIES: Final = HandOverStep()
+_DRY_RUN: Final = Context(command_id="dry run", now=EPOCH, actor=NO_OWNER, label="")
 
 
 class Relocation(NamedTuple):
     """The parameters of VM.migrate_send.
 
     `dest` is the result of host.migrate_receive. The disks in `vdi_map` move to the given SRs, and
-    the other disks stay in their SRs.
+    the other disks stay in their SRs. Without `moves_snapshots`, the snapshots stay too.
     """
 
     vm: VmRef
@@ -105,6 +126,7 @@ class Relocation(NamedTuple):
     vdi_map: dict[VdiRef, SrRef]
     vif_map: dict[VifRef, NetworkRef]
     options: StringMap
+    moves_snapshots: bool = True
 
     @property
     def all_options(self) -> StringMap:
@@ -122,14 +144,16 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
 
     The list is empty if nothing has to move.
 
-    The disks of a halted VM are copied by one host, and a running VM migrates live.
-
     Raises:
         XenApiError: the VM cannot migrate as requested, or the migration would break the failover
             plan.
     """
-    vm, host, moves = validate_migrate_send(pool, request)
-    if vm.power_state is PowerState.HALTED:
+    vm, host, moves = _validate_disks(pool, request)
+    if move := _plan_move(pool, context, request, moves):
+        if vm.power_state is PowerState.RUNNING:
+            _guard_live_plan(pool, context, vm, host, moves)
+        return [move]
+    if vm.power_state is not PowerState.RUNNING:
         vdis = [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves]
         return (
             _accept_offline_move(
@@ -154,10 +178,20 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
     Raises:
         XenApiError: the VM cannot migrate as requested.
     """
+    vm, host, moves = _validate_disks(pool, request)
+    _plan_move(pool, _DRY_RUN, request, moves)
+    return vm, host, moves
+
+
+def _validate_disks(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskMoves]:
+    """Do the checks of `validate_migrate_send` for the VM, its host and its own disks."""
     vm, force = vm_of(pool, request.vm), is_forced(request.options)
     host = host_of(pool, HostRef(request.dest.get(HOST, ""))).ref
     if error := operation_error(
-        vm, VmOperation.MIGRATE_SEND, is_host_offline=pool.is_host_offline(vm), is_forced=force
+        as_migrating_to(pool, vm, host),
+        VmOperation.MIGRATE_SEND,
+        is_host_offline=pool.is_host_offline(vm),
+        is_forced=force,
     ):
         raise error
     for vif, network in request.vif_map.items():
@@ -188,9 +222,29 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
         check_destination(
             pool, vm, host, options=request.all_options, srs=tuple(srs), vtpm_target=vtpm_target
         )
-    else:
-        _check_common_host(pool, [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves])
+    elif vm.power_state is PowerState.SUSPENDED:
+        _check_suspended_move(pool, vm, host, is_forced=force)
     return vm, host, moves
+
+
+def as_migrating_to(pool: Pool, vm: Vm, host: HostRef) -> Vm:
+    """Return the VM for the check of a migration: without its USB devices, if it keeps its host."""
+    if not vm.VUSBs:
+        return vm
+    srs = srs_of_vm(pool, vm.ref, with_media=False)
+    has_disks = vm.resident_on == NULL_HOST and all(can_access_sr(pool, host, sr) for sr in srs)
+    return with_changes(vm, VUSBs=()) if has_disks or vm.resident_on == host else vm
+
+
+def _check_suspended_move(pool: Pool, vm: Vm, host: HostRef, *, is_forced: bool) -> None:
+    """Raise a XenAPI error unless the VM's memory image can move to `host`, and be resumed there."""
+    if vm.suspend_image:
+        raise OperationNotAllowed(
+            f"the memory of {vm.config.name_label} is in a host's suspend directory, and cannot "
+            "move; resume the VM, and migrate it then"
+        )
+    if not is_forced and (error := cpu_error(pool, vm, host)):
+        raise error
 
 
 def _check_move(pool: Pool, vm: Vm, vbd: Vbd, target: SrRef, host: HostRef) -> None:
@@ -202,21 +256,26 @@ def _check_move(pool: Pool, vm: Vm, vbd: Vbd, target: SrRef, host: HostRef) -> N
         raise VmRequiresSr(vm.ref, target)
     if any(other.ref != vbd.ref for other in users_of(pool, vdi)):
         raise VdiInUse(vdi.ref, VdiOperation.MIRROR)
+    # Another VM that has the disk moves to the new one too, so its hosts must be able to follow.
+    others = (pool.vms[ref] for ref in sorted(vms_of_vdi(pool, vdi.ref)))
+    is_shared = any(vm.ref not in {other.ref, other.snapshot_of} for other in others)
+    if is_shared and not hosts_with_sr(pool, vdi.config.SR) <= hosts_with_sr(pool, target):
+        raise VdiInUse(vdi.ref, VdiOperation.MIRROR)
 
 
-def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef) -> None:
+def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef, is_local: bool = False) -> None:
     """Raise OperationNotAllowed unless `hosts` can mirror these disks of a running guest.
 
-    Each VBD must be attached read-write, and each host must support live storage migration. An
-    empty `vbds` always passes.
+    Each VBD must be attached, and writable unless the guest stays on its host (`is_local`). Each
+    host must support live storage migration. An empty `vbds` always passes.
     """
     for vbd in vbds:
         if not vbd.currently_attached:
             raise OperationNotAllowed(
                 f"disk {vbd.config.VDI} is not attached to the guest; plug its VBD"
             )
-        if vbd.config.mode is VbdMode.RO:
-            # QEMU does not mirror read-only disks.
+        if vbd.config.mode is VbdMode.RO and not is_local:
+            # libvirt does not mirror read-only disks to another host.
             raise OperationNotAllowed(
                 f"disk {vbd.config.VDI} is attached read-only and cannot be mirrored; unplug and "
                 "destroy its VBD"
@@ -228,19 +287,33 @@ def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef) -> None:
 
 def _check_live_move(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> None:
     """Raise OperationNotAllowed unless these disks can move while the guest runs."""
-    check_can_mirror(pool, [vbd for vbd, _ in moves], vm.resident_on, host)
-    if vm.resident_on == host and len(moves) > 1:
-        # The disks would switch one after another, so a host failure in between would leave the VM
-        # with a mix of old and new disks.
+    mirrored = [vbd for vbd, _ in moves if _is_mirrored(vm, vbd, host)]
+    check_can_mirror(pool, mirrored, vm.resident_on, host, is_local=vm.resident_on == host)
+    has_read_only = any(x.currently_attached and x not in mirrored for x, _ in moves)
+    source = pool.hosts[vm.resident_on]
+    if has_read_only and READ_ONLY_MIGRATION not in source.capabilities:
         raise OperationNotAllowed(
-            "a running VM that stays on its host can move only one disk at a time"
+            f"the version of vmpool on host {source.name_label} cannot migrate read-only disks; "
+            f"update that host, or shut down {vm.config.name_label} and migrate it then"
         )
+
+
+def _is_mirrored(vm: Vm, vbd: Vbd, host: HostRef) -> bool:
+    """Return whether QEMU copies a running VM's disk. To another host, it sends only written ones."""
+    return vm.resident_on == host or (vbd.currently_attached and vbd.config.mode is VbdMode.RW)
+
+
+def _moved_vdi(pool: Pool, context: Context, vdi: VdiRef) -> VdiRef:
+    """Return the disk that has replaced `vdi`, or `vdi` itself if it has kept its reference."""
+    return (
+        vdi if vdi in pool.vdis and created_vdi(context) not in pool.vdis else created_vdi(context)
+    )
 
 
 @call(
     operation,
     role=Role.VM_POWER_ADMIN,
-    result=created_vdi,
+    result=_moved_vdi,
     errors=("VM_MIGRATE_FAILED", "SR_FULL", "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"),
 )
 def pool_migrate(
@@ -248,8 +321,9 @@ def pool_migrate(
 ) -> list[ev.Event]:
     """Move the disk to another SR, and return the new VDI that replaces it.
 
-    The disk may be attached to a running guest. XenAPI reference 5.3: the guest's host then mirrors
-    all writes during the move.
+    A disk without a VM can also move to an SR of another host. It then keeps its reference, as does
+    the disk of a suspended VM. The disk may be attached to a running guest. XenAPI reference 5.3:
+    the guest's host then mirrors all writes during the move.
     """
     result_ref = created_vdi(context)
     if sr.ref == vdi.config.SR:
@@ -259,16 +333,19 @@ def pool_migrate(
         guard_vdi(pool, vdi, VdiOperation.COPY)
         guard_new_disk(pool, sr)
         validate_disk_size(sr, vdi.config.virtual_size)
-        _check_common_host(pool, [(vdi, sr.ref)])
         owners = [vbd.config.VM for vbd in vbds_of_vdi(pool, vdi.ref)]
+        if not hosts_with_access(pool, [vdi.config.SR, sr.ref]):
+            return [_accept_disk_move(pool, context, vdi, sr.ref, owners)]
         vm = owners[0] if owners else NULL_VM
         return _accept_offline_move(pool, [(vdi, sr.ref)], context, vm=vm, result_ref=result_ref)
     vm_ref = users[0].config.VM
+    if pool.vms[vm_ref].power_state is PowerState.SUSPENDED:
+        return _move_disk_of_suspended_vm(pool, context, vdi, sr.ref, pool.vms[vm_ref])
     dest = {HOST: str(pool.vms[vm_ref].resident_on)}
     request = Relocation(
         vm_ref, dest, vdi_map={vdi.ref: sr.ref}, vif_map=EMPTY_MAP, options=options
     )
-    guest, host, moves = validate_migrate_send(pool, request)
+    guest, host, moves = _validate_disks(pool, request)
     if not moves:
         raise OperationNotAllowed(
             f"{vdi.config.name_label} is in the CD drive of a running VM, and cannot be moved; "
@@ -277,6 +354,188 @@ def pool_migrate(
     return _accept_live_move(
         pool, guest, host, moves, context, result_ref=result_ref, options=options
     )
+
+
+# --- Moves with several steps
+
+
+def _accept_disk_move(
+    pool: Pool, context: Context, vdi: Vdi, sr: SrRef, owners: list[VmRef]
+) -> ev.Event:
+    """Return the event that accepts the move of one disk to an SR of another host."""
+    if owners:
+        raise _other_host_error(pool.vms[owners[0]])
+    plan = MovePlan(pool, context)
+    plan.add_version(vdi, sr)
+    host = choose_storage_host(pool, sr, context)
+    return plan.accept(VmOperation.MIGRATE_SEND, host, returns=vdi.ref)
+
+
+def _move_disk_of_suspended_vm(
+    pool: Pool, context: Context, vdi: Vdi, sr: SrRef, vm: Vm
+) -> list[ev.Event]:
+    """Return the event that accepts the move of a suspended VM's disk to an SR of the same host."""
+    host = host_for_srs(pool, [*srs_of_vm(pool, vm.ref, with_media=False), sr], context)
+    if host is None:
+        raise _other_host_error(vm)
+    request = Relocation(
+        vm.ref, {HOST: host}, {vdi.ref: sr}, EMPTY_MAP, {"force": "true"}, moves_snapshots=False
+    )
+    accepted = accept_migrate_send(pool, context, request)
+    return [with_changes(event, returns=vdi.ref) for event in accepted]
+
+
+def _other_host_error(vm: Vm) -> OperationNotAllowed:
+    return OperationNotAllowed(
+        f"no host has access to both SRs, and {vm.config.name_label} needs the disk; move the whole "
+        "VM with `vmpool vm migrate`"
+    )
+
+
+def _plan_move(
+    pool: Pool, context: Context, request: Relocation, moves: DiskMoves
+) -> ev.MoveAccepted | None:
+    """Return the event that accepts a move with several steps, or None if one operation suffices.
+
+    Raises:
+        XenApiError: a snapshot, a memory image or TPM state cannot move now.
+    """
+    vm, host = pool.vms[request.vm], HostRef(request.dest[HOST])
+    own = {vbd.config.VDI: sr for vbd, sr in moves}
+    is_running = vm.power_state is PowerState.RUNNING
+    copies = [PlannedCopy(vdi_in(pool, vbd), sr, vm.ref, 0) for vbd, sr in moves]
+    if request.moves_snapshots:
+        copies = planned_copies(pool, vm, host, request.vdi_map)
+    copies = [x for x in copies if not (is_running and x.vdi.ref in own)]
+    vtpms = _vtpm_steps(pool, vm, host, own | {x.vdi.ref: x.sr for x in copies})
+    if not _needs_steps(pool, vm, host, moves, vtpms) and all(x.vdi.ref in own for x in copies):
+        return None
+    plan = MovePlan(pool, context)
+    for copy in copies:
+        # A memory image is in use, but only by its own VM.
+        unheld = with_changes(copy.vdi, image_of=NULL_VM)
+        guard_vdi(pool, unheld, VdiOperation.COPY)
+        if not can_access_sr(pool, host, copy.sr):
+            raise VmRequiresSr(vm.ref, copy.sr)
+        plan.add_version(copy.vdi, copy.sr)
+    last = _hand_over_steps(pool, plan, request, moves) if is_running else []
+    plan.steps += (*vtpms, *last)
+    return plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm)
+
+
+def _needs_steps(
+    pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves, vtpms: list[VtpmStep]
+) -> bool:
+    """Return whether neither one live migration nor one host can move the VM's disks and TPM."""
+    if vm.power_state is PowerState.RUNNING:
+        # On one host, each disk needs its own step, because QEMU switches them one at a time.
+        is_staged = vm.resident_on == host and len(moves) > 1
+        return bool(vtpms) or is_staged or not all(_is_mirrored(vm, x, host) for x, _ in moves)
+    if not moves:
+        return bool(vtpms)
+    srs = _srs_of([(vdi_in(pool, vbd), sr) for vbd, sr in moves])
+    if vm.power_state is PowerState.SUSPENDED or not hosts_with_access(pool, srs):
+        return True
+    has_local_state = bool(vm.VTPMs) and not has_shared_vtpm_state(pool, vm)
+    # One host can move local TPM state only to a shared SR.
+    return has_local_state and not any(step.sr_uuid for step in vtpms)
+
+
+def _vtpm_steps(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef, SrRef]) -> list[VtpmStep]:
+    """Return the steps that let the TPM state of a VM and its snapshots follow these disks.
+
+    The state of a running guest migrates with the guest.
+
+    Raises:
+        OperationNotAllowed: a host has yet to delete an earlier copy of the state.
+        XenApiError: the destination does not support VTPMs, or no live host has the state.
+    """
+    steps = []
+    for owner in (*moving_snapshots(pool, vm), vm):
+        before, after = _disk_srs(pool, owner, {}), _disk_srs(pool, owner, targets)
+        if not owner.VTPMs or before == after or owner.power_state is PowerState.RUNNING:
+            continue
+        target = choose_vtpm_target(pool, owner, after, [host])
+        is_shared = has_shared_vtpm_state(pool, owner)
+        local = [] if is_shared else [sr for sr in before if not pool.srs[sr].shared]
+        if not (local or (is_shared and target)):
+            continue
+        source = choose_vtpm_host(pool, local, vtpm_sr_of(pool, owner)).ref
+        if target or source != host:
+            assert_no_obsolete_vtpm_state(pool, owner, host)
+            if error := vtpm_error(pool, owner, host, after, target):
+                raise error
+            steps.append(VtpmStep(vm=owner.ref, source=source, sr_uuid=target))
+    return steps
+
+
+def _hand_over_steps(
+    pool: Pool, plan: MovePlan, request: Relocation, moves: DiskMoves
+) -> list[HandOverStep]:
+    """Plan the copies that a running VM's migration builds on, and return the migration's steps."""
+    vm, host, options = pool.vms[request.vm], HostRef(request.dest[HOST]), request.all_options
+    if vm.resident_on == host:
+        return [
+            HandOverStep(
+                vdi_map={vbd.config.VDI: sr},
+                options=options,
+                size_bytes=allocated_bytes(pool, vdi_in(pool, vbd)),
+            )
+            for vbd, sr in moves
+        ]
+    mirrored = [(vdi_in(pool, vbd), sr) for vbd, sr in moves if _is_mirrored(vm, vbd, host)]
+    copied = {
+        vbd.config.VDI: plan.add_successor(vdi_in(pool, vbd), sr)
+        for vbd, sr in moves
+        if not _is_mirrored(vm, vbd, host)
+    }
+    bases = plan.add_bases(mirrored)
+    sizes = (x.physical_utilisation if bases else allocated_bytes(pool, x) for x, _ in mirrored)
+    step = HandOverStep(
+        vdi_map={vbd.config.VDI: sr for vbd, sr in moves},
+        options=options,
+        copied=copied,
+        bases=bases,
+        size_bytes=sum(sizes) + vm.config.memory_dynamic_max,
+    )
+    return [step]
+
+
+def accept_hand_over(
+    pool: Pool, context: Context, request: Relocation, step: HandOverStep
+) -> list[ev.Event]:
+    """Validate a move's live migration, and return the events that accept it."""
+    vm, host, moves = _validate_disks(pool, request)
+    expected = {vdi: vdi in step.copied for vdi in step.vdi_map}
+    if vm.power_state is not PowerState.RUNNING:
+        raise VmBadPowerState(vm.ref, expected=(PowerState.RUNNING,), actual=vm.power_state)
+    if {vbd.config.VDI: not _is_mirrored(vm, vbd, host) for vbd, _ in moves} != expected:
+        raise OperationNotAllowed(
+            f"the disks of {vm.config.name_label} have changed during its move; migrate it again"
+        )
+    return _accept_live_move(
+        pool, vm, host, moves, context, result_ref=vm.ref, options=request.options, step=step
+    )
+
+
+def _copied_bases(pool: Pool, moves: DiskMoves, step: HandOverStep) -> dict[VdiRef, MatchingBases]:
+    """Return each disk's backing image and its copy, or nothing unless all of them have a copy."""
+    found = {}
+    for vbd, sr in moves:
+        vdi = vdi_in(pool, vbd)
+        copy = pool.vdis.get(step.bases.get(vdi.parent, NULL_VDI))
+        is_usable = copy is not None and copy.is_pristine and copy.parent in pool.vdis
+        if vdi.parent == NULL_VDI:
+            found[vdi.ref] = MatchingBases(NULL_VDI, NULL_VDI)
+        elif (
+            copy
+            and is_usable
+            and (copy.config.SR, copy.config.virtual_size) == (sr, vdi.config.virtual_size)
+        ):
+            found[vdi.ref] = MatchingBases(vdi.parent, copy.parent)
+        else:
+            return {}
+    return found if step.bases else {}
 
 
 # --- Offline migration: one host copies the disks, and deletes the originals
@@ -306,7 +565,7 @@ def _accept_offline_move(
     targets = {vdi.ref: sr for vdi, sr in vdis}
     vtpm_target = _offline_vtpm_target(pool, pool.vms[vm], host, targets) if vm in pool.vms else ""
     new_disks = tuple(
-        _destination_disk(context, vdi, sr, number) for number, (vdi, sr) in enumerate(vdis)
+        successor_disk(context, vdi, sr, number) for number, (vdi, sr) in enumerate(vdis)
     )
     return [
         accept_storage(
@@ -358,20 +617,6 @@ def _srs_of(vdis: list[tuple[Vdi, SrRef]]) -> list[SrRef]:
     return list(dict.fromkeys(ref for vdi, sr in vdis for ref in (vdi.config.SR, sr)))
 
 
-def _check_common_host(pool: Pool, vdis: list[tuple[Vdi, SrRef]]) -> None:
-    """Raise OperationNotAllowed unless one host has access to all source and destination SRs."""
-    if not hosts_with_access(pool, _srs_of(vdis)):
-        raise OperationNotAllowed(
-            "no host has access to both SRs; start the VM, and migrate it while it is running"
-        )
-
-
-def _destination_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDisk:
-    disk = as_successor(copied_disk(context, vdi, sr, number), vdi)
-    config = with_changes(disk.config, read_only=vdi.config.read_only)
-    return with_changes(disk, config=config, job=inherited_job(vdi.job))
-
-
 # --- Live migration
 
 
@@ -390,29 +635,29 @@ def _accept_live_move(
     *,
     result_ref: str,
     options: StringMap,
+    step: HandOverStep = _NO_COPIES,
 ) -> list[ev.Event]:
     """Return the events that record the destination disks and accept the live migration.
 
-    `host` is the destination host, and `result_ref` becomes the task's result.
+    `host` is the destination host, and `result_ref` becomes the task's result. `step` has the copies
+    that earlier steps of a move have made.
 
     Raises:
         HaOperationWouldBreakFailoverPlan: no failover plan would exist after the migration.
     """
     created: list[ev.Event] = []
-    vdis: dict[VdiRef, VdiRef] = {}
-    bases = {} if vm.resident_on == host else common_base_images(pool, vm, moves)
-    for number, (vbd, sr) in enumerate(moves):
+    vdis = dict(step.copied)
+    mirrored = [(vbd, sr) for vbd, sr in moves if vbd.config.VDI not in step.copied]
+    bases = {} if vm.resident_on == host else common_base_images(pool, vm, mirrored)
+    bases = _copied_bases(pool, mirrored, step) or bases
+    for number, (vbd, sr) in enumerate(mirrored):
         vdi = pool.vdis[vbd.config.VDI]
-        disk = _destination_disk(context, vdi, sr, number)
+        disk = successor_disk(context, vdi, sr, number)
         assert_can_mirror_to(pool, disk)
         vdis[vdi.ref] = disk.vdi
         parent = bases[vdi.ref].replica if bases else NULL_VDI
         created.append(_record_incomplete_disk(pool, disk, vm, parent))
-    # A replicated VM can still restart on its former host, because its replication is reversed.
-    moved = [*created, *(sev.VdiMoved(vdi=old, to=new) for old, new in vdis.items())]
-    if vtpm_target := _live_vtpm_target(pool, vm, host, moves):
-        moved.append(vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=vtpm_target))
-    guard_migration_failover_plan(pool, vm, host, context, disks=() if vm.replication else moved)
+    _guard_live_plan(pool, context, vm, host, moves)
     activates_disks = host != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,
@@ -426,10 +671,20 @@ def _accept_live_move(
             returns=result_ref,
             above={vdi: images.source for vdi, images in bases.items()},
             activates_disks=activates_disks,
-            vtpm_target=vtpm_target,
+            vtpm_target=_live_vtpm_target(pool, vm, host, moves),
         ),
     )
     return [*created, with_changes(accepted, destination=host)]
+
+
+def _guard_live_plan(pool: Pool, context: Context, vm: Vm, host: HostRef, moves: DiskMoves) -> None:
+    """Check that a failover plan will still exist after the VM has migrated with these disks."""
+    disks = [successor_disk(context, vdi_in(pool, x), sr, n) for n, (x, sr) in enumerate(moves)]
+    moved = [*expected_disks(disks), *(sev.VdiMoved(vdi=x.source, to=x.vdi) for x in disks)]
+    if vtpm_target := _live_vtpm_target(pool, vm, host, moves):
+        moved.append(vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=vtpm_target))
+    # A replicated VM can still restart on its former host, because its replication is reversed.
+    guard_migration_failover_plan(pool, vm, host, context, disks=() if vm.replication else moved)
 
 
 def _record_incomplete_disk(pool: Pool, disk: NewDisk, vm: Vm, parent: VdiRef) -> ev.Event:

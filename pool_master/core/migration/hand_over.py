@@ -94,7 +94,7 @@ from shared.settings.definitions import MIGRATION_RATE
 from shared.storage.disk_images import RAW
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive, HostOffline, SrFull, VmMigrateFailed
-from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, TaskRef, VdiRef
+from shared.xenapi.refs import NULL_HOST, NULL_VDI, NULL_VM, HostRef, TaskRef, VdiRef
 
 _CROSS_POOL_ARGUMENTS: Final = (args.Outgoing, args.Incoming)
 MIGRATION_OPERATIONS: Final = operations_with(Trait.MIGRATES)
@@ -141,6 +141,8 @@ def create_disks_action(
     specs = []
     for ref in destination_vdis(operation):
         vdi = pool.vdis[ref]
+        if vdi.is_temporary:
+            continue  # An earlier step of the move has copied it (moves.py).
         storage = storage_config(pool, vdi.config.SR, operation.destination)
         if storage is None:
             return None
@@ -282,14 +284,15 @@ def _vtpm_target(operation: Operation) -> str:
 def _shared_base_locations(pool: Pool, operation: Operation, vm: Vm) -> dict[str, str]:
     """Return, by device, the location of the base image that the destination also has.
 
-    The result is empty if any of these images has been merged since the migration was accepted.
+    The location is "" for a disk without a base image. The result is empty if any of the images has
+    been merged since the migration was accepted.
     """
     arguments = operation.arguments
     bases = arguments.above if isinstance(arguments, args.DiskMigration) else {}
-    if any(image not in pool.vdis for image in bases.values()):
+    if any(image not in pool.vdis for image in bases.values() if image != NULL_VDI):
         return {}
     return {
-        vbd.device: pool.vdis[bases[vbd.config.VDI]].location
+        vbd.device: base.location if (base := pool.vdis.get(bases[vbd.config.VDI])) else ""
         for vbd in vbds_of_vm(pool, vm.ref)
         if vbd.config.VDI in bases
     }

@@ -21,6 +21,7 @@ from pool_master.core.migration.disk_migration import (
     DiskMoves,
     Relocation,
     accept_migrate_send,
+    as_migrating_to,
     common_base_images,
     validate_migrate_send,
 )
@@ -152,7 +153,7 @@ def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Reloca
     moves_disks = value == "true" or DESTINATION_SR in options
     is_stopped = moves_disks and vm.power_state in {PowerState.HALTED, PowerState.SUSPENDED}
     if error := operation_error(
-        vm,
+        as_migrating_to(pool, vm, host) if moves_disks else vm,
         VmOperation.MIGRATE_SEND if is_stopped else VmOperation.POOL_MIGRATE,
         is_host_offline=pool.is_host_offline(vm),
         cannot_migrate=pool.cannot_migrate(vm),
@@ -167,7 +168,14 @@ def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Reloca
             "the VM's disks cannot be sent incrementally to the last replica on that host; create a "
             "new replica with VM.replicate, or send the whole disks with `vmpool vm migrate`"
         )
-    return Relocation(vm.ref, {HOST: host}, vdi_map, vif_map=EMPTY_MAP, options=options)
+    return Relocation(
+        vm.ref,
+        {HOST: host},
+        vdi_map,
+        vif_map=EMPTY_MAP,
+        options=options,
+        moves_snapshots=moves_disks,
+    )
 
 
 def _to_replica(pool: Pool, vm: Vm, host: HostRef) -> dict[VdiRef, SrRef]:

@@ -26,6 +26,7 @@ from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.pci import claims_of
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.state.host import GuestImages
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.task import Operation
@@ -58,6 +59,7 @@ def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Even
         undone = undo_adoption(pool, operation, error) if isinstance(operation, Operation) else []
         events += undone or [ev.TaskFailed(task=task.ref, error_info=error)]
     abandoned = [x.ref for x in pool.vdis.values() if x.is_incomplete and x.image_of != NULL_VM]
+    abandoned += (disk.vdi for move in pool.in_flight(Move).values() for disk in move.new_disks)
     for vm in pool.vms.values():
         if isinstance(vm.replication, ActiveReplication):
             abandoned += vm.replication.new_disks

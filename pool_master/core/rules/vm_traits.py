@@ -84,9 +84,7 @@ ROWS: Final[dict[VmOperation, Row]] = {
     _Op.RESUME: Row((_S,), _RESUME),
     _Op.RESUME_ON: Row((_S,), _RESUME),
     _Op.POOL_MIGRATE: Row((_R,), _MIGRATE),
-    # XenAPI also allows this while Suspended. Here, a memory image contains the names of the
-    # guest's disks.
-    _Op.MIGRATE_SEND: Row((_H, _R), _MIGRATE),
+    _Op.MIGRATE_SEND: Row((_H, _R, _S), _MIGRATE),
     _Op.CHANGING_DYNAMIC_RANGE: Row((_H, _R), _T.NEEDS_HOST),
     _Op.CHANGING_MEMORY_LIVE: Row((_R,), _T.NEEDS_HOST),
     _Op.CHANGING_VCPUS_LIVE: Row((_R,), _T.NEEDS_HOST),

@@ -29,6 +29,7 @@ from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.foreign_keys import FOREIGN_KEYS, INDEXED_LINKS, NO_CASCADE
 from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import Host, HostCpu, HostMetrics
+from pool_master.core.state.move import Move
 from pool_master.core.state.network import Bond, Network, Pif, PifMetrics, Vif, Vlan
 from pool_master.core.state.pci import Pci, PciGroup
 from pool_master.core.state.pool_record import Certificate, PoolRecord
@@ -86,7 +87,7 @@ from shared.xenapi.refs import (
 # in `reconciler.kinds`.
 HostOperationRecord = Operation | StorageOperationRecord | DeviceOperation
 AnyOperation = (
-    HostOperationRecord | Evacuation | BackupJobRecord | Ejection | SnapshotRun | Validation
+    HostOperationRecord | Evacuation | BackupJobRecord | Ejection | SnapshotRun | Validation | Move
 )
 Kind = TypeVar("Kind", bound=AnyOperation)
 

@@ -217,8 +217,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             disk when that VM no longer needs it.
         content: the UUID of the imported image, as long as the disk has not been written to.
         is_deep: an alert has reported that the disk's chain has too many images.
-        is_temporary: the disk is a snapshot that was taken only to give its source a new overlay.
-            The pool deletes it.
+        is_temporary: the pool deletes the disk as soon as no move holds it. It is a snapshot that was
+            taken only to give its source a new overlay, or has an unused image of a move.
         is_unverified: the pool was restored, and this may not be the disk's current image. The disk
             cannot be used (I47).
     """

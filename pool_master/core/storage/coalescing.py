@@ -6,7 +6,7 @@ deleted, the chain grows without limit and their space is never released.
 In each round, the controller plans a merge for every unnecessary image (rules/storage/merges.py),
 regardless of which operation left it behind. If one running guest depends on the image, its QEMU
 performs a live merge. If no guest does, any host of the SR performs an offline merge. The
-controller also garbage-collects temporary snapshots and images whose deletion has failed. It
+controller also garbage-collects temporary disks and images whose deletion has failed. It
 depends only on the pool state, so a new leader continues the work. If there are many unnecessary
 images, each round examines a sample of them.
 
@@ -36,6 +36,7 @@ from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     children_of,
     hosts_with_access,
+    is_image_held,
     is_reset_for,
     layers_of,
     may_have_unknown_child,
@@ -176,13 +177,14 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
 def _is_garbage(pool: Pool, image: Vdi, context: Context) -> bool:
     """Return whether an image is a leftover that can be deleted now.
 
-    A leftover is a temporary snapshot without VBDs, or an unmanaged image whose merge or deletion
-    has failed. It must certainly have no children, and its retry delay must have passed.
+    A leftover is a temporary disk without VBDs or a move, or an unmanaged image whose merge or
+    deletion has failed. It must certainly have no children, and its retry delay must have passed.
     """
     is_unneeded = not vbds_of_vdi(pool, image.ref) if image.is_temporary else image.merge_retry
     is_unused = bool(is_unneeded) and not children_of(pool, image.ref)
     return (
         is_unused
+        and not is_image_held(pool, image)
         and not may_have_unknown_child(pool, image)
         and is_retry_due(pool, image, context.now)
     )
@@ -226,8 +228,8 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
 
 
 def _is_idle(image: Vdi) -> bool:
-    """Return whether the image is present and verified, and no operation or suspended VM holds it."""
-    is_held = image.current_operations or image.image_of != NULL_VM
+    """Return whether the image is present and verified, and is neither temporary nor in use."""
+    is_held = image.current_operations or image.image_of != NULL_VM or image.is_temporary
     return not (is_held or image.missing or image.is_unverified)
 
 

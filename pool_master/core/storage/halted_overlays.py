@@ -85,6 +85,7 @@ def record_abandoned_volumes(
         if (
             locations
             or new_disk.is_linked
+            or (new_disk.is_temporary and not new_disk.base)
             or new_disk.vdi in provisional
             or type_of(pool.srs.get(new_disk.config.SR)).needs_fencing
         ):

@@ -15,11 +15,13 @@ from pool_master.core.rules.host_conditions import prefer_healthy, storage_usage
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
+    disks_of,
     hosts_with_access,
     is_image_held,
     memory_image_of,
+    vdi_in,
 )
-from pool_master.core.rules.storage.sr_types import can_store_memory_images
+from pool_master.core.rules.storage.sr_types import can_store_memory_images, type_of
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
@@ -32,6 +34,7 @@ from shared.xenapi.refs import (
     NULL_HOST,
     NULL_VM,
     HostRef,
+    PbdRef,
     SrRef,
     VdiRef,
     derive,
@@ -52,17 +55,21 @@ def suspend_image_size(vm: Vm) -> int:
 
 
 def suspend_sr(pool: Pool, vm: Vm) -> SrRef | None:
-    """Return the first configured SR in which the VM's host can store its memory, or None.
+    """Return the first SR in which the VM's host can store its memory, or None.
 
-    The candidates are the VM's suspend SR, the pool's suspend SR, the default SR and the host's
-    suspend SR, in this order.
+    The candidates are the VM's suspend SR, the pool's suspend SR, the default SR, the host's
+    suspend SR, the SRs of the VM's disks, and the host's shared and local SRs, in this order.
     """
     host, record = pool.hosts[vm.resident_on], pool.record
+    plugged = (pool.pbds[PbdRef(ref)].SR for ref in pool.linked_refs("host.PBDs", host.ref))
+    others = (pool.srs[ref] for ref in plugged if not type_of(pool.srs[ref]).has_isos)
     candidates = (
         vm.config.suspend_SR,
         record.suspend_image_SR,
         record.default_SR,
         host.suspend_image_sr,
+        *(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)),
+        *(sr.ref for sr in sorted(others, key=lambda sr: not sr.shared)),
     )
     usable = (
         sr

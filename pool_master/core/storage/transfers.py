@@ -137,6 +137,34 @@ def decide_disk_send(
     Raises:
         XenApiError: the export or the import is refused.
     """
+    sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
+    return [*decide_export(pool, sent, sending), *decide_import(pool, received, context)]
+
+
+def accept_disk_send(
+    pool: Pool, vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context
+) -> list[sev.StorageOperationAccepted]:
+    """Return the events of `decide_disk_send` for a caller that has locked and checked the disks.
+
+    `vdi` and `base` can therefore be backing images or memory images. The result is empty if no live
+    host can access them.
+    """
+    holds = base.uuid if base else ""
+    sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
+    if _choose_host(pool, sent, sending) is None:
+        return []
+    export = args.Transfer(content=sent.content, base=sent.base, is_compact=sent.is_compact)
+    arguments = args.Transfer(content=received.content, holds=holds, sender=sending.task)
+    return [
+        _accept(pool, sent, sending, StorageTask.EXPORT, export),
+        _accept(pool, received, context, StorageTask.IMPORT, arguments),
+    ]
+
+
+def _paired_transfers(
+    pool: Pool, vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context, *, holds: str
+) -> tuple[Context, DiskTransfer, DiskTransfer]:
+    """Return the export's context, and the export and import in a format that both hosts know."""
     sending = replace(context, command_id=f"{context.command_id}/sending")
     base_ref = NULL_VDI if base is None else base.ref
     sent = DiskTransfer(vdi=vdi.ref, content=QCOW2_DELTA, base=base_ref)
@@ -150,7 +178,7 @@ def decide_disk_send(
         if delta_format(pool, vdi, source, target) == VHD:
             sent = replace(sent, content=VHD, is_compact=base is not None)
             received = replace(received, content=VHD)
-    return [*decide_export(pool, sent, sending), *decide_import(pool, received, context)]
+    return sending, sent, received
 
 
 def decide_export(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Event]:
@@ -219,7 +247,7 @@ def _accept(
     context: Context,
     kind: StorageTask,
     arguments: args.Transfer,
-) -> ev.Event:
+) -> sev.StorageOperationAccepted:
     """Return the event that starts a transfer, under the client's task if it has named one."""
     sr, host = pool.vdis[request.vdi].config.SR, _choose_host(pool, request, context)
     assert host is not None, "the caller has checked that a host can access the SRs"

@@ -13,6 +13,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageTask, Vdi
 from pool_master.core.storage.live_disks import DeviceNames, accept_live, as_snapshot
+from pool_master.core.storage.move_plan import accept_copies
 from pool_master.core.storage.operations import accept_storage, choose_storage_host, host_for_srs
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.transfers import content_ids, decide_disk_send
@@ -21,7 +22,6 @@ from shared.storage.disk_images import QCOW2_DELTA, VHD
 from shared.xenapi.enums import Role, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     RevertOnlyAllowedOnSnapshot,
-    SrHasNoPbds,
     ValueNotSupported,
     VdiContentIdMismatch,
     VdiInUse,
@@ -116,7 +116,7 @@ def copy(
 
     A new disk is created in `sr`, or by default in the VDI's own SR. With `base_vdi`, only the
     changes since that snapshot are copied, and `into_vdi` must have the content of that snapshot.
-    XenAPI reference 5.3; a host that can access both SRs creates the new disk.
+    XenAPI reference 5.3; the SR may be on another host.
     """
     if not is_null(into_vdi):
         return _copy_into(pool, context, vdi, base_vdi, vdi_of(pool, into_vdi))
@@ -128,9 +128,9 @@ def copy(
     if accepted := _accept_if_live(pool, vdi, VdiOperation.COPY, context, target.ref):
         return [accepted]
     host = host_for_srs(pool, [vdi.config.SR, target.ref], context)
-    if host is None:
-        raise SrHasNoPbds(target.ref)
     new_disks = (copied_disk(context, vdi, target.ref),)
+    if host is None:
+        return [accept_copies(pool, context, new_disks)]
     return [
         accept_storage(
             context, StorageTask.COPY, host=host, sr=target.ref, vdi=vdi.ref, new_disks=new_disks

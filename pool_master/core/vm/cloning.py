@@ -40,6 +40,7 @@ from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vb
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
     NewDisk,
@@ -52,6 +53,7 @@ from pool_master.core.state.storage import (
 from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.live_disks import DeviceNames, accept_live
+from pool_master.core.storage.move_plan import accept_copies
 from pool_master.core.storage.operations import (
     accept_storage,
     host_for_srs,
@@ -190,8 +192,8 @@ def copy(
 ) -> list[ev.Event]:
     """Copy the specified VM, making a new VM with full copies of its disks.
 
-    The copies are created in the given SR or, if it is null, each in the SR of its original.
-    XenAPI reference 1.2.
+    The copies are created in the given SR or, if it is null, each in the SR of its original. The SR
+    may be on another host. XenAPI reference 1.2.
     """
     assert_vm_operation_allowed(vm, VmOperation.COPY)
     target = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
@@ -213,7 +215,7 @@ def _accept_clone(
     The result is empty if the new VM already exists.
 
     Raises:
-        NoHostsAvailable: no host has access to all source and destination SRs.
+        NoHostsAvailable: no live host has one of the SRs, or, for a clone, all of them.
     """
     new, new_name = arguments.new_vm, arguments.new_name
     if new in pool.vms:
@@ -229,16 +231,20 @@ def _accept_clone(
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
     host = host_for_srs(pool, srs, context, first=validated_host(pool, vm.job))
+    named = tuple(_named_after_clone(pool, vm, disk, new_name) for disk in new_disks)
+    is_copy = arguments.vm_operation is VmOperation.COPY
+    if host is None and is_copy and all(hosts_with_access(pool, [x]) for x in srs):
+        return [accept_copies(pool, context, named, vm=vm, clone=arguments)]
     if host is None:
         raise NoHostsAvailable
     return [
         accept_storage(
             context,
-            StorageTask.CLONE if arguments.vm_operation is VmOperation.CLONE else StorageTask.COPY,
+            StorageTask.COPY if is_copy else StorageTask.CLONE,
             host=host,
             sr=new_disks[0].config.SR,
             vm=vm.ref,
-            new_disks=tuple(_named_after_clone(pool, vm, disk, new_name) for disk in new_disks),
+            new_disks=named,
             arguments=arguments,
         )
     ]
@@ -253,19 +259,21 @@ def _named_after_clone(pool: Pool, source: Vm, disk: NewDisk, new_name: str) -> 
 
 
 def complete_clone(
-    pool: Pool, operation: StorageOperationRecord, vm: Vm, *, new_name: str
+    pool: Pool,
+    operation: StorageOperationRecord | Move,
+    vm: Vm,
+    arguments: args.Clone,
+    disks: dict[VdiRef, VdiRef],
 ) -> list[ev.Event]:
-    """Return the events that create a cloned or copied VM after all its disks are complete."""
-    disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
-    role = role_of_task(pool, operation.task)
+    """Return the events that create a cloned or copied VM, given the complete copy of each disk."""
+    role, new_name = role_of_task(pool, operation.task), arguments.new_name
     created, *devices = _clone_events(pool, vm, operation.identity, new_name, disks, role=role)
     assert isinstance(created, ev.VmCreated)
-    assert isinstance(operation.arguments, args.Clone)
-    created = with_changes(created, job=operation.arguments.job)
-    if operation.arguments.adds_vtpm:
+    created = with_changes(created, job=arguments.job)
+    if arguments.adds_vtpm:
         srs = [new_disk.config.SR for new_disk in operation.new_disks]
         devices.append(create_clone_vtpm(pool, operation.identity, created.vm, srs))
-    return [*create_in_scope(pool, created, operation.arguments.scope), *devices]
+    return [*create_in_scope(pool, created, arguments.scope), *devices]
 
 
 def _clone_events(

@@ -20,6 +20,7 @@ from pool_master.core.rules.storage.deletion_protection import without_protectio
 from pool_master.core.rules.storage.disks import vbds_of_vdi, vbds_of_vm
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Task
@@ -114,6 +115,9 @@ def new_objects(events: Iterable[ev.Event]) -> Iterator[str]:
             if isinstance(event.arguments, args.Clone):
                 yield event.arguments.new_vm
             yield from (disk.vdi for disk in event.new_disks)
+        elif isinstance(event, ev.MoveAccepted):
+            yield from (event.clone.new_vm,) if event.clone else ()
+            yield from event.copies.values()
 
 
 def record_new_objects(pool: Pool, ref: TaskRef, new_refs: Iterable[str]) -> list[ev.Event]:
@@ -244,7 +248,8 @@ def _next_cleanup_step(pool: Pool, task: Task, context: Context) -> list[ev.Even
 
 def _tasks_that_write(pool: Pool, refs: set[str]) -> list[TaskRef]:
     """Return the tasks of the operations that create one of the disks, or import into it."""
-    return [
+    moves = pool.in_flight(Move).values()
+    return [move.task for move in moves if not refs.isdisjoint(move.copies.values())] + [
         operation.task
         for operation in pool.in_flight(StorageOperationRecord).values()
         if any(disk.vdi in refs for disk in operation.new_disks)

@@ -278,6 +278,8 @@ def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
         case sev.StorageOperationAccepted():
             is_copy = recorded.cause.removeprefix("Async.") in COPYING_METHODS
             is_access = is_copy or event.kind is StorageTask.EXPORT
+        case ev.MoveAccepted():
+            is_access = recorded.cause.removeprefix("Async.") in COPYING_METHODS
         case ev.BackupJobAccepted():
             is_access = event.action in _READING_JOBS
         case ev.OperationAccepted(arguments=Outgoing(is_check=False)):

@@ -127,6 +127,8 @@ class Catalog:
             case sev.StorageOperationAccepted():
                 new = [ref for disk in event.new_disks for ref in (disk.source, disk.vdi)]
                 refs = [event.vm, event.vdi, *new, event.sr]
+            case ev.MoveAccepted():
+                refs = [event.vm, *event.copies, event.host]
             case _:
                 refs = list(_references(event))
                 for field in ("vm_uuid", *(() if refs else ("uuid",))):

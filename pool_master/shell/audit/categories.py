@@ -85,7 +85,7 @@ _TYPES_BY_OUTCOME: Final = {
     Outcome.REQUESTED: """
         OperationAccepted DeviceOperationAccepted StorageOperationAccepted BackupJobAccepted
         EvacuationAccepted EjectionAccepted SnapshotRunAccepted CancelRequested ActionRequested
-        TaskCreated ValidationAccepted LoginCodeRequested
+        TaskCreated ValidationAccepted LoginCodeRequested MoveAccepted
     """,
 }
 # The API methods that give their caller a copy of a guest's data.

@@ -101,6 +101,9 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
             return _phrase(event.operation, f"{event.device}{owner}")
         case StorageOperationAccepted():
             return _storage_phrase(event, recorded.cause.removeprefix("Async."), vms)
+        case ev.MoveAccepted():
+            subject = next(iter(event.copies)) if event.vm == NULL else event.vm
+            return _phrase(event.kind, f"{subject} to {event.host}")
         case ev.BackupJobAccepted():
             return _backup_phrase(event, refs)
         case ev.EvacuationAccepted():

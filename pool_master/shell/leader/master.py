@@ -74,6 +74,7 @@ from pool_master.shell.leader.reconcile_loop import ReconcileLoop, warm_cache
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
 from pool_master.shell.leader.standbys import report_masters, unregister_removed_masters
 from pool_master.shell.leader.task_expiry import expire_tasks
+from pool_master.shell.leader.vtpm_transfers import VtpmTransfers
 from pool_master.shell.log.archived_records import LogWithArchive, serve_old_records
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.follower import Follower
@@ -521,6 +522,7 @@ class Master:
                 send=parts.send_to_pool,
             ).run,
             ReplicaTransfers(writer, changes, parts.bus, parts.topics).run,
+            VtpmTransfers(writer, hosts).run,
             notifier.run,
         ]
 

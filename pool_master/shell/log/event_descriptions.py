@@ -196,6 +196,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmssCreated": "the snapshot schedule {vmss} was created",
     "VmssRescheduled": "the snapshot schedule {vmss} was rescheduled",
     "VmssDestroyed": "the snapshot schedule {vmss} was deleted",
+    "MoveAccepted": "a transfer of disks to {host} was requested",
+    "MoveAdvanced": "{task} began its step {step}",
     "SnapshotRunAccepted": "a run of the snapshot schedule {vmss} was requested",
     "SnapshotRunVmAdvanced": "{task} advanced",
     "SnapshotRunVmFinished": "{task} finished processing {vm}",

@@ -29,9 +29,11 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.api.guards.scoped_access import assert_granted
 from pool_master.core.api.guards.size_limits import assert_within_limits
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.ha.settled_pool import expected_disks
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAccepted
+from pool_master.core.migration.moves import completion_events
 from pool_master.core.reconciler.storage.new_disks import CREATE_DISKS
 from pool_master.core.rules.access.replicator import IMPORT_DISK
 from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
@@ -40,6 +42,7 @@ from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.rules.lookup import task_of
 from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, vdi_in
 from pool_master.core.schema.datamodel import Audit
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.storage.operations import task_succeeded
@@ -244,7 +247,7 @@ class Installer:
             self._steps_done += 1
             events = await self._commit(partial(self._decide_step, plan, step))
             for each in events:
-                if isinstance(each.event, StorageOperationAccepted):
+                if isinstance(each.event, StorageOperationAccepted | ev.MoveAccepted):
                     await self.caller.wait_for_success(each.event.task)
 
     def _decide_step(self, plan: Plan, step: steps.Step, draft: Draft) -> None:
@@ -395,6 +398,10 @@ class _DraftCalls:
         """End the operations that the calls have started, as if their hosts had succeeded."""
         while self._started:
             operation = self.pool.operations.get(self._started.pop())
+            if isinstance(operation, Move):
+                self.draft.add(*expected_disks(operation.new_disks))
+                self.draft.add(*completion_events(self.pool, operation))
+                self.draft.add(ev.TaskSucceeded(task=operation.task))
             if not isinstance(operation, StorageOperationRecord):
                 continue
             if operation.kind in {StorageTask.RESIZE, StorageTask.DESTROY}:

@@ -44,10 +44,7 @@ class Power(Rules):
         return self.simple(ref, "hard_shutdown", HALTED)
 
     def vm_suspend(self, ref: str) -> Foreseen:
-        foreseen = self.simple(ref, "suspend", SUSPENDED)
-        if foreseen.effect is not None and not self.has_suspend_place:
-            return refused("VM_NO_SUSPEND_SR", ref)
-        return foreseen
+        return self.simple(ref, "suspend", SUSPENDED)
 
     def vm_clean_reboot(self, ref: str) -> Foreseen:
         return self.simple(ref, "clean_reboot", RUNNING, attaches=True)

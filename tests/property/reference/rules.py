@@ -127,7 +127,6 @@ class Rules:
         self.hosts: dict[str, int] = {}  # their memory
         self.cpus: dict[str, int] = {}
         self.networks: dict[str, bool] = {}  # whether the hosts have it
-        self.has_suspend_place = True
         self.migrates = True
         self.copies_live = True  # whether the hypervisor can copy disks that a guest has
         self.vms: dict[str, Vm] = {}

@@ -119,6 +119,9 @@ RestoreFlag = Annotated[
 InstallFlag = Annotated[
     bool, typer.Option("--install", help="Add clients that install and uninstall VMs.")
 ]
+MoveFlag = Annotated[
+    bool, typer.Option("--move", help="Add clients that move VMs with local disks between hosts.")
+]
 SituationsFlag = Annotated[
     bool,
     typer.Option(
@@ -163,6 +166,7 @@ def sim(
     san: SanFlag = False,
     restore: RestoreFlag = False,
     install: InstallFlag = False,
+    move: MoveFlag = False,
     timeline: TimelineFile = None,
     resume: LedgerFile = None,
     require_situations: SituationsFlag = False,
@@ -190,6 +194,7 @@ def sim(
         uses_san=san,
         restores_pool=restore,
         installs_vms=install,
+        moves_vms=move,
         operations=operations,
         fault_rate=fault_rate,
         log="" if from_log is None else validate_log_file(from_log),
@@ -241,7 +246,7 @@ def reject_conflicting_options(context: typer.Context) -> None:
     """Raise a `UsageError` if an option would have no effect in combination with another.
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
-    --hosts or --masters, --restore with --from-log, --operations or --install, and --only with
+    --hosts or --masters, --restore with --from-log, --operations, --install or --move, and --only with
     --seeds. Only options on the command line count.
     """
     given = given_options(context)
@@ -256,8 +261,8 @@ def reject_conflicting_options(context: typer.Context) -> None:
     for option in ("--from-log", "--operations"):
         if "--restore" in given and option in given:
             raise UsageError(f"--restore needs a new pool: omit {option}")
-    if "--restore" in given and "--install" in given:
-        raise UsageError("--install cannot be combined with --restore")
+    if len(workloads := [x for x in ("--move", "--install", "--restore") if x in given]) > 1:
+        raise UsageError(f"{workloads[0]} cannot be combined with {workloads[1]}")
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")
 

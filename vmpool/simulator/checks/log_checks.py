@@ -232,7 +232,7 @@ class LogChecks:
                 if task in self._accepted:
                     self.fail("5 Every operation ends exactly once", f"{task} is accepted twice")
                 self._accepted[task] = recorded
-            case ev.EvacuationAccepted(task=task):
+            case ev.EvacuationAccepted(task=task) | ev.MoveAccepted(task=task):
                 self._accepted[task] = recorded
             case ev.TaskSucceeded(task=task) | ev.TaskFailed(task=task):
                 self._check_evacuated(event)

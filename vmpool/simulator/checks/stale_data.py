@@ -207,6 +207,8 @@ class StaleDataChecks:
                 self._stale_by_vm[pool.vms[config.VM].uuid] -= self._values_of([config.VDI])
             case sev.VdiMoved(vdi=old, to=new) if old != NULL_VDI:
                 self._stale_by_vdi[new] = self._stale_by_vdi[old]
+            case sev.VdisSwapped(other=other) if pool.vdis[other].is_temporary:
+                pass  # A move has replaced the image with a copy.
             case sev.VdisSwapped(vdi=vdi, other=other) if not pool.vdis[vdi].is_unverified:
                 self._choose_for_disk(vdi, other)
             case rev.VdisVerified(vdis=vdis) if is_by_user:

@@ -130,7 +130,9 @@ def effect_of(method: str, values: list[Any]) -> Transition | None:
             return resume_transition(is_paused=is_paused)
         case "VM.resume_on", [host, is_paused, *_]:
             return resume_transition(is_paused=is_paused, host=host)
-        case "VM.pool_migrate", [host, *_]:
-            return transition(RUNNING, to=RUNNING, host=host)
+        case "VM.pool_migrate", [host, *options]:
+            migrated = transition(RUNNING, to=RUNNING, host=host)
+            # With its disks, the VM may be halted, or a step of the pool may migrate the guest.
+            return maybe(migrated) if any("move_disks" in x for x in options) else migrated
         case _:
             return FIXED_TRANSITIONS.get(method)

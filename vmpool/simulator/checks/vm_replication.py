@@ -29,7 +29,7 @@ from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.protocol.messages import DomainState
 from shared.xenapi.errors import VdiMissing
-from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef
+from shared.xenapi.refs import NULL_VDI, PbdRef, VbdRef, VdiRef, VmRef
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.images import is_partial, uniform_content, write_content
@@ -193,6 +193,8 @@ class ReplicationChecks:
         match recorded.event:
             case ev.VmReplicationAdvanced(vm=vm, replication=CopyingReplication() as replication):
                 self._record_start(vm, replication.started_at)
+            case sev.VdiMoved(vdi=old) if old == NULL_VDI:
+                pass  # The disk replaces none.
             case sev.VdiMoved(vdi=old, to=new) if self._write_number_on(
                 new
             ) < self._write_number_on(old):
@@ -201,6 +203,8 @@ class ReplicationChecks:
                 )
             case sev.VdiMoved(vdi=old, to=new) if old in self._unique_data:
                 self._unique_data[new] = self._unique_data.pop(old)
+            case sev.VdisSwapped(other=other) if self._checks.pool.vdis[other].is_temporary:
+                pass  # A move has replaced the image with a copy.
             case sev.VdisSwapped(vdi=vdi) if not self._checks.pool.vdis[vdi].is_unverified:
                 self._exchanged.append(recorded.event)
             case AlertRaised(name=catalog.VM_FAILED_OVER.name, obj_uuid=vm_uuid, body=body):

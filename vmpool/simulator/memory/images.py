@@ -16,6 +16,7 @@ from host_agent.core.images.blocks import Blocks
 from host_agent.core.images.stored import StoredData
 from host_agent.shell.ports.storage import CommandControl, ImageOptions, sr_full_error
 from host_agent.shell.simulated.storage import (
+    SAVED_IMAGE_PREFIX,
     SR_SIZE,
     Faults,
     SimulatedDisk,
@@ -64,8 +65,11 @@ def is_partial(content: str) -> bool:
 def image_bytes(content: str) -> bytes:
     """Convert the text that represents a simulated disk to the raw bytes that clients transfer.
 
-    Each word of `content` becomes one chunk, padded with zeros.
+    Each word of `content` becomes one chunk, padded with zeros. The single word of a memory image is
+    in every chunk.
     """
+    if content.startswith(SAVED_IMAGE_PREFIX) and _SEPARATOR not in content:
+        content = uniform_content(content)
     pieces = (word.encode().ljust(CHUNK_BYTES_MAX, b"\0") for word in content.split(_SEPARATOR))
     return b"".join(pieces).ljust(DISK_BYTES, b"\0")
 
@@ -73,7 +77,9 @@ def image_bytes(content: str) -> bytes:
 def content_from_bytes(image: bytes) -> str:
     """Convert raw bytes to a disk's content. This is the inverse of `image_bytes`."""
     pieces = (image[at : at + CHUNK_BYTES_MAX] for at in range(0, DISK_BYTES, CHUNK_BYTES_MAX))
-    return _SEPARATOR.join(piece.partition(b"\0")[0].decode() for piece in pieces)
+    words = [piece.partition(b"\0")[0].decode() for piece in pieces]
+    is_memory = words[0].startswith(SAVED_IMAGE_PREFIX) and len(set(words)) == 1
+    return words[0] if is_memory else _SEPARATOR.join(words)
 
 
 def write_content(disks: MutableMapping[str, bytes], key: str, content: str) -> None:

@@ -28,6 +28,7 @@ from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.installations import COMPLETE_OR_ABSENT, InstallationChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
+from vmpool.simulator.checks.moves import MoveChecks
 from vmpool.simulator.checks.overdue_restarts import RestartChecks
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.checks.san import SanChecks
@@ -43,6 +44,7 @@ from vmpool.simulator.clients.client import (
 )
 from vmpool.simulator.clients.disk_client import DiskClient
 from vmpool.simulator.clients.install_client import InstallClient
+from vmpool.simulator.clients.move_client import MoveClient
 from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.pci_setup import add_pci_devices, share_pci_devices
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, ReplicationClient
@@ -90,6 +92,7 @@ HEALTHY_POLL_INTERVAL_S: Final = 1.0
 READY_DELAY_S: Final = 4.0
 READY_TIMEOUT_S: Final = 30.0
 CLIENTS: Final = 3
+MOVE_CLIENTS: Final = 3
 INSTALL_CLIENTS: Final = 2
 # With a pool restore, the clients pause longer, so that guests and disks last from the pool backup
 # until the restore.
@@ -211,6 +214,8 @@ class Simulation:
         self.replication_checks = ReplicationChecks(self.cluster, self.checks)
         self.install_clients: list[InstallClient] = []
         self.installation_checks: InstallationChecks | None = None
+        self.move_clients: list[MoveClient] = []
+        self.move_checks: MoveChecks | None = None
         # The objects that the disk clients must not use.
         self._reserved: Container[str] = self.replication_checks
         # Otherwise the replicated VMs would rarely be running when their host fails.
@@ -353,6 +358,8 @@ class Simulation:
             await self._run_phases_with_backups()
         elif self.config.installs_vms:
             await self._run_phases_with_installations()
+        elif self.config.moves_vms:
+            await self._run_phases_with_moves()
         else:
             await self._run_faults()
         await self._check_new_vm_starts()
@@ -395,6 +402,22 @@ class Simulation:
             await self._run_faults()
             deleting.cancel()
 
+    async def _run_phases_with_moves(self) -> None:
+        """Run the faults while VMs with local disks move, which other clients leave alone."""
+        checks = self.move_checks = MoveChecks(self.cluster, self.checks)
+        self._reserved = Either(self._reserved, checks)
+        for client in self.clients:
+            client.excluded = Either(client.excluded, checks)
+        for number in range(MOVE_CLIENTS):
+            self.move_clients.append(
+                MoveClient(self.cluster, self.checks, f"mover{number}", checks)
+            )
+            await self.move_clients[-1].populate()
+        async with asyncio.TaskGroup() as group:
+            polling = group.create_task(checks.run())
+            await self._run_faults()
+            polling.cancel()
+
     async def _run_faults(self) -> None:
         """Run the clients and the faults, and wait until the pool has recovered."""
         watching = asyncio.ensure_future(self.watcher.watch())
@@ -405,7 +428,7 @@ class Simulation:
                 group.create_task(run_schedule(self.cluster, self.faults, self._run_action))
                 if self.config.has_degraded_hosts(self.seed):
                     group.create_task(self._check_restarts())
-                clients = (*self.clients, *self.install_clients)
+                clients = (*self.clients, *self.install_clients, *self.move_clients)
                 client_tasks = [group.create_task(x.run(until=until)) for x in clients]
                 recovered = group.create_task(self._wait_for_recovery(until, client_tasks))
                 await recovered
@@ -508,12 +531,13 @@ class Simulation:
     def _recovery_problems(self) -> list[str]:
         problems = self.checks.recovery_problems() + self.disk_checks.recovery_problems()
         problems += self.replication_checks.recovery_problems()
+        problems += self.move_checks.recovery_problems() if self.move_checks else []
         problems += self.ceph_checks.recovery_problems()
         problems += self.san_checks.recovery_problems() + _host_problems(self.checks.pool)
         # The pool considers a rebooting machine live until the HA timeout has expired.
         problems += [f"{x.name} is off" for x in self.cluster.machines if x.outage is not None]
         others = (*self.disk_clients, *self.replication_clients, *self.install_clients)
-        clients = (*self.clients, *others)
+        clients = (*self.clients, *others, *self.move_clients)
         return problems + [f"client {x.name} has not finished" for x in clients if not x.is_done]
 
     def _backoff_s(self) -> float:

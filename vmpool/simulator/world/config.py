@@ -145,6 +145,7 @@ class SimulationConfig:
         uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
         restores_pool: Whether every seed loses all masters, and restores an older pool backup.
         installs_vms: Whether further clients install and uninstall VMs.
+        moves_vms: Whether further clients move VMs with local disks between hosts.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
             and `log` is not, the pool starts with generated VMs.
         fault_rate: The faults per hour, or 0 for the default number.
@@ -162,6 +163,7 @@ class SimulationConfig:
     uses_san: bool = False
     restores_pool: bool = False
     installs_vms: bool = False
+    moves_vms: bool = False
     operations: int = 0
     fault_rate: int = 0
     only: tuple[int, ...] = ()
@@ -348,4 +350,6 @@ class SimulationConfig:
             words.append("--restore")
         if self.installs_vms:
             words.append("--install")
+        if self.moves_vms:
+            words.append("--move")
         return " ".join(words)

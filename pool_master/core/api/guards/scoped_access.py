@@ -22,12 +22,13 @@ from pool_master.core.rules.storage.disks import disks_of, vbds_of_vdi, vbds_of_
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import ApiMethod, Kind, MethodKind
 from pool_master.core.state import arguments as args
+from pool_master.core.state.move import CreateStep
 from pool_master.core.state.storage import NewDisk, Vbd, Vdi
 from pool_master.core.state.subject import Grant
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.settings.definitions import DISK_SCOPE
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import Role, VmOperation
 from shared.xenapi.errors import HandleInvalid, PermissionDenied, UuidInvalid
 from shared.xenapi.refs import NULL_VM, REF_PREFIX
 from shared.xenapi.vm_keys import IN_GROUP
@@ -263,6 +264,8 @@ def assign_to_scope(
             case sev.StorageOperationAccepted() if method in _DISK_CREATING_METHODS:
                 disks = tuple(_disk_in_scope(rights, method, each) for each in event.new_disks)
                 amended.append(with_changes(event, new_disks=disks))
+            case ev.MoveAccepted(kind=VmOperation.COPY):
+                amended.append(_copy_in_scope(rights, method, event, preferred))
             case NetworkCreated():
                 text = f"creating the network {event.config.name_label} requires a role for the"
                 raise PermissionDenied(method, f"{text} whole pool: choose an existing network")
@@ -275,6 +278,20 @@ def assign_to_scope(
             case _:
                 amended.append(event)
     return [*amended, *_scope_detached_disks(rights, method, detached)]
+
+
+def _copy_in_scope(
+    rights: Rights, method: str, event: ev.MoveAccepted, preferred: Collection[str]
+) -> ev.MoveAccepted:
+    """Return the acceptance of a copy between hosts, whose new VM or disk is in the user's scope."""
+    if event.clone is not None:
+        scope = _creation_scope(rights, method, preferred)
+        return with_changes(event, clone=with_changes(event.clone, scope=scope))
+    steps = tuple(
+        CreateStep(disk=_disk_in_scope(rights, method, x.disk)) if isinstance(x, CreateStep) else x
+        for x in event.steps
+    )
+    return with_changes(event, steps=steps)
 
 
 def _creation_scope(

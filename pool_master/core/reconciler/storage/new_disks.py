@@ -357,8 +357,9 @@ def _complete_vm_operation(
         case args.Snapshot():
             taken = with_changes(arguments, quiescence=observed.quiescence or arguments.quiescence)
             return complete_snapshot(pool, operation, vm, taken)
-        case args.Clone(new_name=new_name):
-            return complete_clone(pool, operation, vm, new_name=new_name)
+        case args.Clone():
+            disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
+            return complete_clone(pool, operation, vm, arguments, disks)
         case args.Revert(snapshot=snapshot):
             return complete_revert(pool, operation, vm, pool.vms[snapshot])
         case args.Provision():

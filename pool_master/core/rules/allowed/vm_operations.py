@@ -193,7 +193,8 @@ def _is_allowed_concurrently(operation: VmOperation, vm: Vm) -> bool:
         return _Op.HARD_SHUTDOWN not in running
     if operation is _Op.HARD_REBOOT:
         return _Op.HARD_SHUTDOWN not in running and _Op.HARD_REBOOT not in running
-    return running == (_Op.MIGRATE_SEND,) and operation in _ALLOWED_DURING_MIGRATE_SEND
+    # A move is listed together with its live migration.
+    return set(running) == {_Op.MIGRATE_SEND} and operation in _ALLOWED_DURING_MIGRATE_SEND
 
 
 def _kind_error(vm: Vm, operation: VmOperation) -> XenApiError | None:

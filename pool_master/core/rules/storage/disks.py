@@ -57,6 +57,8 @@ DISKS_MAX: Final = 255
 # parse QEMU's description of a chain with more than 25 nodes. One node is reserved for the filter
 # of a copy job, or for the overlay of a disk that is reset at boot.
 LAYERS_MAX: Final = 24
+# Links each disk that a move creates to the move's task.
+MOVE_LINK: Final = "VDI.move"
 _INTERRUPTED_PBDS: Final = Index[Pbd]("pbds", lambda pbd: bool(pbd.maybe_built_on) and pbd.SR)
 
 
@@ -218,6 +220,8 @@ def memory_image_of(operation: Operation) -> VdiRef:
 
 def is_image_held(pool: Pool, vdi: Vdi) -> bool:
     """Return whether a VM still needs the VDI as a memory image or as a migration destination."""
+    if vdi.is_temporary:
+        return bool(pool.linked_refs(MOVE_LINK, vdi.ref))
     vm = pool.vms.get(vdi.image_of)
     return vm is not None and vdi.ref in held_vdis_of(pool, vm)
 

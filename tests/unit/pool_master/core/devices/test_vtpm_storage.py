@@ -8,7 +8,11 @@ from pool_master.core.devices.vtpm import decide_vtpm_written, vtpm_copy_action
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.vtpm_events import VtpmCreated
-from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.disk_migration import (
+    STORAGE_MIGRATION_CAPABILITY,
+    Relocation,
+    accept_migrate_send,
+)
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
 from pool_master.core.rules.capacity.placement import agile_error
 from pool_master.core.state.storage import StorageOperationRecord
@@ -198,20 +202,14 @@ def test_a_start_requires_the_state_that_the_tpm_has_had(history: str) -> None:
 
 
 def migrate_to_local_sr(example: Example) -> int:
-    """Migrate the VM to local storage of HOST_2 until the commit, and return the task's number."""
+    """Migrate the VM to local storage of HOST_2 until the commit, and return the task's number.
+
+    The snapshots stay, as in a migration to the VM's replica.
+    """
     local = SrRef(derive_ref("local", "SR"))
     example.and_given(*an_sr(2, sr=local, device_config={"location": "/srv/local"}))
-    call: tuple[Any, ...] = (
-        "VM.migrate_send",
-        VM,
-        {"host": HOST_2},
-        True,
-        {VDI: local},
-        {},
-        {},
-        {},
-    )
-    example.when_called(*call).then_apply()
+    request = Relocation(VM, {"host": HOST_2}, {VDI: local}, {}, {}, moves_snapshots=False)
+    example.record(accept_migrate_send(example.pool, example.next_context("migration"), request))
     (number,) = (x for x in range(1, 9) if task(x) in example.pool.operations)
     example.when_done(number).then_apply().when_done(number).then_apply()
     return number

@@ -30,14 +30,13 @@ from tests.support.facts import (
     OTHER_VM,
     OTHER_VM_UUID,
     VM,
-    a_pool,
     domain_observation,
     inventory,
     task,
     vm_created,
     vm_started,
 )
-from tests.support.spec import Example, assert_halted, given, request_for
+from tests.support.spec import Example, assert_halted, request_for
 from tests.support.storage import (
     OTHER_VDI,
     SECOND,
@@ -354,30 +353,12 @@ def test_a_target_sr_that_the_destination_cannot_access_is_refused() -> None:
     beside().when_called(*call).then_refused("VM_REQUIRES_SR", VM, BESIDE)
 
 
-def test_a_disk_that_the_guest_only_reads_does_not_move_with_it() -> None:
-    second = vbd_created(VBD, mode=VbdMode.RO)
-    example = given(
-        *a_pool(),
-        *an_sr(1),
-        *an_sr(2, sr=THERE),
-        vdi_created(),
-        vm_created(),
-        second,
-        vm_started(),
-    )
-    call: tuple[Any, ...] = ("VM.migrate_send", VM, TO_HOST_2, True, {VDI: THERE}, {}, {}, {})
-    example.when_called(*call).then_refused(
-        "OPERATION_NOT_ALLOWED",
-        f"disk {VDI} is attached read-only and cannot be mirrored; unplug and destroy its VBD",
-    )
-
-
 def test_assert_can_migrate_refuses_what_the_migration_would_refuse() -> None:
     example = apart()
     asked: tuple[Any, ...] = (TO_HOST_2, True, {VDI: THERE}, {}, {}, {})
     example.when_called("VM.assert_can_migrate", VM, *asked).then()
     paused = apart(ev.VmPaused(vm=VM))
-    refused = ("VM_BAD_POWER_STATE", VM, "halted, running", "paused")
+    refused = ("VM_BAD_POWER_STATE", VM, "halted, running, suspended", "paused")
     paused.when_called("VM.assert_can_migrate", VM, *asked).then_refused(*refused)
 
 

@@ -111,7 +111,7 @@ def test_the_vdi_exists_from_acceptance_and_is_assigned_once_saved() -> None:
 
 @pytest.mark.parametrize("named", ["VM", "pool", "pool's default", "host", "nobody"])
 def test_the_first_configured_suspend_sr_that_is_plugged_is_used(named: str) -> None:
-    unplugged = an_sr(2, sr=OTHER_SR)
+    unplugged, shared = an_sr(2, sr=OTHER_SR), SrRef(derive_ref("shared", "SR"))
     here = {"VM": 0, "pool": 1, "pool's default": 2, "host": 3, "nobody": 9}[named]
     pool = derive_ref("pool", "pool")
     fields = [
@@ -124,14 +124,14 @@ def test_the_first_configured_suspend_sr_that_is_plugged_is_used(named: str) -> 
         ev.FieldSet(object_class=name, ref=ref, field=field, value=SR if i == here else OTHER_SR)
         for i, (name, ref, field) in enumerate(fields)
     ]
-    example = given(*a_pool(2), *an_sr(1), *unplugged, *running(), *names)
+    example = given(*a_pool(2), *an_sr(1), *unplugged, *an_sr(1, 2, sr=shared), *running(), *names)
     example = example.when_called("VM.suspend", VM).then_apply()
     places = [vdi.config.SR for vdi in example.pool.vdis.values()]
-    assert places == ([] if named == "nobody" else [SR])
+    assert places == [shared if named == "nobody" else SR]
     ((_, command),) = plan_all_commands(example.pool)
     assert isinstance(command.action, SuspendDomain)
     # Without an SR, the image goes to the host's own directory, if there is one.
-    assert (command.action.storage is None) == (named == "nobody")
+    assert command.action.storage is not None
 
 
 def test_a_suspend_that_failed_leaves_no_vdi() -> None:

@@ -9,6 +9,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.state.savepoint import decode_pool, encode_pool
+from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.storage.suspend_images import suspend_image_size
 from pool_master.core.vm.checkpoints import CHECKPOINT_CAPABILITY
@@ -174,10 +175,17 @@ def test_a_checkpoint_that_fails_leaves_neither_snapshot_nor_memory() -> None:
         (host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,)), "OPERATION_NOT_ALLOWED"),
         (ev.FieldSet(object_class="VDI", ref=VDI, field="sharable", value=True), "OPERATION_NOT"),
         (replace(vdi_created(), format="raw"), "SR_OPERATION_NOT_SUPPORTED"),
-        (replace(DEFAULT, value=NULL), "VM_NO_SUSPEND_SR"),
     ],
 )
 def test_an_inconsistent_checkpoint_is_refused(event: ev.Event, refusal: str) -> None:
     error = running(event).when_called("VM.checkpoint", VM, "then").refusal
     assert error is not None
     assert error.code.startswith(refusal)
+
+
+def test_without_a_configured_sr_the_memory_is_stored_with_the_disks() -> None:
+    example = (
+        running(replace(DEFAULT, value=NULL)).when_called("VM.checkpoint", VM, "then").then_apply()
+    )
+    (operation,) = example.pool.in_flight(StorageOperationRecord).values()
+    assert {disk.config.SR for disk in operation.new_disks} == {SR}

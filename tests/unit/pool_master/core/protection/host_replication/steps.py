@@ -58,7 +58,7 @@ def step(example: Example) -> list[ev.Event]:
 
 def _done(example: Example, operation: StorageOperationRecord) -> None:
     """Its host carries out an operation, as the action says."""
-    ((_, command),) = plan_commands(example.pool, [operation.task])
+    (_, command), *_ = plan_commands(example.pool, [operation.task])
     action = command.action
     disks: tuple[DiskObservation, ...] = ()
     if isinstance(action, CreateDisks | SnapshotLiveDisks):
@@ -92,7 +92,7 @@ def work(example: Example) -> list[HostAction]:
     running = example.pool.in_flight(StorageOperationRecord).values()
     # Imports first: the export is what they get.
     for operation in sorted(running, key=lambda x: x.kind is StorageTask.EXPORT):
-        ((_, command),) = plan_commands(example.pool, [operation.task])
+        (_, command), *_ = plan_commands(example.pool, [operation.task])
         told.append(command.action)
         _done(example, operation)
     return told

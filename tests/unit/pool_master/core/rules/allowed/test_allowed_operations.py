@@ -77,7 +77,7 @@ MATRIX: Final = {
     "snapshot_with_quiesce": ("R", False),
     "revert": ("HPRS", True),
     "reverting": ("HPRS", False),
-    "migrate_send": ("HR", True),
+    "migrate_send": ("HRS", True),
     "get_boot_record": ("PRS", False),
     "send_sysrq": ("R", False),
     "send_trigger": ("R", False),
@@ -326,7 +326,7 @@ def test_an_immobile_vm_is_moved_only_by_force(
         ),
         (
             a_vm(PowerState.SUSPENDED),
-            "checkpoint destroy export hard_shutdown metadata_export resume resume_on snapshot",
+            "checkpoint destroy export hard_shutdown metadata_export migrate_send resume resume_on snapshot",
         ),
         (
             a_vm(is_a_template=True),

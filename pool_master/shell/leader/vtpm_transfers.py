@@ -1,0 +1,85 @@
+"""Copies TPM state between hosts for the moves of VMs (core/migration/moves.py).
+
+The state unlocks the guest's encrypted disks, so it passes only through the leader's memory, and
+never enters the event log. A new leader repeats a copy whose end is not recorded. A late copy is
+harmless, because a host refuses it once the VM has started there (ADR 110).
+"""
+
+import asyncio
+from typing import Final
+
+import structlog
+
+from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.migration.moves import decide_vtpm_copied, pending_vtpm_step
+from pool_master.core.rules.hardware.vtpms import has_vtpm_state
+from pool_master.core.rules.lookup import host_of
+from pool_master.core.state.move import Move, VtpmStep
+from pool_master.core.storage.disk_configs import vtpm_storage
+from pool_master.shell.api.disk_calls import send_vtpm_request
+from pool_master.shell.hosts.queries import HostQueries
+from pool_master.shell.log.writer import Proposal, Writer
+from shared.protocol.vtpm import ReadVtpm, WriteVtpm
+from shared.xenapi.errors import XenApiError
+from shared.xenapi.refs import VmRef
+
+RETRY_DELAY_S: Final = 1.0
+
+log = structlog.get_logger(__name__)
+
+
+class VtpmTransfers:
+    """Executes the steps of moves that copy TPM state, one at a time for each VM."""
+
+    def __init__(self, writer: Writer, hosts: HostQueries) -> None:
+        self._writer, self._hosts = writer, hosts
+        self._running: set[VmRef] = set()
+        self._is_changed = asyncio.Event()
+        writer.listeners.append(lambda _commit: self._is_changed.set())
+
+    async def run(self) -> None:
+        """Execute pending and new steps concurrently, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            while True:
+                self._is_changed.clear()
+                pool = self._writer.pool
+                for move in pool.in_flight(Move).values():
+                    if move.vm not in self._running and (step := pending_vtpm_step(pool, move)):
+                        self._running.add(move.vm)
+                        group.create_task(self._execute(move, step))
+                await self._is_changed.wait()
+
+    async def _execute(self, move: Move, step: VtpmStep) -> None:
+        failure: XenApiError | None = None
+        try:
+            await self._copy(move, step)
+        except XenApiError as error:
+            failure = error
+        actor = Actor(ActorKind.MASTER, self._writer.pool.master)
+        command_id = f"{move.task}/vtpm/{move.step}"
+        try:
+            await self._writer.submit(
+                Proposal(
+                    lambda x: decide_vtpm_copied(x, move, failure), actor, command_id, "migration"
+                )
+            )
+        except XenApiError as error:
+            log.info("vtpm_transfer.not_recorded", task=move.task, why=str(error))
+            await asyncio.sleep(RETRY_DELAY_S)
+        self._running.discard(move.vm)
+        self._is_changed.set()
+
+    async def _copy(self, move: Move, step: VtpmStep) -> None:
+        """Read the state from the source host, and store it durably through the destination."""
+        pool = self._writer.pool
+        if (vm := pool.vms.get(step.vm)) is None or not vm.VTPMs:
+            return  # A user has deleted the snapshot.
+        source, destination = host_of(pool, step.source), host_of(pool, move.destination)
+        storage = vtpm_storage(pool, vm, source.ref)
+        target = vtpm_storage(pool, vm, destination.ref, step.sr_uuid)
+        read = ReadVtpm(vm_uuid=vm.uuid, storage=storage, has_state=has_vtpm_state(pool, vm))
+        contents = await send_vtpm_request(self._hosts, source, read)
+        write = WriteVtpm(
+            vm_uuid=vm.uuid, contents=contents, storage=target, incarnation=vm.last_incarnation
+        )
+        await send_vtpm_request(self._hosts, destination, write)

@@ -1,0 +1,316 @@
+"""A VM moves between hosts with its snapshots, memory images and TPM state (I56)."""
+
+from typing import Any, Final
+
+import pytest
+from msgspec.structs import replace
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.migration.moves import (
+    decide_move_steps,
+    decide_vtpm_copied,
+    pending_vtpm_step,
+)
+from pool_master.core.reconciler.commands import plan_commands
+from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.rules.storage.disks import disks_of, layers_of, vdi_in
+from pool_master.core.state.move import Move
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
+from pool_master.core.state.task import Operation
+from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from shared.protocol.messages import CommandSucceeded, HostAction, MigrateDomain, MoveDisk
+from shared.protocol.migration import READ_ONLY_MIGRATION
+from shared.protocol.storage import ExportDisk
+from shared.protocol.vtpm import LOCAL_VTPM
+from shared.xenapi.enums import TaskStatus, VbdMode
+from shared.xenapi.errors import CannotContactHost
+from shared.xenapi.refs import SrRef, TaskRef, VmRef, VtpmRef, derive_ref
+from tests.support.facts import (
+    GIB,
+    HOST,
+    HOST_2,
+    OTHER_VM,
+    OTHER_VM_UUID,
+    VM,
+    a_pool,
+    domain_observation,
+    vm_created,
+    vm_started,
+)
+from tests.support.merges import coalesce
+from tests.support.spec import Example, Outcome, given
+from tests.support.storage import (
+    OTHER_VBD,
+    OTHER_VDI,
+    SR,
+    VDI,
+    an_sr,
+    vbd_created,
+    vdi_created,
+)
+from tests.unit.pool_master.core.migration.local_storage import THERE
+from tests.unit.pool_master.core.protection.host_replication.steps import work
+
+OLD_CAPABILITIES: Final = (STORAGE_MIGRATION_CAPABILITY, LIVE_SNAPSHOT_CAPABILITY, LOCAL_VTPM)
+SEED_DISK: Final = (
+    vdi_created(OTHER_VDI, name_label="seed"),
+    vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1", mode=VbdMode.RO),
+)
+VTPM: Final = VtpmCreated(vtpm=VtpmRef(derive_ref("tpm", "VTPM")), uuid="tpm", vm=VM)
+ROUNDS_MAX: Final = 60
+
+
+def halted_vm(
+    *more: ev.Event, snapshots: int = 0, size: int = GIB, is_old: bool = False
+) -> Example:
+    """Return a VM in the local SR of host 1, whose guest has written before and after each snapshot.
+
+    With `is_old`, the hosts have only the capabilities of release 0.2.0.
+    """
+    capabilities = OLD_CAPABILITIES if is_old else (*OLD_CAPABILITIES, READ_ONLY_MIGRATION)
+    example = given(
+        *a_pool(2, capabilities=capabilities),
+        *an_sr(1),
+        *an_sr(2, sr=THERE, device_config={"location": "/srv/there"}),
+        *(vm_created(), vdi_created(virtual_size=size), vbd_created(), *more),
+    )
+    for number in range(snapshots):
+        work(example.after(1).when_called("VM.snapshot", VM, f"s{number}", []).then_apply())
+        example.and_given(vm_started(), ev.VmHalted(vm=VM, reason="test"))
+    return example
+
+
+def migrate(example: Example) -> Outcome:
+    return example.when_called("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"})
+
+
+def begin(outcome: Outcome) -> TaskRef:
+    (task,) = outcome.then_apply().pool.in_flight(Move)
+    return task
+
+
+def advance(example: Example) -> None:
+    example.record(decide_move_steps(example.pool, example.next_context("moves")))
+
+
+def run_steps(example: Example, rounds: int = ROUNDS_MAX) -> list[HostAction]:
+    """Let the leader and the hosts work, and return the hosts' actions."""
+    actions: list[HostAction] = []
+    for _ in range(rounds):
+        advance(example)
+        for move in example.pool.in_flight(Move).values():
+            if pending_vtpm_step(example.pool, move):
+                example.record(decide_vtpm_copied(example.pool, move, None))
+        actions += work(coalesce(example)) + _migrate_guest(example)
+    return actions
+
+
+def _migrate_guest(example: Example) -> list[HostAction]:
+    """Complete the current phase of a live migration, if there is one, and return its action."""
+    for operation in example.pool.in_flight(Operation).values():
+        ((_, command), *_) = plan_commands(example.pool, [operation.task])
+        body = CommandSucceeded(
+            command_id=command.command_id,
+            task=command.task,
+            vm_uuid=command.vm_uuid,
+            incarnation=command.incarnation,
+            observation=domain_observation(),
+        )
+        example.when_host_reports(body, number=1 if operation.host == HOST else 2).then_apply()
+        return [command.action]
+    return []
+
+
+def images(example: Example, sr: SrRef) -> dict[str, str]:
+    """Return the location of each VDI in an SR."""
+    return {x.ref: x.location for x in example.pool.vdis.values() if sr == x.config.SR}
+
+
+def family_disks(example: Example) -> list[Vdi]:
+    """Return the disks of the VM's snapshots, oldest first, and then its own."""
+    pool = example.pool
+    vms = [pool.vms[VmRef(x)] for x in (*pool.linked_refs("VM.snapshots", VM), VM)]
+    return [vdi_in(pool, vbd) for vm in vms for vbd in disks_of(pool, vm)]
+
+
+def test_snapshots_move_as_changes_and_share_their_data_again() -> None:
+    example = halted_vm(snapshots=3)
+    before = [(x.ref, x.uuid, x.snapshot_of, x.snapshot_time) for x in family_disks(example)]
+    task = begin(migrate(example))
+    exports = [x for x in run_steps(example) if isinstance(x, ExportDisk)]
+    assert example.pool.tasks[task].status is TaskStatus.SUCCESS
+    assert [x.base is not None for x in exports] == [False, True, True, True]
+    disks = family_disks(example)
+    assert [(x.ref, x.uuid, x.snapshot_of, x.snapshot_time) for x in disks] == before
+    assert len({layers_of(example.pool, x)[-1].ref for x in disks}) == 1
+    assert images(example, SR) == {}
+    assert {x.ref for x in example.pool.vdis.values() if x.managed} == {x.ref for x in disks}
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize("steps_done", range(6))
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_move_that_ends_early_leaves_only_the_originals(
+    steps_done: int, is_cancelled: bool, is_running: bool
+) -> None:
+    example = halted_vm(snapshots=3).and_given(*[vm_started()] * is_running)
+    before, task = images(example, SR), begin(migrate(example))
+    run_steps(example, steps_done)
+    advance(example)
+    if is_cancelled:
+        example.when_called("task.cancel", task).then_apply()
+    else:
+        *_, step = example.pool.in_flight(StorageOperationRecord)
+        # A client may delete the failed task before the controller has seen it.
+        example.and_given(
+            ev.TaskFailed(task=step, error_info=("SR_FULL",)), ev.TaskDestroyed(task=step)
+        )
+    run_steps(example, 10)
+    assert example.pool.tasks[task].error_info[0] == (
+        "TASK_CANCELLED" if is_cancelled else "SR_FULL"
+    )
+    assert (images(example, SR), images(example, THERE)) == (before, {})
+    assert not any(x.current_operations for x in (example.vm(), *family_disks(example)))
+
+
+def test_nothing_changes_the_originals_or_the_copies_during_a_move() -> None:
+    example = halted_vm(snapshots=1)
+    begin(migrate(example))
+    run_steps(example, 3)
+    snapshot, copy = family_disks(example)[0], next(iter(images(example, THERE)))
+    calls: list[tuple[Any, ...]] = [
+        ("VM.start", VM, False, False),
+        ("VM.revert", example.vm().parent),
+        ("VDI.destroy", snapshot.ref),
+        ("VDI.resize", VDI, str(2 * GIB)),
+        ("VDI.destroy", copy),
+    ]
+    for call in calls:
+        refusal = example.when_called(*call).refusal
+        assert refusal is not None, call
+        assert refusal.code in {"OTHER_OPERATION_IN_PROGRESS", "VDI_IN_USE"}, call
+
+
+def test_the_base_of_a_linked_clone_stays_for_the_other_clones() -> None:
+    example = halted_vm()
+    work(example.when_called("VM.clone", VM, "twin").then_apply())
+    base = example.pool.vdis[VDI].parent
+    begin(migrate(example))
+    run_steps(example)
+    assert example.pool.vdis[VDI].config.SR == THERE
+    assert base in images(example, SR)
+    assert len(images(example, SR)) == 2
+
+
+def test_a_disk_does_not_leave_another_vm_behind_that_has_it() -> None:
+    other = (vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(OTHER_VBD, vm=OTHER_VM))
+    migrate(halted_vm(*other)).then_refused("VDI_IN_USE", VDI, "mirror")
+
+
+def test_a_running_guest_sends_only_its_top_image_and_keeps_its_read_only_disk() -> None:
+    example = halted_vm(*SEED_DISK, snapshots=2).and_given(vm_started())
+    base = example.pool.vdis[example.pool.vdis[VDI].parent].location
+    task = begin(migrate(example))
+    (migration,) = (x for x in run_steps(example) if isinstance(x, MigrateDomain))
+    assert example.pool.tasks[task].status is TaskStatus.SUCCESS
+    assert (example.vm().resident_on, migration.above) == (HOST_2, {"vda": base})
+    *_, snapshot, _, disk, seed = family_disks(example)
+    assert disk.parent == snapshot.parent
+    assert (seed.config.name_label, seed.missing, seed.is_temporary) == ("seed", False, False)
+    assert images(example, SR) == {}
+
+
+def test_a_guest_that_stops_ends_the_move_that_would_delay_its_restart() -> None:
+    example = halted_vm(snapshots=2).and_given(vm_started())
+    task = begin(migrate(example))
+    run_steps(example, 2)
+    run_steps(example.and_given(ev.VmHalted(vm=VM, reason="crashed")), 1)
+    assert example.pool.tasks[task].error_info[0] == "VM_BAD_POWER_STATE"
+
+
+def test_a_move_that_an_old_host_cannot_do_is_refused() -> None:
+    running = halted_vm(*SEED_DISK, is_old=True).and_given(vm_started())
+    for example in (running, halted_vm(size=4096 * GIB, is_old=True)):
+        assert "update that host" in str(migrate(example).refusal)
+    begin(migrate(running.and_given(ev.VmHalted(vm=VM, reason="as advised"))))
+
+
+def test_the_memory_image_of_a_suspended_vm_moves_with_it() -> None:
+    example = halted_vm()
+    example.and_given(replace(vm_started(), cpu_flags=example.host().cpu_info))
+    example.when_called("VM.suspend", VM).then_apply().when_done(1).then_apply()
+    begin(migrate(example))
+    run_steps(example)
+    assert set(images(example, THERE)) == {VDI, example.vm().suspend_VDI}
+    example.when_called("VM.resume_on", VM, HOST_2, False, False).then_apply()
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_only_the_unused_tpm_state_is_deleted(has_failed: bool) -> None:
+    example = halted_vm(VTPM)
+    task = begin(migrate(example))
+    run_steps(example, 2)
+    if has_failed:
+        move = example.pool.in_flight(Move)[task]
+        example.record(decide_vtpm_copied(example.pool, move, CannotContactHost(HOST_2)))
+    assert not example.pool.stale_domains
+    run_steps(example)
+    assert (SR if has_failed else THERE) == example.pool.vdis[VDI].config.SR
+    assert [x.host for x in example.pool.stale_domains.values()] == [HOST_2 if has_failed else HOST]
+
+
+def test_a_template_is_copied_to_another_host() -> None:
+    example = halted_vm(ev.FieldSet(object_class="VM", ref=VM, field="is_a_template", value=True))
+    before, task = images(example, SR), begin(example.when_called("VM.copy", VM, "copy", THERE))
+    run_steps(example)
+    (copy,) = (x for x in example.guests.values() if x.config.name_label == "copy")
+    assert copy.ref in example.pool.tasks[task].result
+    assert [x.config.VDI for x in disks_of(example.pool, copy)] == list(images(example, THERE))
+    assert images(example, SR) == before
+
+
+@pytest.mark.parametrize(("method", "disks_left"), [("VDI.copy", 2), ("VDI.pool_migrate", 1)])
+def test_a_disk_without_a_vm_reaches_another_host(method: str, disks_left: int) -> None:
+    example = halted_vm(vdi_created(OTHER_VDI))
+    task = begin(example.when_called(method, OTHER_VDI, THERE))
+    run_steps(example)
+    (arrived,) = images(example, THERE)
+    assert example.pool.tasks[task].result == f"<value>{arrived}</value>"
+    assert len(images(example, SR)) == disks_left
+
+
+def test_a_restored_pool_keeps_the_copies_because_the_move_may_have_ended() -> None:
+    example = halted_vm()
+    begin(migrate(example))
+    run_steps(example, 2)
+    example.record(decide_pool_restore(example.pool))
+    assert [x.is_temporary for x in example.pool.vdis.values()] == [False, False]
+
+
+def test_a_move_that_does_not_fit_is_refused() -> None:
+    example = halted_vm(size=200 * GIB)
+    example.and_given(replace(vdi_created(virtual_size=200 * GIB), physical_utilisation=150 * GIB))
+    call: tuple[Any, ...] = ("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: THERE})
+    example.when_called(*call).then_refused("SR_FULL", str(150 * GIB), str(100 * GIB))
+
+
+def test_one_disk_of_a_suspended_vm_moves_to_another_sr_of_its_host() -> None:
+    nearby = SrRef(derive_ref("nearby", "SR"))
+    example = halted_vm(*an_sr(1, sr=nearby)).and_given(vm_started())
+    example.when_called("VM.suspend", VM).then_apply().when_done(1).then_apply()
+    assert "vmpool vm migrate" in str(example.when_called("VDI.pool_migrate", VDI, THERE).refusal)
+    task = begin(example.when_called("VDI.pool_migrate", VDI, nearby))
+    run_steps(example)
+    assert example.pool.tasks[task].result == f"<value>{VDI}</value>"
+    assert list(images(example, nearby)) == [VDI]
+
+
+def test_the_disks_of_a_guest_that_stays_on_its_host_move_one_after_another() -> None:
+    nearby = SrRef(derive_ref("nearby", "SR"))
+    example = halted_vm(*an_sr(1, sr=nearby), *SEED_DISK, snapshots=1).and_given(vm_started())
+    task = begin(example.when_called("VM.pool_migrate", VM, HOST, {"sr": nearby}))
+    assert sum(isinstance(x, MoveDisk) for x in run_steps(example)) == 2
+    assert example.pool.tasks[task].status is TaskStatus.SUCCESS
+    assert images(example, SR) == {}
