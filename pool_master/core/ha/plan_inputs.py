@@ -47,6 +47,7 @@ _IGNORED_FIELDS: Final = frozenset(
         *("PV_bootloader", "PV_bootloader_args", "PV_kernel", "PV_ramdisk", "PV_args"),
         *("default_SR", "suspend_SR", "suspend_image_SR", "crash_dump_SR", "space_reserve"),
         *("qos_algorithm_type", "qos_algorithm_params", "bootable", "unpluggable", "cbt_enabled"),
+        "exclude_from_backups",
         *("locking_mode", "ipv4_allowed", "ipv6_allowed", "trunks", "disconnected"),
         *("software_update", "machines", "machine_shutdowns", "coordinator_bias", "wlb_enabled"),
         *("is_psr_pending", "live_patching_disabled", "migration_compression", "hostname"),

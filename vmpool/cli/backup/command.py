@@ -246,6 +246,7 @@ def serve_disks(
     terminal = Terminal(is_json=as_json)
     now, backup = datetime.now(UTC), select_backup(source, vm, restore_point, progress=terminal)
     seconds = (parse_deadline(duration, now) - now).total_seconds()
+    _note_excluded_disks(backup.excluded_names)
 
     def print_uri(disk: Disk, address: str) -> None:
         terminal.print_note(f"{disk.name or disk.vdi}, {format_size(disk.size)}:")
@@ -257,6 +258,11 @@ def serve_disks(
         source.with_local_backup(
             backup, partial(export_disks, duration_s=seconds, on_ready=print_uri)
         )
+
+
+def _note_excluded_disks(names: str) -> None:
+    if names:
+        Terminal().print_note(f"These disks were excluded from the backup: {names}.", "yellow")
 
 
 @app.command("files")
@@ -293,9 +299,12 @@ def read_files(
     if source is None:
         with pool_session(context) as client:
             ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+            details = client.call("VM_backup.get_details", ref).get(chosen, {})
+            _note_excluded_disks(details.get("excluded", ""))
             found = files_in_pool(client, ref, chosen, path, to)
     else:
         backup = select_backup(source, vm, restore_point, progress=Terminal())
+        _note_excluded_disks(backup.excluded_names)
         read: Callable[..., list[Entry] | Path] = (
             list_files if to is None else partial(extract, directory=to)
         )
