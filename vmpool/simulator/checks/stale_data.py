@@ -69,6 +69,8 @@ class StaleDataChecks:
         self._used_vdis = defaultdict[str, dict[VdiRef, None]](dict)
         # The values that no guest has overwritten, each with the UUID of the VM that wrote it.
         self._last_values: dict[str, str] = {}
+        # The unverified disks that a user has attached, each with the UUID of the VM.
+        self._added_to: dict[VdiRef, str] = {}
         self._next_on_changed, cluster.store.on_changed = cluster.store.on_changed, self._on_changed
         checks.listeners.append(self._on_event)
 
@@ -205,12 +207,17 @@ class StaleDataChecks:
                 self._discard([vdi] if is_by_user else [])
             case sev.VbdCreated(config=config, is_added=True):
                 self._stale_by_vm[pool.vms[config.VM].uuid] -= self._values_of([config.VDI])
+                if (disk := pool.vdis.get(config.VDI)) and disk.is_unverified:
+                    self._added_to[disk.ref] = pool.vms[config.VM].uuid
             case sev.VdiMoved(vdi=old, to=new) if old != NULL_VDI:
                 self._stale_by_vdi[new] = self._stale_by_vdi[old]
             case sev.VdisSwapped(other=other) if pool.vdis[other].is_temporary:
                 pass  # A move has replaced the image with a copy.
             case sev.VdisSwapped(vdi=vdi, other=other) if not pool.vdis[vdi].is_unverified:
                 self._choose_for_disk(vdi, other)
+            case sev.VdisSwapped(vdi=vdi, other=other) if vdi in self._added_to:
+                # The disk was attached before the restored pool had found its current image.
+                self._stale_by_vm[self._added_to[vdi]] -= self._values_of([other])
             case rev.VdisVerified(vdis=vdis) if is_by_user:
                 for vdi in vdis:
                     self._choose_for_disk(vdi, vdi)
