@@ -96,7 +96,6 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
-from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
@@ -168,8 +167,7 @@ class Agent:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.capabilities = [QCOW2_DELTA_CAPABILITY]
-        self.capabilities += ["post-install"] if config.postinstall_directory else []
+        self.capabilities = ["post-install"] if config.postinstall_directory else []
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files

@@ -39,6 +39,7 @@ from shared.protocol.migration import READ_ONLY_MIGRATION, mirrored_disks
 from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
+from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
 
 # The directory for the guests' sockets under an embedded driver. libvirt's own directory is nested
@@ -346,6 +347,7 @@ def build_host_description(
         },
         capabilities=(
             "pause",
+            QCOW2_DELTA_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),
             *(("internal-networks",) if can_create_bridges() else ()),

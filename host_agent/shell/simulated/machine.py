@@ -8,6 +8,7 @@ from shared.hardware.pci import PciDevice, PciObstacle
 from shared.protocol.devices import HostNetwork
 from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.usb import UsbDevice
+from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,6 +55,7 @@ class SimulatedMachine:
         "live-snapshots",
         "live-resize",
         "checkpoints",
+        QCOW2_DELTA_CAPABILITY,
         "storage-migration",
         READ_ONLY_MIGRATION,
         "memory-hotplug",

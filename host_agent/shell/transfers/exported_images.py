@@ -113,7 +113,8 @@ async def build_layout(
     if action.content == VHD:
         if size > VHD_BYTES_MAX:
             raise VdiIoError(
-                f"a VHD holds at most {VHD_BYTES_MAX} bytes; export the disk as raw or qcow2"
+                f"a VHD holds at most {VHD_BYTES_MAX >> 30} GiB; export the disk as raw or qcow2, "
+                f"and its changes or parts as {QCOW2_DELTA}"
             )
         return VhdLayout(blocks, own=action.uuid, parent=parent, is_compact=action.is_compact)
     zeros = None

@@ -320,7 +320,7 @@ def test_a_site_with_ceph_receives_only_the_changes(site: Site, embedded_pool: R
             sent.append(replicator.sent_bytes)
 
     assert [site.digests(x) for x in replicas(uuid)] == [[digest(x)] for x in versions]
-    assert max(sent[1:]) < 2 * BLOCK
+    assert max(sent[1:]) <= 6 * BLOCK, "one block, and five for the header and the tables"
 
 
 def test_a_backup_of_two_percent_of_scattered_changes_reads_at_most_four(
