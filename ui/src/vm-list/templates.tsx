@@ -2,10 +2,12 @@
 
 import { pastRecords } from "../api/live";
 import { isFullyLoaded, type Vm } from "../api/records";
+import { isPermitted } from "../api/role";
 import { reportFailure, runAndReport } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
 import { confirmAndDelete } from "../vm/deletion";
-import { formatBytes, memoryOf, templates } from "../model/view";
+import { chooseAndMigrate } from "../vm/migration";
+import { formatBytes, hosts, memoryOf, templates } from "../model/view";
 import { EmptyState } from "../card";
 import { IconButton } from "../icon";
 import { Table, type Column } from "../table";
@@ -34,7 +36,8 @@ export function Templates() {
   );
 }
 
-function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
+function Actions({ template }: { template: Vm }) {
+  const { ref, name_label: name } = template;
   const remove = () =>
     confirmAndDelete(
       ref,
@@ -54,6 +57,14 @@ function Actions({ template: { ref, name_label: name } }: { template: Vm }) {
       >
         Convert to VM
       </button>
+      {hosts.value.length > 1 && isPermitted("VM.pool_migrate") && (
+        <IconButton
+          icon="host"
+          label={`Migrate template ${name}`}
+          disabled={!!pastRecords.value}
+          onClick={() => void chooseAndMigrate(template)}
+        />
+      )}
       <IconButton
         icon="delete"
         class="danger"

@@ -3,7 +3,7 @@
 import { pastRecords } from "../api/live";
 import { permissionError } from "../api/role";
 import { isFullyLoaded, type PowerState, type Vm } from "../api/records";
-import { runAndReport } from "../api/tasks";
+import { reportFailure, runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { activityOf, type HostView } from "../model/view";
 import type { IconName } from "../icon";
@@ -72,53 +72,6 @@ export const COMMON_ACTIONS: Action[] = [
   },
 ];
 
-/** Less common actions, which are shown in the More menu. */
-export const MENU_ACTIONS: Action[] = [
-  {
-    label: "Suspend",
-    icon: "suspend",
-    operation: "suspend",
-    method: "VM.suspend",
-    parameters: [],
-    states: ["Running"],
-    disruption: "The memory is saved to storage, and the guest stops until you resume it.",
-  },
-  {
-    label: "Pause",
-    icon: "pause",
-    operation: "pause",
-    method: "VM.pause",
-    parameters: [],
-    states: ["Running"],
-    disruption: "The guest stops responding until you unpause it.",
-  },
-];
-
-const DATA_LOSS = "Unsaved data in the guest will be lost.";
-
-export const FORCED_ACTIONS: Action[] = [
-  {
-    label: "Power off",
-    icon: "power",
-    operation: "hard_shutdown",
-    method: "VM.hard_shutdown",
-    parameters: [],
-    states: ["Running", "Paused", "Suspended"],
-    disruption: DATA_LOSS,
-    isDestructive: true,
-  },
-  {
-    label: "Reset",
-    icon: "reboot",
-    operation: "hard_reboot",
-    method: "VM.hard_reboot",
-    parameters: [],
-    states: ["Running", "Paused"],
-    disruption: DATA_LOSS,
-    isDestructive: true,
-  },
-];
-
 export const appliesTo = (vm: Vm, action: Action): boolean =>
   action.states.includes(vm.power_state);
 
@@ -134,14 +87,14 @@ export function startActionFor(vm: Vm): Action {
 export async function performAction(vm: Vm, action: Action): Promise<void> {
   const title = `${action.label} ${vm.name_label}`;
   const { disruption: detail, isDestructive } = action;
+  if (action.operation === "pool_migrate")
+    return reportFailure(
+      title,
+      import("./migration").then(({ migrateTo }) => migrateTo(vm, action.parameters[0] as string)),
+    );
   if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive })))
     return;
-  await runAndReport(
-    `${action.label} ${vm.name_label}`,
-    action.method,
-    vm.ref,
-    ...action.parameters,
-  );
+  await runAndReport(title, action.method, vm.ref, ...action.parameters);
 }
 
 /**
@@ -157,7 +110,7 @@ export function moveActionFor(vm: Vm, host: HostView): Action | undefined {
       icon: "replica",
       operation: "pool_migrate",
       method: "VM.pool_migrate",
-      parameters: [host.ref, {}],
+      parameters: [host.ref],
       states: ["Running"],
     },
     {
@@ -194,6 +147,7 @@ const methodFor = (operation: string) =>
     {
       changing_static_range: "VM.set_memory",
       changing_VCPUs_live: "VM.set_VCPUs_number_live",
+      migrate_send: "VM.pool_migrate",
       make_into_template: "VM.set_is_a_template",
     },
     operation,

@@ -6,19 +6,15 @@ import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import type { Ref, Vm } from "../api/records";
 import { runTask, guardUnload } from "../api/tasks";
-import { call, NULL_REF } from "../api/xenapi";
+import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList } from "../form";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { formatCount, pluralize, hosts, formatNames } from "../model/view";
-import {
-  COMMON_ACTIONS,
-  FORCED_ACTIONS,
-  MENU_ACTIONS,
-  START_ACTIONS,
-  type Action,
-} from "./actions";
+import { COMMON_ACTIONS, START_ACTIONS, type Action } from "./actions";
+import { FORCED_ACTIONS, MENU_ACTIONS } from "./menu-actions";
 import { DeletedObjects, uninstalledObjects, uninstallVm, type DisksByVm } from "./deletion";
+import { confirmMigrations, runMigration } from "./migration";
 import { IconButton } from "../icon";
 import { Menu } from "../menu";
 
@@ -214,9 +210,7 @@ export function BulkActions({ listed }: { listed: Vm[] }) {
         <div class="actions">
           <strong>{formatCount(vms.length)} selected</strong>
           {renderButtons([...START_ACTIONS, COMMON_ACTIONS[0]!])}
-          {eligibleVms("pool_migrate").length > 0 && (
-            <Migrate vms={vms.filter((vm) => vm.resident_on !== NULL_REF)} />
-          )}
+          {isPermitted("VM.pool_migrate") && vms.some(canMigrate) && <Migrate vms={vms} />}
           {isPermitted("VM.add_tags") && (
             <button type="button" onClick={() => void tag(vms)}>
               Tag
@@ -235,15 +229,17 @@ export function BulkActions({ listed }: { listed: Vm[] }) {
   );
 }
 
+const canMigrate = (vm: Vm) =>
+  vm.allowed_operations.some((each) => each === "pool_migrate" || each === "migrate_send");
+
 function Migrate({ vms }: { vms: Vm[] }) {
   const destinations = hosts.value.filter((host) => host.live && host.enabled);
   if (destinations.length < 2) return null;
-  const migrate = (host: Ref) =>
-    runBulk(
-      "Migrate",
-      vms.filter((vm) => vm.resident_on !== host),
-      (vm) => runTask("VM.pool_migrate", vm.ref, host, {}),
-    );
+  async function migrate(host: Ref) {
+    const moving = vms.filter((vm) => vm.resident_on !== host);
+    if (await confirmMigrations(moving, host))
+      await runBulk("Migrate", moving, (vm) => runMigration(vm, { host }));
+  }
   return (
     <ActionList
       label="Migrate to"

@@ -8,20 +8,11 @@ import { permissionError } from "../api/role";
 import { reportError, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { EditForm, Select, type FormValues, type Option } from "../form";
+import { EditForm, type FormValues } from "../form";
 import { Modal } from "../form-dialog";
 import { AuditLog } from "../history/audit-log";
 import { Panel, type Tab } from "../panel";
-import {
-  activityOf,
-  navigate,
-  hostProblemOf,
-  formatBytes,
-  hosts,
-  nameOf,
-  type HostView,
-  freeMemoryOf,
-} from "../model/view";
+import { activityOf, navigate, hostProblemOf, hosts, nameOf, type HostView } from "../model/view";
 import { lastBackupTime } from "../backups/restore-points";
 import { Badge } from "../severity";
 import { formatMoment } from "../time";
@@ -31,18 +22,19 @@ import {
   performAction,
   COMMON_ACTIONS,
   appliesTo,
-  FORCED_ACTIONS,
-  MENU_ACTIONS,
   START_ACTIONS,
   moveActionFor,
   type Action,
   whyUnavailable,
   whyNotEditable,
 } from "./actions";
+import { FORCED_ACTIONS, MENU_ACTIONS } from "./menu-actions";
 import { Console, ConsoleLogTab } from "./console";
 import { DeletedObjects, uninstalledObjects, uninstallVm } from "./deletion";
 import { Devices } from "./devices";
 import { openForm, VmFormDialog } from "./forms";
+import { HostSelect, proposeHost } from "./host-select";
+import { chooseAndMigrate } from "./migration";
 import { OperationButton } from "./operation-button";
 import { Overview } from "./overview";
 import { Snapshots, takeSnapshot } from "./snapshots";
@@ -61,11 +53,10 @@ export const TABS: Record<string, Tab<{ vm: Vm }>> = {
 
 const POLL_INTERVAL_MS = 5_000;
 
-/** The operation that places a VM on a chosen host, by power state. */
+/** The operation that starts a VM on a chosen host, by power state. */
 const MOVES: Partial<
   Record<Vm["power_state"], { label: string; verb: string; operation: string }>
 > = {
-  Running: { label: "Migrate", verb: "Migrate", operation: "pool_migrate" },
   Halted: { label: "Start on host", verb: "Start", operation: "start_on" },
   Suspended: { label: "Resume on host", verb: "Resume", operation: "resume_on" },
 };
@@ -104,6 +95,7 @@ type VmAction = ObjectAction & { vm: Vm; operation?: string };
 /** Return the actions of a VM's panel. Those that open a form require the panel to be open. */
 export function vmActions(vm: Vm): VmAction[] {
   const move = MOVES[vm.power_state];
+  const migration = vm.power_state === "Running" ? "pool_migrate" : "migrate_send";
   const action = (
     operation: string,
     label: string,
@@ -137,6 +129,9 @@ export function vmActions(vm: Vm): VmAction[] {
     move &&
       hosts.value.length > 1 &&
       action(move.operation, move.label, "host", () => (isChoosingHost.value = true)),
+    hosts.value.length > 1 &&
+      vm.power_state !== "Paused" &&
+      action(migration, "Migrate", "host", chooseAndMigrate),
     ...power([...COMMON_ACTIONS.slice(1), ...MENU_ACTIONS]),
     action("snapshot", "Snapshot", "snapshot", takeSnapshot),
     vm.power_state === "Halted"
@@ -238,9 +233,8 @@ async function confirmAndRemove(vm: Vm): Promise<void> {
 }
 
 /**
- * The dialog that starts or resumes the VM on a chosen host, or migrates it there. It proposes the healthy host with
- * the most free memory, and closes without waiting for the task. A degraded host can be chosen only if the pool would
- * accept it for this VM.
+ * The dialog that starts or resumes the VM on a chosen host. It closes without waiting for the task. A degraded host
+ * can be chosen only if the pool would accept it for this VM.
  */
 function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
   const accepted = useQuery(
@@ -250,20 +244,7 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
   );
   const isPossible = (host: HostView) =>
     !!moveActionFor(vm, host) && (!host.isDegraded || !!accepted?.includes(host.ref));
-  const { value: proposed } = useSignal(
-    hosts.value
-      .filter((host) => host.enabled && isPossible(host))
-      .sort((a, b) => a.problems.length - b.problems.length || freeMemoryOf(b) - freeMemoryOf(a))[0]
-      ?.ref,
-  );
-  const describe = (host: HostView) =>
-    host.ref === vm.resident_on
-      ? "current host"
-      : !host.live
-        ? "not available"
-        : host.enabled
-          ? `${host.isDegraded ? "degraded, " : ""}${formatBytes(freeMemoryOf(host))} free`
-          : "disabled";
+  const { value: proposed } = useSignal(proposeHost(isPossible));
 
   async function start(values: FormValues) {
     const host = hosts.value.find(({ ref }) => ref === values.text("host"));
@@ -276,19 +257,7 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
   return (
     <Modal title={`${verb} ${vm.name_label}`} onClose={onClose}>
       <EditForm label="Choose a host" saveLabel={verb} save={start} onDone={onClose}>
-        <Select
-          label="Destination host"
-          name="host"
-          required
-          initial={proposed}
-          options={hosts.value.map(
-            (host): Option => [
-              host.ref,
-              `${host.name_label} (${describe(host)})`,
-              !isPossible(host),
-            ],
-          )}
-        />
+        <HostSelect vm={vm} isPossible={isPossible} initial={proposed} />
       </EditForm>
     </Modal>
   );
