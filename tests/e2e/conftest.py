@@ -125,6 +125,19 @@ def homes(xenapi: Any, hosts: dict[str, str], tmp_path: Path) -> Iterator[dict[s
 
 
 @pytest.fixture
+def local_iso(xenapi: Any, hosts: dict[str, str], tmp_path: Path) -> Iterator[str]:
+    """The VDI of setup.iso, in a library that only host1 can access."""
+    (library := tmp_path / "isos").mkdir()
+    (library / "setup.iso").write_bytes(bytes(2048))
+    config = {"location": str(library)}
+    sr = xenapi.SR.create(hosts["host1"], config, "0", "isos", "", "iso", "iso", False, {})
+    xenapi.SR.scan(sr)
+    yield xenapi.SR.get_VDIs(sr)[0]
+    xenapi.PBD.unplug(xenapi.SR.get_PBDs(sr)[0])
+    xenapi.SR.forget(sr)
+
+
+@pytest.fixture
 def make_vm(xenapi: Any) -> Iterator[MakeVm]:
     """A factory for VMs that are destroyed after the test."""
     created: list[str] = []

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from tests.e2e.sdk.devices import device_of
 from tests.e2e.sdk.transfers import CONTENT, attach, get, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, running_pool, until
@@ -25,6 +26,9 @@ def test_a_running_vm_migrates_to_another_pool_and_back(
     vm, disk = make_vm("emigrant"), new_disk(xenapi)
     assert put(pool, CONTENT, vdi=disk) == (200, b"")
     attach(xenapi, vm, disk)
+    seed = new_disk(xenapi)
+    assert put(pool, b"seed", vdi=seed) == (200, b"")
+    xenapi.VBD.create({**device_of(vm, seed), "mode": "RO"})
     network = xenapi.network.get_all()[0]
     vif = xenapi.VIF.create(
         {"VM": vm, "network": network, "device": "0", "MAC": "", "MTU": "1500", "other_config": {}}
@@ -34,7 +38,7 @@ def test_a_running_vm_migrates_to_another_pool_and_back(
         host, network = there.host.get_all()[0], there.network.get_all()[0]
         sr = there.pool.get_default_SR(there.pool.get_all()[0])
         dest = there.host.migrate_receive(host, network, {})
-        asked: tuple[Any, ...] = (vm, dest, True, {disk: sr}, {vif: network}, {})
+        asked: tuple[Any, ...] = (vm, dest, True, {disk: sr, seed: sr}, {vif: network}, {})
         xenapi.VM.start(vm, False, False)
         xenapi.VM.assert_can_migrate(*asked)
         moved = xenapi.VM.migrate_send(*asked)
@@ -51,8 +55,9 @@ def test_a_running_vm_migrates_to_another_pool_and_back(
         assert moved not in there.VM.get_all()
     (vm,) = xenapi.VM.get_by_name_label("emigrant")
     xenapi.VM.hard_shutdown(vm)
-    (vbd,) = xenapi.VM.get_VBDs(vm)
-    assert get(pool, vdi=xenapi.VBD.get_VDI(vbd))[1][: len(CONTENT)] == CONTENT
+    disks = {xenapi.VBD.get_mode(x): xenapi.VBD.get_VDI(x) for x in xenapi.VM.get_VBDs(vm)}
+    assert get(pool, vdi=disks["RW"])[1].startswith(CONTENT)
+    assert get(pool, vdi=disks["RO"])[1].startswith(b"seed")
 
 
 def test_a_halted_vm_goes_to_another_pool_with_its_content(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.sdk.devices import an_sr
+from tests.e2e.sdk.devices import an_sr, device_of
 from tests.e2e.sdk.transfers import CONTENT, attach, get, new_disk, put
 from tests.support.cli import json_output, vmpool
 from tests.support.pool import RunningPool, refusal, until
@@ -66,3 +66,17 @@ def test_users_see_how_a_vm_has_grown_on_its_storage(embedded_pool: RunningPool)
     after = row("--since", moment)
     assert int(after["grown"]) == int(after["disks"]) - int(before["disks"]) > 0
     vmpool(pool, "vm", "destroy", "grows", "--disks", "--yes")
+
+
+def test_the_command_ejects_an_iso_only_after_confirmation(
+    pool: RunningPool, xenapi: Any, make_vm: Any, hosts: dict[str, str], local_iso: str
+) -> None:
+    vm = make_vm("installing")
+    drive = xenapi.VBD.create({**device_of(vm, local_iso), "type": "CD", "mode": "RO"})
+    xenapi.VM.start_on(vm, hosts["host1"], False, False)
+    command = ("vm", "migrate", "installing", "--to", "host2")
+    assert "setup.iso" in vmpool(pool, *command, "--check").stdout
+    assert "--yes" in vmpool(pool, *command, code=1).stderr
+    assert xenapi.VBD.get_VDI(drive) == local_iso
+    assert json_output(pool, *command, "--yes")["host"] == "host2"
+    assert xenapi.VBD.get_empty(drive)

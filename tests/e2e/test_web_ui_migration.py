@@ -1,13 +1,12 @@
 """Migrate in the web UI moves VMs and templates between hosts that have only local storage."""
 
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.e2e.conftest import MakeVm
-from tests.e2e.sdk.devices import a_disk, an_sr, device_of, plugged
+from tests.e2e.sdk.devices import a_disk, device_of, plugged
 from tests.support.browser import needs_browser, open_view, region
 from tests.support.pool import until
 
@@ -49,18 +48,6 @@ def vm(xenapi: Any, homes: dict[str, str], make_vm: MakeVm) -> Iterator[LocalVm]
     xenapi.VM.destroy(local.ref)
     for disk in disks:
         xenapi.VDI.destroy(disk)
-
-
-@pytest.fixture
-def iso(xenapi: Any, tmp_path: Path) -> Iterator[str]:
-    """An ISO that only the first host can access."""
-    (library := tmp_path / "isos").mkdir()
-    (library / "setup.iso").write_bytes(bytes(2048))
-    sr = an_sr(xenapi, str(library), "iso")
-    xenapi.SR.scan(sr)
-    yield xenapi.SR.get_VDIs(sr)[0]
-    xenapi.PBD.unplug(xenapi.SR.get_PBDs(sr)[0])
-    xenapi.SR.forget(sr)
 
 
 def open_dialog(page: Any) -> None:
@@ -113,15 +100,15 @@ def test_a_template_moves_to_another_host(
 
 @pytest.mark.parametrize("is_running", [True, False])
 def test_an_iso_that_the_host_lacks_is_ejected_only_with_consent(
-    page: Any, xenapi: Any, hosts: dict[str, str], iso: str, vm: LocalVm, *, is_running: bool
+    page: Any, xenapi: Any, hosts: dict[str, str], local_iso: str, vm: LocalVm, *, is_running: bool
 ) -> None:
-    drive = xenapi.VBD.create({**device_of(vm.ref, iso), "type": "CD", "mode": "RO"})
+    drive = xenapi.VBD.create({**device_of(vm.ref, local_iso), "type": "CD", "mode": "RO"})
     if is_running:
         xenapi.VM.start(vm.ref, False, False)
     open_dialog(page)
     confirm(page, hosts["host2"])
     page.get_by_role("dialog").get_by_text("or choose another host").wait_for()
-    assert xenapi.VBD.get_VDI(drive) == iso
+    assert xenapi.VBD.get_VDI(drive) == local_iso
 
     page.get_by_label("Eject setup.iso").check()
     confirm(page)

@@ -7,7 +7,7 @@ response is derived from this pool's event log, so any leader can continue the m
 The migration has the phases of migration/hand_over.py:
 
 - PREPARE: the VM and its incomplete disks are recorded, and the destination host creates the disks.
-  For a halted VM, the host also copies their contents.
+  The host also copies the contents of read-only disks, and of all disks of a halted VM.
 - MOVE: the source host sends the guest, which arrives paused. This pool waits.
 - COMMIT: the source pool has reported that nothing of the guest remains there. Entering this phase
   is the commit point, after which the destination host resumes the guest.
@@ -263,7 +263,9 @@ def _create_vm(
         devices={disk.vbd.userdevice: disk.device for disk in sent.disks},
         is_halted=sent.is_halted,
         allocated=_allocated_sizes(sent, vdis),
-        contents={x.vdi: sent.disks[n].content for n, x in vdis.items() if sent.is_halted},
+        contents={
+            x.vdi: url for n, x in vdis.items() if (url := sent.disks[n].content) or sent.is_halted
+        },
         terms=terms,
     )
     kind, incarnation = VmOperation.MIGRATE_SEND, sent.incarnation
@@ -426,8 +428,11 @@ def build_response(pool: Pool, request: MigrationRequest, task: TaskRef) -> Migr
         if phase is Phase.PREPARE:
             progress = pool.tasks[task].progress
             return MigrationResponse(state=MigrationState.PREPARING, progress=progress)
+        assert isinstance(operation.arguments, args.Incoming)
         return MigrationResponse(
-            state=MigrationState.READY, migrate_command=_migrate_action(pool, operation)
+            state=MigrationState.READY,
+            migrate_command=_migrate_action(pool, operation),
+            copied_disks=len(operation.arguments.contents),
         )
     error = () if task_record is None else task_record.error_info
     has_arrived = task_record is not None and task_record.status is TaskStatus.SUCCESS
@@ -470,7 +475,7 @@ def _migrate_action(pool: Pool, operation: Operation) -> MigrateDomain:
 
 
 def _create_disks_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
-    """Return the action that creates the disks and, for a halted VM, copies their contents."""
+    """Return the action that creates the disks, and copies those that no guest writes to."""
     assert isinstance(operation.arguments, args.Incoming)
     action = create_disks_action(pool, operation, vm, operation.arguments.contents)
     authority, policy = operation.arguments.authority, operation.arguments.terms.address_policy

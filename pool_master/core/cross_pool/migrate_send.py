@@ -97,7 +97,7 @@ class SentDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         device: the device name in the guest.
         vdi: the disk's settings, with the destination SR. None for an empty drive.
-        content: for a halted VM, the URL from which the destination pool reads the disk.
+        content: for a halted VM or a read-only disk, the URL from which the destination pool reads the disk.
         allocated: the estimated amount of data in bytes, or 0 if unknown.
     """
 
@@ -204,12 +204,14 @@ class MigrationResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         progress: the progress of the destination pool's preparation, from 0 to 1.
         migrate_command: in the state READY, the action with which the source host sends the guest.
+        copied_disks: in the state READY, the number of disks whose `content` has been read.
         error: the XenAPI error description if the VM was refused or the migration failed.
     """
 
     state: MigrationState
     progress: float = 0.0
     migrate_command: MigrateDomain | None = None
+    copied_disks: int = 0
     error: tuple[str, ...] = ()
 
 

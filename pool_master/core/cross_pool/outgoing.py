@@ -61,7 +61,7 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.definitions import MIGRATION_RATE
-from shared.xenapi.enums import Role
+from shared.xenapi.enums import Role, VbdMode
 from shared.xenapi.errors import (
     HandleInvalid,
     OperationNotAllowed,
@@ -130,6 +130,21 @@ def is_copying_halted_disks(operation: Operation) -> bool:
     return operation.arguments.is_halted and stage_of(operation) is Stage.PREPARE
 
 
+def disks_to_export(pool: Pool, operation: Operation) -> list[VdiRef]:
+    """Return the disks that the destination pool currently reads over NBD.
+
+    These are all disks of a halted VM, and the read-only disks of a running VM, which libvirt cannot
+    mirror to another host.
+    """
+    arguments = operation.arguments
+    assert isinstance(arguments, args.Outgoing)
+    if stage_of(operation) is not Stage.PREPARE:
+        return []
+    vbds = vbds_of_vm(pool, operation.vm)
+    read_only = {vbd.config.VDI for vbd in vbds if vbd.config.mode is VbdMode.RO}
+    return [ref for ref in arguments.srs if arguments.is_halted or ref in read_only]
+
+
 def build_request(
     pool: Pool,
     operation: Operation,
@@ -140,7 +155,7 @@ def build_request(
 
     Args:
         authority: the certificate authority of this pool's hosts.
-        contents: the URLs from which the destination pool can read the disks of a halted VM.
+        contents: the URLs from which the destination pool can read the `disks_to_export`.
     """
     arguments, stage = operation.arguments, stage_of(operation)
     assert isinstance(arguments, args.Outgoing)
@@ -161,7 +176,7 @@ def _describe_vm(
 ) -> SentVm:
     """Return the description of the VM, with the destination pool's SRs and networks.
 
-    `contents` maps each disk of a halted VM to the URL from which it can be read.
+    `contents` maps each of the `disks_to_export` to the URL from which it can be read.
     """
     vm, disks = pool.vms[operation.vm], []
     for vbd in vbds_of_vm(pool, vm.ref):
@@ -213,7 +228,14 @@ def decide_response(
         return []
     if stage is Stage.CHECK:
         return [_end_task(operation, response)]
-    return _handle_response(pool, operation, pool.vms[operation.vm], response)
+    vm = pool.vms[operation.vm]
+    if _lacks_read_only_disks(pool, operation, response):
+        error = OperationNotAllowed(
+            "the destination pool's version of vmpool cannot receive the read-only disks of a running "
+            f"VM; update that pool, or shut down {vm.config.name_label} and migrate it then"
+        )
+        response = refusal_response(error)
+    return _handle_response(pool, operation, vm, response)
 
 
 def _handle_response(
@@ -261,6 +283,13 @@ def _handle_response(
             return _handle_commit_response(pool, operation, vm, response)
         case _:
             return []
+
+
+def _lacks_read_only_disks(pool: Pool, operation: Operation, response: MigrationResponse) -> bool:
+    """Return whether the destination pool is ready, but has left read-only disks empty, as 0.2.0 does."""
+    if response.migrate_command is None or is_copying_halted_disks(operation):
+        return False
+    return response.copied_disks < len(disks_to_export(pool, operation))
 
 
 def refusal_response(error: XenApiError) -> MigrationResponse:

@@ -136,7 +136,7 @@ def create_disks_action(
     """Return the action with which the destination host creates and activates disks.
 
     The result is None if that host has no storage configuration for one of the SRs. `contents` maps
-    each new disk to the URL of its data, for a halted VM from another pool.
+    each new disk from another pool that is not mirrored to the URL of its data.
     """
     specs = []
     for ref in destination_vdis(operation):
@@ -165,7 +165,8 @@ def create_disks_action(
                 base=base.location,
             )
         specs.append(spec)
-    incoming = () if contents else _disks_to_activate(pool, operation, vm)
+    has_no_guest = isinstance(operation.arguments, args.Incoming) and operation.arguments.is_halted
+    incoming = () if has_no_guest else _disks_to_activate(pool, operation, vm)
     return CreateDisks(specs=tuple(specs), incoming=incoming)
 
 

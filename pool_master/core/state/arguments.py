@@ -189,7 +189,7 @@ class Incoming(Arguments, frozen=True):
         address: the address of the host that sends the guest.
         vdis: the new disks.
         devices: the device names in the guest's domain, by userdevice.
-        contents: if the VM `is_halted`, the URL from which each new disk is read.
+        contents: the URL from which a new disk is read, if it is read-only or the VM `is_halted`.
         authority: the CA of the source pool's hosts.
         allocated: the source pool's estimate of each disk's data (bytes).
     """

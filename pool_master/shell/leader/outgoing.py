@@ -26,6 +26,7 @@ from pool_master.core.cross_pool.migrate_send import MigrationRequest, Migration
 from pool_master.core.cross_pool.outgoing import (
     build_request,
     decide_response,
+    disks_to_export,
     is_copying_halted_disks,
     outgoing_migrations,
     refusal_response,
@@ -229,8 +230,7 @@ class OutgoingVms:
     ) -> tuple[MigrationRequest, MigrationResponse | None]:
         """Send the destination pool the request for the migration's current stage.
 
-        While a halted VM is being copied, this also exports its disks over NBD and includes its
-        vTPM.
+        This also exports the `disks_to_export` over NBD, and includes the vTPM of a halted VM.
 
         Returns:
             The request and the response, which is None if no master of that pool responds. A local
@@ -238,9 +238,9 @@ class OutgoingVms:
             returned as a refusal.
         """
         pool, authority, urls = self._writer.pool, self._host_ca(), dict[VdiRef, str]()
-        if is_copying_halted_disks(operation):
+        if exported := disks_to_export(pool, operation):
             try:
-                urls = await disks.urls(pool, arguments.srs)
+                urls = await disks.urls(pool, exported)
             except XenApiError as error:
                 return build_request(pool, operation, authority), refusal_response(error)
         request = build_request(pool, operation, authority, urls)

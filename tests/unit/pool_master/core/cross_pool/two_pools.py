@@ -13,7 +13,12 @@ from pool_master.core.cross_pool.migrate_send import (
     MigrationResponse,
     Stage,
 )
-from pool_master.core.cross_pool.outgoing import build_request, decide_response, refusal_response
+from pool_master.core.cross_pool.outgoing import (
+    build_request,
+    decide_response,
+    disks_to_export,
+    refusal_response,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
@@ -110,7 +115,8 @@ class TwoPools:
         """The leader here asks the one there, who answers; that may be lost."""
         if self.operation is None:
             return None
-        request = build_request(self.here.pool, self.operation)
+        urls = dict.fromkeys(disks_to_export(self.here.pool, self.operation), "nbd://here/disk")
+        request = build_request(self.here.pool, self.operation, contents=urls)
         if stage is not None:
             request = MigrationRequest(ticket=request.ticket, move=request.move, stage=stage)
         answer = self.answer(decode(encode(request), MigrationRequest))
