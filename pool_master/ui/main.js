@@ -1,1 +1,1 @@
-import"./chunk-FQ5WES5J.js";
+import"./chunk-Q6CJTOZ3.js";

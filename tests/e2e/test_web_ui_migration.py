@@ -64,7 +64,6 @@ def confirm(page: Any, host: str = "") -> None:
         dialog.get_by_label("Destination host").select_option(host)
     dialog.get_by_text("system, seed").wait_for()
     dialog.get_by_text("to own").wait_for()
-    page.screenshot(path="/tmp/live_shot.png")
     dialog.get_by_role("button", name="Migrate").click()
 
 

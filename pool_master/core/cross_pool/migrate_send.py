@@ -25,6 +25,7 @@ from pool_master.core.migration.disk_migration import (
     Relocation,
     accept_migrate_send,
     check_can_mirror,
+    check_can_send_read_only,
     validate_migrate_send,
 )
 from pool_master.core.rules.allowed.vm_operations import operation_error
@@ -366,6 +367,7 @@ def _validate_outgoing(
         disks.append(vbd)
     if not is_halted:
         check_can_mirror(pool, disks, vm.resident_on)
+        check_can_send_read_only(pool, vm, disks)
     for vif in vifs_of(pool, vm.ref):
         if vif.ref not in request.vif_map:
             raise VifNotInMap(vif.ref)

@@ -263,22 +263,16 @@ def _check_move(pool: Pool, vm: Vm, vbd: Vbd, target: SrRef, host: HostRef) -> N
         raise VdiInUse(vdi.ref, VdiOperation.MIRROR)
 
 
-def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef, is_local: bool = False) -> None:
+def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef) -> None:
     """Raise OperationNotAllowed unless `hosts` can mirror these disks of a running guest.
 
-    Each VBD must be attached, and writable unless the guest stays on its host (`is_local`). Each
-    host must support live storage migration. An empty `vbds` always passes.
+    Each VBD must be attached, and each host must support live storage migration. An empty `vbds`
+    always passes.
     """
     for vbd in vbds:
         if not vbd.currently_attached:
             raise OperationNotAllowed(
                 f"disk {vbd.config.VDI} is not attached to the guest; plug its VBD"
-            )
-        if vbd.config.mode is VbdMode.RO and not is_local:
-            # libvirt does not mirror read-only disks to another host.
-            raise OperationNotAllowed(
-                f"disk {vbd.config.VDI} is attached read-only and cannot be mirrored; unplug and "
-                "destroy its VBD"
             )
     for host in hosts if vbds else ():
         if STORAGE_MIGRATION_CAPABILITY not in pool.hosts[host].capabilities:
@@ -288,8 +282,14 @@ def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef, is_local: boo
 def _check_live_move(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> None:
     """Raise OperationNotAllowed unless these disks can move while the guest runs."""
     mirrored = [vbd for vbd, _ in moves if _is_mirrored(vm, vbd, host)]
-    check_can_mirror(pool, mirrored, vm.resident_on, host, is_local=vm.resident_on == host)
-    has_read_only = any(x.currently_attached and x not in mirrored for x, _ in moves)
+    check_can_mirror(pool, mirrored, vm.resident_on, host)
+    if vm.resident_on != host:
+        check_can_send_read_only(pool, vm, [vbd for vbd, _ in moves])
+
+
+def check_can_send_read_only(pool: Pool, vm: Vm, vbds: list[Vbd]) -> None:
+    """Raise OperationNotAllowed if the VM's host cannot send it with the read-only disks in `vbds`."""
+    has_read_only = any(x.currently_attached and x.config.mode is VbdMode.RO for x in vbds)
     source = pool.hosts[vm.resident_on]
     if has_read_only and READ_ONLY_MIGRATION not in source.capabilities:
         raise OperationNotAllowed(
@@ -300,7 +300,11 @@ def _check_live_move(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> Non
 
 def _is_mirrored(vm: Vm, vbd: Vbd, host: HostRef) -> bool:
     """Return whether QEMU copies a running VM's disk. To another host, it sends only written ones."""
-    return vm.resident_on == host or (vbd.currently_attached and vbd.config.mode is VbdMode.RW)
+    return vm.resident_on == host or _is_written(vbd)
+
+
+def _is_written(vbd: Vbd) -> bool:
+    return vbd.currently_attached and vbd.config.mode is VbdMode.RW
 
 
 def _moved_vdi(pool: Pool, context: Context, vdi: VdiRef) -> VdiRef:
@@ -705,10 +709,12 @@ def common_base_images(pool: Pool, vm: Vm, moves: DiskMoves) -> dict[VdiRef, Mat
     """Return the identical base images that each disk and its replica in the target SR have.
 
     With these, only the overlays above them have to be sent. The result is empty unless all moving
-    disks have such a replica.
+    disks that the guest writes to have such a replica.
     """
     found = {}
     for vbd, sr in moves:
+        if not _is_written(vbd):
+            continue
         bases = matching_bases(pool, vm, vdi_in(pool, vbd))
         if bases is None or sr != pool.vdis[bases.replica].config.SR:
             return {}

@@ -42,13 +42,13 @@ from pool_master.core.rules.storage.disks import (
     merge_error,
     vdi_in,
 )
-from pool_master.core.rules.storage.space import allocated_bytes
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation, query
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ConfiguredReplication
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
+from pool_master.core.storage.move_plan import planned_copies
 from shared.xenapi.enums import PowerState, Role, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, OtherOperationInProgress
 from shared.xenapi.refs import NULL_SR, HostRef, SrRef, VdiRef
@@ -104,8 +104,9 @@ def get_migration_plan(
     """vmpool extension: return what VM.pool_migrate with `move_disks` would copy and eject.
 
     Each entry has an `action` ("copy" or "eject"), a `VDI` and its `name_label`. A copy also has the
-    destination `SR`, its `SR_name_label`, and the estimated `size` in bytes. The call raises the
-    migration's error, if there is one, but checks neither the failover plan nor other operations.
+    destination `SR`, its `SR_name_label`, and the estimated `size` in bytes. `snapshot` is the name of
+    the snapshot that has the VDI, if any. The call raises the migration's error, if there is one, but
+    checks neither the failover plan nor other operations.
 
     XenAPI reference 6.6.
     """
@@ -118,11 +119,12 @@ def get_migration_plan(
     plan = _plan(pool, vm, host.ref, options)
     bases = common_base_images(pool, vm, _moves(pool, vm, plan.vdi_map))
     entries = []
-    for ref, sr in plan.vdi_map.items():
-        vdi = pool.vdis[ref]
-        size = vdi.physical_utilisation if ref in bases else allocated_bytes(pool, vdi)
-        target = {"SR": sr, "SR_name_label": pool.srs[sr].name_label, "size": str(size)}
-        entries.append(_entry("copy", vdi) | target)
+    for vdi, sr, owner, size in planned_copies(pool, vm, host.ref, plan.vdi_map):
+        entry = _entry("copy", vdi) | {"SR": sr, "SR_name_label": pool.srs[sr].name_label}
+        entry["size"] = str(vdi.physical_utilisation if vdi.ref in bases else size)
+        if owner != vm.ref:
+            entry["snapshot"] = pool.vms[owner].config.name_label
+        entries.append(entry)
     return [*entries, *(_entry("eject", vdi_in(pool, vbd)) for vbd in plan.ejected)]
 
 
@@ -161,7 +163,7 @@ def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Reloca
     ):
         raise error
     vdi_map = _plan(pool, vm, host, options).vdi_map if moves_disks else _to_replica(pool, vm, host)
-    if not vdi_map and not is_stopped:
+    if not (vdi_map or is_stopped or (moves_disks and planned_copies(pool, vm, host, {}))):
         return None
     if not is_stopped and not _is_incremental(pool, vm, vdi_map) and not moves_disks:
         raise OperationNotAllowed(

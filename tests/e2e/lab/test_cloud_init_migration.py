@@ -44,5 +44,5 @@ def test_a_running_guest_migrates_with_its_cloud_init_disk(stage: LabPool, tmp_p
         what="the former disks are deleted",
     )
     assert (ticks := guest.ticks()) == list(range(1, len(ticks) + 1)), "it ran all the time"
-    assert "wrong block" not in guest.output()
+    assert "wrong block" not in guest.output
     api.VM.hard_shutdown(guest.vm)

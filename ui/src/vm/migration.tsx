@@ -27,6 +27,7 @@ interface Step {
   name_label: string;
   SR_name_label?: string;
   size?: string;
+  snapshot?: string;
 }
 
 /** The input of the dialog. Without `sr`, the pool chooses. `ejected` are the ISOs that the user has agreed to eject. */
@@ -149,12 +150,14 @@ function Destination({ vm, choice }: { vm: Vm; choice: Signal<Choice> }) {
 function Copies({ plan, more }: { plan: Step[]; more?: Record<string, string> }) {
   const copies = stepsOf(plan, "copy");
   const srs = new Set(copies.map((copy) => copy.SR_name_label));
+  const snapshots = new Set(copies.flatMap((copy) => copy.snapshot ?? []));
   const bytes = copies.reduce((sum, copy) => sum + Number(copy.size), 0);
   const amount = `about ${formatBytes(bytes)} to ${[...srs].join(", ")}`;
   return (
     <PropertyList
       properties={{
-        "Disks to copy": formatNames(copies) || "None",
+        "Disks to copy": formatNames(copies.filter((copy) => !("snapshot" in copy))) || "None",
+        Snapshots: formatNames([...snapshots].map((name) => ({ name_label: name }))),
         Amount: copies.length > 0 && amount,
         ...more,
       }}

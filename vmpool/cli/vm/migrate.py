@@ -128,10 +128,10 @@ def _print_plan(terminal: Terminal, plan: list[dict[str, str]]) -> None:
     elif not plan:
         terminal.print_text("No disk has to be copied.")
     else:
-        rows = table("ACTION", "DISK", "DESTINATION SR", "SIZE", right=("SIZE",))
+        rows = table("ACTION", "DISK", "SNAPSHOT", "DESTINATION SR", "SIZE", right=("SIZE",))
         for entry in plan:
             size = format_size(int(entry["size"])) if "size" in entry else ""
-            names = (entry["name_label"], entry.get("SR_name_label", ""))
+            names = (entry.get(key, "") for key in ("name_label", "snapshot", "SR_name_label"))
             rows.add_row(entry["action"], *map(Text, names), size)
         terminal.out.print(rows)
 

@@ -3,15 +3,21 @@
 from typing import Any, Final
 
 import pytest
+from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.migration_plan import plan_migration
 from pool_master.core.migration.pool_migration import get_migration_plan
 from pool_master.core.rules.storage.disks import moves_of
+from pool_master.core.state.move import Move
+from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
+from shared.protocol.migration import READ_ONLY_MIGRATION
+from shared.xenapi.enums import VbdMode
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.refs import SrRef, derive_ref
-from tests.support.facts import HOST, HOST_2, VM, vm_started
+from shared.xenapi.refs import NULL, SrRef, derive_ref
+from tests.support.facts import HOST, HOST_2, VM, host_described, vm_started
 from tests.support.spec import Example
 from tests.support.storage import (
     OTHER_VBD,
@@ -24,6 +30,7 @@ from tests.support.storage import (
     vdi_created,
 )
 from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY, THERE, apart
+from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, go_on, work
 
 GIB: Final = 1 << 30
 MOVE: Final = {"move_disks": "true"}
@@ -131,3 +138,30 @@ def test_an_iso_that_the_host_lacks_is_announced_and_ejected_from_a_halted_vm() 
     example.when_called("VM.pool_migrate", VM, HOST, MOVE).then()
     example.when_called("VM.pool_migrate", VM, HOST_2, {"sr": SHARED}).then_apply()
     assert example.pool.vbds[OTHER_VBD].config.empty
+
+
+def test_a_snapshot_is_in_the_plan_and_follows_even_if_its_vm_needs_no_copy() -> None:
+    example = apart(HALTED, *WITH_SHARED)
+    work(example.when_called("VM.snapshot", VM, "monday", []).then_apply())
+    assert [x.get("snapshot") for x in shown(example)] == ["monday", None]
+
+    work(example.when_called("VDI.pool_migrate", VDI, SHARED, {}).then_apply())
+    example.and_given(vm_started(incarnation=2))
+    assert [(x["snapshot"], x["SR"]) for x in shown(example)] == [("monday", SHARED)]
+    example.when_called("VM.pool_migrate", VM, HOST_2, MOVE).then_apply()
+    assert example.pool.in_flight(Move)
+
+
+def test_a_replicated_vm_with_a_raw_seed_disk_sends_only_its_changes() -> None:
+    capabilities = (LIVE_SNAPSHOT_CAPABILITY, STORAGE_MIGRATION_CAPABILITY, READ_ONLY_MIGRATION)
+    example = apart(
+        *(host_described(number, capabilities=capabilities) for number in (1, 2)),
+        *an_sr(2, sr=SECOND),
+        replace(vdi_created(OTHER_VDI), format="raw"),
+        vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1", mode=VbdMode.RO),
+        *(vm_started(incarnation=2), free(SECOND, 90), free(THERE, 50)),
+    )
+    go_on(example.when_called("VM.replicate", VM, NULL, THERE, EVERY, 0).then_apply())
+    assert {x["SR"] for x in shown(example)} == {THERE}
+    # Without the option, a migration is refused unless it is incremental.
+    example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_apply()

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-Z6YLQ7QM.js";import"./chunk-B625ROCD.js";import"./chunk-XUYIX6G6.js";import"./chunk-YFJM746Y.js";import"./chunk-GCSMEGMJ.js";import"./chunk-32JXC27S.js";import"./chunk-FQ5WES5J.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-R6VGDVU2.js";import"./chunk-Q22VWXSB.js";import"./chunk-S3AK3FSA.js";import"./chunk-D7RZIHBM.js";import"./chunk-ETMWSFPP.js";import"./chunk-HGGETEO3.js";import"./chunk-FQ5WES5J.js";export{o as HostTable};
