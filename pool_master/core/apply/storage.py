@@ -257,7 +257,7 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
     """Delete a disk, its crash dump and its VBDs. CD drives are emptied instead of deleted.
 
     A VM's `suspend_VDI` that refers to it is cleared, and interrupted merges of its backing images
-    may resume. An unknown disk is ignored.
+    may resume. A snapshot remembers the loss, for its reverts. An unknown disk is ignored.
     """
     deleted = pool.vdis.get(ref)
     if deleted is None:
@@ -274,6 +274,9 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
             touched += pool.put(with_changes(vbd, config=empty))
         else:
             touched += pool.drop("VBD", vbd.ref)
+            if (owner := pool.vms.get(vbd.config.VM)) and owner.is_a_snapshot:
+                lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
+                pool.put(with_changes(owner, lost_devices=lost))
     return touched
 
 

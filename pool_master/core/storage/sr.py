@@ -11,6 +11,7 @@ from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.host_conditions import reachable_hosts
+from pool_master.core.rules.storage.contents import contents_of, describe_content
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.rules.storage.unknown_disks import (
@@ -151,13 +152,24 @@ def create(
 def forget(pool: Pool, sr: Sr) -> list[ev.Event]:
     """Remove the records of the SR and its disks, but leave their data on the storage.
 
-    All PBDs must be unplugged. XenAPI reference 5.2. Thousands of disks are removed in batches. If
-    the call fails meanwhile, repeat it, or scan the SR to restore the records of the disks.
+    All PBDs must be unplugged. SR.preview_forget names the VMs and snapshots that lose disks.
+    XenAPI reference 5.2. Thousands of disks are removed in batches. If the call fails meanwhile,
+    repeat it, or scan the SR to restore the records of the disks.
     """
     guard_sr(pool, sr, StorageOperation.FORGET)
     if len(pool.linked_refs("SR.VDIs", sr.ref)) > FORGOTTEN_IMAGES_MAX:
         raise SrHasManyImages(sr.ref)
     return [sev.SrForgotten(sr=sr.ref)]
+
+
+@call(query)
+def preview_forget(pool: Pool, sr: Sr) -> tuple[StringMap, ...]:
+    """vmpool extension: return everything that the pool would lose with SR.forget.
+
+    Each entry has a `kind` (vm, template, snapshot, tpm, memory, disk, replica, working_snapshot or
+    iso), the `ref` of the VM or VDI, and a `text` that names the object. XenAPI reference 5.2.
+    """
+    return tuple(describe_content(pool, each) for each in contents_of(pool, [sr.ref]))
 
 
 def forget_some_images(pool: Pool, ref: SrRef) -> list[ev.Event]:

@@ -66,7 +66,7 @@ from pool_master.core.vm.cloning import new_vbd
 from pool_master.core.vm.shutdown import hard_shutdown
 from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
-from shared.xenapi.errors import TaskCancelled, VmBadPowerState, XenApiError
+from shared.xenapi.errors import OperationNotAllowed, TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
 
 _NO_MEMORY: Final = Adjustment(
@@ -81,7 +81,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
 
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
     Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
-    deleted. To keep such a disk, detach it before the revert.
+    deleted. To keep such a disk, detach it before the revert. The call is refused if the snapshot
+    has lost its copy of one of the VM's disks.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -94,6 +95,7 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     assert_vm_operation_allowed(vm, VmOperation.REVERTING)
     if error := merge_error(pool, [vm.ref]):
         raise error  # The old disks could not be deleted afterwards.
+    _assert_no_disk_lost(pool, vm, snapshot)
     new_disks = _plan_disks(pool, vm, snapshot, context)
     role = role_of_actor(context.actor)
     preceding_events: list[ev.Event] = []
@@ -131,6 +133,18 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         arguments=arguments,
     )
     return [*preceding_events, accepted]
+
+
+def _assert_no_disk_lost(pool: Pool, vm: Vm, snapshot: Vm) -> None:
+    """Raise an error if the revert would detach a disk whose copy the snapshot has lost."""
+    saved = {vbd.config.userdevice for vbd in disks_of(pool, snapshot)}
+    for vbd in disks_of(pool, vm):
+        if (device := vbd.config.userdevice) in snapshot.lost_devices and device not in saved:
+            raise OperationNotAllowed(
+                f"the snapshot {snapshot.config.name_label} has lost its disk {device}, so a revert "
+                f"would leave {vm.config.name_label} without that disk. Use another snapshot, or "
+                f"first detach the VM's disk {device} to revert the rest"
+            )
 
 
 def _check_failover_plan(

@@ -1,0 +1,103 @@
+"""Lists the objects whose data is in some SRs, in the terms in which users know them.
+
+`SR.VDIs` does not show which VMs, snapshots and replicas depend on an SR, and it omits TPM state.
+The same list names the losses of a removal, and tells an evacuation what is left to move.
+"""
+
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from typing import NamedTuple
+
+from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
+from pool_master.core.state.vm import Vm
+from shared.xenapi.refs import HostRef, PbdRef, SrRef, VdiRef, VmRef
+
+
+class ContentKind(StrEnum):
+    """The kinds of objects that have data in an SR, in the order in which they are listed."""
+
+    VM = "vm"
+    TEMPLATE = "template"
+    SNAPSHOT = "snapshot"
+    TPM = "tpm"
+    MEMORY = "memory"
+    DISK = "disk"
+    REPLICA = "replica"
+    WORKING_SNAPSHOT = "working_snapshot"
+    ISO = "iso"
+
+
+class Content(NamedTuple):
+    """An object with data in an SR. `ref` is a VDI for the kinds DISK and ISO, and otherwise a VM."""
+
+    kind: ContentKind
+    ref: str
+
+
+def local_srs_of(pool: Pool, host: HostRef) -> list[SrRef]:
+    """Return the SRs to which no other host has a PBD."""
+    srs = (pool.pbds[PbdRef(ref)].SR for ref in pool.linked_refs("host.PBDs", host))
+    return [sr for sr in srs if len(pool.linked_refs("SR.PBDs", sr)) == 1]
+
+
+def contents_of(pool: Pool, srs: Sequence[SrRef]) -> list[Content]:
+    """Return the objects that have data in these SRs, each once, ordered by kind."""
+    vdis = (pool.vdis[VdiRef(ref)] for sr in srs for ref in pool.linked_refs("SR.VDIs", sr))
+    found = dict.fromkeys(content for vdi in vdis for content in _users_of(pool, vdi))
+    uuids = {pool.srs[sr].uuid for sr in srs}
+    owners = (pool.vms[vtpm.VM] for vtpm in pool.vtpms.values() if vtpm.sr_uuid in uuids)
+    found.update((Content(ContentKind.TPM, vm.ref), None) for vm in owners)
+    return sorted(found, key=lambda content: list(ContentKind).index(content.kind))
+
+
+def _users_of(pool: Pool, vdi: Vdi) -> Iterator[Content]:
+    """Yield the objects that need this VDI. A base image counts through the disks above it."""
+    sr, owner = pool.srs[vdi.config.SR], pool.vms.get(vdi.image_of)
+    if type_of(sr).has_isos:
+        yield Content(ContentKind.ISO, vdi.ref)
+    elif owner is not None and owner.suspend_VDI == vdi.ref:
+        yield Content(ContentKind.MEMORY, owner.ref)
+    elif vbds := vbds_of_vdi(pool, vdi.ref):
+        for vm in (pool.vms[vbd.config.VM] for vbd in vbds):
+            yield Content(_kind_of(pool, vm), vm.ref)
+            if vm.VTPMs and not (sr.shared or has_shared_vtpm_state(pool, vm)):
+                yield Content(ContentKind.TPM, vm.ref)
+    elif vdi.managed and not (vdi.missing or vdi.is_temporary):
+        yield Content(ContentKind.DISK, vdi.ref)
+
+
+def _kind_of(pool: Pool, vm: Vm) -> ContentKind:
+    if vm.replicates or vm.held_replica:
+        return ContentKind.REPLICA
+    if vm.working_snapshot:
+        return ContentKind.WORKING_SNAPSHOT
+    if vm.is_a_snapshot:
+        return ContentKind.SNAPSHOT
+    return ContentKind.TEMPLATE if vm.config.is_a_template else ContentKind.VM
+
+
+def describe_content(pool: Pool, content: Content) -> dict[str, str]:
+    """Return the object's `kind` and `ref`, and a `text` that names it for users."""
+    return {"kind": content.kind.value, "ref": content.ref, "text": _text_of(pool, content)}
+
+
+def _text_of(pool: Pool, content: Content) -> str:
+    if content.kind in {ContentKind.DISK, ContentKind.ISO}:
+        vdi = pool.vdis[VdiRef(content.ref)]
+        noun = "ISO" if content.kind is ContentKind.ISO else "unattached disk"
+        return f"the {noun} {vdi.config.name_label or vdi.uuid}"
+    parts = {ContentKind.TPM: "the TPM state", ContentKind.MEMORY: "the memory image"}
+    name = describe_vm(pool, pool.vms[VmRef(content.ref)])
+    return f"{parts.get(content.kind, 'disks')} of {name}"
+
+
+def describe_vm(pool: Pool, vm: Vm) -> str:
+    """Return a phrase such as "the template debian" or "the snapshot monday of web"."""
+    kind = _kind_of(pool, vm)
+    noun = "VM" if kind is ContentKind.VM else kind.replace("_", " ")
+    origin = pool.vms.get(vm.snapshot_of)
+    return f"the {noun} {vm.config.name_label}{f' of {origin.config.name_label}' if origin else ''}"
