@@ -16,6 +16,7 @@ from bench import (
     append,
     balancing,
     commands,
+    disk_moves,
     disks,
     first_run,
     forecast,
@@ -40,7 +41,7 @@ def main() -> None:
     # Use short names, because the path of QEMU's socket is limited to 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as directory:
         data = Path(directory)
-        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abfmps"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abdfmps"):
             (data / name).mkdir()
         console.print("append…")
         results.append(append.measure_append(data / "log"))
@@ -58,6 +59,8 @@ def main() -> None:
         results += measure_backups(data / "b")
         console.print("migrations…")
         results += migrations.measure_migrations(data / "m")
+        console.print("disk moves…")
+        results += disk_moves.measure_disk_moves(data / "d")
         console.print("HA restarts…")
         results += restarts.measure_restarts(data / "r", leader_cuts=1)
         console.print("failover forecast…")

@@ -140,6 +140,13 @@ GUESTS_AT_HOST_STOP: Final = Setting(
     default="migrate",
     doc="the default action for VMs when their host reboots or shuts down",
 )
+EVACUATION_MOVES_DISKS: Final = Setting(
+    key="evacuation-moves-disks",
+    values=one_of("on", "off"),
+    default="off",
+    doc="whether reboots, updates and other evacuations that nobody has confirmed copy the local "
+    "disks of running VMs to other hosts",
+)
 HA_STORM_FRACTION: Final = Setting(
     key="ha-storm-share",
     values=fraction_from(0, example=0.5),
@@ -511,6 +518,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     BALANCE,
     BALANCE_ABOVE,
     GUESTS_AT_HOST_STOP,
+    EVACUATION_MOVES_DISKS,
     HA_STORM_FRACTION,
     STORAGE_LOSS,
     STORAGE_LOSS_DELAY,

@@ -247,7 +247,10 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
         assert plan.get_by_role("button", name="Remove now").is_disabled() == bool(needed)
         if needed:
             plan.get_by_role("button", name="Cancel").click()
-    plan.get_by_text("These disks will become inaccessible: 1 disk in own").wait_for()
+    plan.get_by_text("of local disks and snapshots will be copied").wait_for()
+    plan.get_by_label("Also move halted VMs").click()
+    plan.get_by_text("The pool will lose:").wait_for()
+    plan.get_by_text("the unattached disk").wait_for()
     plan.get_by_role("button", name="Remove now").click()
 
     (asked,) = until(lambda: removals(client), what="the removal is requested")

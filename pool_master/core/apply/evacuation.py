@@ -9,7 +9,12 @@ from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task
 from pool_master.core.log import events as ev
 from pool_master.core.state.ejection import Ejection
-from pool_master.core.state.evacuation import EvacuatedGuest, Evacuation, MigrationFailures
+from pool_master.core.state.evacuation import (
+    EvacuatedGuest,
+    Evacuation,
+    EvacuationMove,
+    MigrationFailures,
+)
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.task import Operation
@@ -40,6 +45,51 @@ def _(pool: Pool, event: ev.EvacuationForced, _recorded: ev.RecordedEvent) -> To
 
 
 @applies
+def _(pool: Pool, event: ev.EvacuationCopyStarted, _recorded: ev.RecordedEvent) -> Touched:
+    """Make an accepted move a subtask of its evacuation."""
+    evacuation, subtask = pool.operations.get(event.task), pool.tasks.get(event.subtask)
+    if not isinstance(evacuation, Evacuation) or subtask is None or subtask.is_finished:
+        return []
+    copies = {**evacuation.copies, subtask.ref: struct_from(EvacuationMove, event)}
+    pool.operations[event.task] = with_changes(evacuation, copies=copies)
+    return pool.put(with_changes(subtask, subtask_of=event.task))
+
+
+def end_evacuation_copy(
+    pool: Pool, event: ev.TaskSucceeded | ev.TaskFailed, recorded: ev.RecordedEvent
+) -> None:
+    """Record the outcome of a task in its parent evacuation, if it is one of its copies.
+
+    The VM does not return after the maintenance, because that would start another copy.
+    """
+    task = pool.tasks.get(event.task)
+    evacuation = None if task is None else pool.operations.get(task.subtask_of)
+    if not isinstance(evacuation, Evacuation) or event.task not in evacuation.copies:
+        return
+    copies = dict(evacuation.copies)
+    copy = copies.pop(event.task)
+    if isinstance(event, ev.TaskFailed):
+        evacuation = _with_failure(evacuation, copy, event, recorded)
+    elif copy.ref not in evacuation.guests:
+        evacuation = with_changes(evacuation, copied=evacuation.copied + 1)
+    pool.operations[evacuation.task] = with_changes(evacuation, copies=copies)
+
+
+def _with_failure(
+    evacuation: Evacuation, move: EvacuationMove, event: ev.TaskFailed, recorded: ev.RecordedEvent
+) -> Evacuation:
+    known = evacuation.migration_failures
+    before = known.get(move.ref, MigrationFailures(destinations=(), error_info=()))
+    failures = MigrationFailures(
+        destinations=(*before.destinations, move.destination)[-DESTINATIONS_MAX:],
+        error_info=event.error_info,
+        attempts=before.attempts + 1,
+        failed_at=datetime_from_us(recorded.time_us),
+    )
+    return with_changes(evacuation, migration_failures={**known, move.ref: failures})
+
+
+@applies
 def _(pool: Pool, event: ev.EjectionAccepted, recorded: ev.RecordedEvent) -> Touched:
     host = pool.hosts.get(event.host)
     pool.operations[event.task] = Ejection(
@@ -48,6 +98,7 @@ def _(pool: Pool, event: ev.EjectionAccepted, recorded: ev.RecordedEvent) -> Tou
         name=event.name,
         accepted_us=recorded.time_us,
         was_enabled=host is not None and host.enabled,
+        moved_disks=event.moved_disks,
     )
     return begin_task(pool, event, recorded, is_cancellable=True)
 
@@ -74,31 +125,20 @@ def end_evacuation_move(
     """
     task = pool.tasks.get(event.task)
     evacuation = None if task is None else pool.operations.get(task.subtask_of)
-    if not isinstance(evacuation, Evacuation):
+    if not isinstance(evacuation, Evacuation) or event.task not in evacuation.moves:
         if isinstance(event, ev.TaskFailed):
             _record_failed_return(pool, operation, recorded)
         return []
     moves = {task: vm for task, vm in evacuation.moves.items() if task != event.task}
-    migration_failures = evacuation.migration_failures
     touched: Touched = []
     if isinstance(event, ev.TaskFailed):
-        before = migration_failures.get(
-            operation.vm, MigrationFailures(destinations=(), error_info=())
-        )
-        failures = MigrationFailures(
-            destinations=(*before.destinations, operation.destination)[-DESTINATIONS_MAX:],
-            error_info=event.error_info,
-            attempts=before.attempts + 1,
-            failed_at=datetime_from_us(recorded.time_us),
-        )
-        migration_failures = {**migration_failures, operation.vm: failures}
+        move = EvacuationMove(ref=operation.vm, destination=operation.destination)
+        evacuation = _with_failure(evacuation, move, event, recorded)
     else:
         touched = _record_return_host(
             pool, evacuation.host, operation, datetime_from_us(recorded.time_us)
         )
-    pool.operations[evacuation.task] = with_changes(
-        evacuation, moves=moves, migration_failures=migration_failures
-    )
+    pool.operations[evacuation.task] = with_changes(evacuation, moves=moves)
     return touched
 
 

@@ -6,6 +6,7 @@ from pool_master.core.apply.applies import applies
 from pool_master.core.apply.evacuation import (
     begin_evacuation_move,
     end_evacuation,
+    end_evacuation_copy,
     end_evacuation_move,
 )
 from pool_master.core.apply.load import await_measurements
@@ -240,6 +241,7 @@ def _end_operation(
     operation = pool.operations.pop(event.task, None)
     if operation is not None and isinstance(event, ev.TaskFailed):
         record_step_failure(pool, event.task, event.error_info)
+    end_evacuation_copy(pool, event, recorded)
     match operation:
         case Operation():
             return _end_vm_operation(pool, operation, event, recorded)

@@ -49,7 +49,7 @@ def is_recovering(pool: Pool, context: Context) -> bool:
     """
     since = context.now - TOTAL_WAIT_MAX
     return any(restart.due_at > since for restart in pool.restarts.values()) or any(
-        evacuation.moves or pool.tasks[task].created > since
+        evacuation.moves or evacuation.copies or pool.tasks[task].created > since
         for task, evacuation in pool.in_flight(Evacuation).items()
     )
 

@@ -12,6 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import memory_available
+from pool_master.core.rules.storage.contents import contents_of, local_srs_of
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.schema.datamodel import (
     INT,
@@ -28,7 +29,7 @@ from pool_master.core.state.task import Operation
 from shared.limits.names import is_server, validate
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import HostHasResidentVms, HostIsLive, InvalidValue
-from shared.xenapi.refs import HostRef, PbdRef, derive_ref
+from shared.xenapi.refs import HostRef, derive_ref
 
 UUID_LENGTHS: Final = range(1, 64)
 
@@ -95,12 +96,12 @@ def destroy(pool: Pool, self: Host) -> list[ev.Event]:
 def _forget_empty_local_srs(pool: Pool, host: Host) -> Iterator[ev.Event]:
     """Yield an event that forgets each empty, unshared SR that only this host had.
 
-    SRs with disks are retained, because the disks may still be recovered on another host.
+    SRs with disks are retained, because the disks may still be recovered on another host. Images
+    that only await their deletion do not count.
     """
-    for sr in pool.srs.values():
-        hosts = {pool.pbds[PbdRef(ref)].host for ref in pool.linked_refs("SR.PBDs", sr.ref)}
-        if hosts == {host.ref} and not sr.shared and not pool.linked_refs("SR.VDIs", sr.ref):
-            yield sev.SrForgotten(sr=sr.ref)
+    for sr in local_srs_of(pool, host.ref):
+        if not (pool.srs[sr].shared or contents_of(pool, [sr])):
+            yield sev.SrForgotten(sr=sr)
 
 
 def host_not_dead_error(pool: Pool, host: HostRef) -> HostIsLive | None:

@@ -4,7 +4,7 @@ The migrations of an evacuation are ordinary operations, which run as subtasks o
 """
 
 from pool_master.core.schema.event import Event
-from pool_master.core.state.evacuation import EvacuationMethod
+from pool_master.core.state.evacuation import EvacuationMethod, MovedDisks
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 
@@ -19,6 +19,7 @@ class EvacuationAccepted(Event, frozen=True, kw_only=True):
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's current boot ID. If it changes, `then` is no longer needed.
         network: the network for the migrations, or "" for the pool's migration network.
+        moved_disks: the local disks that move to other hosts.
     """
 
     task: TaskRef
@@ -31,6 +32,20 @@ class EvacuationAccepted(Event, frozen=True, kw_only=True):
     then: HostOperation | None = None
     boot_id: str = ""
     network: str = ""
+    moved_disks: MovedDisks = MovedDisks.NONE
+
+
+class EvacuationCopyStarted(Event, frozen=True, kw_only=True):
+    """The operation `subtask` moves a VM with its local disks, or a disk, for an evacuation.
+
+    Attributes:
+        ref: the VM or VDI.
+    """
+
+    task: TaskRef
+    subtask: TaskRef
+    ref: str
+    destination: HostRef
 
 
 class EvacuationForced(Event, frozen=True, kw_only=True):
@@ -56,3 +71,4 @@ class EjectionAccepted(Event, frozen=True, kw_only=True):
     machine: str
     name: str
     host: HostRef = NULL_HOST
+    moved_disks: MovedDisks = MovedDisks.NONE

@@ -15,15 +15,23 @@ from pool_master.core.hosts.membership import host_not_dead_error
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation import assert_all_can_migrate
+from pool_master.core.maintenance.local_disks import (
+    describe_object,
+    resolve_moved_disks,
+    stored_objects,
+)
 from pool_master.core.rules.allowed.host_operations import evacuation_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS, Ejection
+from pool_master.core.state.evacuation import MovedDisks
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation
+from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import PROGRESS_RANGE
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
@@ -32,22 +40,34 @@ from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
 # A removal fails if it has not started within this time. The leader's machine polls the job queue
 # every few seconds.
 START_TIMEOUT_US: Final = 300_000_000
+OBJECTS_NAMED_MAX: Final = 5
 
 
 @call(operation, role=Role.POOL_OPERATOR, of="pool")
-def eject(pool: Pool, context: Context, host: Host) -> list[ev.Event]:
+def eject(
+    pool: Pool, context: Context, host: Host, move_disks: MovedDisks = MovedDisks.DEFAULT
+) -> list[ev.Event]:
     """Permanently remove a host from the pool, even if its machine is a master.
 
     The host's VMs are migrated away, and its keys are revoked. If another machine can replace it as
     a master, the task ends when that machine has a complete log store. If the host is
     unreachable and may still be running, first confirm with host.declare_dead that it is off. The
-    task can be cancelled until the keys are revoked. XenAPI reference 6.5.
+    task can be cancelled until the keys are revoked.
+
+    `move_disks` is a vmpool extension, as in host.evacuate. Whatever stays in the host's local SRs
+    becomes inaccessible; host.preview_removal names it. XenAPI reference 6.5.
     """
+    moved_disks = MovedDisks.NONE
     if pool.is_reachable(host.ref):
-        assert_all_can_migrate(pool, host, context)
+        moved_disks = resolve_moved_disks(pool, host.ref, move_disks)
+        assert_all_can_migrate(pool, host, context, moved_disks=moved_disks)
     elif error := host_not_dead_error(pool, host.ref):
         raise error
-    return _accept_ejection(pool, context, host.uuid, host.ref)
+    events = _accept_ejection(pool, context, host.uuid, host.ref)
+    is_emptying = events and moved_disks is MovedDisks.ALL and stored_objects(pool, host.ref)
+    if is_emptying and (conflict := evacuation_error(pool, host)):
+        raise conflict  # The removal would join that evacuation, which may move less.
+    return [with_changes(event, moved_disks=moved_disks) for event in events]
 
 
 @call(operation, role=Role.POOL_OPERATOR, of="pool")
@@ -144,11 +164,26 @@ def report_ejection(
     pool: Pool, task: Task, progress: Annotated[float, PROGRESS_RANGE], step: str
 ) -> list[ev.Event]:
     """vmpool extension: report the progress and the current step of a machine's removal."""
-    if not isinstance(pool.operations.get(task.ref), Ejection):
+    if not isinstance(ejection := pool.operations.get(task.ref), Ejection):
         raise OperationNotAllowed("the task is not the removal of a machine")
+    if task.progress < KEY_REVOCATION_PROGRESS <= progress:
+        _assert_disks_have_moved(pool, ejection)
     if (task.progress, task.name_description) == (progress, step):
         return []
     return [ev.OperationProgressed(task=task.ref, progress=progress, remark=step)]
+
+
+def _assert_disks_have_moved(pool: Pool, ejection: Ejection) -> None:
+    """Raise an error if a removal would lose objects that its caller expects to have moved.
+
+    They may have been created after the evacuation, or the host may have died before its end.
+    """
+    host = pool.host_of_uuid(ejection.machine)
+    if host is None or ejection.moved_disks is not MovedDisks.ALL:
+        return
+    if refs := stored_objects(pool, host.ref):
+        names = join_truncated([describe_object(pool, ref) for ref in refs], OBJECTS_NAMED_MAX)
+        raise OperationNotAllowed(f"{host.name_label} still has {names}; remove the host again")
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")

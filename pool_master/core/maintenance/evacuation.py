@@ -13,13 +13,28 @@ from pool_master.core.maintenance.evacuation_plan import (
     expected_destinations,
     guests_to_evacuate,
     plan_evacuation,
+    plan_stored_objects,
 )
-from pool_master.core.maintenance.evacuation_steps import advance_evacuation, stop_guest
+from pool_master.core.maintenance.evacuation_steps import (
+    advance_evacuation,
+    stop_guest,
+    summarize_error,
+)
+from pool_master.core.maintenance.local_disks import (
+    DiskCopy,
+    describe_object,
+    has_local_disks,
+    mover_of,
+    resolve_moved_disks,
+    stored_objects,
+)
 from pool_master.core.rules.allowed.host_operations import host_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of
+from pool_master.core.rules.storage.contents import contents_of, describe_content, local_srs_of
 from pool_master.core.schema.datamodel import (
     STRING,
+    StringMap,
     command,
     map_of,
     operation,
@@ -27,14 +42,14 @@ from pool_master.core.schema.datamodel import (
     ref_to,
     set_of,
 )
-from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod, MovedDisks
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import EVACUATION_BATCH_RANGE
 from shared.xenapi.enums import HostOperation, Role
-from shared.xenapi.errors import CannotEvacuateHost, HostOffline
-from shared.xenapi.refs import NULL, NetworkRef, VmRef, is_null
+from shared.xenapi.errors import CannotEvacuateHost, HostOffline, OperationNotAllowed, XenApiError
+from shared.xenapi.refs import NULL, HostRef, NetworkRef, VmRef, is_null
 
 # The default number of concurrent migrations, as in XenServer.
 BATCH_SIZE_DEFAULT: Final = 10
@@ -49,6 +64,7 @@ def evacuate(
     *,
     evacuate_batch_size: Annotated[int, EVACUATION_BATCH_RANGE] = 0,
     allow_overcommit: bool = False,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
 ) -> list[ev.Event]:
     """Disable the host, and migrate all its VMs to other hosts.
 
@@ -59,6 +75,10 @@ def evacuate(
 
     The migrations use `network`, or the pool's migration network if it is null.
 
+    `move_disks` is a vmpool extension. With `running`, VMs move with their local disks, and do not
+    return afterwards. With `all`, so do halted and suspended VMs, templates and unattached disks.
+    `default` follows the pool's setting evacuation-moves-disks. See host.preview_evacuation.
+
     evacuate_batch_size is the number of concurrent migrations; 0 means the default, 10. If the task
     is cancelled, running migrations complete and no new ones start. XenAPI reference 6.7.
 
@@ -66,7 +86,7 @@ def evacuate(
     failures than configured.
     """
     batch_size = evacuate_batch_size or BATCH_SIZE_DEFAULT
-    accepted = accept_evacuation(pool, host, context, batch_size=batch_size)
+    accepted = accept_evacuation(pool, host, context, batch_size=batch_size, move_disks=move_disks)
     if not is_null(network):
         accepted = with_changes(accepted, network=network_of(pool, network).ref)
     return begin_evacuation(pool, host, accepted, context, allow_overcommit=allow_overcommit)
@@ -92,7 +112,12 @@ def begin_evacuation(
         raise error
     if accepted.by is EvacuationMethod.MIGRATE:
         assert_all_can_migrate(
-            pool, host, context, allow_overcommit=allow_overcommit, network=accepted.network
+            pool,
+            host,
+            context,
+            allow_overcommit=allow_overcommit,
+            network=accepted.network,
+            moved_disks=accepted.moved_disks,
         )
     draft = Draft(pool, context)
     draft.add(*disable_until_boot(host), accepted)
@@ -108,12 +133,18 @@ def begin_evacuation(
 
 
 def assert_all_can_migrate(
-    pool: Pool, host: Host, context: Context, *, allow_overcommit: bool = False, network: str = ""
+    pool: Pool,
+    host: Host,
+    context: Context,
+    *,
+    allow_overcommit: bool = False,
+    network: str = "",
+    moved_disks: MovedDisks,
 ) -> None:
     """Check that all guests can migrate off the host without breaking the failover plan.
 
     `allow_overcommit` skips the check of the failover plan. `network` replaces the pool's
-    migration network.
+    migration network. If `moved_disks` is ALL, the other objects in local SRs are checked too.
 
     Raises:
         XenApiError: the first obstacle.
@@ -121,11 +152,29 @@ def assert_all_can_migrate(
     for state in _now_and_after_evacuations(pool, context):
         disabled = Draft(state, context)
         disabled.add(*disable_until_boot(host))
-        plan = plan_evacuation(disabled.pool, host.ref, network=network)
+        plan = plan_evacuation(disabled.pool, host.ref, network=network, moved_disks=moved_disks)
         for error in plan.errors.values():
             raise error
+        if state is pool:
+            _plan_copies(disabled.pool, host.ref, plan, moved_disks)
         if not allow_overcommit:
             _check_failover_plan(state, host, plan, context)
+
+
+def _plan_copies(
+    pool: Pool, host: HostRef, plan: EvacuationPlan, moved_disks: MovedDisks
+) -> list[DiskCopy]:
+    """Return all copies of an evacuation, or raise the first obstacle of a stored object."""
+    copies = list(plan.copies.values())
+    stored = stored_objects(pool, host) if moved_disks is MovedDisks.ALL else []
+    for ref, outcome in plan_stored_objects(pool, host, plan, stored):
+        if isinstance(outcome, XenApiError):
+            raise OperationNotAllowed(
+                f"{describe_object(pool, ref)} cannot move to another host: "
+                f"{summarize_error(outcome.description)}. Remove that obstacle, or move or delete the object"
+            ) from outcome
+        copies.append(outcome)
+    return copies
 
 
 def _now_and_after_evacuations(pool: Pool, context: Context) -> Iterator[Pool]:
@@ -144,7 +193,7 @@ def _now_and_after_evacuations(pool: Pool, context: Context) -> Iterator[Pool]:
     if migrating:
         draft = Draft(after_operations(pool, context) or pool, context)
         for each in migrating:
-            destinations = expected_destinations(draft.pool, each.host, network=each.network)
+            destinations = expected_destinations(draft.pool, each)
             draft.add(*expected_migrations(draft.pool, destinations))
         yield draft.pool
 
@@ -164,7 +213,12 @@ def _check_failover_plan(pool: Pool, host: Host, plan: EvacuationPlan, context: 
 
 
 def accept_evacuation(
-    pool: Pool, host: Host, context: Context, *, batch_size: int = BATCH_SIZE_DEFAULT
+    pool: Pool,
+    host: Host,
+    context: Context,
+    *,
+    batch_size: int = BATCH_SIZE_DEFAULT,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
 ) -> ev.EvacuationAccepted:
     """Return the event that accepts the evacuation of the host's current guests by migration.
 
@@ -179,29 +233,88 @@ def accept_evacuation(
         batch_size=batch_size,
         boot_id=host.boot_id,
         guests=tuple(vm.ref for vm in guests_to_evacuate(pool, host.ref)),
+        moved_disks=resolve_moved_disks(pool, host.ref, move_disks),
     )
 
 
+def plan_for_query(pool: Pool, host: Host, move_disks: MovedDisks) -> EvacuationPlan:
+    """Return the plan of an evacuation with this value of the parameter `move_disks`."""
+    moved_disks = resolve_moved_disks(pool, host.ref, move_disks)
+    return plan_evacuation(pool, host.ref, moved_disks=moved_disks)
+
+
+@call(query)
+def preview_evacuation(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[StringMap, ...]:
+    """vmpool extension: return the local disks that host.evacuate would copy to other hosts.
+
+    Each entry has the `ref` of a VM or an unattached disk, a `text` that names it, the destination
+    `host`, and the estimated `size` in bytes, which includes snapshots. The call fails if one of
+    these objects cannot move. XenAPI reference 6.7.
+    """
+    moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
+    if moved_disks is MovedDisks.NONE or not pool.is_reachable(self.ref):
+        return ()
+    plan, local_srs = plan_for_query(pool, self, moved_disks), local_srs_of(pool, self.ref)
+    for vm, error in plan.errors.items():
+        if has_local_disks(pool, pool.vms[vm], local_srs):
+            raise error
+    copies = _plan_copies(pool, self.ref, plan, moved_disks)
+    return tuple(
+        {
+            "ref": copy.ref,
+            "text": describe_object(pool, copy.ref),
+            "host": copy.host,
+            "size": str(copy.sizes.total()),
+        }
+        for copy in copies
+    )
+
+
+@call(query)
+def preview_removal(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[StringMap, ...]:
+    """vmpool extension: return everything that the pool would lose if the host were removed.
+
+    These are the objects in its local SRs that pool.eject does not move with this value of
+    `move_disks`. Nothing moves off a host that is unreachable. The entries are those of
+    SR.preview_forget. XenAPI reference 6.7.
+    """
+    local_srs, moving = local_srs_of(pool, self.ref), set[str]()
+    moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
+    contents = contents_of(pool, local_srs)
+    if pool.is_reachable(self.ref) and moved_disks is MovedDisks.ALL:
+        moving = {mover_of(pool, each) for each in contents} - {""}
+    elif pool.is_reachable(self.ref) and moved_disks is MovedDisks.RUNNING:
+        guests = guests_to_evacuate(pool, self.ref)
+        moving = {vm.ref for vm in guests if has_local_disks(pool, vm, local_srs)}
+    return tuple(describe_content(pool, x) for x in contents if mover_of(pool, x) not in moving)
+
+
 @call(query, queries_hosts=True, returns=map_of(ref_to("VM"), set_of(STRING)))
-def get_vms_which_prevent_evacuation(pool: Pool, self: Host) -> dict[VmRef, tuple[str, ...]]:
+def get_vms_which_prevent_evacuation(
+    pool: Pool, self: Host, move_disks: MovedDisks = MovedDisks.DEFAULT
+) -> dict[VmRef, tuple[str, ...]]:
     """Return the VMs that cannot migrate off the host now, each with its error.
 
-    The destination hosts are queried as they are for a migration. XenAPI reference 6.7.
+    The destination hosts are queried as they are for a migration. `move_disks` is a vmpool
+    extension, as in host.evacuate. XenAPI reference 6.7.
     """
-    errors = plan_evacuation(pool, self.ref).errors
+    errors = plan_for_query(pool, self, move_disks).errors
     return {vm: tuple(error.description) for vm, error in errors.items()}
 
 
 @call(query, returns=map_of(ref_to("VM"), set_of(STRING)))
-def retrieve_wlb_evacuate_recommendations(pool: Pool, self: Host) -> dict[VmRef, tuple[str, ...]]:
+def retrieve_wlb_evacuate_recommendations(
+    pool: Pool, self: Host, move_disks: MovedDisks = MovedDisks.DEFAULT
+) -> dict[VmRef, tuple[str, ...]]:
     """Return the destination that each VM would get if the host were evacuated now.
 
     Each value is either "WLB", the destination's UUID and the reason for the choice, or the error
-    that prevents the migration. XenAPI reference 6.7: XenServer queries its Workload Balancing
+    that prevents the migration. `move_disks` is a vmpool extension, as in host.evacuate.
+    XenAPI reference 6.7: XenServer queries its Workload Balancing
     (WLB) service here, hence the first element. The reason is empty if only the free capacity has
     decided.
     """
-    plan = plan_evacuation(pool, self.ref)
+    plan = plan_for_query(pool, self, move_disks)
     moves = {
         vm: ("WLB", pool.hosts[host].uuid, plan.explain_destination(vm))
         for vm, host in plan.destinations.items()
@@ -211,20 +324,27 @@ def retrieve_wlb_evacuate_recommendations(pool: Pool, self: Host) -> dict[VmRef,
 
 @call(command, queries_hosts=True, role=Role.POOL_OPERATOR)
 def assert_can_evacuate(
-    pool: Pool, context: Context, host: Host, *, allow_overcommit: bool = False
+    pool: Pool,
+    context: Context,
+    host: Host,
+    *,
+    allow_overcommit: bool = False,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
 ) -> list[ev.Event]:
     """Check that the host can be evacuated, without changing anything.
 
     The call also checks that the destination hosts accept the VMs, and that the failover plan
-    allows the evacuation. XenAPI reference 6.7. `allow_overcommit` is a vmpool extension, as in
-    host.evacuate.
+    allows the evacuation. XenAPI reference 6.7. `allow_overcommit` and `move_disks` are vmpool
+    extensions, as in host.evacuate.
     """
     if not pool.is_reachable(host.ref):
         raise HostOffline(host.ref)
     for state in _now_and_after_evacuations(pool, context):
-        plan = plan_evacuation(state, host.ref)
+        plan = plan_for_query(state, host, move_disks)
         if plan.errors:
             raise CannotEvacuateHost(plan.errors.values())
+        if state is pool:
+            _plan_copies(pool, host.ref, plan, move_disks)
         if not allow_overcommit:
             _check_failover_plan(state, host, plan, context)
     return []

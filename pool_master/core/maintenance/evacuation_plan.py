@@ -5,14 +5,20 @@ planned migration is rejected later. It includes guests with an operation in fli
 migrate after that operation.
 """
 
-from collections.abc import Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
 from pool_master.core.ha.desired_state import STOPPING
 from pool_master.core.ha.planner import BEST_EFFORT, RESTART
 from pool_master.core.ha.restart_hosts import RestartHosts, restart_requirements
+from pool_master.core.maintenance.local_disks import (
+    CopyPlanner,
+    DiskCopy,
+    has_local_disks,
+    requirements_without,
+)
 from pool_master.core.migration.acceptance import destination_error, transfer_error
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.capacity.impairments import usage_of
@@ -34,8 +40,10 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all_or_most,
     violates_strict_group,
 )
+from pool_master.core.rules.storage.contents import local_srs_of
 from pool_master.core.rules.storage.disks import attach_error, hosts_with_sr, srs_of_vm
-from pool_master.core.state.evacuation import MigrationFailures
+from pool_master.core.state.evacuation import Evacuation, MigrationFailures, MovedDisks
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -47,9 +55,9 @@ from shared.xenapi.errors import (
     ReportedError,
     XenApiError,
 )
-from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VmRef
 
-NO_FAILURES: Mapping[VmRef, MigrationFailures] = {}
+NO_FAILURES: Mapping[str, MigrationFailures] = {}
 # A forced evacuation shuts a guest down after this many failed migrations or suspends.
 FORCED_ATTEMPTS_MAX: Final = 3
 _RANK_BY_PRIORITY: Final = {RESTART: 0, BEST_EFFORT: 1}
@@ -64,12 +72,14 @@ class EvacuationPlan:
         errors: the reason why each remaining guest cannot migrate, except for test VMs.
         guests: the scheduler's input for each guest that it was asked to place.
         capacity: the capacity of the other hosts.
+        copies: the copies of those guests in `destinations` that move with their local disks.
     """
 
     destinations: HostAssignments
     errors: dict[VmRef, XenApiError]
     guests: dict[VmRef, Guest]
     capacity: HostCapacity
+    copies: dict[str, DiskCopy]
 
     def explain_destination(self, vm: VmRef) -> str:
         """Return the scheduler's reason for choosing the VM's destination."""
@@ -101,15 +111,17 @@ def is_leaving(pool: Pool, vm: Vm, host: HostRef) -> bool:
 def plan_evacuation(
     pool: Pool,
     host: HostRef,
-    failures: Mapping[VmRef, MigrationFailures] = NO_FAILURES,
+    failures: Mapping[str, MigrationFailures] = NO_FAILURES,
     *,
     is_forced: bool = False,
     network: str = "",
+    moved_disks: MovedDisks = MovedDisks.NONE,
 ) -> EvacuationPlan:
     """Assign destinations to as many of the host's guests as possible.
 
     `failures` has the failed migrations of each guest. A destination that has already failed for a
     guest is chosen again only if no other is left. `network` replaces the pool's migration network.
+    Unless `moved_disks` is NONE, guests with local disks move with them.
 
     With `is_forced`, each guest in `errors` will be shut down. A busy disk is then no error, no
     memory is planned for a guest that will not migrate, and protected guests are placed first.
@@ -117,7 +129,8 @@ def plan_evacuation(
     others = _other_hosts(pool, host)
     errors: dict[VmRef, XenApiError] = {}
     guests: list[Guest] = []
-    checks = _DestinationChecks(pool, others, network)
+    movable = [] if moved_disks is MovedDisks.NONE else local_srs_of(pool, host)
+    checks = _DestinationChecks(pool, others, network, movable)
     for vm in guests_to_evacuate(pool, host):
         refusals = checks.errors_of(vm) if others else {}
         eligible = [
@@ -136,24 +149,75 @@ def plan_evacuation(
             untried = frozenset(eligible).difference(tried)
             healthy = prefer_healthy(pool, eligible, usage_of(pool, vm), Effect.DEGRADED)
             candidates = frozenset(eligible) if untried.isdisjoint(healthy) else untried
+            candidates = _destinations_of_moves(pool, vm).intersection(eligible) or candidates
             guests.append(guest_to_place(pool, vm, memory_needed(vm), candidates))
     capacity = capacity_of(pool, others, pool.vm_groups).without([host])
-    destinations = (
-        _place_by_priority(pool, guests, capacity)
-        if is_forced or any(is_test_vm(pool.vms[guest.vm]) for guest in guests)
-        else place_all_or_most(guests, capacity)
-    )
-    unplaced = (guest.vm for guest in guests if guest.vm not in destinations)
-    errors |= {vm: ReportedError(HostNotEnoughFreeMemory.code, vm) for vm in unplaced}
+    is_ranked = is_forced or any(is_test_vm(pool.vms[guest.vm]) for guest in guests)
+    place = partial(_place_by_priority, pool) if is_ranked else place_all_or_most
+    plan = EvacuationPlan({}, errors, {guest.vm: guest for guest in guests}, capacity, {})
+    return _place_guests(pool, plan, place, partial(CopyPlanner, pool, movable, network))
+
+
+def _destinations_of_moves(pool: Pool, vm: Vm) -> frozenset[HostRef]:
+    """Return the host that is receiving the guest's disks, if any. It has no reservation yet."""
+    operations = (pool.operations.get(task) for task in vm.current_operations)
+    return frozenset(each.destination for each in operations if isinstance(each, Move))
+
+
+def _place_guests(
+    pool: Pool,
+    plan: EvacuationPlan,
+    place: Callable[[list[Guest], HostCapacity], HostAssignments],
+    new_planner: Callable[[], CopyPlanner],
+) -> EvacuationPlan:
+    """Return the plan with destinations for its `guests`, or errors.
+
+    The scheduler knows nothing of disks. If a guest's disks cannot follow it to a host, that host is
+    excluded for the guest, and all guests are placed again. Each round uses up a candidate.
+    """
+    guests, errors = dict(plan.guests), dict(plan.errors)
+    refusals: dict[VmRef, XenApiError] = {}
+    is_settled, destinations, copies = False, HostAssignments(), dict[str, DiskCopy]()
+    while not is_settled:
+        planner, copies, is_settled = new_planner(), {}, True
+        destinations = place([x for x in guests.values() if x.may_boot_on], plan.capacity)
+        for vm, host in destinations.items():
+            try:
+                if has_local_disks(pool, pool.vms[vm], planner.local_srs):
+                    copies[vm] = planner.add(vm, host)
+            except XenApiError as error:
+                refusals[vm], is_settled = error, False
+                guests[vm] = replace(guests[vm], may_boot_on=guests[vm].may_boot_on - {host})
+    for vm in (vm for vm in guests if vm not in destinations):
+        errors[vm] = refusals.get(vm) or ReportedError(HostNotEnoughFreeMemory.code, vm)
     errors = {vm: error for vm, error in errors.items() if not is_test_vm(pool.vms[vm])}
-    return EvacuationPlan(destinations, errors, {guest.vm: guest for guest in guests}, capacity)
+    return EvacuationPlan(destinations, errors, guests, plan.capacity, copies)
 
 
-def expected_destinations(pool: Pool, host: HostRef, *, network: str) -> HostAssignments:
-    """Return valid destinations for the guests of a host, usually much faster than a plan.
+def plan_stored_objects(
+    pool: Pool,
+    host: HostRef,
+    plan: EvacuationPlan,
+    refs: Iterable[str],
+    failures: Mapping[str, MigrationFailures] = NO_FAILURES,
+) -> Iterator[tuple[str, DiskCopy | XenApiError]]:
+    """Yield the copy or the obstacle of each of these `stored_objects`, after those of `plan`."""
+    planner = CopyPlanner(pool, local_srs_of(pool, host), planned=plan.copies.values())
+    others = _other_hosts(pool, host)
+    for ref in refs:
+        tried = failures[ref].destinations if ref in failures else ()
+        try:
+            yield ref, planner.add_stored(ref, others, tried)
+        except XenApiError as error:
+            yield ref, error
+
+
+def expected_destinations(pool: Pool, evacuation: Evacuation) -> HostAssignments:
+    """Return valid destinations for an evacuation's guests, usually much faster than a plan.
 
     Only the chosen destinations are checked in full. If one is refused, the result is the plan's.
     """
+    host, network, moved_disks = evacuation.host, evacuation.network, evacuation.moved_disks
     others, vendor = _other_hosts(pool, host), pool.hosts[host].cpu_info.get("vendor")
     alike = frozenset(x for x in others if pool.hosts[x].cpu_info.get("vendor") == vendor)
     guests = []
@@ -166,7 +230,7 @@ def expected_destinations(pool: Pool, host: HostRef, *, network: str) -> HostAss
         for vm, other in found.items()
     ):
         return found
-    return plan_evacuation(pool, host, network=network).destinations
+    return plan_evacuation(pool, host, network=network, moved_disks=moved_disks).destinations
 
 
 def _other_hosts(pool: Pool, host: HostRef) -> list[HostRef]:
@@ -177,7 +241,7 @@ def _other_hosts(pool: Pool, host: HostRef) -> list[HostRef]:
     ]
 
 
-def has_exhausted_attempts(vm: Vm, failures: Mapping[VmRef, MigrationFailures]) -> bool:
+def has_exhausted_attempts(vm: Vm, failures: Mapping[str, MigrationFailures]) -> bool:
     """Return whether a forced evacuation shuts the VM down because of its failures."""
     has_failed = vm.ref in failures and failures[vm.ref].attempts >= FORCED_ATTEMPTS_MAX
     return has_failed and VmOperation.SHUTDOWN not in vm.config.blocked_operations
@@ -206,7 +270,7 @@ def _place_by_priority(pool: Pool, guests: list[Guest], capacity: HostCapacity) 
 
 
 def _forced_error(
-    pool: Pool, vm: Vm, failures: Mapping[VmRef, MigrationFailures]
+    pool: Pool, vm: Vm, failures: Mapping[str, MigrationFailures]
 ) -> XenApiError | None:
     """Return why a forced evacuation will not migrate the VM, even after its current operation."""
     if has_exhausted_attempts(vm, failures):
@@ -222,10 +286,13 @@ class _DestinationChecks:
     """Checks the guests of one plan against the other hosts. Ignores memory.
 
     Sets of hosts that many VMs share prove most destinations valid. Only the others are checked
-    individually.
+    individually. Disks in the SRs `movable` are ignored.
     """
 
-    def __init__(self, pool: Pool, others: list[HostRef], network: str) -> None:
+    def __init__(
+        self, pool: Pool, others: list[HostRef], network: str, movable: list[SrRef]
+    ) -> None:
+        self._movable = movable
         self._pool, self._others, self._network = pool, others, network
         self._eligible = RestartHosts(pool)
         self._healthy = [host for host in others if not pool.hosts[host].reported_conditions]
@@ -234,6 +301,8 @@ class _DestinationChecks:
     def errors_of(self, vm: Vm) -> dict[HostRef, XenApiError | None]:
         """Return for each other host why it cannot receive the VM, or None."""
         needs, are_free = requirements_of(self._pool, vm), attach_error(self._pool, vm) is None
+        if self._movable and has_local_disks(self._pool, vm, self._movable):
+            needs, are_free = requirements_without(self._pool, vm, self._movable), True
         proven = self._proven_hosts(needs) if are_free else frozenset()
         check = partial(
             destination_error,

@@ -6,6 +6,8 @@ the pool state.
 
 Rules:
 - At most `batch_size` migrations run concurrently.
+- Local disks move only if the evacuation was accepted with `moved_disks`, in at most COPIES_MAX
+  concurrent copies. The guests come first, and then the other objects in the host's local SRs.
 - The evacuation continues until the host is empty or declared dead, or the task is cancelled. A
   guest that cannot migrate does not block the others. The evacuation waits for it, and the task's
   description names the guest and the reason.
@@ -24,11 +26,11 @@ Safety: all progress is in the event log, as the evacuation's record and the sub
 new leader therefore continues exactly where its predecessor stopped.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
-from itertools import groupby
+from itertools import chain, groupby
 from operator import itemgetter
 from typing import Final
 
@@ -42,6 +44,13 @@ from pool_master.core.maintenance.evacuation_plan import (
     has_exhausted_attempts,
     is_occupied,
     plan_evacuation,
+    plan_stored_objects,
+)
+from pool_master.core.maintenance.local_disks import (
+    DiskCopy,
+    accept_copy,
+    describe_object,
+    stored_objects,
 )
 from pool_master.core.maintenance.power_operation import accept_stop_after_evacuation
 from pool_master.core.migration.acceptance import accept_migration
@@ -62,7 +71,7 @@ from pool_master.core.rules.scheduling.wait_limits import (
 )
 from pool_master.core.rules.storage.disks import attach_error
 from pool_master.core.state.derived import Index
-from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod, MovedDisks
 from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
@@ -73,12 +82,13 @@ from shared.process.backoff import backoff_delay_s
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import (
     HostOffline,
+    InternalError,
     OperationNotAllowed,
     OtherOperationInProgress,
     TaskCancelled,
     XenApiError,
 )
-from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
+from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VdiRef, VmRef
 
 # After this many failed attempts for a guest, the delay starts at BACKOFF_INITIAL_S and doubles up
 # to BACKOFF_MAX_S.
@@ -88,6 +98,10 @@ BACKOFF_MAX_S: Final = 120.0
 # Half of the agent's default `evacuation_timeout_s`, so that the last guests still have time to
 # shut down.
 FORCED_WAIT_MAX: Final = timedelta(minutes=5)
+# Copies share the source's disks and network, so more of them would not finish sooner.
+COPIES_MAX: Final = 2
+# One decision examines at most this many of the objects that an evacuation has yet to copy.
+STORED_CHECKS_MAX: Final = 20
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5
 # A plan checks each guest against each host. One decision plans a further evacuation only within
@@ -121,6 +135,7 @@ class _Plans:
                 evacuation.migration_failures,
                 is_forced=evacuation.is_forced,
                 network=evacuation.network,
+                moved_disks=evacuation.moved_disks,
             )
             self._errors[evacuation.task] = self._plans[evacuation.task].errors
         return self._plans[evacuation.task]
@@ -188,14 +203,17 @@ def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = No
     evacuation, plans = draft.pool.in_flight(Evacuation)[task], plans or _Plans(draft)
     is_live = not draft.pool.is_lost(evacuation.host)
     has_booted = evacuation.then is not None and _has_booted(draft.pool, evacuation)
+    stored, refusals = _stored_objects(draft.pool, evacuation), dict[str, XenApiError]()
     if is_live and not (evacuation.is_cancelling or has_booted):
         if evacuation.by is EvacuationMethod.MIGRATE:
             _begin_migrations(draft, evacuation, plans)
+            if evacuation.moved_disks is not MovedDisks.NONE:
+                refusals = _begin_copies(draft, task, plans, stored)
         if evacuation.by is not EvacuationMethod.MIGRATE or evacuation.is_forced:
             _begin_stops(draft, evacuation, plans)
     evacuation = draft.pool.in_flight(Evacuation)[task]
-    _record_progress(draft, evacuation, plans)
-    if evacuation.moves:
+    _record_progress(draft, evacuation, plans, stored, refusals)
+    if evacuation.moves or evacuation.copies:
         return
     if not is_live:
         _fail(draft, task, HostOffline(evacuation.host))
@@ -203,10 +221,17 @@ def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = No
         _fail(
             draft, task, OperationNotAllowed("the host rebooted before its evacuation was complete")
         )
-    elif not is_occupied(draft.pool, evacuation.host):
+    elif not (stored or is_occupied(draft.pool, evacuation.host)):
         _finish(draft, evacuation)
     elif evacuation.is_cancelling:
         _fail(draft, task, TaskCancelled(task))
+
+
+def _stored_objects(pool: Pool, evacuation: Evacuation) -> list[str]:
+    """Return the VMs and VDIs that the evacuation has yet to move, other than the host's guests."""
+    is_emptying = evacuation.moved_disks is MovedDisks.ALL and not evacuation.is_forced
+    is_migrating = evacuation.by is EvacuationMethod.MIGRATE
+    return stored_objects(pool, evacuation.host) if is_emptying and is_migrating else []
 
 
 def _has_booted(pool: Pool, evacuation: Evacuation) -> bool:
@@ -354,7 +379,9 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> No
     failures, free_slots = evacuation.migration_failures, evacuation.batch_size - migrating
     plan = plans.of(evacuation)
     # Retry failed migrations last, because their cause may be gone by then.
-    for ref in sorted(plan.destinations, key=lambda ref: ref in failures):
+    for ref in sorted(
+        (x for x in plan.destinations if x not in plan.copies), key=failures.__contains__
+    ):
         if free_slots <= 0:
             return
         vm, destination = draft.pool.vms[ref], plan.destinations[ref]
@@ -365,6 +392,57 @@ def _begin_migrations(draft: Draft, evacuation: Evacuation, plans: _Plans) -> No
         if accepted := isolate(draft, step_of_vm("migration", vm), move, None):
             draft.add(accepted)
             free_slots -= 1
+
+
+def _begin_copies(
+    draft: Draft, task: TaskRef, plans: _Plans, stored: list[str]
+) -> dict[str, XenApiError]:
+    """Add the next moves with disks to the draft, and return the obstacles that were found."""
+    pool, evacuation = draft.pool, draft.pool.in_flight(Evacuation)[task]
+    free_slots = min(COPIES_MAX, evacuation.batch_size) - len(evacuation.copies)
+    if free_slots <= 0:
+        return {}
+    plan, failures = plans.of(evacuation), evacuation.migration_failures
+    is_due = partial(_is_copy_due, pool, evacuation, draft.context)
+    guests = sorted(filter(is_due, plan.copies), key=failures.__contains__)
+    others = draft.context.sample([*filter(is_due, stored)], STORED_CHECKS_MAX)
+    refusals: dict[str, XenApiError] = {}
+    for ref, copy in chain(
+        ((ref, plan.copies[ref]) for ref in guests),
+        plan_stored_objects(pool, evacuation.host, plan, others, failures),
+    ):
+        if isinstance(copy, XenApiError):
+            refusals[ref] = copy
+            continue
+        begin = partial(_begin_copy, draft, evacuation, copy)
+        subject = f"move of {describe_object(pool, ref)}"
+        fallback: XenApiError | None = InternalError(subject)
+        if error := isolate(draft, subject, begin, fallback):
+            refusals[ref] = error
+        elif (free_slots := free_slots - 1) == 0:
+            break
+    return refusals
+
+
+def _is_copy_due(pool: Pool, evacuation: Evacuation, context: Context, ref: str) -> bool:
+    vm = pool.vms.get(VmRef(ref))
+    is_busy = _is_busy(pool, vm) if vm else bool(pool.vdis[VdiRef(ref)].current_operations)
+    is_running = any(copy.ref == ref for copy in evacuation.copies.values())
+    return not (is_busy or is_running or _is_backing_off(evacuation, ref, context))
+
+
+def _begin_copy(draft: Draft, evacuation: Evacuation, copy: DiskCopy) -> XenApiError | None:
+    """Add a copy to the draft as a subtask of the evacuation, or return why it is refused."""
+    context = replace(draft.context, command_id=f"{draft.context.command_id}/{copy.ref}")
+    try:
+        events = accept_copy(draft.pool, context, copy, evacuation.network)
+    except XenApiError as error:
+        return error
+    started = ev.EvacuationCopyStarted(
+        task=evacuation.task, subtask=context.task, ref=copy.ref, destination=copy.host
+    )
+    draft.add(*events, started)
+    return None
 
 
 def _accept_migration_subtask(
@@ -388,7 +466,7 @@ def _is_busy(pool: Pool, vm: Vm) -> bool:
     return bool(vm.current_operations) or any(not pool.is_lost(each.host) for each in stale)
 
 
-def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> bool:
+def _is_backing_off(evacuation: Evacuation, ref: str, context: Context) -> bool:
     failures = evacuation.migration_failures.get(ref)
     # The shutdown that follows the last attempt of a forced evacuation must not be delayed.
     immediate = ATTEMPTS_WITHOUT_BACKOFF + (FORCED_ATTEMPTS_MAX if evacuation.is_forced else 0)
@@ -400,10 +478,17 @@ def _is_backing_off(evacuation: Evacuation, ref: VmRef, context: Context) -> boo
     return context.now < failures.failed_at + timedelta(seconds=delay_s)
 
 
-def _record_progress(draft: Draft, evacuation: Evacuation, plans: _Plans) -> None:
+def _record_progress(
+    draft: Draft,
+    evacuation: Evacuation,
+    plans: _Plans,
+    stored: list[str],
+    refusals: Mapping[str, XenApiError],
+) -> None:
     """Update the task's progress and its description of the blocked guests.
 
-    The progress is the fraction of the original guests that have left the host.
+    The progress is the fraction of the original guests, and of the `stored` objects, that have
+    left the host. `refusals` are the obstacles of copies.
     """
     pool = draft.pool
     remaining = {
@@ -412,8 +497,18 @@ def _record_progress(draft: Draft, evacuation: Evacuation, plans: _Plans) -> Non
         if _is_still_on_host(pool, ref, evacuation)
     }
     evacuated_count = sum(ref not in remaining for ref in evacuation.guests)
-    progress = evacuated_count / len(evacuation.guests) if evacuation.guests else 0.0
-    task, remark = pool.tasks[evacuation.task], _describe_blocked_guests(pool, evacuation, plans)
+    total = len(evacuation.guests) + evacuation.copied + len(stored)
+    progress = (evacuated_count + evacuation.copied) / total if total else 0.0
+    blocked = (
+        []
+        if evacuation.is_cancelling
+        else [
+            *_describe_blocked_guests(pool, evacuation, plans, refusals),
+            *_describe_blocked_objects(pool, evacuation, stored, refusals),
+        ]
+    )
+    task = pool.tasks[evacuation.task]
+    remark = f"waiting for {join_truncated(blocked, VMS_LISTED_MAX)}" if blocked else ""
     if (task.progress, task.name_description) != (progress, remark):
         new_remark = None if task.name_description == remark else remark
         draft.add(ev.OperationProgressed(task=task.ref, progress=progress, remark=new_remark))
@@ -427,28 +522,40 @@ def _is_still_on_host(pool: Pool, ref: VmRef, evacuation: Evacuation) -> bool:
     return pool.vms[ref].resident_on in {evacuation.host, NULL_HOST}
 
 
-def _describe_blocked_guests(pool: Pool, evacuation: Evacuation, plans: _Plans) -> str:
-    """Return a text that lists the guests that cannot leave now and why, or "".
-
-    At most VMS_LISTED_MAX are named. The text is "" while the evacuation is being cancelled.
-    """
-    guests = [] if evacuation.is_cancelling else guests_to_evacuate(pool, evacuation.host)
+def _describe_blocked_guests(
+    pool: Pool, evacuation: Evacuation, plans: _Plans, refusals: Mapping[str, XenApiError]
+) -> list[str]:
+    """Return the name of each guest that cannot leave now, with the reason."""
+    copying = {copy.ref for copy in evacuation.copies.values()}
+    guests = [vm for vm in guests_to_evacuate(pool, evacuation.host) if vm.ref not in copying]
     errors = _obstacles(pool, evacuation, plans) if guests else {}
     blocked = []
     for vm in guests:
         failures = evacuation.migration_failures.get(vm.ref)
         if vm.current_operations and not set(vm.current_operations) <= set(evacuation.moves):
             reason = f"its {next(iter(vm.current_operations.values()))} is in progress"
-        elif error := errors.get(vm.ref):
-            reason = _summarize_error(error.description)
+        elif error := errors.get(vm.ref) or refusals.get(vm.ref):
+            reason = summarize_error(error.description)
         elif failures is not None and failures.attempts >= ATTEMPTS_WITHOUT_BACKOFF:
             is_stopping = VmOperation.SHUTDOWN in vm.current_operations.values()
             next_step = "shutting down" if is_stopping else "retrying"
-            reason = f"{_summarize_error(failures.error_info)}; {next_step}"
+            reason = f"{summarize_error(failures.error_info)}; {next_step}"
         else:
             continue
         blocked.append(f"{vm.config.name_label} ({reason})")
-    return f"waiting for {join_truncated(blocked, VMS_LISTED_MAX)}" if blocked else ""
+    return blocked
+
+
+def _describe_blocked_objects(
+    pool: Pool, evacuation: Evacuation, stored: list[str], refusals: Mapping[str, XenApiError]
+) -> Iterator[str]:
+    """Yield the name of each stored object that is refused or keeps failing, with the reason."""
+    for ref in stored:
+        failures = evacuation.migration_failures.get(ref)
+        if error := refusals.get(ref):
+            yield f"{describe_object(pool, ref)} ({summarize_error(error.description)})"
+        elif failures is not None and failures.attempts >= ATTEMPTS_WITHOUT_BACKOFF:
+            yield f"{describe_object(pool, ref)} ({summarize_error(failures.error_info)}; retrying)"
 
 
 def _obstacles(pool: Pool, evacuation: Evacuation, plans: _Plans) -> dict[VmRef, XenApiError]:
@@ -459,7 +566,7 @@ def _obstacles(pool: Pool, evacuation: Evacuation, plans: _Plans) -> dict[VmRef,
     return {vm.ref: error for vm in idle if (error := operation_error(vm, VmOperation.SHUTDOWN))}
 
 
-def _summarize_error(error_info: Sequence[str]) -> str:
+def summarize_error(error_info: Sequence[str]) -> str:
     """Return the error code, followed by the last parameter if that contains a space."""
     return ": ".join((error_info[0], *(x for x in error_info[-1:] if " " in x)))
 

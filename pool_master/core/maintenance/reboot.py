@@ -21,7 +21,7 @@ from pool_master.core.maintenance.power_operation import accept_stop
 from pool_master.core.rules.allowed.host_operations import host_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import operation
-from pool_master.core.state.evacuation import Evacuation, EvacuationMethod
+from pool_master.core.state.evacuation import Evacuation, EvacuationMethod, MovedDisks
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
@@ -36,28 +36,46 @@ POOL_DEFAULT: Final = "default"
 
 @call(operation, role=Role.POOL_OPERATOR, errors=("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN",))
 def reboot(
-    pool: Pool, context: Context, host: Host, *, guests: str = "", allow_overcommit: bool = False
+    pool: Pool,
+    context: Context,
+    host: Host,
+    *,
+    guests: str = "",
+    allow_overcommit: bool = False,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
 ) -> list[ev.Event]:
     """Reboot the host.
 
     The host must be disabled and have no guests, unless `guests` specifies how to evacuate them:
     migrate, suspend, shutdown, or default for the pool's setting. `allow_overcommit` evacuates even
-    if that breaks the failover plan. Both parameters are vmpool extensions. XenAPI reference 6.7.
+    if that breaks the failover plan. `move_disks` is as in host.evacuate. All three parameters are
+    vmpool extensions. XenAPI reference 6.7.
     """
-    return _stop_host(pool, context, host, HostOperation.REBOOT, (guests, allow_overcommit))
+    return _stop_host(
+        pool, context, host, HostOperation.REBOOT, (guests, allow_overcommit, move_disks)
+    )
 
 
 @call(operation, role=Role.POOL_OPERATOR, errors=("HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN",))
 def shutdown(
-    pool: Pool, context: Context, host: Host, *, guests: str = "", allow_overcommit: bool = False
+    pool: Pool,
+    context: Context,
+    host: Host,
+    *,
+    guests: str = "",
+    allow_overcommit: bool = False,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
 ) -> list[ev.Event]:
     """Shut down the host.
 
     The host must be disabled and have no guests, unless `guests` specifies how to evacuate them:
     migrate, suspend, shutdown, or default for the pool's setting. `allow_overcommit` evacuates even
-    if that breaks the failover plan. Both parameters are vmpool extensions. XenAPI reference 6.7.
+    if that breaks the failover plan. `move_disks` is as in host.evacuate. All three parameters are
+    vmpool extensions. XenAPI reference 6.7.
     """
-    return _stop_host(pool, context, host, HostOperation.SHUTDOWN, (guests, allow_overcommit))
+    return _stop_host(
+        pool, context, host, HostOperation.SHUTDOWN, (guests, allow_overcommit, move_disks)
+    )
 
 
 def decide_system_shutdown(pool: Pool, ref: HostRef, context: Context) -> list[ev.Event]:
@@ -92,18 +110,18 @@ def _stop_host(
     context: Context,
     host: Host,
     host_operation: HostOperation,
-    options: tuple[str, bool],
+    options: tuple[str, bool, MovedDisks],
 ) -> list[ev.Event]:
     """Return the events that accept a host's reboot or shutdown, with or without an evacuation.
 
-    `options` holds the parameters `guests` and `allow_overcommit` of the API call. An empty
-    `guests` means no evacuation.
+    `options` holds the parameters `guests`, `allow_overcommit` and `move_disks` of the API call. An
+    empty `guests` means no evacuation.
 
     Raises:
         InvalidValue: `guests` is neither an evacuation method nor "default".
         XenApiError: the host does not allow the operation, or cannot be evacuated.
     """
-    guests, allow_overcommit = options
+    guests, allow_overcommit, move_disks = options
     if not guests:
         if error := host_operation_error(pool, host, host_operation):
             raise error
@@ -113,6 +131,8 @@ def _stop_host(
     if guests not in {*EvacuationMethod}:
         raise InvalidValue("guests", guests)
     accepted = with_changes(
-        accept_evacuation(pool, host, context), by=EvacuationMethod(guests), then=host_operation
+        accept_evacuation(pool, host, context, move_disks=move_disks),
+        by=EvacuationMethod(guests),
+        then=host_operation,
     )
     return begin_evacuation(pool, host, accepted, context, allow_overcommit=allow_overcommit)

@@ -61,6 +61,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.move import HandOverStep, VtpmStep
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Sr, StorageTask, Vbd, Vdi
+from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -682,7 +683,12 @@ def _accept_live_move(
 
 
 def _guard_live_plan(pool: Pool, context: Context, vm: Vm, host: HostRef, moves: DiskMoves) -> None:
-    """Check that a failover plan will still exist after the VM has migrated with these disks."""
+    """Check that a failover plan will still exist after the VM has migrated with these disks.
+
+    The steps of an evacuation are not checked, because the evacuation was checked as a whole.
+    """
+    if context.actor.kind is ActorKind.MASTER and pool.evacuation_of(vm.resident_on):
+        return
     disks = [successor_disk(context, vdi_in(pool, x), sr, n) for n, (x, sr) in enumerate(moves)]
     moved = [*expected_disks(disks), *(sev.VdiMoved(vdi=x.source, to=x.vdi) for x in disks)]
     if vtpm_target := _live_vtpm_target(pool, vm, host, moves):

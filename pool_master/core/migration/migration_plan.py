@@ -81,7 +81,7 @@ def choose_srs(
         )
     chosen, planned = dict[VdiRef, SrRef](), Counter[SrRef]()
     for vdi in sorted(disks, key=lambda x: allocated_bytes(pool, x), reverse=True):
-        free = {sr.ref: _free_bytes(sr) - planned[sr.ref] for sr in candidates}
+        free = {sr.ref: free_bytes(sr) - planned[sr.ref] for sr in candidates}
         needed = {sr.ref: _needed_bytes(pool, vdi, sr) for sr in candidates}
         fitting = [x for x in candidates if not x.physical_size or needed[x.ref] <= free[x.ref]]
         if not fitting:
@@ -104,7 +104,8 @@ def _srs_for_disks(pool: Pool, host: HostRef) -> list[Sr]:
     return [sr for sr in srs if not (type_of(sr).has_isos or sr.content_type == "iso")]
 
 
-def _free_bytes(sr: Sr) -> int:
+def free_bytes(sr: Sr) -> int:
+    """Return the space that copies may use in the SR. It is negative within the SR's reserve."""
     reserve = reserve_bytes(sr.physical_size, sr.space_reserve)
     return sr.physical_size - sr.physical_utilisation - reserve
 

@@ -4,6 +4,7 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
+from pool_master.core.state.evacuation import MovedDisks
 from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
 
 # The commit point of an ejection. From this task progress on, the machine's keys may be revoked, so
@@ -19,6 +20,7 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
         name: the machine's name, for use after the host's record has been removed.
         accepted_us: when the ejection was accepted (UTC, microseconds).
         was_enabled: the host was enabled before, and is enabled again if it stays in the pool.
+        moved_disks: the local disks that the host's evacuation moves.
     """
 
     # Null, so that a failure of the ejected host does not end the operation.
@@ -28,4 +30,5 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
     name: str
     accepted_us: int
     was_enabled: bool = False
+    moved_disks: MovedDisks = MovedDisks.NONE
     is_cancelling: bool = False

@@ -19,6 +19,26 @@ class EvacuationMethod(StrEnum):
     SHUTDOWN = "shutdown"
 
 
+class MovedDisks(StrEnum):
+    """Which disks an evacuation moves off its host's local SRs.
+
+    RUNNING moves the disks of the host's guests. ALL also moves the other VMs, the templates and
+    the unattached disks. DEFAULT occurs only in calls, and selects the pool's setting.
+    """
+
+    DEFAULT = "default"
+    NONE = "none"
+    RUNNING = "running"
+    ALL = "all"
+
+
+class EvacuationMove(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """An evacuation's move of the VM or VDI `ref` to the host `destination`."""
+
+    ref: str
+    destination: HostRef
+
+
 class EvacuatedGuest(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """A guest that an evacuation has removed from its host, and that awaits failback.
 
@@ -51,7 +71,9 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
         batch_size: how many guests may leave concurrently.
         guests: the VMs that were on the host at the start. Progress is measured against them.
         moves: the migrations in flight, by task.
-        migration_failures: the failed migrations of each VM.
+        copies: the moves with disks in flight, by task.
+        copied: the number of completed copies of objects other than `guests`.
+        migration_failures: the failed migrations of each VM or VDI.
         by: whether the guests are migrated, suspended or shut down.
         then: the reboot or shutdown that follows when the host is empty, if any.
         boot_id: the host's boot ID at the start. If it changes, `then` is no longer needed.
@@ -64,10 +86,13 @@ class Evacuation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     batch_size: int
     guests: tuple[VmRef, ...] = ()
     moves: dict[TaskRef, VmRef] = NO_ENTRIES
-    migration_failures: dict[VmRef, MigrationFailures] = NO_ENTRIES
+    copies: dict[TaskRef, EvacuationMove] = NO_ENTRIES
+    copied: int = 0
+    migration_failures: dict[str, MigrationFailures] = NO_ENTRIES
     is_cancelling: bool = False
     by: EvacuationMethod = EvacuationMethod.MIGRATE
     then: HostOperation | None = None
     boot_id: str = ""
     is_forced: bool = False
     network: str = ""
+    moved_disks: MovedDisks = MovedDisks.NONE

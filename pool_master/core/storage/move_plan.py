@@ -15,6 +15,7 @@ from typing import NamedTuple
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
+from pool_master.core.rules.storage.contents import is_working_snapshot
 from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -36,7 +37,6 @@ from pool_master.core.rules.storage.sr_types import (
 from pool_master.core.state import arguments as args
 from pool_master.core.state.move import CreateStep, MoveStep, ResizeStep, SendStep
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.storage import NewDisk, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
@@ -101,13 +101,9 @@ def moving_snapshots(pool: Pool, vm: Vm) -> list[Vm]:
     Replicas stay where they protect the VM. The snapshots on which the next backup or replica would
     be based stay too, because their jobs replace them anyway.
     """
-    replication = vm.replication
-    managed: tuple[str, ...] = replication.unused if replication else ()
-    if isinstance(replication, ActiveReplication):
-        managed += (replication.base, *replication.leftover_refs)
     snapshots = (pool.vms[VmRef(ref)] for ref in pool.linked_refs("VM.snapshots", vm.ref))
     return sorted(
-        (x for x in snapshots if not (x.replicates or x.working_snapshot or x.ref in managed)),
+        (x for x in snapshots if not (x.replicates or is_working_snapshot(pool, x))),
         key=lambda snapshot: snapshot.snapshot_time,
     )
 

@@ -13,10 +13,11 @@ from msgspec.structs import replace
 
 from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.maintenance.evacuation_steps import ATTEMPTS_WITHOUT_BACKOFF
+from pool_master.core.maintenance.local_disks import resolve_moved_disks
 from pool_master.core.migration.disk_migration import Relocation, validate_migrate_send
 from pool_master.core.migration.hand_over import migrate_action_to
 from pool_master.core.rules.lookup import host_of
-from pool_master.core.state.evacuation import MigrationFailures
+from pool_master.core.state.evacuation import MigrationFailures, MovedDisks
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.disk_configs import drives_to_eject, incoming_vm_permit
@@ -56,10 +57,14 @@ async def handle_migration_check(
     """
     match name:
         case "get_vms_which_prevent_evacuation":
-            errors = await _evacuation_errors(hosts, pool, host_of(pool, request.self).ref)
+            errors = await _evacuation_errors(
+                hosts, pool, host_of(pool, request.self).ref, request.move_disks
+            )
             return {vm: tuple(error.description) for vm, error in errors.items()}
         case "assert_can_evacuate":
-            if errors := await _evacuation_errors(hosts, pool, host_of(pool, request.host).ref):
+            if errors := await _evacuation_errors(
+                hosts, pool, host_of(pool, request.host).ref, request.move_disks
+            ):
                 raise CannotEvacuateHost(errors.values())
         case "assert_can_migrate":
             if request.dest.get("host", "") in pool.hosts:
@@ -76,21 +81,22 @@ async def handle_migration_check(
 
 
 async def _evacuation_errors(
-    hosts: HostQueries, pool: Pool, host: HostRef
+    hosts: HostQueries, pool: Pool, host: HostRef, move_disks: MovedDisks
 ) -> dict[VmRef, XenApiError]:
     """Return the error for each VM that could not be evacuated from a host.
 
     As in a real evacuation, a VM that one destination rejects is tried on others. The search ends
     as soon as any VM has been rejected by ATTEMPTS_WITHOUT_BACKOFF destinations.
     """
-    failures: dict[VmRef, MigrationFailures] = {}
+    moved_disks = resolve_moved_disks(pool, host, move_disks)
+    failures: dict[str, MigrationFailures] = {}
     accepted: set[tuple[VmRef, HostRef]] = set()
     while True:
-        plan = plan_evacuation(pool, host, failures)
+        plan = plan_evacuation(pool, host, failures, moved_disks=moved_disks)
         destinations = {
             vm: destination
             for vm, destination in plan.destinations.items()
-            if (vm, destination) not in accepted
+            if (vm, destination) not in accepted and vm not in plan.copies
         }
         rejections = await _check_migrations(hosts, pool, destinations)
         accepted.update(

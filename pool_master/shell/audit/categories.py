@@ -60,7 +60,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostFencingRequested HostPciDevicesChanged
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
         VmStoppedForStorageLoss VmStopForStorageLossFailed
-        EvacuationForced HostConditionBegan HostConditionEnded
+        EvacuationCopyStarted EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
         VmFellAsleep VmWokeUp

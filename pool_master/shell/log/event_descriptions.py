@@ -101,6 +101,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "FenceDeviceVerified": "the fence device of {host} was verified",
     "FenceDeviceFailed": "the fence device of {host} failed its checks, and is no longer trusted",
     "FencingExemptionsChanged": "guests exempt from self-fencing on {host}: added {added}; removed {removed}",
+    "EvacuationCopyStarted": "an evacuation moves {ref} with its data to {destination} ({task})",
     "EvacuationForced": "{host} is shutting down, with the VMs that cannot leave it ({task})",
     "FailbackEnded": "failback to {host} ended for {vms}",
     "HostEnabled": "{host} was enabled, and accepts new VMs",

@@ -23,6 +23,7 @@ import {
 import { Console } from "../vm/console";
 import { ForecastTimes } from "./forecast";
 import { stateOf } from "./host-status";
+import { LocalDiskPlan } from "./local-disks";
 import { PciTab } from "./pci";
 import { confirmFence, confirmHypervisorRestart } from "./recovery";
 import { SystemTab } from "./system";
@@ -238,7 +239,7 @@ function Overview({ host }: { host: HostView }) {
 
 /** A failover preview is shown in the panel. Any other plan precedes a change, and is confirmed in a dialog. */
 function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
-  const { kind, unplaced } = shown;
+  const { kind, unplaced, disks } = shown;
   const name = host.name_label;
   const close = () => {
     plan.value = null;
@@ -266,16 +267,23 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
           <>
             <p>{action.description}</p>
             <Moves host={host} plan={shown} />
+            <LocalDiskPlan host={host} plan={shown} />
             <div class="buttons">
               {cancel}
               <button
                 type="button"
                 class="primary"
-                disabled={unplaced.length > 0}
+                disabled={unplaced.length > 0 || disks.obstacle !== ""}
                 title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""}
                 onClick={() => {
                   close();
-                  void runAndReport(title, action.method, host.ref, ...action.parameters);
+                  void runAndReport(
+                    title,
+                    action.method,
+                    host.ref,
+                    ...action.parameters,
+                    ...disks.parameter,
+                  );
                 }}
               >
                 {action.label} now
@@ -285,6 +293,7 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
         ) : (
           <Removal host={host} plan={shown} cancel={cancel}>
             <Moves host={host} plan={shown} />
+            <LocalDiskPlan host={host} plan={shown} />
           </Removal>
         )}
       </section>

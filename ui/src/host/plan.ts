@@ -3,31 +3,31 @@
 import { errorMessageForCode } from "../api/errors";
 import type { Master, Pool, Ref, Vm } from "../api/records";
 import { reportError, runTask } from "../api/tasks";
-import { call, ApiError, sleep } from "../api/xenapi";
+import { call, ApiError, NULL_REF, sleep } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { pluralize, hosts, pool, type HostView } from "../model/view";
+import { hosts, pool, type HostView } from "../model/view";
 import { lookUp } from "../untrusted";
-import { plan, type Plan, type RemovalImpact } from "./shown-plan";
+import { plan, type LocalDisks, type Plan, type RemovalImpact } from "./shown-plan";
 
 /** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {
   evacuate: {
     label: "Evacuate",
     method: "host.evacuate",
-    parameters: [],
+    parameters: [NULL_REF, 0, false],
     description:
       "Migrates all VMs to other hosts. No VM starts on the host until you enable it again.",
   },
   reboot: {
     label: "Reboot",
     method: "host.reboot",
-    parameters: ["migrate"],
+    parameters: ["migrate", false],
     description: "Migrates all VMs to other hosts, then reboots the host.",
   },
   shutdown: {
     label: "Shut down",
     method: "host.shutdown",
-    parameters: ["migrate"],
+    parameters: ["migrate", false],
     description: "Migrates all VMs to other hosts, then shuts down the host.",
   },
 };
@@ -36,11 +36,22 @@ export const EVACUATION_ACTIONS = {
  * Compute a plan for a host and store it in `plan`, which displays it. Errors are shown in a
  * banner. For a host that is not live, every kind of plan uses the failover placements. A removal
  * plan also includes the effects on the pool and the disks that would become inaccessible.
+ * `moveDisks` is the parameter `move_disks` of the evacuation.
  */
-export async function computePlan(kind: Plan["kind"], host: HostView): Promise<void> {
+export async function computePlan(
+  kind: Plan["kind"],
+  host: HostView,
+  moveDisks = kind === "removal" ? "all" : "running",
+): Promise<void> {
   try {
     const isDown = kind === "failure" || !host.live;
-    const placements = isDown ? await fetchFailoverPlan(host) : await fetchEvacuationPlan(host);
+    const disks =
+      kind === "failure"
+        ? NO_LOCAL_DISKS
+        : await fetchLocalDisks(kind, host, isDown ? "none" : moveDisks);
+    const placements = isDown
+      ? await fetchFailoverPlan(host)
+      : await fetchEvacuationPlan(host, ...disks.parameter);
     const moves = new Map<Ref, Vm[]>();
     const unplaced: Plan["unplaced"] = [];
     const reasons: Plan["reasons"] = new Map();
@@ -50,11 +61,8 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
       if (placement?.host) moves.set(placement.host, [...(moves.get(placement.host) ?? []), vm]);
       else if (placement) unplaced.push({ vm, reason: placement.reason ?? "" });
     }
-    const [impact, stranded] =
-      kind === "removal"
-        ? await Promise.all([fetchRemovalImpact(host), fetchStrandedDisks(host)])
-        : [undefined, []];
-    plan.value = { kind, host: host.ref, moves, reasons, unplaced, impact, stranded };
+    const impact = kind === "removal" ? await fetchRemovalImpact(host, disks) : undefined;
+    plan.value = { kind, host: host.ref, moves, reasons, unplaced, impact, disks };
   } catch (error) {
     reportError(`Compute plan for ${host.name_label}`, error);
   }
@@ -66,16 +74,15 @@ export async function computePlan(kind: Plan["kind"], host: HostView): Promise<v
  * live host, or if the machine is a master and another master's log store is behind. For a master,
  * `warning` says whether another machine can take over that role.
  */
-async function fetchRemovalImpact({
-  ref,
-  uuid,
-  live,
-}: HostView): Promise<RemovalImpact | undefined> {
+async function fetchRemovalImpact(
+  { ref, uuid, live }: HostView,
+  disks: LocalDisks,
+): Promise<RemovalImpact | undefined> {
   const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
   const machine = lookUp(machines, uuid);
   if (!machine) return undefined;
   if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref)))
-    machine.needed ||= await fetchHaBlocker(ref);
+    machine.needed ||= await fetchHaBlocker(ref, disks);
   const masters = await call<Record<string, Master>>("pool.get_masters");
   const isMaster = (entry?: Master) =>
     entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
@@ -101,9 +108,9 @@ async function fetchRemovalImpact({
  * Return a reason if evacuating a host would break the failover plan; otherwise "". Other API
  * errors of host.assert_can_evacuate are ignored.
  */
-async function fetchHaBlocker(host: Ref): Promise<string> {
+async function fetchHaBlocker(host: Ref, disks: LocalDisks): Promise<string> {
   try {
-    await call("host.assert_can_evacuate", host);
+    await call("host.assert_can_evacuate", host, false, ...disks.parameter);
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
     if (error.code === "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN")
@@ -115,16 +122,35 @@ async function fetchHaBlocker(host: Ref): Promise<string> {
   return ""; // VMs that cannot be migrated are listed separately
 }
 
-/** Describe the disks in SRs that only this host is connected to, for example ["3 disks in local"]. */
-async function fetchStrandedDisks({ ref }: HostView): Promise<string[]> {
-  const hostPbds = await call<Ref[]>("host.get_PBDs", ref);
-  const srs =
-    await call<Record<Ref, { name_label: string; PBDs: Ref[]; VDIs: Ref[] }>>("SR.get_all_records");
-  const stranded = Object.values(srs).filter(
-    ({ PBDs, VDIs }) =>
-      VDIs.length > 0 && PBDs.length > 0 && PBDs.every((pbd) => hostPbds.includes(pbd)),
-  );
-  return stranded.map((sr) => `${pluralize(sr.VDIs.length, "disk")} in ${sr.name_label}`);
+const NO_LOCAL_DISKS: LocalDisks = {
+  parameter: [],
+  copies: [],
+  losses: [],
+  hasOthers: false,
+  obstacle: "",
+};
+
+/** Return the local disks that the action would copy, and for a removal everything that it would lose. */
+async function fetchLocalDisks(
+  kind: Plan["kind"],
+  { ref, live }: HostView,
+  moveDisks: string,
+): Promise<LocalDisks> {
+  const disks = { ...NO_LOCAL_DISKS, parameter: [moveDisks] };
+  try {
+    if (live && (kind === "removal" || kind === "evacuate"))
+      disks.hasOthers = (await call<unknown[]>("host.preview_removal", ref, "running")).length > 0;
+    if (kind === "removal") disks.losses = await call("host.preview_removal", ref, moveDisks);
+    disks.copies = await call("host.preview_evacuation", ref, moveDisks);
+  } catch (error) {
+    if (!(error instanceof ApiError)) throw error;
+    if (error.code === "MESSAGE_METHOD_UNKNOWN" && kind !== "removal") return NO_LOCAL_DISKS;
+    disks.obstacle = errorMessageForCode(error.code, error.parameters);
+  }
+  // Without copies, the user has seen no amount, so none may start.
+  if (moveDisks === "running" && !disks.obstacle && disks.copies.length === 0)
+    disks.parameter = ["none"];
+  return disks;
 }
 
 /** Longer than any host lease. */
@@ -208,10 +234,14 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
 }
 
 /** Return where an evacuation would migrate each VM of a host, or why the VM cannot be migrated. */
-export async function fetchEvacuationPlan(host: HostView): Promise<Placements> {
+export async function fetchEvacuationPlan(
+  host: HostView,
+  ...moveDisks: string[]
+): Promise<Placements> {
   const result = await call<Record<Ref, string[]>>(
     "host.retrieve_wlb_evacuate_recommendations",
     host.ref,
+    ...moveDisks,
   );
   return new Map(
     Object.entries(result).map(([vm, [code = "", ...parameters]]) => {

@@ -8,7 +8,7 @@ import { showDialog } from "../dialog";
 import { RequirePermission } from "../require-permission";
 import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
 import { navigate, type HostView } from "../model/view";
-import { plan, type Plan } from "./shown-plan";
+import { plan, type LocalDisks, type Plan } from "./shown-plan";
 
 /**
  * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button
@@ -17,7 +17,7 @@ import { plan, type Plan } from "./shown-plan";
  */
 export function Removal({
   host,
-  plan: { unplaced, impact, stranded },
+  plan: { unplaced, impact, disks },
   cancel,
   children,
 }: {
@@ -28,16 +28,12 @@ export function Removal({
 }) {
   const { name_label: name, live } = host;
   const blocker =
-    impact?.needed || (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "");
+    impact?.needed ||
+    (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "") ||
+    (disks.obstacle && "some disks cannot be moved");
   return (
     <>
       {impact?.warning && <p>{impact.warning}</p>}
-      {stranded.length > 0 && (
-        <p class="problem">
-          These disks will become inaccessible: {stranded.join(", ")}. Move them first if they are
-          still needed.
-        </p>
-      )}
       {impact?.needed && <p class="problem">The host cannot be removed now: {impact.needed}.</p>}
       <p>
         {impact ? (
@@ -65,7 +61,10 @@ export function Removal({
           title={blocker && `Cannot remove: ${blocker}.`}
           onClick={() => {
             plan.value = null;
-            reportFailure(`Remove ${name}`, impact ? removeMachine(host) : removeHost(host));
+            reportFailure(
+              `Remove ${name}`,
+              impact ? removeMachine(host, disks) : removeHost(host, disks),
+            );
           }}
         >
           Remove now
@@ -79,10 +78,10 @@ export function Removal({
  * Remove a machine that joined with a token. If it is not live, the user must first confirm that it
  * is powered off. It is then declared dead. After the removal, a dialog shows the cleanup command.
  */
-async function removeMachine(host: HostView): Promise<void> {
+async function removeMachine(host: HostView, disks: LocalDisks): Promise<void> {
   const { name_label: name, ref, live } = host;
   if (!live && !(await confirmDeclareDead(host, `Declare ${name} permanently dead`))) return;
-  await runTask("pool.eject", ref);
+  await runTask("pool.eject", ref, ...disks.parameter);
   await showCleanupNotice(name);
 }
 
@@ -121,8 +120,8 @@ async function showCleanupNotice(name: string): Promise<void> {
  * Remove a host that was set up manually, and close its panel. A live host is evacuated and shut down first. Any other
  * host is declared dead, after the user has confirmed that it is powered off.
  */
-async function removeHost(host: HostView): Promise<void> {
-  if (host.live) await runTask("host.shutdown", host.ref, "migrate");
+async function removeHost(host: HostView, disks: LocalDisks): Promise<void> {
+  if (host.live) await runTask("host.shutdown", host.ref, "migrate", false, ...disks.parameter);
   else if (!(await confirmDeclareDead(host, `Declare ${host.name_label} permanently dead`))) return;
   await retryUntilLeaseExpires(() => runTask("host.destroy", host.ref));
   navigate({});

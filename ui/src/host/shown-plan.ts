@@ -11,6 +11,30 @@ export interface RemovalImpact {
   warning: string;
 }
 
+/** An entry of host.preview_removal or SR.preview_forget. */
+export interface Loss {
+  text: string;
+}
+
+/** An entry of host.preview_evacuation. `size` is in bytes. */
+export interface Copy {
+  text: string;
+  host: Ref;
+  size: string;
+}
+
+/** The effects of an evacuation or a removal on the host's local disks. */
+export interface LocalDisks {
+  /** The parameter `move_disks` for the call. It is empty if the leader cannot move disks. */
+  parameter: string[];
+  copies: Copy[];
+  losses: Loss[];
+  /** Whether the host's local storage holds more than the disks of its running VMs. */
+  hasOthers: boolean;
+  /** The reason why the disks cannot move, or "". */
+  obstacle: string;
+}
+
 export interface Plan {
   kind: "failure" | "removal" | "evacuate" | "reboot" | "shutdown";
   host: Ref;
@@ -22,8 +46,7 @@ export interface Plan {
   unplaced: { vm: Vm; reason: string }[];
   /** The further effects of a removal. Known only for hosts that joined with a token. */
   impact?: RemovalImpact;
-  /** The disks that no host could access after a removal, counted per SR. */
-  stranded: string[];
+  disks: LocalDisks;
 }
 
 /** The plan that the Hosts view previews. */

@@ -34,6 +34,7 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
   },
   Migration: {
     [MIGRATION_NETWORK]: ["Migration network"],
+    "evacuation-moves-disks": ["Unattended disk moves"],
     "migration-rate-mib": ["Migration rate", "MiB/s"],
     "migration-stall-timeout-s": ["Stall timeout", "seconds"],
   },

@@ -1,7 +1,7 @@
 // The storage panel: the disks, usage and actions of one SR.
 
 import { hasDetails, records } from "../api/live";
-import type { Pbd, Ref, Sr, Vm } from "../api/records";
+import type { Pbd, Ref, Sr } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportFailure, reportError, runAndReport, callAndReport, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
@@ -23,6 +23,8 @@ import { rename } from "../rename";
 import { hasDeletionProtection } from "../vm/protection";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
+import { Losses } from "./losses";
+import type { Loss } from "../host/shown-plan";
 import { DiskTable } from "./disk-table";
 import { Badge, Bar, Meter } from "../severity";
 import { ActionBar, offered, type ObjectAction } from "../object-actions";
@@ -154,10 +156,11 @@ async function forget(sr: Sr): Promise<void> {
       isNotice: true,
     }));
   }
+  const losses = await call<Loss[]>("SR.preview_forget", sr.ref);
   if (
     !(await showDialog({
       title: `Disconnect ${sr.name_label}`,
-      detail: <DisconnectWarning vms={vms} />,
+      detail: <DisconnectWarning losses={losses} />,
       confirmLabel: "Disconnect",
       isDestructive: true,
     }))
@@ -169,17 +172,15 @@ async function forget(sr: Sr): Promise<void> {
   if (route.peek().sr === sr.uuid) navigate({});
 }
 
-/** Describes the effect of disconnecting an SR on the VMs that have disks on it. */
-function DisconnectWarning({ vms }: { vms: Vm[] }) {
+/** Describes the effect of disconnecting an SR on the objects that have data in it. */
+function DisconnectWarning({ losses }: { losses: Loss[] }) {
   return (
     <>
       <p>
         The storage and its disks are removed from the pool. The data is kept, and the storage can
         be reattached later.
       </p>
-      {vms.length > 0 && (
-        <p>These VMs will lose their disks: {formatNames(vms, LISTED_NAMES_MAX)}.</p>
-      )}
+      <Losses losses={losses} />
     </>
   );
 }

@@ -92,7 +92,7 @@ function installParameters(desired: NewVm): unknown[] {
     Object.keys(disk).length > 0 ? [disk] : [],
     [desired.iso, desired.drivers].filter(Boolean),
     desired.network ? [{ network: desired.network }] : [],
-    desired.sr ? { SR: desired.sr } : {},
+    desired.sr ? { SR: desired.sr, full_copy: String(!getsNewDisk(template)) } : {},
     desired.sshKey ? { ssh_keys: desired.sshKey } : {},
   ];
 }

@@ -108,7 +108,7 @@ export function CreateVm() {
             />
           )}
         </div>
-        {getsNewDisk(template) && <StorageSelect source={source.value} />}
+        <StorageSelect source={source.value} isCloned={!getsNewDisk(template)} />
         <NetworkSelect template={template} />
         <Field label="Description" name="description" />
         <Checkbox name="start" defaultChecked>
@@ -230,9 +230,9 @@ function NetworkSelect({ template }: { template: Vm | undefined }) {
 /**
  * The storage selector. It offers the disk SRs that share a host with the installation source, or
  * all disk SRs if there is no source. An image's own SR comes first, because copying within an SR
- * is fast.
+ * is fast. The disks of a template (`isCloned`) stay in their SR by default.
  */
-function StorageSelect({ source }: { source: Ref }) {
+function StorageSelect({ source, isCloned }: { source: Ref; isCloned: boolean }) {
   const sourceSr = records.vdi.value.get(source)?.SR;
   const isImageSr = (sr: Sr) =>
     Number(sr.ref === sourceSr && images().some((vdi) => vdi.ref === source));
@@ -243,8 +243,10 @@ function StorageSelect({ source }: { source: Ref }) {
     <Select
       label="Storage"
       name="sr"
-      key={candidates.map((sr) => sr.ref).join()}
-      options={srOptions(candidates)}
+      key={[isCloned, ...candidates.map((sr) => sr.ref)].join()}
+      options={
+        isCloned ? [["", "Same as the template"], ...srOptions(candidates)] : srOptions(candidates)
+      }
     />
   );
 }

@@ -12,12 +12,14 @@ from rich.text import Text
 from shared.xenapi.host_status import RejectionReason
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError
+from vmpool.client.local_disks import fetch_preview, list_copies, list_losses_of
 from vmpool.client.lookup import find
 from vmpool.client.options import (
     HostName,
     JsonFlag,
     NoWaitFlag,
     OvercommitFlag,
+    YesFlag,
     options_of,
     pool_session,
 )
@@ -247,33 +249,44 @@ def disable(
     _call_host_method(context, host, "disable", not keep, allow_overcommit, as_json=as_json)
 
 
+BatchSizeOption = Annotated[
+    int,
+    typer.Option(
+        metavar="N", help="Number of concurrent migrations. 0 selects the default of 10.", min=0
+    ),
+]
+CheckFlag = Annotated[
+    bool,
+    typer.Option("--check", help="Show which VMs cannot be migrated and why, without evacuating."),
+]
+AllFlag = Annotated[
+    bool,
+    typer.Option(
+        "--all", help="Also move halted VMs, templates and unattached disks off local storage."
+    ),
+]
+
+
 @app.command()
 def evacuate(
     context: typer.Context,
     host: HostName,
     *,
-    batch_size: Annotated[
-        int,
-        typer.Option(
-            metavar="N", help="Number of concurrent migrations. 0 selects the default of 10.", min=0
-        ),
-    ] = 0,
+    batch_size: BatchSizeOption = 0,
     network: Annotated[
         str,
         typer.Option(metavar="NETWORK", help="Network to use instead of the migration network."),
     ] = "",
-    check: Annotated[
-        bool,
-        typer.Option(
-            "--check", help="Show which VMs cannot be migrated and why, without evacuating."
-        ),
-    ] = False,
+    check: CheckFlag = False,
+    move_all: AllFlag = False,
     allow_overcommit: OvercommitFlag = False,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Disable a host and migrate all its VMs to other hosts, for maintenance.
 
+    If local disks must move, the command first shows the amount, and asks for confirmation.
     If a VM cannot be migrated, the evacuation waits until it can, or until the task is cancelled.
     Use `vmpool host enable` to end the maintenance.
     """
@@ -282,14 +295,18 @@ def evacuate(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "host", host)
+        move_disks = "all" if move_all else "running"
         if check:
-            _print_evacuation_obstacles(client, terminal, ref, allow_overcommit)
+            _print_evacuation_obstacles(
+                client, terminal, ref, move_disks, allow_overcommit=allow_overcommit
+            )
             return
         arguments = (
             ref,
             find(client, "network", network) if network else NULL,
             batch_size,
             allow_overcommit,
+            *_confirm_copies(client, ref, move_disks, is_confirmed=yes),
         )
         label = f"Evacuating {client.call('host.get_name_label', ref)}"
         if (
@@ -299,6 +316,27 @@ def evacuate(
             is not None
         ):
             _print_host_state(client, ref, as_json=as_json)
+
+
+def _confirm_copies(
+    client: PoolClient, host: str, move_disks: str, *, is_confirmed: bool, guests: str = "migrate"
+) -> tuple[str, ...]:
+    """Ask for confirmation if local disks would move, and return the argument that moves them.
+
+    The result is empty if none would. The pool's setting evacuation-moves-disks confirms the copies
+    of running VMs. `guests` is the value of --guests.
+    """
+    from shared.settings.definitions import EVACUATION_MOVES_DISKS, GUESTS_AT_HOST_STOP
+
+    settings = client.call("pool.get_other_config", *client.call("pool.get_all"))
+    if (GUESTS_AT_HOST_STOP.value_in(settings) if guests == "default" else guests) != "migrate":
+        return ()
+    if not (copies := fetch_preview(client, "host.preview_evacuation", host, move_disks)):
+        # A leader that runs 0.2.0 must refuse --all instead of ignoring it.
+        return (move_disks,) if move_disks == "all" else ()
+    is_configured = move_disks == "running" and EVACUATION_MOVES_DISKS.value_in(settings) == "on"
+    confirm(list_copies(client, copies), is_confirmed=is_confirmed or is_configured)
+    return (move_disks,)
 
 
 GuestsOption = Annotated[
@@ -320,6 +358,7 @@ def reboot(
     *,
     guests: GuestsOption = "default",
     allow_overcommit: OvercommitFlag = False,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -328,7 +367,8 @@ def reboot(
     with open_client(target) as client:
         ref = find(client, "host", host)
         name = client.call("host.get_name_label", ref)
-        arguments = (ref, guests, allow_overcommit)
+        moved = _confirm_copies(client, ref, "running", is_confirmed=yes, guests=guests)
+        arguments = (ref, guests, allow_overcommit, *moved)
         label = f"Evacuating {name}"
         if not run_command_task(
             client, terminal, "host.reboot", *arguments, label=label, is_waiting=not no_wait
@@ -347,6 +387,7 @@ def shutdown(
     *,
     guests: GuestsOption = "default",
     allow_overcommit: OvercommitFlag = False,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -354,7 +395,8 @@ def shutdown(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "host", host)
-        arguments = (ref, guests, allow_overcommit)
+        moved = _confirm_copies(client, ref, "running", is_confirmed=yes, guests=guests)
+        arguments = (ref, guests, allow_overcommit, *moved)
         label = f"Evacuating {client.call('host.get_name_label', ref)}"
         if run_command_task(
             client, terminal, "host.shutdown", *arguments, label=label, is_waiting=not no_wait
@@ -363,28 +405,29 @@ def shutdown(
 
 
 def _print_evacuation_obstacles(
-    client: PoolClient, terminal: Terminal, ref: str, *allowed: bool
+    client: PoolClient, terminal: Terminal, ref: str, move_disks: str, *, allow_overcommit: bool
 ) -> None:
-    """Print the VMs that prevent the evacuation of a host, with the reasons.
-
-    `allowed` is the value of --allow-overcommit.
+    """Print the VMs that prevent the evacuation of a host, or else the disks that it would copy.
 
     Raises:
         ApiError: All VMs can migrate, but the evacuation would break the failover plan.
     """
-    rows = []
-    for vm, error in client.call("host.get_vms_which_prevent_evacuation", ref).items():
+    is_supported = fetch_preview(client, "host.preview_evacuation", ref, "none") is not None
+    scope, rows = (move_disks,) if is_supported else (), []
+    for vm, error in client.call("host.get_vms_which_prevent_evacuation", ref, *scope).items():
         api_error = ApiError(error)
         api_error.names = {word: found for word in error[1:] if (found := name_of(client, word))}
         name = client.call("VM.get_name_label", vm)
         rows.append({"vm": name, "ref": vm, "error": error, "reason": explain(api_error)})
     if not rows:
         # The evacuation may still break the failover plan.
-        client.call("host.assert_can_evacuate", ref, *allowed)
+        client.call("host.assert_can_evacuate", ref, allow_overcommit, *scope)
     if terminal.is_json:
         terminal.print_json(rows)
     elif not rows:
         terminal.print_text("All VMs can be migrated.")
+        if copies := fetch_preview(client, "host.preview_evacuation", ref, move_disks):
+            terminal.print_text(list_copies(client, copies))
     else:
         listing = table("VM", "REASON")
         for row in rows:
@@ -418,12 +461,19 @@ def add(
 
 
 @app.command()
-def forget(context: typer.Context, host: HostName, *, as_json: JsonFlag = False) -> None:
-    """Remove a host's record from the pool. Fails if the host may be running or has VMs."""
+def forget(
+    context: typer.Context, host: HostName, *, yes: YesFlag = False, as_json: JsonFlag = False
+) -> None:
+    """Remove a host's record from the pool. Fails if the host may be running or has VMs.
+
+    If the host has local disks, the command names them, and asks for confirmation.
+    """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "host", host)
         name, uuid = client.call("host.get_name_label", ref), client.call("host.get_uuid", ref)
+        if losses := list_losses_of(client, "host.destroy", ref):
+            confirm(losses, is_confirmed=yes)
         client.call("host.destroy", ref)
     terminal.print_json({"ref": ref, "uuid": uuid, "name_label": name, "forgotten": True})
     terminal.print_text(f"{name} was removed from the pool.")
@@ -438,7 +488,7 @@ def recover(
         bool,
         typer.Option("--fence", help="Fence the host, which stops its guests. The last resort."),
     ] = False,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """End the operations that are stuck on a host, by restarting its libvirtd.
@@ -511,7 +561,7 @@ def declare_dead(
             metavar="TEXT", help="How you verified that the host is off. Recorded in the audit log."
         ),
     ],
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Confirm that a host is powered off, so that its VMs can be started elsewhere.

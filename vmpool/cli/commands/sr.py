@@ -3,15 +3,17 @@
 import time
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, NoReturn
 
 import typer
 from rich.text import Text
 
 from shared.schedules.time_zones import format_date
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, UsageError
+from vmpool.client.local_disks import fetch_preview, list_losses_of, print_list
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, options_of, pool_session
+from vmpool.client.options import JsonFlag, YesFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.sizes import format_size, parse_time
 from vmpool.client.output.tasks import run_command_task
@@ -211,23 +213,39 @@ def plug(context: typer.Context, sr: SrName, *, as_json: JsonFlag = False) -> No
 
 
 @app.command()
-def forget(context: typer.Context, sr: SrName, *, as_json: JsonFlag = False) -> None:
+def forget(
+    context: typer.Context, sr: SrName, *, yes: YesFlag = False, as_json: JsonFlag = False
+) -> None:
     """Unplug an unused SR from all hosts, and remove it from the pool.
 
-    The data on the storage is not deleted.
+    The data on the storage is not deleted. An SR with disks can be removed only after its last
+    host. The command then names everything that the pool would lose, and asks for confirmation.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "SR", sr)
         record = client.call("SR.get_record", ref)
-        if record["content_type"] != "iso" and (count := count_remaining_disks(client, ref)):
-            advice = "list them with `vmpool vdi list`, and move them with `vmpool vdi migrate`"
-            raise UsageError(f"{sr} has {count} disks: {advice}")
+        is_library = record["content_type"] == "iso"
+        count = count_remaining_disks(client, ref) if record["PBDs"] and not is_library else 0
+        if count:
+            _refuse_to_forget(client, ref, f"{sr} has {count} disks")
+        if losses := list_losses_of(client, "SR.forget", ref):
+            confirm(losses, is_confirmed=yes or is_library)
         for pbd in record["PBDs"]:
             run_command_task(client, terminal, "PBD.unplug", pbd, label=f"Disconnecting {sr}")
         client.call("SR.forget", ref)
     terminal.print_json({"ref": ref})
     terminal.print_text(f"Removed {sr} from the pool.")
+
+
+def _refuse_to_forget(client: PoolClient, sr: str, reason: str) -> NoReturn:
+    contents = fetch_preview(client, "SR.preview_forget", sr) or ()
+    if contents:
+        print_list("The SR holds:", (each["text"] for each in contents))
+    raise UsageError(
+        f"{reason}: delete them, or move them with `vmpool vm migrate VM --to HOST --sr SR` "
+        "and `vmpool vdi migrate`"
+    )
 
 
 def count_remaining_disks(client: PoolClient, sr: str) -> int:

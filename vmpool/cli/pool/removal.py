@@ -6,8 +6,10 @@ from typing import Annotated
 
 import typer
 
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
-from vmpool.client.options import JsonFlag, pool_session
+from vmpool.client.local_disks import fetch_preview, list_copies, list_losses
+from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
@@ -26,9 +28,22 @@ def remove(
             "verified that. Its VMs become Halted, and can be started elsewhere.",
         ),
     ] = "",
+    abandon_disks: Annotated[
+        bool,
+        typer.Option(
+            "--abandon-disks",
+            help="Move only the running VMs. The pool loses everything else on the machine's "
+            "local storage.",
+        ),
+    ] = False,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Permanently remove a machine: evacuate its VMs, revoke its keys, and forget the host."""
+    """Permanently remove a machine: evacuate its VMs, revoke its keys, and forget the host.
+
+    VMs, templates and disks on its local storage move to other hosts. The command first shows the
+    amount and everything that the pool would lose, and asks for confirmation.
+    """
     from vmpool.machine.config.plan import MASTERS
 
     terminal = Terminal(is_json=as_json)
@@ -38,9 +53,11 @@ def remove(
         uuid, name = find_machine(machines, {x["uuid"]: x["name_label"] for _, x in found}, host)
         is_master = name in client.call("pool.get_masters")
         ref = next((ref for ref, record in found if record["uuid"] == uuid), "")
+        move_disks = "none" if dead else "running" if abandon_disks else "all"
+        arguments = _confirm_removal(client, ref, move_disks, is_confirmed=yes) if ref else ()
         if ref and dead:
             _declare_dead(client, ref, name, dead)
-        request = ("pool.eject", ref) if ref else ("pool.eject_machine", uuid)
+        request = ("pool.eject", *arguments) if ref else ("pool.eject_machine", uuid)
         run_command_task(client, terminal, *request, label=f"Removing {name}")
     terminal.print_text(f"{name} is no longer in the pool.")
     if is_master and len(machines) <= MASTERS:
@@ -51,6 +68,21 @@ def remove(
         )
     terminal.print_text("To finish, run `apt-get purge vmpool` on that machine.")
     terminal.print_json({"uuid": uuid, "name": name, "was_master": is_master})
+
+
+def _confirm_removal(
+    client: PoolClient, host: str, move_disks: str, *, is_confirmed: bool
+) -> tuple[str, ...]:
+    """Ask for confirmation if disks would move or be lost, and return the arguments of pool.eject."""
+    losses = fetch_preview(client, "host.preview_removal", host, move_disks)
+    if losses is None:
+        warning = "The leader runs an older version, and cannot name the local disks that are lost."
+        confirm(warning, is_confirmed=is_confirmed)
+        return (host,)
+    copies = client.call("host.preview_evacuation", host, move_disks)
+    if parts := [x for x in (list_copies(client, copies), list_losses(losses)) if x]:
+        confirm(" ".join(parts), is_confirmed=is_confirmed)
+    return host, move_disks
 
 
 def find_machine(

@@ -24,8 +24,9 @@ from vmpool.cli.xe.selection import for_each, select
 from vmpool.cli.xe.spellings import DEFAULTS, IGNORED, KEYS, NEW_NAMES
 from vmpool.cli.xe.values import ValueFormatter, fold, format_minimal, parse, to_json_value
 from vmpool.cli.xe.xe_classes import XeClass
-from vmpool.client.confirmation import confirm_edit
+from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import UsageError
+from vmpool.client.local_disks import list_losses_of
 from vmpool.client.output.render import Terminal, print_raw
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
@@ -212,6 +213,8 @@ def _call_and_print(client: PoolClient, terminal: Terminal, call: Call, values: 
     is_new = creates_object(api_method)
     task = ""
     confirm_edit(client, call.method, *values, is_confirmed=call.is_confirmed)
+    if losses := list_losses_of(client, call.method, *values):
+        confirm(losses, is_confirmed=True)  # Scripts for xe expect no prompt.
     if api_method.kind is MethodKind.OPERATION and api_method.has_async:
         value, task = run_with_progress(client, terminal, call.method, *values)
     else:

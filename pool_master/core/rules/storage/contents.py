@@ -9,9 +9,12 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.replica_queries import has_replication
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from shared.xenapi.refs import HostRef, PbdRef, SrRef, VdiRef, VmRef
@@ -45,9 +48,15 @@ def local_srs_of(pool: Pool, host: HostRef) -> list[SrRef]:
 
 
 def contents_of(pool: Pool, srs: Sequence[SrRef]) -> list[Content]:
-    """Return the objects that have data in these SRs, each once, ordered by kind."""
+    """Return the objects that have data in these SRs, each once, ordered by kind.
+
+    Temporary disks and those of incomplete replicas are omitted.
+    """
     vdis = (pool.vdis[VdiRef(ref)] for sr in srs for ref in pool.linked_refs("SR.VDIs", sr))
-    found = dict.fromkeys(content for vdi in vdis for content in _users_of(pool, vdi))
+    replications = (vm.replication for vm in vms_where(pool, has_replication))
+    incomplete = {ref for each in replications if each for ref in each.leftover_refs}
+    kept = (vdi for vdi in vdis if not (vdi.is_temporary or vdi.ref in incomplete))
+    found = dict.fromkeys(content for vdi in kept for content in _users_of(pool, vdi))
     uuids = {pool.srs[sr].uuid for sr in srs}
     owners = (pool.vms[vtpm.VM] for vtpm in pool.vtpms.values() if vtpm.sr_uuid in uuids)
     found.update((Content(ContentKind.TPM, vm.ref), None) for vm in owners)
@@ -66,18 +75,28 @@ def _users_of(pool: Pool, vdi: Vdi) -> Iterator[Content]:
             yield Content(_kind_of(pool, vm), vm.ref)
             if vm.VTPMs and not (sr.shared or has_shared_vtpm_state(pool, vm)):
                 yield Content(ContentKind.TPM, vm.ref)
-    elif vdi.managed and not (vdi.missing or vdi.is_temporary):
+    elif vdi.managed and not vdi.missing:
         yield Content(ContentKind.DISK, vdi.ref)
 
 
 def _kind_of(pool: Pool, vm: Vm) -> ContentKind:
     if vm.replicates or vm.held_replica:
         return ContentKind.REPLICA
-    if vm.working_snapshot:
+    if is_working_snapshot(pool, vm):
         return ContentKind.WORKING_SNAPSHOT
     if vm.is_a_snapshot:
         return ContentKind.SNAPSHOT
     return ContentKind.TEMPLATE if vm.config.is_a_template else ContentKind.VM
+
+
+def is_working_snapshot(pool: Pool, vm: Vm) -> bool:
+    """Return whether this is a snapshot that a backup or a replication has taken, and replaces."""
+    origin = pool.vms.get(vm.snapshot_of)
+    replication = origin.replication if origin else None
+    is_base = isinstance(replication, ActiveReplication) and replication.base == vm.ref
+    return is_base or bool(
+        vm.working_snapshot or (replication and vm.ref in replication.leftover_refs)
+    )
 
 
 def describe_content(pool: Pool, content: Content) -> dict[str, str]:

@@ -5,11 +5,12 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from pool_master.core.ha.planner import PRIORITIES
+from pool_master.core.migration.migration_plan import choose_srs
 from pool_master.core.rules.access.scopes import settings_selectors
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.core.rules.lookup import sr_of, vm_of
 from pool_master.core.rules.networks.vifs import DEVICES
-from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of
+from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, hosts_with_sr, vdi_in
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import STRING, fields_of, map_of, set_of
 from pool_master.core.schema.marshal import assert_storable, from_wire
@@ -31,7 +32,17 @@ from pool_master.core.vm.installation.request import (
 from shared.xenapi.enums import VdiType
 from shared.xenapi.errors import InvalidValue, ValueNotSupported
 from shared.xenapi.installation import IMPORT_FILE, UPLOAD
-from shared.xenapi.refs import NULL_SR, NULL_VM, SrRef, VdiRef, VmRef, derive, derive_ref, is_null
+from shared.xenapi.refs import (
+    NULL_SR,
+    NULL_VM,
+    HostRef,
+    SrRef,
+    VdiRef,
+    VmRef,
+    derive,
+    derive_ref,
+    is_null,
+)
 
 # The field of the seed disk, and the field of the call that creates the VM.
 SEED: Final = "cloud_init"
@@ -146,6 +157,8 @@ def plan_installation(pool: Pool, request: InstallVm, identity: str) -> Plan:
     record, options = _complete_record(request.record), parse_options(request.options)
     if options.SR != NULL_SR:
         _choose_sr(pool, "options", options.SR)
+    if template is not None:
+        options = _with_copy_if_needed(pool, template, record, options)
     entries = {
         disk_field(number): parse_entry(DiskEntry, members, disk_field(number))
         for number, members in enumerate(request.disks)
@@ -189,6 +202,22 @@ def _selectors(record: Mapping[str, Any]) -> tuple[str, ...]:
         tags = from_wire(record.get("tags", []), set_of(STRING), "tags")
         settings = from_wire(record.get("other_config", {}), map_of(STRING, STRING), "other_config")
     return tuple(settings_selectors(tags, settings))
+
+
+def _with_copy_if_needed(
+    pool: Pool, template: Vm, record: Mapping[str, Any], options: Options
+) -> Options:
+    """Return the options for a full copy if a clone could not run where the caller wants the VM.
+
+    That is the host in the record's `affinity`, or else every host that has the options' SR.
+    """
+    affinity = HostRef(str(record.get("affinity", "")))
+    hosts = {affinity} if affinity in pool.hosts else hosts_with_sr(pool, options.SR)
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, template)]
+    if all(hosts <= hosts_with_sr(pool, disk.config.SR) for disk in disks):
+        return options
+    sr = options.SR if options.SR != NULL_SR else choose_srs(pool, disks, affinity)[disks[0].ref]
+    return replace(options, SR=sr, full_copy=True)
 
 
 def _choose_sr(pool: Pool, field: str, *candidates: SrRef) -> SrRef:

@@ -22,7 +22,14 @@ from pool_master.core.rules.capacity.placement import config_error
 from pool_master.core.rules.hardware.cloud_init import SEED_SUFFIX, cloud_identity
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.networks.vifs import free_devices, vifs_of
-from pool_master.core.rules.storage.disks import disks_of, has_no_disk, vbds_of_vm, vdi_in
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    has_no_disk,
+    hosts_with_sr,
+    inaccessible_media,
+    vbds_of_vm,
+    vdi_in,
+)
 from pool_master.core.schema.datamodel import Kind, fields_of
 from pool_master.core.schema.default_records import (
     OWNED_BOOT_VBD,
@@ -129,6 +136,9 @@ def finish(plan: Plan, calls: Calls) -> None:
     for disk in sorted(plan.disks, key=lambda disk: not disk.userdevice):
         _attach_disk(plan, disk, calls)
     _make_disk_names_distinct(plan, calls)
+    if plan.options.full_copy and (hosts := sorted(hosts_with_sr(calls.pool, plan.options.SR))):
+        for drive in inaccessible_media(calls.pool, plan.vm, hosts):
+            calls.call(f"{_TEMPLATE}[{drive.config.userdevice}]", "VBD.eject", drive.ref)
     for number, vdi in enumerate(plan.CDs):
         _insert_cd(plan, number, vdi, calls)
     inherited = {vif.config.device: vif for vif in vifs_of(calls.pool, plan.vm)}

@@ -1,0 +1,207 @@
+"""Plans the copies with which an evacuation moves disks off its host's local SRs (ADR 153).
+
+Each copy is an ordinary VM.pool_migrate with the option MOVE_DISKS, or a VDI.pool_migrate. This
+module only decides what must move, and to which host.
+"""
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import Final, NamedTuple
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.migration import disk_migration, pool_migration
+from pool_master.core.migration.migration_plan import (
+    MOVE_DISKS,
+    choose_srs,
+    free_bytes,
+    plan_migration,
+)
+from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
+from pool_master.core.rules.managed_state import is_test_vm
+from pool_master.core.rules.networks.migration_network import NETWORK
+from pool_master.core.rules.storage.contents import (
+    Content,
+    ContentKind,
+    contents_of,
+    describe_content,
+    is_working_snapshot,
+    local_srs_of,
+)
+from pool_master.core.rules.storage.disks import can_access_sr, srs_of_vm
+from pool_master.core.rules.storage.space import allocated_bytes
+from pool_master.core.state.ejection import Ejection
+from pool_master.core.state.evacuation import MovedDisks
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.move_plan import planned_copies
+from shared.settings.definitions import EVACUATION_MOVES_DISKS
+from shared.xenapi.errors import (
+    NoHostsAvailable,
+    OperationNotAllowed,
+    ReportedError,
+    SrFull,
+    XenApiError,
+)
+from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VdiRef, VmRef
+
+# The pool recreates replicas and working snapshots, and ISOs are files of their library.
+_STAYING: Final = (ContentKind.REPLICA, ContentKind.WORKING_SNAPSHOT, ContentKind.ISO)
+
+
+class DiskCopy(NamedTuple):
+    """The planned move of a VM with its snapshots, or of an unattached disk.
+
+    Attributes:
+        ref: the VM or VDI.
+        host: the destination host.
+        sizes: the estimated bytes that each destination SR receives.
+    """
+
+    ref: str
+    host: HostRef
+    sizes: Counter[SrRef]
+
+
+def resolve_moved_disks(pool: Pool, host: HostRef, requested: MovedDisks) -> MovedDisks:
+    """Replace DEFAULT by the choice of the host's removal, or else by the pool's setting."""
+    if requested is not MovedDisks.DEFAULT:
+        return requested
+    if task := pool.ejection_of(pool.hosts[host].uuid):
+        return pool.in_flight(Ejection)[task].moved_disks
+    is_configured = EVACUATION_MOVES_DISKS.value_in(pool.record.other_config) == "on"
+    return MovedDisks.RUNNING if is_configured else MovedDisks.NONE
+
+
+def has_local_disks(pool: Pool, vm: Vm, local_srs: Sequence[SrRef]) -> bool:
+    """Return whether a guest has disks in these SRs. A test VM is never worth a copy."""
+    srs = srs_of_vm(pool, vm.ref, with_media=False) if local_srs else []
+    return not is_test_vm(vm) and any(sr in local_srs for sr in srs)
+
+
+def mover_of(pool: Pool, content: Content) -> str:
+    """Return the VM or VDI whose move takes `content` along, or "" if no evacuation moves it."""
+    vm = pool.vms.get(VmRef(content.ref))
+    if content.kind in _STAYING or vm is None:
+        return content.ref if content.kind is ContentKind.DISK else ""
+    owner = pool.vms.get(vm.snapshot_of, vm)
+    stays = (
+        vm.replicates or is_working_snapshot(pool, vm) or owner.held_replica or is_test_vm(owner)
+    )
+    return "" if stays else owner.ref
+
+
+def stored_objects(pool: Pool, host: HostRef) -> list[str]:
+    """Return the VMs and VDIs that must move to empty the host's local SRs, except its guests.
+
+    A guest whose local disks all belong to its snapshots is listed once it has left the host.
+    """
+    refs = dict.fromkeys(mover_of(pool, x) for x in contents_of(pool, local_srs_of(pool, host)))
+    guests = pool.residents_of(host)
+    return [ref for ref in refs if ref and ref not in guests]
+
+
+class CopyPlanner:
+    """Plans the copies out of `local_srs`, and counts their space together with `planned`."""
+
+    def __init__(
+        self,
+        pool: Pool,
+        local_srs: Sequence[SrRef],
+        network: str = "",
+        *,
+        planned: Iterable[DiskCopy] = (),
+    ) -> None:
+        self._pool, self.local_srs, self._options = pool, local_srs, _options_of(network)
+        self._planned = sum((copy.sizes for copy in planned), Counter[SrRef]())
+
+    def add(self, ref: str, host: HostRef) -> DiskCopy:
+        """Plan the move of a VM or VDI to `host`, or raise the XenAPI error that prevents it.
+
+        An operation in flight is not an error, because the evacuation waits for it.
+        """
+        pool, sizes = self._pool, Counter[SrRef]()
+        if vdi := pool.vdis.get(VdiRef(ref)):
+            sizes[choose_srs(pool, [vdi], host)[vdi.ref]] = allocated_bytes(pool, vdi)
+        else:
+            vm = pool.vms[VmRef(ref)]
+            vdi_map = plan_migration(pool, vm, host).vdi_map
+            copies = planned_copies(pool, vm, host, vdi_map)
+            if not copies:
+                raise OperationNotAllowed(
+                    f"the snapshots of {vm.config.name_label} cannot be moved; delete them"
+                )
+            if not vm.current_operations:
+                pool_migration.get_migration_plan(pool, vm, pool.hosts[host], self._options)
+            for copy in copies:
+                sizes[copy.sr] += copy.size_bytes
+        for sr, size in ((pool.srs[sr], size) for sr, size in sizes.items()):
+            free = free_bytes(sr) - self._planned[sr.ref]
+            if sr.physical_size and size > free:
+                raise SrFull(str(size), str(max(0, free)))
+        self._planned.update(sizes)
+        return DiskCopy(ref, host, sizes)
+
+    def add_stored(
+        self, ref: str, others: Sequence[HostRef], tried: Sequence[HostRef] = ()
+    ) -> DiskCopy:
+        """Plan the move of one of `stored_objects` to the best of the hosts `others`.
+
+        The hosts in `tried` come last.
+
+        Raises:
+            XenApiError: the error of the best host, if no host can receive the object.
+        """
+        vm, errors = self._pool.vms.get(VmRef(ref)), list[XenApiError]()
+        if vm is not None and vm.resident_on != NULL_HOST:
+            others = [vm.resident_on]
+        for host in sorted(others, key=lambda x: (x in tried, *self._rank(vm, x))):
+            try:
+                return self.add(ref, host)
+            except XenApiError as error:
+                errors.append(error)
+        raise errors[0] if errors else ReportedError(NoHostsAvailable.code, ref)
+
+    def _rank(self, vm: Vm | None, host: HostRef) -> tuple[int, bool, int]:
+        """Prefer a host that has the VM's other disks, could run the VM, and has the most space."""
+        pool = self._pool
+        srs = (pool.srs[ref] for ref in local_srs_of(pool, host))
+        free = max((free_bytes(sr) - self._planned[sr.ref] for sr in srs), default=0)
+        if vm is None:
+            return 0, False, -free
+        needed = [
+            sr for sr in srs_of_vm(pool, vm.ref, with_media=False) if sr not in self.local_srs
+        ]
+        missing = sum(not can_access_sr(pool, host, sr) for sr in needed)
+        needs = requirements_without(pool, vm, self.local_srs)
+        return missing, host_error(pool, needs, host, is_memory_counted=False) is not None, -free
+
+
+def requirements_without(pool: Pool, vm: Vm, srs: Sequence[SrRef]) -> HostRequirements:
+    """Return the VM's requirements for a host, apart from its TPM and its disks in these SRs."""
+    others = [sr for sr in srs_of_vm(pool, vm.ref, with_media=False) if sr not in srs]
+    return requirements_of(pool, with_changes(vm, VTPMs=()), srs=others)
+
+
+def accept_copy(pool: Pool, context: Context, copy: DiskCopy, network: str) -> list[ev.Event]:
+    """Return the events that accept a planned copy under the task of `context`."""
+    if vdi := pool.vdis.get(VdiRef(copy.ref)):
+        (sr,) = copy.sizes
+        context = replace(context, label="VDI.pool_migrate")
+        return disk_migration.pool_migrate(pool, context, vdi, pool.srs[sr])
+    vm, context = pool.vms[VmRef(copy.ref)], replace(context, label="VM.pool_migrate")
+    return pool_migration.pool_migrate(
+        pool, context, vm, pool.hosts[copy.host], _options_of(network)
+    )
+
+
+def _options_of(network: str) -> dict[str, str]:
+    return {MOVE_DISKS: "true", **({NETWORK: network} if network else {})}
+
+
+def describe_object(pool: Pool, ref: str) -> str:
+    """Return a phrase that names a VM or an unattached disk."""
+    kind = ContentKind.DISK if ref in pool.vdis else ContentKind.VM
+    return describe_content(pool, Content(kind, ref))["text"]

@@ -1,0 +1,154 @@
+"""Evacuations that move local disks: what is copied, when, and what a removal would lose."""
+
+from typing import Final
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
+from pool_master.core.maintenance.evacuation_steps import COPIES_MAX
+from pool_master.core.maintenance.reboot import decide_system_shutdown
+from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
+from pool_master.core.state.evacuation import Evacuation
+from shared.xenapi.enums import TaskStatus
+from shared.xenapi.refs import NULL, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
+from tests.support.facts import GIB, HOST, HOST_2, HOST_3, POOL, a_pool, host_uuid, task
+from tests.support.spec import Example, given
+from tests.support.storage import an_sr, vbd_created, vdi_created
+from tests.unit.pool_master.core.maintenance.evacuations import guest, look, vm_ref
+
+LOCAL: Final = {number: SrRef(derive_ref(f"local{number}", "SR")) for number in (1, 2, 3)}
+MACHINES: Final = {host_uuid(1): {"name": "n1", "needed": ""}}
+
+
+def local_pool(*facts: ev.Event) -> Example:
+    """Three hosts with a local SR of 100 GiB each."""
+    srs = (x for n, sr in LOCAL.items() for x in an_sr(n, sr=sr, type="file"))
+    return given(*a_pool(3, capabilities=("hvm", STORAGE_MIGRATION_CAPABILITY)), *srs, *facts)
+
+
+def disk(name: str, gib: int = 1) -> list[ev.Event]:
+    """An unattached disk on the first host, which is full of data."""
+    vdi, size = VdiRef(derive_ref(name, "VDI")), gib * GIB
+    return [
+        vdi_created(vdi, sr=LOCAL[1], name_label=name, virtual_size=size),
+        sev.VdiMeasured(vdi=vdi, virtual_size=size, physical_utilisation=size, missing=False),
+    ]
+
+
+def local_vm(
+    name: str, gib: int = 1, *, memory_gib: int = 1, is_running: bool = True
+) -> list[ev.Event]:
+    created, started = guest(name, memory_gib, name_label=name)
+    vbd, vdi = VbdRef(derive_ref(name, "VBD")), VdiRef(derive_ref(name, "VDI"))
+    drive = vbd_created(vbd, vm=vm_ref(name), vdi=vdi)
+    return [*disk(name, gib), created, drive, *([started] if is_running else [])]
+
+
+def copies(example: Example) -> dict[str, HostRef]:
+    (evacuation,) = example.pool.in_flight(Evacuation).values()
+    return {copy.ref: copy.destination for copy in evacuation.copies.values()}
+
+
+def filled(number: int, gib: int) -> ev.Event:
+    return sev.SrMeasured(sr=LOCAL[number], physical_size=100 * GIB, physical_utilisation=gib * GIB)
+
+
+@pytest.mark.parametrize("is_configured", [False, True])
+@pytest.mark.parametrize("method", ["host.evacuate", "host.reboot", "systemctl reboot"])
+def test_an_unattended_evacuation_copies_disks_only_if_configured(
+    method: str, *, is_configured: bool
+) -> None:
+    example = local_pool(*local_vm("web"), *local_vm("old", is_running=False))
+    if is_configured:
+        setting = (POOL, "evacuation-moves-disks", "on")
+        example.when_called("pool.add_to_other_config", *setting).then_apply()
+    if method == "systemctl reboot":
+        example.record(decide_system_shutdown(example.pool, HOST, example.next_context(method)))
+    else:
+        outcome = example.when_called(method, HOST, *(["default"] * (method == "host.reboot")))
+        if not is_configured:
+            outcome.then_refused("VM_REQUIRES_SR", vm_ref("web"), LOCAL[1])
+            return
+        outcome.then_apply()
+    assert [*copies(example)] == [vm_ref("web")] * is_configured
+
+
+def test_the_disks_of_all_guests_must_fit_together() -> None:
+    example = local_pool(*local_vm("a", 60), *local_vm("b", 20), *local_vm("c", 20), filled(3, 50))
+    preview = example.answer("host.preview_evacuation", HOST, "running")
+    assert {x["text"]: (x["host"], int(x["size"]) // GIB) for x in preview}[
+        "disks of the VM a"
+    ] == (
+        HOST_2,
+        60,
+    )
+    assert HOST_3 in {x["host"] for x in preview}
+
+    example.and_given(filled(3, 90))
+    refusal = example.when_called("host.evacuate", HOST, NULL, 0, False, "running").refusal
+    assert refusal is not None
+    assert refusal.code == "SR_FULL"
+
+
+def test_an_evacuation_that_may_break_the_failover_plan_still_copies() -> None:
+    protected = guest("db", 4, HOST_2, ha_restart_priority="restart", ha_always_run=True)
+    example = local_pool(*local_vm("web", memory_gib=5), *protected)
+    example.when_called("pool.enable_ha", [], {}).then_apply()
+    example.when_called("pool.set_ha_host_failures_to_tolerate", POOL, 1).then_apply()
+    example.when_called("host.evacuate", HOST, NULL, 0, False, "running").then_refused(
+        "HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN"
+    )
+    example.when_called("host.evacuate", HOST, NULL, 0, True, "running").then_apply()
+    look(example)
+    assert copies(example) == {vm_ref("web"): HOST_3}
+
+
+def test_few_copies_run_at_once_and_a_failed_one_is_retried_elsewhere() -> None:
+    example = local_pool(*(fact for name in "abcd" for fact in disk(name)))
+    example.when_called("host.evacuate", HOST, NULL, 0, False, "all").then_apply()
+    look(example)
+    assert len(copies(example)) == COPIES_MAX
+
+    example = local_pool(*disk("a"))
+    example.when_called("host.evacuate", HOST, NULL, 0, False, "all").then_apply()
+    first, (subtask,) = copies(example), example.pool.linked_refs("task.subtasks", task(1))
+    example.record([ev.TaskFailed(task=TaskRef(subtask), error_info=("SR_FULL", "1", "0"))])
+    look(example)
+    assert {*first.values(), *copies(example).values()} == {HOST_2, HOST_3}
+
+
+def test_an_object_that_can_no_longer_move_delays_the_evacuation() -> None:
+    example = local_pool(*(fact for name in "abc" for fact in disk(name, 10)))
+    example.when_called("host.evacuate", HOST, NULL, 1, False, "all").then_apply()
+    (subtask,) = example.pool.linked_refs("task.subtasks", task(1))
+    failure = ev.TaskFailed(task=TaskRef(subtask), error_info=("SR_FULL", "1", "0"))
+    example.record([filled(2, 99), filled(3, 99), failure])
+    look(example)
+    waiting = example.pool.tasks[task(1)]
+    assert waiting.status is TaskStatus.PENDING
+    assert "the unattached disk b (SR_FULL)" in waiting.name_description
+
+
+def test_a_removal_names_whatever_it_does_not_move() -> None:
+    example = local_pool(*local_vm("web"), *local_vm("old", is_running=False), *disk("spare"))
+
+    def losses(move_disks: str) -> list[str]:
+        return [x["text"] for x in example.answer("host.preview_removal", HOST, move_disks)]
+
+    assert losses("all") == []
+    assert losses("running") == ["disks of the VM old", "the unattached disk spare"]
+    example.when_lost().then_apply()
+    assert losses("all") == ["disks of the VM web", *losses("running")[1:]]
+
+
+def test_a_removal_keeps_the_keys_of_a_host_that_has_got_a_new_disk() -> None:
+    example = local_pool().when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    example.when_called("pool.eject", HOST, "all").then_apply().and_given(*disk("late"))
+    report = (task(2), KEY_REVOCATION_PROGRESS, "revoking its keys")
+    refusal = example.when_called("pool.report_ejection", *report).refusal
+    assert "still has the unattached disk late" in str(refusal and refusal.description)
+
+    example.when_called("host.evacuate", HOST, NULL, 0).then_apply()  # As the removal's job does.
+    assert [*copies(example)] == [derive_ref("late", "VDI")]

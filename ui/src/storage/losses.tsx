@@ -1,0 +1,34 @@
+// Lists the objects that the pool would lose with an SR or a host.
+
+import { useState } from "preact/hooks";
+import type { Loss } from "../host/shown-plan";
+import { formatCount } from "../model/view";
+
+const LINES_PER_PAGE = 20;
+
+/** A list that shows its first lines, and ten times as many after each click. */
+export function ObjectList({ texts }: { texts: string[] }) {
+  const [limit, setLimit] = useState(LINES_PER_PAGE);
+  return (
+    <ul>
+      {texts.slice(0, limit).map((text, index) => (
+        <li key={index}>{text}</li>
+      ))}
+      {texts.length > limit && (
+        <li>
+          <button type="button" onClick={() => setLimit(10 * limit)}>
+            Show more ({formatCount(texts.length - limit)})
+          </button>
+        </li>
+      )}
+    </ul>
+  );
+}
+
+export const Losses = ({ losses }: { losses: Loss[] }) =>
+  losses.length > 0 ? (
+    <div class="problem">
+      <p>The pool will lose:</p>
+      <ObjectList texts={losses.map(({ text }) => text)} />
+    </div>
+  ) : null;
