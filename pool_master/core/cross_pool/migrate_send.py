@@ -357,7 +357,8 @@ def _validate_outgoing(
             continue
         if vbd.config.type is VbdType.CD:
             raise OperationNotAllowed(
-                f"CD media cannot migrate to another pool; eject the medium of {vbd.ref}"
+                f"{vdi_in(pool, vbd).config.name_label} is a CD, which cannot migrate to another pool; "
+                f"eject it with `vmpool vm eject-cd {vm.uuid}`"
             )
         if vbd.config.VDI not in request.vdi_map:
             raise VdiNotInMap(vbd.config.VDI)

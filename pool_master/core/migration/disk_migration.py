@@ -273,7 +273,8 @@ def check_can_mirror(pool: Pool, vbds: list[Vbd], *hosts: HostRef) -> None:
     for vbd in vbds:
         if not vbd.currently_attached:
             raise OperationNotAllowed(
-                f"disk {vbd.config.VDI} is not attached to the guest; plug its VBD"
+                f"the disk {vdi_in(pool, vbd).config.name_label} is not attached to the guest; plug "
+                f"it with `vmpool vbd-plug uuid={vbd.uuid}`, or shut the VM down"
             )
     for host in hosts if vbds else ():
         if STORAGE_MIGRATION_CAPABILITY not in pool.hosts[host].capabilities:

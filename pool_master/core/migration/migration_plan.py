@@ -21,7 +21,7 @@ from pool_master.core.state.protection.host_replication import ConfiguredReplica
 from pool_master.core.state.storage import Sr, Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from shared.storage.space_reserve import reserve_bytes
-from shared.xenapi.errors import OperationNotAllowed, SrFull
+from shared.xenapi.errors import OperationNotAllowed, SrFull, VmRequiresSr
 from shared.xenapi.refs import NULL_SR, HostRef, PbdRef, SrRef, VdiRef
 
 # The options of VM.pool_migrate that let disks move, and that name their destination SR.
@@ -48,10 +48,13 @@ def plan_migration(pool: Pool, vm: Vm, host: HostRef, sr: SrRef = NULL_SR) -> Mi
     to the SRs that `choose_srs` returns.
 
     Raises:
+        VmRequiresSr: the host cannot access `sr`.
         XenApiError: as for `choose_srs`.
     """
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
     if sr != NULL_SR:
+        if not can_access_sr(pool, host, sr):
+            raise VmRequiresSr(vm.ref, sr)
         vdi_map = {vdi.ref: sr for vdi in disks if sr != vdi.config.SR}
     else:
         moving = [vdi for vdi in disks if not can_access_sr(pool, host, vdi.config.SR)]

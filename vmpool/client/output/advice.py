@@ -201,7 +201,10 @@ ADVICE: Final[dict[str, str]] = {
         "the two disks have no common content: export the whole disk instead."
     ),
     "VDI_INCOMPATIBLE_TYPE": "a disk of type {2} does not support this operation.",
-    "VDI_IN_USE": "{1} is in use by a guest: halt the VM first.",
+    "VDI_IN_USE": (
+        "{1} is in use: halt the VM that uses it. To move it with one VM, detach it from the others "
+        "with `vmpool vm detach-disk`."
+    ),
     "VDI_IO_ERROR": "the content of the disk could not be transferred: {1}.",
     "VMS_FAILED_TO_COOPERATE": (
         "the guest of {1} did not adjust its memory: it must have booted, and needs the "
@@ -291,7 +294,8 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "VM_INCOMPATIBLE_WITH_THIS_HOST": "{1} cannot run on {2}: {3}.",
     "VM_IS_IMMOBILE": (
-        "{1} cannot be live-migrated, because nomigrate or nested-virt is set in its platform."
+        "{1} cannot be live-migrated, because nomigrate or nested-virt is set in its platform. To "
+        "migrate it anyway, use `vmpool vm migrate --force`."
     ),
     "VM_IS_PROTECTED": (
         '{1} is protected by high availability: set its ha_restart_priority to "" first.'

@@ -1,5 +1,7 @@
 """A running VM takes its read-only disks to another pool, which must never leave them empty."""
 
+from typing import Any, Final
+
 from msgspec.structs import replace
 
 from pool_master.core.cross_pool.migrate_send import CROSS_POOL_CAPABILITY, Stage
@@ -12,8 +14,17 @@ from tests.support.facts import VM, host_described, task, vm_started
 from tests.support.storage import OTHER_VBD, OTHER_VDI, VDI, vbd_created, vdi_created
 from tests.unit.pool_master.core.cross_pool.two_pools import THERE, TICKET, TwoPools, resting
 
-SEND = ("VM.migrate_send", VM, TICKET, True, {VDI: THERE, OTHER_VDI: THERE}, {}, {}, {})
-OLD = (STORAGE_MIGRATION_CAPABILITY, CROSS_POOL_CAPABILITY)
+SEND: Final[tuple[Any, ...]] = (
+    "VM.migrate_send",
+    VM,
+    TICKET,
+    True,
+    {VDI: THERE, OTHER_VDI: THERE},
+    {},
+    {},
+    {},
+)
+OLD: Final = (STORAGE_MIGRATION_CAPABILITY, CROSS_POOL_CAPABILITY)
 
 
 def with_seed(capabilities: tuple[str, ...] = (*OLD, READ_ONLY_MIGRATION)) -> TwoPools:

@@ -15,6 +15,8 @@ from shared.xenapi.refs import NULL, SrRef, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_2,
+    OTHER_VM,
+    OTHER_VM_UUID,
     POOL,
     VM,
     a_pool,
@@ -180,6 +182,28 @@ CASES = (
         code="VM_REQUIRES_SR",
         named="vmpool vm migrate",
         cure=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"}),
+        is_instead=True,
+    ),
+    Case(
+        facts=tuple(
+            each.event
+            for each in apart(
+                ev.VmHalted(vm=VM, reason="test"),
+                vm_created(OTHER_VM, uuid=OTHER_VM_UUID),
+                vbd_created(OTHER_VBD, vm=OTHER_VM),
+            ).log
+        ),
+        refused=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"}),
+        code="VDI_IN_USE",
+        named="vmpool vm detach-disk",
+        cure=("VBD.destroy", OTHER_VBD),
+    ),
+    Case(
+        facts=(*a_pool(2), *running(platform={"nomigrate": "true"})),
+        refused=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true"}),
+        code="VM_IS_IMMOBILE",
+        named="vmpool vm migrate --force",
+        cure=("VM.pool_migrate", VM, HOST_2, {"move_disks": "true", "force": "true"}),
         is_instead=True,
     ),
     Case(
