@@ -299,6 +299,8 @@ _DEVICES: Final = {
         essential=("model",),
     ),
     "panic": Node({"model": "isa|hyperv|pvpanic"}, {"address": _ADDRESS}, count_max=3),
+    # Only the interface. The VM's VTPM decides whether the guest has a TPM.
+    "tpm": Node({"model": "tpm-crb|tpm-tis"}, essential=("model",)),
     "iommu": Node(
         {"model": "intel|virtio"},
         {

@@ -134,6 +134,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         vm_ref: The VM's reference, which owns its console log.
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
         has_vtpm_state: The TPM has had state, so that the start fails if no copy is found.
+        drive_numbers: For an adopted VM, the `userdevice` of each drive by its name.
     """
 
     vm_uuid: str
@@ -174,6 +175,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     vm_ref: str = ""
     vtpm_storage: StorageConfig | None = None
     has_vtpm_state: bool = False
+    drive_numbers: dict[str, int] = field(default_factory=dict)
 
 
 class StartDomain(Action, frozen=True, kw_only=True):

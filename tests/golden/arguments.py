@@ -40,7 +40,7 @@ _NEW: Final = VdiRef("OpaqueRef:new")
 
 VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
     args.Start(start_paused=True),
-    args.Adoption(start_paused=False, vdis=(_VDI,)),
+    args.Adoption(start_paused=False, vdis=(_VDI,), devices={"0": "sda"}),
     args.Suspend(vdi=_VDI),
     args.Resume(start_paused=True, image="vm.1", vdi=_VDI),
     args.Shutdown(tries_clean_shutdown=False),

@@ -51,6 +51,7 @@ _FIRST_SLOTS: Final = {"pci-root": _VIDEO_SLOT, PCI_BRIDGE: 1, PCIE_BRIDGE: 1}
 _POSITION: Final = re.compile(r"(ide|sata)(0|[1-9][0-9]{0,2})")
 _IDE_UNITS: Final = 2
 _IDE_CD_POSITIONS: Final = ("ide2", "ide3")
+_IDE_POSITIONS: Final = ("ide0", "ide1", *_IDE_CD_POSITIONS)
 # One controller for CD drives, and room for 255 disks.
 _SATA_POSITIONS: Final = SATA_UNITS + 255
 
@@ -69,20 +70,25 @@ def with_drive_positions(xml: str, addresses: Addresses) -> str:
     A drive without a valid position keeps its default one if that is free, or gets the next.
     """
     domain: Element = defusedxml.ElementTree.fromstring(xml)
+    if addresses.get(CHIPSET) != _chipset(domain):
+        return xml
+    place_drives(domain, addresses)
+    return tostring(domain, encoding="unicode")
+
+
+def place_drives(domain: Element, wanted: Addresses) -> None:
+    """Give each IDE and SATA drive its valid position in `wanted`, or else a free position."""
     drives = {key: x for key, x in _keyed_devices(domain) if _bus_of(x) in {"ide", "sata"}}
     chipset, positions = _chipset(domain), dict[str, str]()
-    if addresses.get(CHIPSET) != chipset:
-        return xml
     for key, drive in drives.items():
-        wanted = addresses.get(key, "")
-        if _is_valid_position(wanted, drive, chipset) and wanted not in positions.values():
-            positions[key] = wanted
+        position = wanted.get(key, "")
+        if _is_valid_position(position, drive, chipset) and position not in positions.values():
+            positions[key] = position
     for key, drive in drives.items():
         if key not in positions:
             free = (x for x in _default_positions(drive) if x not in positions.values())
             positions[key] = next(free)
         _set_position(drive, positions[key])
-    return tostring(domain, encoding="unicode")
 
 
 def with_pci_addresses(expanded: str, addresses: Addresses, *, keeps_buses: bool) -> str | None:
@@ -170,7 +176,7 @@ def _read(domain: Element) -> dict[str, str]:
     if ports := [index for index, model in _buses(domain).items() if model == _ROOT_PORT]:
         addresses[PORTS] = str(max(ports))
     for key, device in _keyed_devices(domain):
-        if address := _movable_address(device, chipset) or _position(device):
+        if address := _movable_address(device, chipset) or drive_position(device):
             addresses[key] = address
     return addresses
 
@@ -295,7 +301,8 @@ def _bus_of(device: Element) -> str:
     return target.get("bus", "") if device.tag == "disk" and target is not None else ""
 
 
-def _position(drive: Element) -> str:
+def drive_position(drive: Element) -> str:
+    """Return the position of an IDE or SATA drive, such as sata6; "" if it has no such address."""
     address, bus = drive.find("address[@type='drive']"), _bus_of(drive)
     if address is None or bus not in {"ide", "sata"}:
         return ""
@@ -304,8 +311,10 @@ def _position(drive: Element) -> str:
 
 
 def _is_valid_position(position: str, drive: Element, chipset: str) -> bool:
-    if position in _IDE_CD_POSITIONS:
-        return chipset == I440FX and drive.get("device") == "cdrom"
+    if position in _IDE_POSITIONS:
+        is_usual = position in _IDE_CD_POSITIONS and drive.get("device") == "cdrom"
+        # Only an adopted domain has disks on IDE, or a CD drive on the first channel.
+        return chipset == I440FX and (is_usual or position == drive_position(drive))
     found = _POSITION.fullmatch(position)
     return found is not None and found[1] == "sata" and int(found[2]) < _SATA_POSITIONS
 
@@ -318,7 +327,7 @@ def _default_positions(drive: Element) -> Iterator[str]:
     number = -1
     for letter in name[2:]:
         number = (number + 1) * 26 + ord(letter) - ord("a")
-    default = _position(drive) or f"{_bus_of(drive)}{number}"
+    default = drive_position(drive) or f"{_bus_of(drive)}{number}"
     if default.startswith("ide"):
         return chain((default, *_IDE_CD_POSITIONS), (f"sata{x}" for x in count()))
     return (f"sata{x}" for x in count(int(default.removeprefix("sata"))))

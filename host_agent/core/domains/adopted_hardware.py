@@ -8,12 +8,16 @@ itself defines the disks, networks, memory, VCPUs and consoles.
 import copy
 import math
 import re
+from itertools import count, filterfalse
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement, tostring
 
-from shared.hardware.device_addresses import Addresses, disk_key
+from host_agent.core.domains.addresses import drive_position, place_drives
+from shared.hardware.device_addresses import disk_key
 from shared.hardware.hardware_allow_list import DISK_DRIVER, filter_hardware, parse_hardware
-from shared.protocol.requests.found_domains import HARDWARE
+from shared.protocol.messages import DomainConfig
+from shared.protocol.requests.found_domains import HARDWARE, has_exact_hardware
+from shared.storage.disk_names import drive_letters
 from shared.xenapi.errors import InvalidValue
 
 _SETTINGS: Final = ("features", "cpu", "clock", "pm")
@@ -30,6 +34,13 @@ DEVICES: Final = (
 )
 # If the adopted domain has devices of these types, they replace the default ones.
 _REPLACING: Final = ("controller", "video", "memballoon", "panic", "watchdog")
+# The pool's devices that a VM with exact hardware gets only if its domain had this device.
+_ADDED_DEVICES: Final = {
+    "panic": "panic",
+    "video": "video",
+    "channel": "controller[@type='virtio-serial']",
+}
+_ATA_BUSES: Final = ("ide", "sata")
 # Time zones contain slashes like paths, but begin with a capital letter: Europe/Berlin.
 ZONE: Final = re.compile(r"[A-Z][\w+-]*(/[A-Z][\w+-]*)+", re.ASCII)
 RANDOM_DEVICES: Final = ("/dev/urandom", "/dev/random")
@@ -84,18 +95,32 @@ def lost_settings(device: Element) -> list[str]:
     ]
 
 
-def add_hardware(domain: Element, hardware: str, *, addresses: Addresses) -> None:
-    """Merge the `hardware` XML of an adopted domain, after filtering it, into `domain`.
+def ordered_drives(definition: Element) -> list[Element]:
+    """Return a domain's disks in boot order, followed by its CD drives.
 
-    The adopted features, CPU, clock, power management and machine type replace the pool's. Disks
-    inherit settings such as their serial numbers, matched by the recorded `addresses` or by device
-    name. NICs are matched by MAC. The other adopted devices are added, and replace the pool's
-    controllers, video adapter, balloon, watchdog and panic device. The exceptions are a CPU topology
-    that no longer fits, a disabled balloon that the memory target needs, and a smaller MTU.
+    A drive's index in the result is the `userdevice` of its VBD.
+    """
+
+    def rank(drive: Element) -> tuple[bool, float]:
+        boot = drive.find("boot")
+        return _is_cd(drive), math.inf if boot is None else int(boot.get("order", "0"))
+
+    return sorted(definition.iterfind("devices/disk"), key=rank)
+
+
+def add_hardware(domain: Element, config: DomainConfig) -> None:
+    """Merge the hardware XML in `config.platform`, after filtering it, into `domain`.
+
+    The adopted features, CPU, clock, power management and machine type replace the pool's. Drives
+    inherit their buses, addresses and serial numbers. NICs are matched by MAC. The other adopted
+    devices are added, and replace the pool's controllers, video adapter, balloon, watchdog and panic
+    device. The exceptions are a CPU topology that no longer fits, a disabled balloon that the memory
+    target needs, a smaller MTU, and the buses of disks if `platform:disk_type` selects another.
 
     Raises:
-        InvalidValue: `hardware` is not valid XML.
+        InvalidValue: the hardware is not valid XML.
     """
+    hardware = config.platform[HARDWARE]
     if (definition := parse_hardware(hardware)) is None:
         raise InvalidValue(f"platform:{HARDWARE}", hardware[:100])
     allowed, _ = filter_hardware(definition)
@@ -107,7 +132,10 @@ def add_hardware(domain: Element, hardware: str, *, addresses: Addresses) -> Non
     _fit_topology(domain)
     _drop_resource_overrides(domain, allowed)
     _set_machine(domain, allowed)
-    _add_devices(domain, allowed, addresses)
+    if has_exact_hardware(config.platform):
+        _remove_added_devices(domain, allowed)
+    _add_drives(domain, allowed, config)
+    _add_devices(domain, allowed)
 
 
 def _select_hardware(definition: Element) -> Element:
@@ -122,7 +150,9 @@ def _select_hardware(definition: Element) -> Element:
     if os is not None:
         selected.append(_copy_with_children(os, ("type", "bootmenu")))
     devices = SubElement(selected, "devices")
-    for device in definition.iterfind("devices/*"):
+    drives = iter(ordered_drives(definition))
+    for each in definition.iterfind("devices/*"):
+        device = next(drives) if each.tag == "disk" else each
         if device.tag == "disk":
             part = _copy_with_children(device, ("target", "readonly", *_PRESERVED_DISK_TAGS))
             tuning = {name: x for name, x in _driver_of(device).items() if name in DISK_DRIVER}
@@ -131,6 +161,8 @@ def _select_hardware(definition: Element) -> Element:
             devices.append(part)
         elif device.tag == "interface":
             devices.append(_copy_with_children(device, ("mac", *_PRESERVED_NIC_TAGS)))
+        elif device.tag == "tpm":
+            devices.append(_copy_with_children(device, ()))
         elif is_preserved_device(device):
             devices.append(device)
     return selected
@@ -206,20 +238,13 @@ def _set_machine(domain: Element, allowed: Element) -> None:
         os.extend(allowed.findall("os/bootmenu"))
 
 
-def _add_devices(domain: Element, allowed: Element, addresses: Addresses) -> None:
-    devices = domain.find("devices")
-    assert devices is not None
-    disks = {_name(disk): disk for disk in allowed.iterfind("devices/disk")}
-    for disk, adopted in _match_disks(devices.findall("disk"), disks, addresses):
-        _inherit_children(disk, adopted, _PRESERVED_DISK_TAGS)
-        if adopted is not None:
-            _driver_of(disk).update(_driver_of(adopted))
-        _fit_drive(domain, disk)
+def _add_devices(domain: Element, allowed: Element) -> None:
+    (devices,) = domain.findall("devices")
+    for tpm, adopted in zip(devices.findall("tpm"), allowed.findall("devices/tpm"), strict=False):
+        tpm.attrib.update(adopted.attrib)
     nics = {_mac(nic): nic for nic in allowed.iterfind("devices/interface")}
     for nic in devices.findall("interface"):
         _inherit_children(nic, nics.get(_mac(nic)), _PRESERVED_NIC_TAGS)
-    # CD drives that the pool does not know are retained, without a medium.
-    devices.extend(disk for disk in disks.values() if disk.get("device") == "cdrom")
     others = [device for device in allowed.iterfind("devices/*") if device.tag in DEVICES]
     for tag in dict.fromkeys(device.tag for device in others if device.tag in _REPLACING):
         for own in devices.findall(tag):
@@ -227,23 +252,78 @@ def _add_devices(domain: Element, allowed: Element, addresses: Addresses) -> Non
     devices.extend(others)
 
 
-def _match_disks(
-    disks: list[Element], adopted: dict[str, Element], addresses: Addresses
-) -> list[tuple[Element, Element | None]]:
-    """Pair each of the pool's drives with an adopted one or None, and remove those from `adopted`.
+def _remove_added_devices(domain: Element, allowed: Element) -> None:
+    """Remove the pool's devices that would be new to the guest.
 
-    Removing a disk renames the later ones. The recorded PCI address therefore takes precedence over
-    the name, or a disk would get its predecessor's serial number.
+    The guest agent's channel stays if the guest has a controller for it.
     """
-    names = {slot: name for name, disk in adopted.items() if (slot := _own_pci_slot(disk))}
-    by_address = [
-        adopted.pop(names.pop(slot), None) if slot in names else None
-        for slot in (addresses.get(disk_key(_name(disk)), "") for disk in disks)
-    ]
-    return [
-        (disk, adopted.pop(_name(disk), None) if found is None else found)
-        for disk, found in zip(disks, by_address, strict=True)
-    ]
+    (devices,) = domain.findall("devices")
+    for tag, needed in _ADDED_DEVICES.items():
+        for device in devices.findall(tag) if allowed.find(f"devices/{needed}") is None else ():
+            devices.remove(device)
+    if allowed.find("devices/video") is None:
+        # libvirt would add an adapter for the VNC console.
+        SubElement(SubElement(devices, "video"), "model", type="none")
+
+
+def _add_drives(domain: Element, allowed: Element, config: DomainConfig) -> None:
+    """Put the pool's drives where the adopted ones were, and new drives at free positions.
+
+    The drives keep the pool's names, such as vda, on any bus. The guest does not see these names.
+    """
+    (devices,) = domain.findall("devices")
+    own, adopted = devices.findall("disk"), ordered_drives(allowed)
+    pairs = _match_drives(own, adopted, config)
+    wanted = {}
+    for drive, original in pairs.items():
+        is_overridden = bool(config.platform.get("disk_type")) and not _is_cd(drive)
+        _inherit_drive(drive, original, keeps_bus=not is_overridden)
+        if _bus(drive) == _bus(original):
+            wanted[disk_key(_name(drive))] = drive_position(original)
+    # CD drives that the pool does not know are retained, without a medium.
+    free = (x for n in count() if (x := f"sd{drive_letters(n)}") not in map(_name, devices))
+    for drive in (x for x in adopted if _is_cd(x) and x not in pairs.values()):
+        if _name(drive) in map(_name, devices):
+            _set_target(drive, "dev", next(free))
+        devices.append(drive)
+        wanted[disk_key(_name(drive))] = drive_position(drive)
+    for drive in own:
+        _fit_drive(domain, drive, is_placed=bool(wanted.get(disk_key(_name(drive)))))
+    place_drives(domain, wanted)
+
+
+def _match_drives(
+    own: list[Element], adopted: list[Element], config: DomainConfig
+) -> dict[Element, Element]:
+    """Return the adopted drive for each of the pool's drives that has one.
+
+    Removing a disk renames the later ones, so drives are matched by their numbers. A 0.2.0 leader
+    sends none. The recorded PCI address decides then, and after it the order.
+    """
+    slots = {slot: drive for drive in adopted if (slot := _own_pci_slot(drive))}
+    numbered = dict(enumerate(adopted))
+    candidates = [(x, numbered.get(config.drive_numbers.get(_name(x), -1))) for x in own]
+    if not config.drive_numbers:
+        candidates += [(x, slots.get(config.addresses.get(disk_key(_name(x)), ""))) for x in own]
+        candidates += zip(filterfalse(_is_cd, own), adopted, strict=False)
+    # A new CD drive replaces an adopted one that has no VBD and the same name.
+    candidates += [(x, y) for x in own for y in adopted if _is_cd(x) and _name(x) == _name(y)]
+    pairs: dict[Element, Element] = {}
+    for drive, original in candidates:
+        is_free = drive not in pairs and original not in pairs.values()
+        if original is not None and is_free and _is_cd(drive) == _is_cd(original):
+            pairs[drive] = original
+    return pairs
+
+
+def _inherit_drive(drive: Element, original: Element, *, keeps_bus: bool) -> None:
+    """Copy the settings of an adopted drive. On another bus, only the serial number applies."""
+    if keeps_bus and _bus(original) not in {"", _bus(drive)}:
+        _set_target(drive, "bus", _bus(original))
+        drive[:] = [part for part in drive if part.tag != "address"]
+    is_same_bus = _bus(original) in {"", _bus(drive)}
+    _inherit_children(drive, original, _PRESERVED_DISK_TAGS if is_same_bus else ("serial",))
+    _driver_of(drive).update(_driver_of(original) if is_same_bus else {})
 
 
 def _own_pci_slot(disk: Element) -> str:
@@ -263,16 +343,27 @@ def _inherit_children(device: Element, adopted: Element | None, tags: tuple[str,
             device.append(copy.copy(part))
 
 
-def _fit_drive(domain: Element, disk: Element) -> None:
-    """On a Q35 machine, put an IDE or SATA drive on SATA and remove its address."""
-    target, machine = disk.find("target"), domain.find("os/type")
-    is_q35 = machine is not None and "q35" in machine.get("machine", "")
-    if is_q35 and target is not None and target.get("bus") in {"ide", "sata"}:
-        target.set("bus", "sata")
-        # Let libvirt derive the address from the name, because an adopted drive may have the
-        # default address.
-        for address in disk.findall("address"):
-            disk.remove(address)
+def _fit_drive(domain: Element, drive: Element, *, is_placed: bool) -> None:
+    """On a Q35 machine, put an IDE drive on SATA, and let a new drive's name select its port."""
+    machine = domain.find("os/type")
+    if machine is not None and "q35" in machine.get("machine", "") and _bus(drive) in _ATA_BUSES:
+        _set_target(drive, "bus", "sata")
+        if not is_placed:
+            drive[:] = [part for part in drive if part.tag != "address"]
+
+
+def _is_cd(drive: Element) -> bool:
+    return drive.get("device") == "cdrom"
+
+
+def _bus(drive: Element) -> str:
+    target = drive.find("target")
+    return "" if target is None else target.get("bus", "")
+
+
+def _set_target(drive: Element, attribute: str, value: str) -> None:
+    for target in drive.findall("target"):
+        target.set(attribute, value)
 
 
 def _name(disk: Element) -> str:

@@ -6,6 +6,7 @@ setting that is not known to be preserved is an obstacle, unless it is reported 
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from shlex import quote
 from typing import Final
 from xml.etree.ElementTree import Element
 
@@ -17,10 +18,10 @@ from host_agent.core.domains.adopted_hardware import (
     is_preserved_device,
     lost_hardware,
     lost_settings,
+    ordered_drives,
 )
 from shared.protocol.messages import DomainState
 from shared.protocol.requests.found_domains import FoundDisk, FoundDomain, FoundNic
-from shared.storage.disk_names import drive_letters
 
 ARCH: Final = "x86_64"
 FORMATS: Final = ("qcow2", "raw")
@@ -47,8 +48,9 @@ _LOST_SETTINGS: Final = {
 }
 _KNOWN_DEVICES: Final = (
     *("emulator", "disk", "interface", "serial", "console", "channel", "graphics", "audio"),
-    *("hub", "redirdev", "redirfilter"),
+    *("hub", "redirdev", "redirfilter", "tpm"),
 )
+_DISK_BUSES: Final = ("virtio", "sata", "ide", "scsi", "usb")
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 _NIC_RULES: Final = ("virtualport", "vlan", "filterref", "bandwidth")
 
@@ -95,7 +97,7 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
     """Describe a domain for adoption: its settings, the obstacles, and what would change.
 
     The disks, the NICs and Secure Boot are read from the live definition, and the other settings
-    from the definition for the next start. It is an obstacle if the two have different disks or
+    from the definition for the next start. It is an obstacle if the two have different drives or
     NICs. CD drives and disks without a readable file are not listed as disks.
     """
     live: Element = defusedxml.ElementTree.fromstring(facts.live_xml)
@@ -103,18 +105,9 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
     memory_max = _size_bytes(inactive, "memory")
     vcpus_max = inactive.findtext("vcpu") or "1"
     vcpu = inactive.find("vcpu")
-    obstacles = (
-        *_obstacles_of_state(facts),
-        *_obstacles_of_settings(inactive),
-        *_obstacles_of_devices(inactive),
-        *_obstacles_of_disks(live, facts),
-        *_obstacles_of_nics(live),
-        *(
-            ["its running devices differ from its persistent definition"]
-            if _differ(live, inactive)
-            else []
-        ),
-    )
+    names = [_name_of(drive) for drive in ordered_drives(inactive)]
+    disks = {disk.device: disk for disk in _disks(live, facts.files)}
+    buses = {_child_attribute(disk, "target", "bus") for disk in _plain_disks(inactive)}
     return FoundDomain(
         uuid=inactive.findtext("uuid") or "",
         name=inactive.findtext("name") or "",
@@ -130,17 +123,30 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
         kernel_args=inactive.findtext("os/cmdline") or "",
         boot_order=_boot_order(inactive),
         has_uefi=_has_uefi(inactive),
-        has_secure_boot=_has_uefi(inactive)
-        and _child_attribute(live, "os/loader", "secure") == "yes",
+        has_secure_boot=_has_uefi(inactive) and _has_secure_boot(live),
         restarts_after_reboot=inactive.findtext("on_reboot") != "destroy",
         restarts_after_crash="restart" in inactive.findtext("on_crash", ""),
         description=inactive.findtext("description") or "",
         hardware=hardware_of(inactive),
-        disks=tuple(_disks(live, facts.files)),
+        disks=tuple(disks[name] for name in dict.fromkeys((*names, *disks)) if name in disks),
+        cd_drives=tuple(names[len(_plain_disks(inactive)) :]),
+        has_sata_disks=buses == {"sata"},
+        has_tpm=inactive.find("devices/tpm") is not None,
         nics=tuple(_nics(live, inactive)),
-        obstacles=tuple(dict.fromkeys(obstacles)),
+        obstacles=tuple(dict.fromkeys(_obstacles(live, inactive, facts))),
         changes=tuple(_changes(inactive)),
     )
+
+
+def _obstacles(live: Element, inactive: Element, facts: DomainFacts) -> Iterator[str]:
+    yield from _obstacles_of_state(facts)
+    yield from _obstacles_of_settings(inactive)
+    yield from _obstacles_of_devices(inactive)
+    yield from _obstacles_of_disks(live, facts)
+    yield from _obstacles_of_nics(live)
+    yield from _obstacles_of_tpm(inactive)
+    if _devices(live) != _devices(inactive):
+        yield "its running devices differ from its persistent definition: shut it down first"
 
 
 def file_disks(definition: str) -> tuple[str, ...]:
@@ -173,6 +179,23 @@ def _has_uefi(domain: Element) -> bool:
         _child_attribute(domain, "os/loader", "type") == "pflash"
         or _child_attribute(domain, "os", "firmware") == "efi"
     )
+
+
+def _has_secure_boot(domain: Element) -> bool:
+    """Return whether the UEFI firmware that the domain has, or will get, supports Secure Boot."""
+    if domain.findtext("os/loader"):
+        return _child_attribute(domain, "os/loader", "secure") == "yes"
+    # libvirt 9.0 selects the firmware at each start, and Debian lists the secure one first.
+    is_declined = (
+        domain.find("os/firmware/feature[@enabled='no']") is not None
+        or _child_attribute(domain, "os/loader", "secure") == "no"
+        or _child_attribute(domain, "features/smm", "state") == "off"
+    )
+    return "q35" in _child_attribute(domain, "os/type", "machine") and not is_declined
+
+
+def _name_of(drive: Element) -> str:
+    return _child_attribute(drive, "target", "dev")
 
 
 def _kind_of(device: Element) -> str:
@@ -223,17 +246,21 @@ def _is_overlay(header: bytes) -> bool:
     return bool(_header_field(header, 8, 8))
 
 
+def _drives_with_media(domain: Element) -> list[Element]:
+    drives = domain.iterfind("devices/disk[@device='cdrom']")
+    # An empty drive of a running domain can have a source with only an index.
+    return [x for x in drives if any(set(y.attrib) - {"index"} for y in x.iterfind("source"))]
+
+
 def _obstacles_of_disks(domain: Element, facts: DomainFacts) -> Iterator[str]:
-    for drive in domain.iterfind("devices/disk[@device='cdrom']"):
-        if drive.find("source") is not None:
-            yield (
-                f"its CD drive {_child_attribute(drive, 'target', 'dev')} contains a medium: eject it "
-                "first"
-            )
-    for number, disk in enumerate(_plain_disks(domain)):
-        device = _child_attribute(disk, "target", "dev")
-        if disk.get("device", "disk") != "disk" or device != f"vd{drive_letters(number)}":
-            yield f"its disk {device} is not a virtio disk named in sequence (vda, vdb and so on)"
+    # A running guest may be reading its CD.
+    for drive in () if facts.state is DomainState.SHUTOFF else _drives_with_media(domain):
+        command = f"virsh change-media {quote(domain.findtext('name', ''))} {_name_of(drive)}"
+        yield f"its CD drive {_name_of(drive)} contains a medium: run {command} --eject"
+    for disk in _plain_disks(domain):
+        device, bus = _name_of(disk), _child_attribute(disk, "target", "bus")
+        if disk.get("device", "disk") != "disk" or bus not in _DISK_BUSES:
+            yield f"its drive {device} is not a virtio, SATA, IDE, SCSI or USB disk"
         elif not _file_of(disk):
             yield f"its disk {device} is not a file"
         elif (file := facts.files.get(_file_of(disk))) is None:
@@ -320,6 +347,16 @@ def _obstacles_of_state(facts: DomainFacts) -> Iterator[str]:
         yield "it has crashed"
 
 
+def _obstacles_of_tpm(domain: Element) -> Iterator[str]:
+    for backend in domain.iterfind("devices/tpm/backend"):
+        if backend.get("type") != "emulator":
+            yield "its TPM is a device of this host, not an emulated one"
+        elif backend.get("version", "2.0") != "2.0":
+            yield "its TPM does not have version 2.0"
+        elif backend.find("encryption") is not None or backend.find("source") is not None:
+            yield "the state of its TPM is encrypted, or is not in libvirt's directory"
+
+
 def _obstacles_of_settings(domain: Element) -> Iterator[str]:
     for setting in domain:
         if setting.tag not in _KNOWN_SETTINGS and setting.tag not in _LOST_SETTINGS:
@@ -354,6 +391,8 @@ def _changes(domain: Element) -> Iterator[str]:
     vncs = domain.iterfind("devices/graphics[@type='vnc']")
     if any(vnc.get("listen", "127.0.0.1") not in _LOOPBACK for vnc in vncs):
         yield "serves VNC only through the pool instead of at a host address"
+    for drive in _drives_with_media(domain):
+        yield f"has no medium in its CD drive {_name_of(drive)}"
     for disk in _plain_disks(domain):
         device, cache = (
             _child_attribute(disk, "target", "dev"),
@@ -368,18 +407,11 @@ def _changes(domain: Element) -> Iterator[str]:
             yield f"loses settings of {_child_attribute(nic, 'mac', 'address')}: {', '.join(lost)}"
 
 
-def _differ(live: Element, inactive: Element) -> bool:
-    """Return whether the next start would give the guest different disks or interfaces.
-
-    Only the disks' device names and files and the MAC addresses are compared. CD drives are
-    ignored.
-    """
-    return _devices(live) != _devices(inactive)
-
-
 def _devices(domain: Element) -> list[str]:
-    disks = [
-        f"{_child_attribute(disk, 'target', 'dev')} {_file_of(disk)}"
-        for disk in _plain_disks(domain)
+    """Return the names of a domain's drives, the files of its disks, and its MAC addresses."""
+    drives = [
+        f"{_name_of(drive)} {'' if _kind_of(drive) == 'cdrom' else _file_of(drive)}"
+        for drive in domain.iterfind("devices/disk")
     ]
-    return sorted([*disks, *map(_mac_of, domain.iterfind("devices/interface"))])
+    others = [*map(_mac_of, domain.iterfind("devices/interface"))]
+    return sorted([*drives, *others, *(tpm.tag for tpm in domain.iterfind("devices/tpm"))])

@@ -13,6 +13,7 @@ from host_agent.core.domains.xml import (
     DomainEmulation,
     add_metadata,
     disk_xml,
+    domain_name,
     nic_xml,
     read_disks,
     read_metadata,
@@ -60,7 +61,8 @@ def xml_for_migration(
     `disks` replace the sources and formats of the disks with the same device names, and `nics`
     replace the networks of the interfaces with the same MACs. No device is added. Backing chains
     are removed, so that libvirt reads them from the images, and so are the names of the tap
-    devices and the io_uring setting.
+    devices and the io_uring setting. An adopted guest's NVRAM file gets the pool's name, and its
+    TPM's state becomes persistent.
 
     The replacements are also recorded in vmpool's metadata, where a non-empty `nics` replaces the
     whole list of NICs.
@@ -68,7 +70,12 @@ def xml_for_migration(
     domain: Element = defusedxml.ElementTree.fromstring(without_io_uring(xml))
     _remove_chains(domain)
     _remove_tap_names(domain)
+    _keep_tpm_state(domain)
     metadata = read_metadata(xml)
+    for nvram in domain.iterfind("os/nvram") if metadata is not None else ():
+        if nvram.text:
+            name = f"{domain_name(metadata.vm_uuid)}_VARS.fd"
+            nvram.text = f"{nvram.text.rpartition('/')[0]}/{name}"
     if (disks or nics) and metadata is not None:
         config = metadata.config
         others = {disk.device: disk for disk in config.disks}
@@ -81,6 +88,18 @@ def xml_for_migration(
     for nic in nics:
         _replace_nic_source(domain, nic)
     return tostring(domain, encoding="unicode")
+
+
+def with_persistent_tpm(xml: str) -> str:
+    """Return a definition whose TPM state libvirt does not delete together with the definition."""
+    domain: Element = defusedxml.ElementTree.fromstring(xml)
+    _keep_tpm_state(domain)
+    return tostring(domain, encoding="unicode")
+
+
+def _keep_tpm_state(domain: Element) -> None:
+    for backend in domain.iterfind("devices/tpm/backend[@type='emulator']"):
+        backend.set("persistent_state", "yes")
 
 
 def with_console(xml: str, file: str) -> str:

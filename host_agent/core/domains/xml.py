@@ -176,8 +176,8 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     _add_text(domain, "on_reboot", "restart" if resets else "destroy")
     _add_text(domain, "on_crash", _ON_CRASH[config.actions_after_crash])
     _add_devices(domain, config, emulation)
-    if hardware := config.platform.get(HARDWARE):
-        add_hardware(domain, hardware, addresses=config.addresses)
+    if config.platform.get(HARDWARE):
+        add_hardware(domain, config)
     if emulation.driver == "qemu":
         add_default_devices(domain, config)
         add_sleep_states(domain, config.platform)

@@ -9,6 +9,7 @@ unmanaged. If the agent dies after it, the repeated command performs the remaini
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -23,6 +24,7 @@ from host_agent.core.domains.adoption import (
     file_disks,
 )
 from host_agent.core.domains.errors import Operation, translate_error
+from host_agent.core.domains.migration_xml import with_persistent_tpm
 from host_agent.core.domains.state import DomainStatus, state_of
 from host_agent.core.domains.xml import (
     METADATA_KEY,
@@ -32,18 +34,20 @@ from host_agent.core.domains.xml import (
     read_metadata,
 )
 from host_agent.shell.libvirt.connection import LibvirtConnection
+from host_agent.shell.libvirt.local_vtpms import LocalVtpms
 from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.qemu.firmware import link_nvram
 from shared.process.files import fsync_directory
 from shared.protocol.codec import encode
-from shared.protocol.messages import DomainConfig
+from shared.protocol.messages import DomainConfig, DomainState
 from shared.protocol.requests.found_domains import (
     HARDWARE,
     RESPONSE_BYTES_MAX,
     DomainsFound,
     FindDomains,
     FoundDomain,
+    has_exact_hardware,
 )
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
@@ -77,19 +81,28 @@ def find_domains(connection: Any, request: FindDomains) -> DomainsFound:
     return DomainsFound(domains=tuple(found))
 
 
-async def adopt_domain(call: Call, config: DomainConfig) -> DomainStatus:
+async def adopt_domain(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> DomainStatus:
     """Adopt the existing domain that has the VM's UUID, and return its status.
 
     The domain receives vmpool's metadata, is made persistent, and loses its autostart flag. The
     disk files are renamed to the pool's names for them, and the NVRAM file is linked to the pool's
-    name. `call` runs a function with the `LibvirtConnection` in a thread.
+    name. The TPM's state is stored before the commit point, and tracked after it, because tracked
+    state is deleted from libvirt's directory when the guest stops.
+
+    `call` runs a function with the `LibvirtConnection` in a thread.
 
     Raises:
         OperationNotAllowed: the domain cannot be adopted, has changed since it was found, or
             another file already has the new name of a disk. The domain remains unmanaged.
         VmBadPowerState: the domain does not exist.
     """
+    if config.has_vtpm:
+        await _store_tpm_state(call, config, vtpms)
     await call(lambda link: link.on_libvirt(lambda libvirt: _adopt(libvirt, config)))
+    if config.has_vtpm:
+        await vtpms.run_in_thread(
+            vtpms.on_guest_arrived, config.vm_uuid, config.incarnation, config.vtpm_storage
+        )
     status: DomainStatus | None = await call(lambda link: link.domain_status(config.vm_uuid))
     if status is None:
         raise VmBadPowerState(
@@ -98,17 +111,41 @@ async def adopt_domain(call: Call, config: DomainConfig) -> DomainStatus:
     return status
 
 
-def _adopt(connection: Any, config: DomainConfig) -> None:
+async def _store_tpm_state(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> None:
+    """Copy the TPM state of an adoptable domain to the VTPM store, unless it is already adopted."""
+    found = await call(lambda link: link.on_libvirt(lambda x: _find_adoptable(x, config)))
+    if found is None:
+        return
+    store = partial(vtpms.store_foreign_state, is_running=found.state is not DomainState.SHUTOFF)
+    try:
+        await vtpms.run_in_thread(store, config.vm_uuid, config.incarnation, config.vtpm_storage)
+    except OSError as error:
+        raise OperationNotAllowed(f"the domain's TPM state cannot be stored: {error}") from error
+
+
+def _find_adoptable(connection: Any, config: DomainConfig) -> FoundDomain | None:
+    """Return the domain after `_assert_adoptable`, or None if the commit point has been passed."""
     with _translate_errors(connection, config.vm_uuid):
         domain = connection.lookupByUUIDString(config.vm_uuid)
         # Check the persistent definition, which receives the metadata last.
         metadata = read_metadata(domain.XMLDesc(_INACTIVE_XML))
-        if metadata is None or metadata.incarnation != config.incarnation:
-            found = describe_domain(_read_facts(domain))
-            _assert_adoptable(found, config)
-            if not domain.isPersistent():
-                connection.defineXML(domain.XMLDesc(_INACTIVE_XML))
-            for disk, pool_disk in zip(found.disks, config.disks, strict=True):
+        if metadata is not None and metadata.incarnation == config.incarnation:
+            return None
+        found = describe_domain(_read_facts(domain))
+    _assert_adoptable(found, config)
+    return found
+
+
+def _adopt(connection: Any, config: DomainConfig) -> None:
+    found = _find_adoptable(connection, config)
+    with _translate_errors(connection, config.vm_uuid):
+        domain = connection.lookupByUUIDString(config.vm_uuid)
+        if found is not None:
+            if found.has_tpm or not domain.isPersistent():
+                definition = domain.XMLDesc(_INACTIVE_XML | libvirt.VIR_DOMAIN_XML_SECURE)
+                connection.defineXML(with_persistent_tpm(definition))
+            disks = [disk for disk in config.disks if not disk.is_cdrom]
+            for disk, pool_disk in zip(found.disks, disks, strict=True):
                 _rename_disk(Path(disk.source), Path(pool_disk.source))
             link_nvram(connection.getURI(), domain.name(), domain_name(config.vm_uuid))
             _write_metadata(domain, replace(config, adopts=False))
@@ -119,7 +156,7 @@ def _adopt(connection: Any, config: DomainConfig) -> None:
 def _assert_adoptable(found: FoundDomain, config: DomainConfig) -> None:
     """Raise OperationNotAllowed if the domain has obstacles or does not match `config`.
 
-    The virtual hardware, the MAC addresses, and each disk's device, directory and format are
+    The virtual hardware, the TPM, the MAC addresses, and each disk's device, directory and format are
     compared.
     """
     if found.obstacles:
@@ -128,10 +165,14 @@ def _assert_adoptable(found: FoundDomain, config: DomainConfig) -> None:
     expected = [
         (disk.device, os.path.realpath(os.path.dirname(disk.source)), disk.format)
         for disk in config.disks
+        if not disk.is_cdrom
     ]
+    is_plain = not found.has_tpm and all(x.device.startswith("vd") for x in found.disks)
+    if not (is_plain or has_exact_hardware(config.platform)):
+        raise OperationNotAllowed("the leader cannot adopt this hardware; update vmpool on it")
     macs = [nic.mac for nic in found.nics]
     is_same = found.hardware == config.platform.get(HARDWARE) and actual == expected
-    if not is_same or macs != [nic.mac for nic in config.nics]:
+    if not is_same or found.has_tpm != config.has_vtpm or macs != [nic.mac for nic in config.nics]:
         raise OperationNotAllowed("the domain has changed since it was scanned; try again")
 
 

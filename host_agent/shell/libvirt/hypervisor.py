@@ -435,7 +435,7 @@ class LibvirtHypervisor:
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
         async with self._lock(vm_uuid):
             if config.adopts:
-                return self._mark_reported(await adopt_domain(self._call, config))
+                return self._mark_reported(await adopt_domain(self._call, config, self.vtpms))
             await self._finish_kill(vm_uuid)
             if config.has_vtpm:
                 await self._restore_vtpm(config)

@@ -202,10 +202,26 @@ class LocalVtpms:
         self.store.write(vm_uuid, generation, contents, storage)
         self._begin_generation(vm_uuid, _Marker(incarnation, generation, storage))
 
+    def store_foreign_state(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None, *, is_running: bool
+    ) -> None:
+        """Copy the TPM state of a domain that is about to be adopted to the store.
+
+        The state is not tracked yet, so it stays in place if the adoption fails. If the domain has
+        no local state, an earlier attempt may have moved it to the store, where it remains valid.
+
+        Raises:
+            OSError: the state cannot be copied, or the domain is running and has none.
+        """
+        file = self._state_path(vm_uuid)
+        is_local = is_running or file.exists()
+        contents = _read_durably(file) if is_local else self.store.latest(vm_uuid, storage)[1]
+        self.store.write(vm_uuid, incarnation * GENERATIONS_PER_INCARNATION, contents, storage)
+
     def on_guest_arrived(
         self, vm_uuid: str, incarnation: int, storage: StorageConfig | None = None
     ) -> None:
-        """Start copying the TPM state of a migrated or resumed guest, if it has a TPM."""
+        """Start copying the TPM state of a migrated, resumed or adopted guest, if it has a TPM."""
         if self._state_path(vm_uuid).parent.exists():
             self._begin_generation(vm_uuid, _Marker(incarnation, 0, storage))
 

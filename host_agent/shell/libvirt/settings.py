@@ -36,6 +36,7 @@ from shared.limits.names import is_device
 from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig
 from shared.protocol.migration import READ_ONLY_MIGRATION, mirrored_disks
+from shared.protocol.requests.found_domains import EXACT_HARDWARE
 from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
 from shared.protocol.storage import DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
@@ -55,6 +56,7 @@ QEMU_CAPABILITIES: Final = (
     "storage-migration",
     READ_ONLY_MIGRATION,
     HOTPLUG,
+    EXACT_HARDWARE,
 )
 _TRUE: Final = ("true", "on", "1", "yes")
 

@@ -63,6 +63,7 @@ class SimulatedMachine:
         "vtpm",
         "uefi",
         "secure-boot",
+        "exact-hardware",
         "internal-networks",
     )
     guests_have_agents: bool = False

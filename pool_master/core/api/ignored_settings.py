@@ -60,7 +60,7 @@ USED_PLATFORM_KEYS: Final = (
     *("device-addresses", "device-model", "disk_type", "hardware-version", "hardware-xml"),
     *("localtime", "machine-type", "nested-virt", "nic_type", "nomigrate", "nx", "pae"),
     *("secureboot", "sync-time", "timeoffset", "usb", "usb_tablet", "vcpu-unrestricted", "vga"),
-    *("videoram", "viridian", "vtpm", "vmpool-*"),
+    *("videoram", "viridian", "vtpm", "exact-hardware", "vmpool-*"),
 )
 _XENSTORE: Final = Ignored("KVM guests have no XenStore")
 _BOOTLOADER: Final = Ignored("KVM guests boot through their firmware or from PV_kernel")

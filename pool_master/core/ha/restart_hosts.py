@@ -20,9 +20,7 @@ from pool_master.core.rules.hardware.pci import (
     requests_devices,
 )
 from pool_master.core.rules.hardware.virtual_hardware import (
-    SECURE_BOOT_CAPABILITY,
-    UEFI,
-    has_uefi,
+    required_capabilities,
 )
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr
 from pool_master.core.rules.host_conditions import Effect, Usage, effect_of, storage_usage
@@ -31,7 +29,7 @@ from pool_master.core.rules.storage.disks import hosts_with_sr, persistent_disk_
 from pool_master.core.state.derived import cached
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import Vm, platform_has
+from pool_master.core.state.vm import Vm
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.refs import HostRef, NetworkRef, PciGroupRef, SrRef
 
@@ -77,9 +75,8 @@ def restart_requirements(pool: Pool, vm: Vm, srs: list[SrRef]) -> tuple[Requirem
     is_unusual = is_tied or config.hardware_platform_version not in HARDWARE_VERSIONS
     if is_unusual or needs.config_error or persistent_disk_error(pool, vm):
         return None
-    firmware = (UEFI, SECURE_BOOT_CAPABILITY) if platform_has(config, "secureboot") else (UEFI,)
     return (
-        (_with_hardware, _Hardware(needs.pcpus, firmware if has_uefi(config) else (), needs.hosts)),
+        (_with_hardware, _Hardware(needs.pcpus, required_capabilities(config), needs.hosts)),
         *((_with_sr, sr) for sr in srs),
         *((_with_network, vif.config.network) for vif in needs.vifs),
         *([(_with_vtpm, (needs.vtpm_sr, needs.srs))] if vm.VTPMs else ()),

@@ -10,15 +10,19 @@ domain. From then on the guest is subject to self-fencing like any other (I12). 
 fails in between, the domain is either outside the pool's control or belongs to a VM (I1).
 """
 
+import re
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import msgspec
 
 from pool_master.core.devices.vbd import validate_disk
+from pool_master.core.devices.vtpm import assert_can_create_vtpm, created_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import (
     allocatable_memory,
@@ -29,8 +33,9 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.domains import ALIVE
 from pool_master.core.rules.hardware.virtual_hardware import firmware_error
+from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, vtpm_error
 from pool_master.core.rules.networks.vifs import DEVICES, new_vif
-from pool_master.core.rules.storage.disks import can_access_sr
+from pool_master.core.rules.storage.disks import DISKS_MAX, can_access_sr
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import STRING, map_of, operation, shell_call
 from pool_master.core.schema.ranges import validate_number, validate_record
@@ -50,7 +55,14 @@ from pool_master.core.vm.saga import Saga
 from shared.limits.names import is_image_format, is_uuid
 from shared.limits.ranges import BYTES_RANGE, INCARNATION_RANGE
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainState
-from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
+from shared.protocol.requests.found_domains import (
+    EXACT_HARDWARE,
+    HARDWARE,
+    FoundDisk,
+    FoundDomain,
+    FoundNic,
+)
+from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.enums import (
     OnCrashBehaviour,
     OnNormalExit,
@@ -68,6 +80,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import (
+    NULL_VDI,
     HostRef,
     PbdRef,
     PifRef,
@@ -77,6 +90,7 @@ from shared.xenapi.refs import (
     derive_ref,
 )
 
+_DRIVE_NAME: Final = re.compile(r"[vsh]d[a-z]{1,3}")
 _POWER_STATES: Final = {
     DomainState.RUNNING: PowerState.RUNNING,
     DomainState.PAUSED: PowerState.PAUSED,
@@ -146,19 +160,23 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
         raise HostOffline(host.ref)
     if obstacles := _obstacles(pool, host.ref, found):
         raise OperationNotAllowed("; ".join(obstacles))
-    vm = Vm(ref=ref, uuid=found.uuid, config=_vm_config(found, context))
+    vm = Vm(ref=ref, uuid=found.uuid, config=_vm_config(found, host, context))
     no_firmware = firmware_error(vm, host)
     no_memory = _memory_error(pool, host.ref, vm, is_running=found.state in ALIVE)
     if refusal := config_error(vm) or no_firmware or no_memory:
         raise refusal
     _validate_numbers(vm.config, found)
+    _validate_drive_names(found)
     disks = _disk_events(pool, host.ref, vm, found, context)
+    names = (*(disk.device for disk in found.disks), *found.cd_drives)
     new_vdis = [event.vdi for event in disks if isinstance(event, sev.VdiCreated)]
     # Hosts reject old incarnations, so exceed any that they may have seen for this UUID.
     incarnation = max(found.incarnation, pool.sequence) + 1
     return [
         new_vm(context.command_id, vm.config, uuid=vm.uuid),
         *disks,
+        *_cd_drive_events(vm, found, context),
+        *_vtpm_events(pool, host.ref, vm, found, context),
         *_vif_events(pool, host.ref, vm, found, context),
         accept(
             vm,
@@ -166,7 +184,9 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
             context,
             host=host.ref,
             incarnation=incarnation,
-            arguments=args.Adoption(vdis=tuple(new_vdis)),
+            arguments=args.Adoption(
+                vdis=tuple(new_vdis), devices={str(number): x for number, x in enumerate(names)}
+            ),
         ),
     ]
 
@@ -182,6 +202,14 @@ def _validate_numbers(config: VmConfig, found: FoundDomain) -> None:
     validate_number("incarnation", found.incarnation, INCARNATION_RANGE)
     for disk in found.disks:
         validate_number("size", (disk.size, disk.taken), BYTES_RANGE)
+
+
+def _validate_drive_names(found: FoundDomain) -> None:
+    """Raise InvalidValue unless the drives have different names of libvirt's form."""
+    names = [*(disk.device for disk in found.disks), *found.cd_drives]
+    are_distinct = len(dict.fromkeys(names)) == len(names) <= DISKS_MAX
+    if not (are_distinct and all(map(_DRIVE_NAME.fullmatch, names))):
+        raise InvalidValue("domain", "the names of its drives")
 
 
 def _undo_if_failed(
@@ -203,8 +231,8 @@ def _undo_after_host_loss(pool: Pool, operation: Operation, _vm: Vm) -> list[ev.
 def undo_adoption(pool: Pool, operation: Operation, error_info: tuple[str, ...]) -> list[ev.Event]:
     """Return the events that fail an adoption and remove its VM and new VDI records.
 
-    `error_info` is the task's XenAPI error. The disks' files stay. The result is empty if the
-    operation is not an adoption.
+    `error_info` is the task's XenAPI error. The disks' files and the TPM's state stay. The
+    result is empty if the operation is not an adoption.
     """
     if not isinstance(operation.arguments, args.Adoption):
         return []
@@ -239,6 +267,8 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
             obstacles.append(f"its disk {disk.device} has a backing file: scan its SR first")
         if vdi is not None and (error := _disk_error(pool, vdi, disk)):
             obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
+    if found.has_tpm and not {VTPM, LOCAL_VTPM}.intersection(pool.hosts[host].capabilities):
+        obstacles.append("it has a TPM: install swtpm-tools on the host, and restart vmpool-agent")
     if len(found.nics) > len(DEVICES):
         obstacles.append(f"it has more than {len(DEVICES)} interfaces")
     obstacles += [
@@ -262,7 +292,7 @@ def _memory_error(pool: Pool, host: HostRef, vm: Vm, *, is_running: bool) -> Xen
     return None if fits else HostNotEnoughFreeMemory(needed=needed, available=available)
 
 
-def _vm_config(found: FoundDomain, context: Context) -> VmConfig:
+def _vm_config(found: FoundDomain, host: Host, context: Context) -> VmConfig:
     other_config = {"mac_seed": derive(context.command_id, "mac_seed")}
     if found.is_autostarted:
         other_config["auto_poweron"] = "true"
@@ -292,6 +322,9 @@ def _vm_config(found: FoundDomain, context: Context) -> VmConfig:
         },
         platform={
             HARDWARE: found.hardware,
+            **({EXACT_HARDWARE: "true"} if EXACT_HARDWARE in host.capabilities else {}),
+            # The guest may lack virtio drivers, so disks that are added later use SATA too.
+            **({"disk_type": "sata"} if found.has_sata_disks else {}),
             **({"secureboot": str(found.has_secure_boot).lower()} if found.has_uefi else {}),
         },
         other_config=other_config,
@@ -405,6 +438,35 @@ def _vbd_config(vm: VmRef, vdi: VdiRef, disk: FoundDisk, number: int) -> VbdConf
         type=VbdType.DISK,
         empty=False,
     )
+
+
+def _cd_drive_events(vm: Vm, found: FoundDomain, context: Context) -> list[ev.Event]:
+    """Return the events that create an empty VBD for each CD drive, numbered after the disks."""
+    numbers = range(len(found.disks), len(found.disks) + len(found.cd_drives))
+    drive = partial(VbdConfig, VM=vm.ref, VDI=NULL_VDI, mode=VbdMode.RO, type=VbdType.CD)
+    return [
+        new_vbd(context.command_id, x, drive(userdevice=str(x), bootable=False, empty=True))
+        for x in numbers
+    ]
+
+
+def _vtpm_events(
+    pool: Pool, host: HostRef, vm: Vm, found: FoundDomain, context: Context
+) -> list[ev.Event]:
+    """Return the event that creates the VTPM of a domain with a TPM. The host stores its state.
+
+    Raises:
+        XenApiError: the host cannot store the state, or has yet to delete that of an earlier VM.
+    """
+    if not found.has_tpm:
+        return []
+    assert_can_create_vtpm(pool, vm.uuid)
+    srs = [sr.ref for x in found.disks if (sr := _sr_at(pool, host, _split_path(x)[0]))]
+    vtpm, sr_uuid = created_vtpm(context), choose_vtpm_sr(pool, srs)
+    if error := vtpm_error(pool, with_changes(vm, VTPMs=(vtpm,)), host, srs, sr_uuid):
+        raise error
+    uuid = derive(context.command_id, "VTPM")
+    return [VtpmCreated(vtpm=vtpm, uuid=uuid, vm=vm.ref, sr_uuid=sr_uuid, has_state=True)]
 
 
 # --- network interfaces

@@ -41,10 +41,16 @@ class Start(Arguments, frozen=True):
 
 
 class Adoption(Start, frozen=True):
-    """Arguments of a start that adopts an existing domain. `vdis` are its disks, in domain order."""
+    """Arguments of a start that adopts an existing domain.
+
+    Attributes:
+        vdis: the VDIs that the adoption has created.
+        devices: the device names in the domain, by userdevice.
+    """
 
     start_paused: bool = True
     vdis: tuple[VdiRef, ...] = ()
+    devices: StringMap = field(default_factory=dict)
 
 
 class Suspend(Arguments, frozen=True):

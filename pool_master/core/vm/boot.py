@@ -54,6 +54,7 @@ from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
+from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import OnNormalExit, Role, VmOperation
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
@@ -325,7 +326,13 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         usb_devices=usb_devices_of(pool, vm),
         pci_devices=pci_assignments(pool, operation.pci_claims),
         addresses=boot_addresses(pool, vm),
+        drive_numbers=_drive_numbers(pool, vm) if config.platform.get(HARDWARE) else {},
     )
+
+
+def _drive_numbers(pool: Pool, vm: Vm) -> dict[str, int]:
+    names = device_names(pool, vm.ref)
+    return {name: int(pool.vbds[vbd].config.userdevice) for vbd, name in names.items()}
 
 
 def _customized_bios_strings(strings: dict[str, str]) -> dict[str, str]:

@@ -4,6 +4,7 @@ The master sends the request on the host's console subject, and the host respond
 adoption itself is a StartDomain with `adopts` set.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from msgspec import Struct
@@ -12,8 +13,16 @@ from shared.protocol.messages import DomainState
 
 # The key of VM.platform with the hardware of an adopted domain, as libvirt's XML.
 HARDWARE: Final = "hardware-xml"
+# The key of VM.platform that, if "true", keeps hosts from adding devices to that hardware. Only hosts
+# with the capability of the same name know this key, and keep the buses of adopted disks.
+EXACT_HARDWARE: Final = "exact-hardware"
 # Far below the message size limit of the bus.
 RESPONSE_BYTES_MAX: Final = 400_000
+
+
+def has_exact_hardware(platform: Mapping[str, str]) -> bool:
+    """Return whether a VM with this `VM.platform` gets only the devices of its adopted domain."""
+    return platform.get(EXACT_HARDWARE) == "true" and bool(platform.get(HARDWARE))
 
 
 class FoundDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -48,6 +57,9 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         incarnation: Nonzero if the domain has the metadata of a pool that no longer knows it.
         hardware: The libvirt XML that gives the VM the same hardware at its next start.
+        disks: The disks without the CD drives, in boot order.
+        cd_drives: The device names of the CD drives.
+        has_sata_disks: The domain has disks, and all are on SATA.
         obstacles: The reasons why the domain cannot be adopted.
         changes: The differences that the guest will see after its next start.
     """
@@ -75,6 +87,9 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     nics: tuple[FoundNic, ...] = ()
     obstacles: tuple[str, ...] = ()
     changes: tuple[str, ...] = ()
+    cd_drives: tuple[str, ...] = ()
+    has_sata_disks: bool = False
+    has_tpm: bool = False
 
 
 class FindDomains(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -33,7 +33,7 @@ from pool_master.core.rules.hardware.video_memory import extra_video_memory
 from pool_master.core.rules.hardware.virtual_hardware import (
     firmware_error,
     hardware_value_error,
-    has_uefi,
+    required_capabilities,
 )
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_error, vtpm_sr_of
 from pool_master.core.rules.networks.vifs import vif_network_error
@@ -242,8 +242,8 @@ def requirements_of(
     is_running = vm.resident_on != NULL_HOST
     # A running VM may leave its affinity group's host, because the other members follow it.
     ties = tuple(x for x in group_rules_of(pool, vm) if x.is_apart or not is_running)
-    is_common = config.hardware_platform_version in HARDWARE_VERSIONS and not has_uefi(config)
-    has_devices = vm.VTPMs or vm.VUSBs or requests_devices(config)
+    is_common = config.hardware_platform_version in HARDWARE_VERSIONS
+    has_devices = vm.VTPMs or vm.VUSBs or requests_devices(config) or required_capabilities(config)
     return HostRequirements(
         vm=vm,
         config_error=config_error(vm),

@@ -11,6 +11,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from shared.hardware.device_addresses import I440FX
 from shared.protocol.messages import UefiConfig
+from shared.protocol.requests.found_domains import EXACT_HARDWARE, has_exact_hardware
 from shared.xenapi.enums import SecurebootCertificatesState
 from shared.xenapi.errors import (
     InvalidValue,
@@ -37,6 +38,11 @@ from shared.xenapi.virtual_hardware import (
 # Capabilities that hosts report.
 UEFI: Final = "uefi"
 SECURE_BOOT_CAPABILITY: Final = "secure-boot"
+_MISSING_CAPABILITIES: Final = {
+    UEFI: "the host has no UEFI firmware (package ovmf)",
+    SECURE_BOOT_CAPABILITY: "the host's UEFI firmware does not support Secure Boot",
+    EXACT_HARDWARE: "the host's agent would change the adopted hardware; update vmpool on the host",
+}
 
 CORES: Final = "cores-per-socket"
 _NUMBER: Final = re.compile(r"-?\d{1,9}", re.ASCII)
@@ -75,21 +81,23 @@ def _sockets_error(config: VmConfig) -> XenApiError | None:
     return None
 
 
-def firmware_error(vm: Vm, host: Host) -> XenApiError | None:
-    """Return an error if the host lacks the UEFI or Secure Boot support that the VM needs, or None.
+def required_capabilities(config: VmConfig) -> tuple[str, ...]:
+    """Return the capabilities that a host needs for the VM's firmware and adopted hardware.
 
     `platform:secureboot` set to "auto" does not require Secure Boot support.
     """
-    if not has_uefi(vm.config):
-        return None
-    if UEFI not in host.capabilities:
-        return VmIncompatibleWithThisHost(
-            vm.ref, host.ref, "the host has no UEFI firmware (package ovmf)"
-        )
-    if platform_has(vm.config, "secureboot") and SECURE_BOOT_CAPABILITY not in host.capabilities:
-        return VmIncompatibleWithThisHost(
-            vm.ref, host.ref, "the host's UEFI firmware does not support Secure Boot"
-        )
+    adopted = (EXACT_HARDWARE,) if has_exact_hardware(config.platform) else ()
+    if not has_uefi(config):
+        return adopted
+    secure_boot = (SECURE_BOOT_CAPABILITY,) if platform_has(config, "secureboot") else ()
+    return (UEFI, *secure_boot, *adopted)
+
+
+def firmware_error(vm: Vm, host: Host) -> XenApiError | None:
+    """Return an error if the host lacks one of the VM's `required_capabilities`, or None."""
+    for capability in required_capabilities(vm.config):
+        if capability not in host.capabilities:
+            return VmIncompatibleWithThisHost(vm.ref, host.ref, _MISSING_CAPABILITIES[capability])
     return None
 
 

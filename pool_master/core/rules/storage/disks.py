@@ -79,11 +79,14 @@ def vbds_of_vdi(pool: Pool, vdi: VdiRef) -> list[Vbd]:
 def device_names(pool: Pool, vm: VmRef) -> dict[VbdRef, str]:
     """Return each VBD's guest device name: vda, vdb, ... for disks; hdc, hdd, sdc, ... for CDs.
 
-    The letters follow the order of the VBDs, without gaps for unused `userdevice` numbers.
+    The letters follow the order of the VBDs, without gaps for unused `userdevice` numbers. A domain
+    that is being adopted keeps its own names.
     """
-    names, disks, drives = {}, 0, 0
+    names, disks, drives, adopted = {}, 0, 0, _adopted_names(pool, vm)
     for vbd in vbds_of_vm(pool, vm):
-        if vbd.config.type is VbdType.CD:
+        if name := adopted.get(vbd.config.userdevice):
+            names[vbd.ref] = name
+        elif vbd.config.type is VbdType.CD:
             # This matches the agent: the first two CD drives are on the second IDE channel, and
             # further drives are on SATA.
             names[vbd.ref] = (
@@ -94,6 +97,12 @@ def device_names(pool: Pool, vm: VmRef) -> dict[VbdRef, str]:
             names[vbd.ref] = f"vd{drive_letters(disks)}"
             disks += 1
     return names
+
+
+def _adopted_names(pool: Pool, vm: VmRef) -> dict[str, str]:
+    operations = pool.operations_of(pool.vms[vm]) if vm in pool.vms else ()
+    arguments = (operation.arguments for operation in operations)
+    return next((x.devices for x in arguments if isinstance(x, args.Adoption)), {})
 
 
 def is_vbd_in_use(pool: Pool, vbd: Vbd) -> bool:

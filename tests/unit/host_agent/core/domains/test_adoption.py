@@ -1,8 +1,12 @@
 """Parsing a foreign domain, and the settings that its adopted VM retains."""
 
+from xml.etree.ElementTree import Element
+
 import pytest
 
-from shared.protocol.requests.found_domains import FoundDisk, FoundNic
+from host_agent.core.domains.addresses import drive_position
+from shared.protocol.messages import DomainState
+from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundNic
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import InvalidValue
 from tests.unit.host_agent.core.domains.foreign_domains import (
@@ -130,11 +134,17 @@ def test_an_empty_drive_stays_and_new_ones_are_on_a_bus_that_the_machine_has() -
         (definition("<filesystem type='mount'/>"), "an unsupported device of type filesystem"),
         (definition("<rng model='virtio'><backend model='egd'><source/></backend></rng>"), "rng"),
         (definition(settings="<launchSecurity type='sev'/>"), "unsupported setting launchSecurity"),
-        (definition().replace("dev='vda' bus='virtio'", "dev='sda' bus='sata'"), "disk sda"),
+        (definition().replace("dev='vda' bus='virtio'", "dev='fda' bus='fdc'"), "drive fda"),
+        (definition("<tpm><backend type='passthrough'/></tpm>"), "device of this host"),
+        (definition("<tpm><backend type='emulator' version='1.2'/></tpm>"), "version 2.0"),
+        (definition("<tpm><backend type='emulator'><encryption/></backend></tpm>"), "encrypted"),
         (definition().replace("file='/images/web.qcow2'", "dev='/dev/vg/web'"), "not a file"),
         (definition().replace("/images/web", "/images/gone"), "disk vda cannot be read"),
         (definition().replace("type='network'", "type='direct'"), "not on a bridge"),
-        (definition(DRIVE.replace("<target", "<source file='/a.iso'/><target")), "eject it"),
+        (
+            definition(DRIVE.replace("<target", "<source file='/a.iso'/><target")),
+            "virsh change-media web sda --eject",
+        ),
         (definition(os="<loader type='rom'>/srv/bios.bin</loader>"), "custom firmware"),
         (definition().replace("arch='x86_64'", "arch='aarch64'"), "for x86_64"),
     ],
@@ -229,3 +239,51 @@ def test_an_interface_that_would_lose_its_isolation_prevents_the_adoption(
 ) -> None:
     (obstacle,) = found(definition().replace(old, new)).obstacles
     assert obstacle.startswith("its interface")
+
+
+def ata_disk(name: str, unit: int, more: str = "") -> str:
+    return f"""<disk type='file' device='disk'><driver type='qcow2'/>{more}
+      <source file='/images/web.qcow2'/><target dev='{name}' bus='sata'/><serial>{name}</serial>
+      <address type='drive' controller='0' bus='0' target='0' unit='{unit}'/></disk>"""
+
+
+def drives_of(domain: Element) -> list[tuple[str, str | None, str | None]]:
+    """Return the position or else the bus, the serial number and the kind of each drive."""
+    return [
+        (
+            drive_position(x) or x.findall("target")[0].attrib["bus"],
+            x.findtext("serial"),
+            x.get("device"),
+        )
+        for x in domain.iterfind("devices/disk")
+    ]
+
+
+def test_the_boot_disk_comes_first_and_disks_keep_their_ports_if_another_is_removed() -> None:
+    disks = ata_disk("sdb", 1) + ata_disk("sdc", 2, "<boot order='1'/>")
+    domain = found(definition(disks + DRIVE, os=""))
+    assert ([x.device for x in domain.disks], domain.cd_drives) == (["sdc", "vda", "sdb"], ("sda",))
+    assert (domain.obstacles, domain.has_sata_disks) == ((), False)
+    own = [DiskConfig(device=name, source=f"/data/{name}") for name in ("vda", "vdb")]
+    own += [DiskConfig(device=name, source="", is_cdrom=True) for name in ("hdc", "hdd")]
+    numbers = {"vda": 0, "vdb": 2, "hdc": 3, "hdd": 4}
+
+    drives = drives_of(started(domain.hardware, disks=tuple(own), drive_numbers=numbers))
+
+    assert drives[:2] == [("sata2", "sdc", "disk"), ("sata1", "sdb", "disk")]
+    assert len({position for position, _, _ in drives}) == len(drives) == 4
+
+
+def test_the_disk_type_overrides_the_adopted_bus() -> None:
+    domain = found(definition().replace(DISK, ata_disk("sda", 0)))
+    assert domain.has_sata_disks
+    assert drives_of(started(domain.hardware)) == [("sata0", "sda", "disk")]
+    virtio = started("", platform={HARDWARE: domain.hardware, "disk_type": "virtio"})
+    assert drives_of(virtio) == [("virtio", "sda", "disk")]
+
+
+def test_a_halted_domain_is_adopted_without_its_cd() -> None:
+    drive = DRIVE.replace("<target", "<source file='/iso/windows.iso'/><target")
+    domain = found(definition(drive), state=DomainState.SHUTOFF)
+    assert domain.obstacles == ()
+    assert "has no medium in its CD drive sda" in domain.changes

@@ -9,7 +9,10 @@ from pool_master.core.hosts.adoption import describe_unknown_domain
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
+from pool_master.core.rules.hardware.virtual_hardware import firmware_error
 from pool_master.core.state.network import NetworkConfig
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.vm.boot import domain_config
 from shared.protocol.messages import DomainState, StartDomain
 from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.xenapi.enums import PowerState
@@ -249,3 +252,46 @@ def test_an_overlay_is_adopted_only_if_the_pool_has_recorded_its_chain() -> None
 def test_a_disconnected_nic_stays_disconnected() -> None:
     example = adopting(found(nics=(FoundNic(mac=MAC, network="default", is_disconnected=True),)))
     assert [vif.config.disconnected for vif in example.pool.vifs.values()] == [True]
+
+
+WINDOWS: Final = found(
+    disks=(msgspec.structs.replace(disk(), device="sda"),),
+    cd_drives=("sdb",),
+    has_sata_disks=True,
+    has_tpm=True,
+)
+UPDATED: Final = host_described(1, capabilities=("local-vtpm", "exact-hardware"))
+
+
+def test_a_running_guest_keeps_its_device_names_until_its_next_start() -> None:
+    example = adopting(WINDOWS, UPDATED)
+    ((_, command),) = plan_commands(example.pool, [task(1)])
+    assert isinstance(command.action, StartDomain)
+    config = command.action.config
+    assert ([x.device for x in config.disks], config.has_vtpm) == (["sda", "sdb"], True)
+    assert config.platform["disk_type"] == "sata"
+
+    example.when_done(1, domain_observation(incarnation=config.incarnation)).then_apply()
+    assert [vbd.device for vbd in example.pool.vbds.values()] == ["sda", "sdb"]
+    example.when_called("VM.hard_reboot", ADOPTED).then_apply()
+    (reboot,) = example.pool.operations_of(example.vm(ADOPTED))
+    numbers = domain_config(example.pool, example.vm(ADOPTED), reboot).drive_numbers
+    assert numbers == {"vda": 0, "hdc": 1}
+
+
+def test_a_failed_adoption_does_not_make_the_host_delete_the_tpm_state() -> None:
+    example = adopting(WINDOWS, UPDATED)
+    example.when_failed(1, "OPERATION_NOT_ALLOWED", "it has changed").then_apply()
+    assert (example.pool.vtpms, plan_stale_removals(example.pool)) == ({}, [])
+
+
+def test_a_tpm_needs_swtpm_and_adopted_hardware_needs_an_updated_host() -> None:
+    assert "swtpm-tools" in str(asked(a_host(), WINDOWS).refusal)
+    example = adopting(WINDOWS, UPDATED)
+    outdated = with_changes(example.host(HOST), capabilities=("local-vtpm",))
+    assert "update vmpool" in str(firmware_error(example.vm(ADOPTED), outdated))
+
+
+@pytest.mark.parametrize("name", ["vda", "sd<"])
+def test_the_names_of_drives_must_be_distinct_and_well_formed(name: str) -> None:
+    assert "names of its drives" in str(asked(a_host(), found(cd_drives=(name,))).refusal)
