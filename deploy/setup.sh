@@ -52,6 +52,7 @@ readonly SYSTEM_PACKAGES=(
     "swtpm command -v swtpm"
     "swtpm-tools command -v swtpm_setup"
     "ovmf compgen -G '/usr/share/qemu/firmware/*.json'"
+    "grub-pc-bin test -e /usr/lib/grub/i386-pc/kernel.img"
 )
 # Some tests boot Linux from a kernel package, so one of these must be in apt's package lists.
 readonly KERNELS=(linux-image-cloud-amd64 linux-image-kvm linux-image-virtual)

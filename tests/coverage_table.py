@@ -40,6 +40,9 @@ _CREATED: Final = _CONFIG + "test_a_created_vm_is_halted_and_has_what_was_asked_
 _STARTED: Final = _LIFECYCLE + "test_a_started_vm_runs_where_the_host_shows_it"
 _GOES_TO_ITS_HOST: Final = _LIFECYCLE + "test_an_operation_on_a_running_vm_goes_to_its_host"
 _RUNS: Final = _CONTRACT + "test_a_started_domain_is_in_the_inventory_as_the_answer_said"
+_GRUB_BOOTS: Final = (
+    "contract/guests/test_pygrub.py::test_a_disk_without_boot_code_boots_with_the_vms_arguments"
+)
 _BOOTS: Final = _GUEST + "test_linux_reacts_to_every_live_operation"
 _REAL: Final = "contract/guests/test_real_boots.py::"
 _BOOT_ORDER: Final = _REAL + "test_a_guest_boots_from_the_first_bootable_device_in_its_boot_order"
@@ -214,11 +217,11 @@ FIELDS: Final[dict[str, Cells]] = {
         "contract/guests/test_vtpm.py::test_a_guest_finds_its_tpm; "
         "contract/guests/test_vtpm.py::test_a_guests_tpm_state_persists_until_it_is_discarded",
     ),
-    "PV_bootloader": (_SETTER, _WRITTEN, *_NO_EFFECT),
+    "PV_bootloader": (_SETTER, _WRITTEN, _NO_BOOT, _GRUB_BOOTS),
     "PV_kernel": (_SETTER, _WRITTEN, _NO_BOOT, _BOOTS),
     "PV_ramdisk": (_SETTER, _WRITTEN, _NO_BOOT, _BOOTS),
     "PV_args": (_SETTER, _WRITTEN, _NO_BOOT, _BOOTS),
-    "PV_bootloader_args": (_SETTER, _WRITTEN, *_NO_EFFECT),
+    "PV_bootloader_args": (_SETTER, _WRITTEN, _NO_BOOT, _GRUB_BOOTS),
     "PV_legacy_args": (_SETTER, _WRITTEN, *_NO_EFFECT),
     "HVM_boot_policy": (
         "unit/pool_master/core/vm/test_settings.py::test_a_setting_is_stored",

@@ -41,6 +41,9 @@ CPU_MISSING_FEATURES: Final = "model_hvm_without"
 HYPERV_FEATURES: Final = "hyperv"
 # A key that vmpool adds to VM.last_boot_CPU_flags.
 MACHINE: Final = "machine"
+# The value of VM.PV_bootloader that selects the GRUB image (ADR 157), and the capability of hosts
+# that have the image. It is also a key of VM.last_boot_CPU_flags if the image has booted the guest.
+PYGRUB: Final = "pygrub"
 
 # The keys of VM.platform in which the pool records the hardware that the guest knows.
 MACHINE_TYPE: Final = "machine-type"
@@ -119,6 +122,11 @@ CRASH_BACKOFF: Final = "crash-backoff"
 def has_current_hardware(platform: Mapping[str, str]) -> bool:
     """Return whether a VM with this `VM.platform` gets the devices of the current version."""
     return platform.get(HARDWARE_VERSION) == CURRENT_HARDWARE_VERSION
+
+
+def is_pygrub(bootloader: str) -> bool:
+    """Return whether a value of `VM.PV_bootloader` is the name or a path of pygrub."""
+    return bootloader.rpartition("/")[2] == PYGRUB
 
 
 def has_current_enlightenments(platform: Mapping[str, str]) -> bool:

@@ -72,8 +72,8 @@ def xml_for_migration(
     _remove_tap_names(domain)
     _keep_tpm_state(domain)
     metadata = read_metadata(xml)
-    for nvram in domain.iterfind("os/nvram") if metadata is not None else ():
-        if nvram.text:
+    for nvram in domain.iterfind("os/nvram"):
+        if nvram.text and metadata is not None:
             name = f"{domain_name(metadata.vm_uuid)}_VARS.fd"
             nvram.text = f"{nvram.text.rpartition('/')[0]}/{name}"
     if (disks or nics) and metadata is not None:

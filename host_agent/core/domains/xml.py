@@ -40,6 +40,7 @@ from host_agent.core.domains.images_xml import source_kind, source_path
 from host_agent.core.domains.nic_locks import add_nic_lock, add_nic_source
 from host_agent.core.domains.pci_xml import add_first_functions
 from host_agent.core.domains.platform_xml import add_firmware_tables, add_platform, add_sleep_states
+from host_agent.core.domains.pygrub import add_grub, has_grub, wants_grub
 from host_agent.core.domains.scheduling import (
     CAP_PERIOD_US,
     assert_cpuset,
@@ -70,7 +71,7 @@ from shared.protocol.storage import DiskConfig
 from shared.storage.disk_names import drive_letters
 from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit
-from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE
+from shared.xenapi.virtual_hardware import CPU_FEATURES, MACHINE, PYGRUB
 
 METADATA_NAMESPACE: Final = "urn:vmpool:domain:1"
 METADATA_KEY: Final = "vmpool"
@@ -114,6 +115,7 @@ class DomainEmulation:
         socket_directory: holds the guest agent and VNC sockets, if libvirt's own directory has
             too long a path for them.
         cgroup: the version of the kernel's CPU cgroup.
+        grub_image: the path of the image that replaces pygrub; "" to boot through the firmware.
     """
 
     driver: str
@@ -123,6 +125,7 @@ class DomainEmulation:
     socket_directory: str = ""
     has_vnc: bool = True
     cgroup: int = 2
+    grub_image: str = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -181,7 +184,11 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
     if emulation.driver == "qemu":
         add_default_devices(domain, config)
         add_sleep_states(domain, config.platform)
-    if emulation.driver == "qemu" and not config.kernel:
+    if emulation.grub_image and wants_grub(config):
+        add_grub(domain, config, emulation.grub_image)
+        # The BIOS offers GRUB only the disks in the boot order.
+        _set_boot_order(domain, f"{config.boot_order}c", first_disk)
+    elif emulation.driver == "qemu" and not config.kernel:
         _set_boot_order(domain, config.boot_order, first_disk)
     set_limits(domain, config.limits)
     _strip_unprintable(domain)
@@ -246,7 +253,9 @@ def nic_xml(nic: NicConfig) -> str:
 def read_hardware(xml: str, cpu: GuestCpu | None, offered: dict[str, str]) -> dict[str, str]:
     """Return the machine type and the CPU features with which a domain was booted.
 
-    The keys are MACHINE and "features", whose names are separated by spaces. With KVM, the features
+    The key PYGRUB is added if the GRUB image is the kernel.
+
+    The other keys are MACHINE and "features", separated by spaces. With KVM, the features
     are those of `cpu` or, if it is None, those in the host's `cpu_info` (`offered`), less any that
     the domain disables. Without KVM they are empty, because emulated CPUs are the same on every
     host.
@@ -259,6 +268,7 @@ def read_hardware(xml: str, cpu: GuestCpu | None, offered: dict[str, str]) -> di
     return {
         "features": " ".join(has),
         MACHINE: "" if machine is None else machine.get("machine", ""),
+        **({PYGRUB: "true"} if has_grub(domain) else {}),
     }
 
 

@@ -23,6 +23,7 @@ from host_agent.core.domains.graphics import with_graphics_sockets
 from host_agent.core.domains.images_xml import Images, with_backing_chains
 from host_agent.core.domains.migration_destinations import is_migration_address
 from host_agent.core.domains.migration_xml import with_console, without_tap_names
+from host_agent.core.domains.pygrub import GRUB_IMAGE
 from host_agent.core.domains.topology_features import QemuHost, adapt_cookie
 from host_agent.core.domains.xml import domain_name, read_metadata
 from host_agent.core.incoming_migration.calls import Call, NotAllowed, replace_string
@@ -169,7 +170,7 @@ def validate_definition(xml: str, arrival: IncomingVmPermit, console: str) -> No
     """Raise NotAllowed unless untrusted domain XML is this VM's, and uses only its resources.
 
     `arrival` lists the VM's files and networks, and `console` is its serial console log. The VM's
-    NVRAM file and the standard paths of QEMU and its firmware are allowed too. The devices must be
+    NVRAM file and the standard paths of QEMU, its firmware and GRUB are allowed too. The devices must be
     of allowed types, network disks must use a `NetworkProtocol`, the security label must be
     dynamic, and the memory must not exceed any limit in `arrival`. Malformed or ambiguous XML and
     QEMU pass-through options are rejected.
@@ -268,6 +269,8 @@ def _is_allowed_path(tag: str, value: str, owned: set[str]) -> bool:
     is_network_disk = any(protocol.prefix + value in owned for protocol in NetworkProtocol)
     if value in owned or is_network_disk or value in RANDOM_DEVICES:
         return True
+    if tag == "kernel":
+        return value == GRUB_IMAGE
     if tag == "emulator":
         return _EMULATOR.fullmatch(value) is not None
     if tag == "clock":

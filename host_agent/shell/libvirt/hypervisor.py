@@ -31,6 +31,7 @@ import anyio
 
 from host_agent.core.control.migration_progress import MigrationStatistics
 from host_agent.core.domains.hotplug import OnlineResources
+from host_agent.core.domains.pygrub import wants_grub
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
@@ -107,6 +108,7 @@ from host_agent.shell.qemu.accelerator import (
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
+from host_agent.shell.qemu.grub_image import install_grub_image
 from host_agent.shell.qemu.helper_probes import HelperDaemon, check_emulator, helper_daemons
 from host_agent.shell.qemu.host_memory import HostMemory
 from host_agent.shell.qemu.pci_bus import PciBus
@@ -155,6 +157,7 @@ from shared.xenapi.errors import (
     VmNoSuspendSr,
     XenApiError,
 )
+from shared.xenapi.virtual_hardware import PYGRUB
 
 T = TypeVar("T")
 
@@ -326,10 +329,11 @@ class LibvirtHypervisor:
         bridges = await asyncio.to_thread(MachineNetworks().observe)
         supports_migration = emulation.driver == "qemu" and not embedded_root(self._settings.uri)
         migrate_uri = self._settings.migrate_uri or f"qemu+tls://{facts.hostname}/system"
+        has_grub = await asyncio.to_thread(install_grub_image, self._settings.uri)
         description = build_host_description(
             facts,
             emulation,
-            hardware=optional_hardware(self._settings),
+            hardware=(*optional_hardware(self._settings), *((PYGRUB,) if has_grub else ())),
             migrate_uri=migrate_uri if supports_migration else "",
             networks=merge_libvirt_networks(bridges, networks),
         )
@@ -431,6 +435,9 @@ class LibvirtHypervisor:
             if config.uefi is None:
                 first_disk = await in_sr_thread(srs, bootable_disk_index, config.disks)
         emulation = await self._emulation_with_log(vm_uuid, config.vm_ref)
+        if wants_grub(config):
+            image = await asyncio.to_thread(install_grub_image, self._settings.uri)
+            emulation = replace(emulation, grub_image=image)
         xml = domain_xml(config, emulation, first_disk=first_disk)
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
         async with self._lock(vm_uuid):

@@ -64,6 +64,7 @@ class SimulatedMachine:
         "uefi",
         "secure-boot",
         "exact-hardware",
+        "pygrub",
         "internal-networks",
     )
     guests_have_agents: bool = False

@@ -67,6 +67,7 @@ from shared.xenapi.refs import (
     VlanRef,
     VmRef,
 )
+from shared.xenapi.virtual_hardware import PYGRUB
 
 
 def _resident_vms(pool: Pool, host: Host) -> tuple[VmRef, ...]:
@@ -174,6 +175,12 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
         bool,
         "whether the host combines its paths to a shared LUN, which it does if it supports such SRs",
         lambda _pool, host: HBA_CAPABILITY in host.capabilities,
+    ),
+    derived(
+        "supported_bootloaders",
+        tuple[str, ...],
+        "the values of VM.PV_bootloader that the host supports: pygrub if it has grub-pc-bin",
+        lambda _pool, host: (PYGRUB,) if PYGRUB in host.capabilities else (),
     ),
     derived("PCIs", tuple[PciRef, ...], "the host's PCI functions", back_reference("host.PCIs")),
     derived("PUSBs", tuple[PusbRef, ...], "the host's USB devices", back_reference("host.PUSBs")),

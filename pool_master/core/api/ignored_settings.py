@@ -63,7 +63,6 @@ USED_PLATFORM_KEYS: Final = (
     *("videoram", "viridian", "vtpm", "exact-hardware", "vmpool-*"),
 )
 _XENSTORE: Final = Ignored("KVM guests have no XenStore")
-_BOOTLOADER: Final = Ignored("KVM guests boot through their firmware or from PV_kernel")
 _ALGORITHM: Final = Ignored(f"the only algorithm is {RATE_LIMIT}", (RATE_LIMIT,))
 _NIC_TUNING: Final = Ignored(
     "vmpool does not apply XenServer's options for interfaces",
@@ -97,8 +96,7 @@ IGNORED: Final[Mapping[str, Ignored]] = {
     ),
     "VM.HVM_shadow_multiplier": Ignored("KVM sizes its page tables itself", (1.0,)),
     "VM.platform": Ignored("vmpool has no such platform option", except_keys=USED_PLATFORM_KEYS),
-    "VM.PV_bootloader": _BOOTLOADER,
-    "VM.PV_bootloader_args": _BOOTLOADER,
+    "VM.PV_bootloader": Ignored("the only boot loader is pygrub", ("pygrub", "/usr/bin/pygrub")),
     "VM.PV_legacy_args": Ignored("the kernel gets only PV_args"),
     "VM.VCPUs_params": Ignored(
         "only weight, cap and mask are used", except_keys=tuple(VCPU_PARAMETERS)

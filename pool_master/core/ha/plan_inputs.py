@@ -44,7 +44,7 @@ _IGNORED_FIELDS: Final = frozenset(
         *("health_check_config", "logging", "user_version", "recommendations", "bios_strings"),
         *("order", "start_delay", "shutdown_delay", "snapshot_schedule", "quiesce", "VCPUs_params"),
         *("actions_after_shutdown", "actions_after_reboot", "actions_after_softreboot"),
-        *("PV_bootloader", "PV_bootloader_args", "PV_kernel", "PV_ramdisk", "PV_args"),
+        *("PV_bootloader_args", "PV_ramdisk", "PV_args"),
         *("default_SR", "suspend_SR", "suspend_image_SR", "crash_dump_SR", "space_reserve"),
         *("qos_algorithm_type", "qos_algorithm_params", "bootable", "unpluggable", "cbt_enabled"),
         "exclude_from_backups",

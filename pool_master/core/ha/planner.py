@@ -35,8 +35,9 @@ from pool_master.core.rules.capacity.placement import (
     memory_needed,
 )
 from pool_master.core.rules.hardware.compatibility import (
-    hosts_without_machine_type,
-    pinned_machine_type,
+    BootPreferences,
+    avoided_hosts,
+    boot_preferences,
 )
 from pool_master.core.rules.hardware.pci import device_demand, free_devices
 from pool_master.core.rules.managed_state import is_test_vm
@@ -63,7 +64,6 @@ from pool_master.core.state.derived import Index, cached, refresh_inputs
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from shared.hardware.machine_types import MachineType
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -216,7 +216,7 @@ class _Resident(NamedTuple):
 
     guest: Guest
     requirements: tuple[Requirement, ...] | None
-    machine_type: MachineType | None
+    machine_type: BootPreferences
     home: HostRef | None
 
 
@@ -265,13 +265,13 @@ class StartableHosts:
 def _guests_of(pool: Pool, residents: Iterable[_Resident]) -> Iterator[Guest]:
     """Yield the guest of each VM, completed with its eligible and avoided hosts."""
     eligible = RestartHosts(pool)
-    avoided: dict[MachineType | None, frozenset[HostRef]] = {}
+    avoided: dict[BootPreferences, frozenset[HostRef]] = {}
     for guest, requirements, kind, _ in residents:
         if requirements is None:
             yield guest
             continue
         if kind not in avoided:
-            avoided[kind] = hosts_without_machine_type(pool, kind)
+            avoided[kind] = avoided_hosts(pool, kind)
         hosts = eligible.meeting(requirements)
         yield Guest(
             guest.vm,
@@ -304,7 +304,7 @@ def _resident(pool: Pool, vm: Vm) -> _Resident:
     if devices := device_demand(pool, vm):
         guest = replace(guest, devices=devices)
     home = _assigned_host(vm) if is_protected(vm) else None
-    return _Resident(guest, requirements, pinned_machine_type(vm.config), home)
+    return _Resident(guest, requirements, boot_preferences(vm.config), home)
 
 
 def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:

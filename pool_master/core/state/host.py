@@ -250,7 +250,6 @@ INERT_HOST_FIELDS: Final = (
     inert("API_version_minor", int, 21),
     inert("cpu_configuration", StringMap, EMPTY_MAP),
     inert("sched_policy", str, ""),
-    inert("supported_bootloaders", tuple[str, ...], ()),
     inert("crashdumps", tuple[ForeignRef, ...], ()),
     inert("patches", tuple[ForeignRef, ...], ()),
     inert("updates", tuple[ForeignRef, ...], ()),

@@ -139,3 +139,14 @@ async def running_guest(
             for seen in await hypervisor.inventory():
                 await hypervisor.destroy(seen.vm_uuid, seen.incarnation)
             await hypervisor.close()
+
+
+# mov ax,cs; mov ds,ax; call next; next: pop si; add si,text-next; mov dx,0x3f8;
+# loop: lodsb; test al,al; jz stop; out dx,al; jmp loop; stop: hlt; jmp stop
+SAY_AND_STOP: Final = bytes.fromhex("8cc88ed8e800005e83c612baf803ac84c07403eeebf8f4ebfd")
+
+
+def boot_sector(text: str) -> bytes:
+    """A machine's first program: it says `text`."""
+    said = SAY_AND_STOP + f"booted from {text}\r\n\0".encode()
+    return said.ljust(510, b"\0") + b"\x55\xaa"

@@ -19,6 +19,7 @@ from host_agent.core.domains.xml import domain_name
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from shared.protocol.storage import DiskConfig
+from tests.contract.guests.booting import boot_sector
 from tests.contract.hypervisors import config, embedded_root_folder
 
 pytestmark = [
@@ -31,15 +32,6 @@ pytestmark = [
 
 SAID_S_MAX: Final = 300.0
 SECTOR: Final = 2048
-# mov ax,cs; mov ds,ax; call next; next: pop si; add si,text-next; mov dx,0x3f8;
-# loop: lodsb; test al,al; jz stop; out dx,al; jmp loop; stop: hlt; jmp stop
-SAY_AND_STOP: Final = bytes.fromhex("8cc88ed8e800005e83c612baf803ac84c07403eeebf8f4ebfd")
-
-
-def boot_sector(text: str) -> bytes:
-    """A machine's first program: it says `text`."""
-    said = SAY_AND_STOP + f"booted from {text}\r\n\0".encode()
-    return said.ljust(510, b"\0") + b"\x55\xaa"
 
 
 def bootable_cd(text: str) -> bytes:

@@ -4,6 +4,7 @@ The tests use the machine's own libvirtd, so test_other_kernel.py runs them on a
 """
 
 import asyncio
+import dataclasses
 import os
 import shutil
 import subprocess
@@ -17,6 +18,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
+from host_agent.core.domains.xml import domain_name
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import (
@@ -32,9 +34,11 @@ from host_agent.shell.ports.hypervisor import (
 from host_agent.shell.ports.storage import Cancelled, CommandControl
 from shared.protocol.messages import AttachDisk, DomainConfig
 from shared.protocol.storage import DiskConfig
+from tests.contract.guests.booting import Guest as BootedGuest
 from tests.contract.hypervisors import config, opened
 from tests.contract.storage.confinement import DIRECTORY_VARIABLE
 from tests.support.pool import until
+from tests.support.pv_disks import tiny_kernel, write_pv_disk
 
 SETTINGS: Final = LibvirtSettings(
     uri="qemu:///system", accelerator="tcg", has_vnc=False, call_s_max=300
@@ -256,3 +260,19 @@ async def test_a_hot_plugged_clone_cannot_write_its_base(is_merging: bool) -> No
             await guest.begin_slow_commit()
         await guest.change(AttachDisk(disk=create_chain(guest.directory, "c", 2)))
         assert guest.writable_images() == {"a4", "b2", "c1"}
+
+
+async def test_a_confined_guest_boots_from_the_grub_image() -> None:
+    directory = Path(tempfile.mkdtemp(dir=os.environ[DIRECTORY_VARIABLE]))
+    run("chmod", "755", directory)
+    files = {"vmlinuz": tiny_kernel(), "grub/grub.cfg": b"menuentry a { linux /vmlinuz own; }"}
+    write_pv_disk(disk := directory / "disk.raw", files)
+    disks = (DiskConfig(device="vda", source=str(disk)),)
+    wanted = config(bootloader="pygrub", kernel_args="pv=1", disks=disks)
+    settings = dataclasses.replace(SETTINGS, console_directory=str(directory))
+    async with opened(hypervisor := LibvirtHypervisor(settings)):
+        await hypervisor.start(wanted, paused=False)
+        console = directory / f"{domain_name(wanted.vm_uuid)}.log"
+        await BootedGuest(hypervisor, wanted, console).says("own pv=1")
+        profiles = run("cat", "/sys/kernel/security/apparmor/profiles")
+        assert f"libvirt-{wanted.vm_uuid} (enforce)" in profiles

@@ -25,7 +25,7 @@ from tests.support.lab.roots import (
 from tests.support.pool import until
 
 GUESTS_AND_SSH: Final = (
-    *("qemu-system-x86", "qemu-utils", "ovmf", "swtpm-tools", "nftables"),
+    *("qemu-system-x86", "qemu-utils", "ovmf", "grub-pc-bin", "swtpm-tools", "nftables"),
     "openssh-server",
 )
 CONTROL_GROUPS: Final = Path("/sys/fs/cgroup")

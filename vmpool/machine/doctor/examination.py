@@ -57,6 +57,7 @@ from vmpool.machine.doctor.passwords import check_passwords
 from vmpool.machine.doctor.pci import check_iommu
 from vmpool.machine.doctor.pool_state import check_pool
 from vmpool.machine.doctor.qemu import (
+    check_grub,
     check_guest_confinement,
     check_qemu_access,
     check_secure_boot_certificates,
@@ -137,6 +138,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
         lambda: check_frame_filter(host),
         lambda: check_required_tools(host.hypervisor_uri),
         lambda: check_lun_packages(host.hypervisor_uri),
+        lambda: check_grub(host.hypervisor_uri),
         lambda: check_secure_boot_certificates(host.hypervisor_uri),
         lambda: check_guest_confinement(host.hypervisor_uri),
         lambda: check_iommu(host.hypervisor_uri),

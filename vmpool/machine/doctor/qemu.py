@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from host_agent.shell.qemu.grub_image import has_grub_package
 from host_agent.shell.qemu.microsoft_certificates import CertificatesUnavailable, fetch_certificates
 from shared.process.programs import program_output
 from vmpool.machine.doctor.findings import Finding
@@ -104,6 +105,16 @@ def assess_confinement(
         )
     else:
         yield Finding("ok", f"guests are confined by {model[1]}")
+
+
+def check_grub(uri: str) -> Iterator[Finding]:
+    """Report if a QEMU host cannot build the GRUB image for paravirtual guests."""
+    if uri.startswith("qemu") and not has_grub_package():
+        yield Finding(
+            "warning",
+            "GRUB is not installed: VMs with PV_bootloader=pygrub need boot code on this host",
+            "run `apt-get install grub-pc-bin`, then restart vmpool-agent",
+        )
 
 
 def check_secure_boot_certificates(uri: str) -> Iterator[Finding]:

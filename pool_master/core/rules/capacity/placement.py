@@ -24,8 +24,8 @@ from pool_master.core.rules.capacity.impairments import (
     usage_of,
 )
 from pool_master.core.rules.hardware.compatibility import (
-    hosts_without_machine_type,
-    pinned_machine_type,
+    avoided_hosts,
+    boot_preferences,
 )
 from pool_master.core.rules.hardware.pci import pci_error, requested_addresses, requests_devices
 from pool_master.core.rules.hardware.usb import usb_error
@@ -567,7 +567,7 @@ def guest_to_place(
 ) -> Guest:
     """Return the scheduler's view of a VM that needs `need` bytes of memory on one of `hosts`."""
     affinity = preferred_hosts(pool, vm), group_rules_of(pool, vm)
-    avoided = hosts_without_machine_type(pool, pinned_machine_type(vm.config))
+    avoided = avoided_hosts(pool, boot_preferences(vm.config))
     impaired = () if ignores_conditions else impaired_hosts(pool, vm)
     return Guest(vm.ref, need, frozenset(hosts), cpu_used(pool, vm), *affinity, avoided, impaired)
 

@@ -8,9 +8,9 @@ have them, until it is shut down. A VM keeps the machine type of its first boot 
 import re
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
-from pool_master.core.rules.hardware.virtual_hardware import chipset_of
+from pool_master.core.rules.hardware.virtual_hardware import chipset_of, has_uefi
 from pool_master.core.state.derived import cached
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -38,7 +38,9 @@ from shared.xenapi.virtual_hardware import (
     HYPERV_FEATURES,
     MACHINE,
     MACHINE_TYPE,
+    PYGRUB,
     has_current_enlightenments,
+    is_pygrub,
 )
 
 _QEMU_VERSION: Final = re.compile(r"\d+\.\d+")
@@ -83,12 +85,32 @@ def with_offered_machine_type(config: VmConfig, host: Host) -> VmConfig:
     return with_changes(config, platform={**config.platform, HARDWARE: adapted})
 
 
+class BootPreferences(NamedTuple):
+    """The features with which a VM should start. It also starts on a host that lacks them."""
+
+    machine_type: MachineType | None
+    wants_grub: bool
+
+
+def boot_preferences(config: VmConfig) -> BootPreferences:
+    """Return the VM's pinned machine type, and whether the GRUB image should boot it (ADR 157)."""
+    has_other_loader = config.HVM_boot_policy or config.PV_kernel or has_uefi(config)
+    wants_grub = not has_other_loader and is_pygrub(config.PV_bootloader)
+    return BootPreferences(pinned_machine_type(config), wants_grub)
+
+
 @cached
-def hosts_without_machine_type(pool: Pool, pinned: MachineType | None) -> frozenset[HostRef]:
-    """Return the hosts that would start a VM with another machine type than its pinned one."""
-    if pinned is None:
+def avoided_hosts(pool: Pool, preferences: BootPreferences) -> frozenset[HostRef]:
+    """Return the hosts that would start a VM with another machine type, or without GRUB."""
+    pinned, wants_grub = preferences
+    if pinned is None and not wants_grub:
         return frozenset()
-    return frozenset(host.ref for host in pool.hosts.values() if _nearest(pinned, host) != pinned)
+    return frozenset(
+        host.ref
+        for host in pool.hosts.values()
+        if (pinned is not None and _nearest(pinned, host) != pinned)
+        or (wants_grub and PYGRUB not in host.capabilities)
+    )
 
 
 def _nearest(wanted: MachineType, host: Host) -> MachineType:
@@ -164,7 +186,7 @@ def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
     """Return an error if the host lacks a CPU feature or the machine type the VM was booted with.
 
     Hyper-V enlightenments count as CPU features. Only a VM that was booted with KVM has features,
-    and it cannot continue under emulation.
+    and it cannot continue under emulation. A VM that GRUB has booted needs the host's GRUB image.
 
     The error is VM_INCOMPATIBLE_WITH_THIS_HOST. Each check is skipped if the host does not report
     its CPU features or its QEMU version.
@@ -172,6 +194,9 @@ def compatibility_error(vm: Vm, host: Host) -> XenApiError | None:
     if error := _enlightenments_error(vm, host):
         return error
     booted = vm.last_boot_CPU_flags
+    if PYGRUB in booted and PYGRUB not in host.capabilities:
+        why = "the VM was booted with GRUB; update the host, install grub-pc-bin, and restart its agent"
+        return VmIncompatibleWithThisHost(vm.ref, host.ref, why)
     missing = _parse_features(booted.get("features", "")) - _cpu_features(host.cpu_info)
     if missing and CPU_FEATURES in host.cpu_info:  # Otherwise the host emulates the CPU.
         return VmIncompatibleWithThisHost(

@@ -8,6 +8,8 @@ import pytest
 from defusedxml.ElementTree import fromstring
 from msgspec.structs import replace
 
+from host_agent.core.domains.migration_xml import xml_for_migration
+from host_agent.core.domains.pygrub import GRUB_IMAGE
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.core.incoming_migration.calls import NotAllowed, Procedure, read_call, refusal_reply
 from host_agent.core.incoming_migration.definitions import (
@@ -217,3 +219,25 @@ def test_a_refusal_answers_the_call() -> None:
     answer = refusal_reply(message(10), "no")
     assert int.from_bytes(answer[:4], "big") == len(answer)
     assert b"no\0\0" in answer
+
+
+@pytest.mark.parametrize(
+    ("changes", "has_grub"),
+    [({}, True), ({"kernel": KERNEL}, False), ({"uefi": UefiConfig()}, False)],
+)
+def test_a_paravirtual_guest_arrives_with_grub_unless_it_has_a_kernel_or_uefi(
+    changes: dict[str, object], *, has_grub: bool
+) -> None:
+    wanted = replace(CONFIG, **{"kernel": "", "bootloader": "/usr/bin/pygrub", **changes})
+    emulation = DomainEmulation(driver="qemu", grub_image=GRUB_IMAGE)
+    xml = domain_xml(replace(wanted, kernel_args="root=/dev/vda"), emulation)
+    assert (GRUB_IMAGE in xml) == has_grub
+    arrive(xml)
+
+
+def test_an_adopted_guest_arrives_with_the_pools_nvram_file_and_a_persistent_tpm() -> None:
+    nvram = "<nvram>/var/lib/libvirt/qemu/nvram/windows_VARS.fd</nvram></os>"
+    tpm = "<tpm><backend type='emulator'/></tpm></devices>"
+    xml = xml_for_migration(XML.replace("</os>", nvram).replace("</devices>", tpm), ())
+    arrive(xml)
+    assert 'persistent_state="yes"' in xml

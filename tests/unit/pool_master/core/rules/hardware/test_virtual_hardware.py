@@ -12,9 +12,11 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.capacity.placement import choose_host, fitting_hosts
+from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.rules.hardware.virtual_hardware import hardware_value_error, uefi_config
 from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.state.network import NetworkConfig, VifConfig
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
 from pool_master.core.vm.templates import TEMPLATES
 from shared.protocol.messages import EfiVariablesChanged, StartDomain, UefiConfig
@@ -252,3 +254,17 @@ def test_a_vm_with_a_custom_key_or_invalid_variables_is_not_flagged() -> None:
             f"no Secure Boot certificate update is available for {example.vm().config.name_label}: "
             "the VM has the current certificates, a custom platform key, or no Secure Boot keys",
         )
+
+
+def test_a_paravirtual_guest_prefers_hosts_with_grub_and_migrates_only_to_them() -> None:
+    example = given(
+        *a_pool(2),
+        host_described(2, capabilities=("pygrub",)),
+        vm_created(PV_bootloader="pygrub", PV_kernel="", HVM_boot_policy="", affinity=HOST),
+    )
+    assert choose_host(example.pool, example.vm(), 0.0) == HOST_2
+    # It may have boot code, and then starts as it did in 0.2.0.
+    assert choose_host(example.pool, example.vm(), 0.0, without=(HOST_2,)) == HOST
+    booted = with_changes(example.vm(), last_boot_CPU_flags={"pygrub": "true"})
+    assert "grub-pc-bin" in str(compatibility_error(booted, example.host(HOST)))
+    assert compatibility_error(booted, example.host(HOST_2)) is None

@@ -1,0 +1,78 @@
+"""Boots a paravirtual guest with a GRUB image instead of Xen's pygrub (ADR 157).
+
+Problem: such a guest has a GRUB configuration on its disk, but often no boot code. pygrub reads
+that file system on the host, as root.
+
+Mechanism: QEMU starts GRUB as the guest's kernel, and GRUB reads the configuration. The VM's
+arguments reach GRUB as a script in the last SMBIOS OEM string, which shell/qemu/pygrub.conf runs.
+
+Safety: the script and the file system are interpreted only inside the guest.
+"""
+
+import re
+import shlex
+from typing import Final
+from xml.etree.ElementTree import Element, SubElement
+
+from shared.protocol.messages import DomainConfig
+from shared.xenapi.virtual_hardware import is_pygrub
+
+# Saved and migrating guests name this path: do not change it. AppArmor's helper refuses kernels
+# in /usr, and QEMU's user cannot enter the agent's directory.
+GRUB_IMAGE: Final = "/var/lib/libvirt/boot/vmpool-pygrub.img"
+_OPTIONS: Final = ("entry", "kernel", "ramdisk", "args")
+_OPTION: Final = re.compile(rf"--({'|'.join(_OPTIONS)})(=(.*))?", re.DOTALL)
+
+
+def wants_grub(config: DomainConfig) -> bool:
+    """Return whether GRUB should boot the guest. A kernel wins, and the image needs a BIOS."""
+    return is_pygrub(config.bootloader) and not config.kernel and config.uefi is None
+
+
+def add_grub(domain: Element, config: DomainConfig, image: str) -> None:
+    """Make the GRUB `image` the domain's kernel, and add the VM's arguments to its SMBIOS tables."""
+    (os,) = domain.findall("os")
+    SubElement(os, "kernel").text = image
+    if (tables := domain.find("sysinfo")) is None:
+        SubElement(os, "smbios", mode="sysinfo")
+        tables = SubElement(domain, "sysinfo", type="smbios")
+    SubElement(SubElement(tables, "oemStrings"), "entry").text = _settings_script(config)
+
+
+def has_grub(domain: Element) -> bool:
+    """Return whether the GRUB image is the domain's kernel."""
+    return domain.findtext("os/kernel", "").endswith(GRUB_IMAGE[GRUB_IMAGE.rindex("/") :])
+
+
+def _settings_script(config: DomainConfig) -> str:
+    """Return the GRUB script for `PV_bootloader_args` and `PV_args`.
+
+    As in XenServer, the kernel gets the arguments of its entry, then `--args`, then `PV_args`.
+    """
+    options = _parse_options(_split(config.bootloader_args))
+    words = (*_split(options.pop("args", "")), *_split(config.kernel_args))
+    variables = "".join(f"pv_{name}={_quote(value)}; " for name, value in options.items())
+    return f'{variables}function pv_linux {{ pv_load "$@" {" ".join(map(_quote, words))}; }}'
+
+
+def _parse_options(words: list[str]) -> dict[str, str]:
+    """Return the values of pygrub's options in _OPTIONS. Other words are ignored."""
+    options = {}
+    for word, following in zip(words, [*words[1:], ""], strict=False):
+        if found := _OPTION.fullmatch(word):
+            options[found[1]] = found[3] if found[2] else following
+    return options
+
+
+def _split(arguments: str) -> list[str]:
+    """Split at white space outside quotes, or at all white space if a quote is not closed."""
+    lexer = shlex.shlex(arguments, posix=True)
+    lexer.whitespace_split, lexer.commenters, lexer.escape = True, "", ""
+    try:
+        return list(lexer)
+    except ValueError:
+        return arguments.split()
+
+
+def _quote(word: str) -> str:
+    return "'" + word.replace("'", "'\\''") + "'"
