@@ -1,1 +1,1 @@
-import"./chunk-Q6CJTOZ3.js";
+import"./chunk-2ZZUUT7R.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-35ERSBX5.js";import"./chunk-OKWXROBZ.js";import"./chunk-RMK6KQCJ.js";import"./chunk-72VAK3YQ.js";import"./chunk-2JKLP5NZ.js";import"./chunk-32OTZWRO.js";import"./chunk-2ZOUPDAV.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-SAISIZ2I.js";import"./chunk-TC4QZK3M.js";import"./chunk-PSH3WSZV.js";import"./chunk-FP36RDTG.js";import"./chunk-ZGDZLVYB.js";import"./chunk-HED4CSXL.js";import"./chunk-Q6CJTOZ3.js";export{o as CreateVm,m as images,r as isos};

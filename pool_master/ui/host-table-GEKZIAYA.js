@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-DPHXWLRT.js";import"./chunk-VW5SHFIR.js";import"./chunk-4FP7RMRB.js";import"./chunk-DPR4U5SX.js";import"./chunk-M6H4SRQK.js";import"./chunk-HGGETEO3.js";import"./chunk-Q6CJTOZ3.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-U7I5AFKE.js";import"./chunk-JEVNE5FW.js";import"./chunk-M6PDV2PI.js";import"./chunk-U4DZDS4Z.js";import"./chunk-HYXDJC2W.js";import"./chunk-HGGETEO3.js";import"./chunk-2ZOUPDAV.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-47JLAU3C.js";import"./chunk-67FVYQ36.js";import"./chunk-HED4CSXL.js";import"./chunk-Q6CJTOZ3.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
