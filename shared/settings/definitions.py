@@ -220,7 +220,7 @@ MIGRATION_RATE: Final = Setting(
     key="migration-rate-mib",
     values=count_of("MiB/s"),
     default=0,
-    doc="the rate limit for each live migration to another host, over its memory and disks; 0 is "
+    doc="the rate limit for each migration or copy to another host, over its memory and disks; 0 is "
     "unlimited",
 )
 MIGRATION_STALL_TIMEOUT: Final = Setting(

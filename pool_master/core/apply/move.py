@@ -16,6 +16,7 @@ from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import VdiOperation, VmOperation
+from shared.xenapi.errors import TaskCancelled, VdiIoError
 from shared.xenapi.refs import TaskRef
 
 
@@ -45,9 +46,14 @@ def _(pool: Pool, event: ev.MoveAdvanced, _recorded: ev.RecordedEvent) -> Touche
 
 
 def record_step_failure(pool: Pool, task: TaskRef, error_info: tuple[str, ...]) -> None:
-    """Store a task's error in the move whose step it is, if any. The task itself may be deleted."""
+    """Store a task's error in the move whose step it is, if any. The task itself may be deleted.
+
+    If one side of a transfer fails, the other one is interrupted, and may report that first.
+    """
+    is_cause = error_info[:1] not in {(VdiIoError.code,), (TaskCancelled.code,)}
     for move in pool.in_flight(Move).values():
-        if task in move.tasks and not move.error_info:
+        is_replaced = is_cause and move.error_info[:1] == (VdiIoError.code,)
+        if task in move.tasks and (is_replaced or not move.error_info):
             pool.operations[move.task] = with_changes(move, error_info=error_info)
 
 

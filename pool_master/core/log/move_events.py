@@ -23,6 +23,7 @@ class MoveAccepted(Event, frozen=True, kw_only=True):
     copies: dict[VdiRef, VdiRef]
     clone: args.Clone | None = None
     returns: str
+    network: str = ""
 
 
 class MoveAdvanced(Event, frozen=True, kw_only=True):

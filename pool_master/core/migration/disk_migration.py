@@ -426,7 +426,8 @@ def _plan_move(
         plan.add_version(copy.vdi, copy.sr)
     last = _hand_over_steps(pool, plan, request, moves) if is_running else []
     plan.steps += (*vtpms, *last)
-    return plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm)
+    network = request.all_options.get(NETWORK, "")
+    return plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm, network=network)
 
 
 def _needs_steps(

@@ -17,6 +17,7 @@ Safety (I56):
   they have the new ones. In both cases each disk keeps exactly one image.
 """
 
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -71,6 +72,8 @@ from shared.xenapi.refs import NULL_VDI, NULL_VM, SrRef, TaskRef
 LABEL: Final = "VM.migrate_send"
 # Limits the duration of one decision. Its events cause the next decision, which continues.
 MOVES_PER_DECISION_MAX: Final = 16
+# Further moves wait, so that the guests in an SR keep some of its bandwidth.
+TRANSFERS_PER_SR_MAX: Final = 4
 # The share of a step without data in the progress, as a number of bytes.
 _STEP_BYTES_MIN: Final = 1 << 20
 
@@ -80,7 +83,15 @@ def decide_move_steps(pool: Pool, context: Context) -> list[ev.Event]:
     if not (moves := pool.in_flight(Move)):
         return []
     draft, advanced = Draft(pool, context), 0
+    transfers = Counter(
+        sr for x in moves.values() if _is_busy(pool, x) for sr in _srs(pool, x, x.step - 1)
+    )
     for move in moves.values():
+        if not (_is_busy(pool, move) or _error_of(pool, move)):
+            srs = _srs(pool, move, move.step)
+            if any(transfers[sr] >= TRANSFERS_PER_SR_MAX for sr in srs):
+                continue
+            transfers.update(srs)
         label = f"the move {move.task}"
         advance = partial(_advance, draft.pool, move, context)
         failed = partial(fail_with_internal_error, move.task, label)
@@ -89,6 +100,17 @@ def decide_move_steps(pool: Pool, context: Context) -> list[ev.Event]:
             if (advanced := advanced + 1) >= MOVES_PER_DECISION_MAX:
                 break
     return draft.events
+
+
+def _is_busy(pool: Pool, move: Move) -> bool:
+    return any(task in pool.operations for task in move.tasks)
+
+
+def _srs(pool: Pool, move: Move, index: int) -> list[SrRef]:
+    """Return the SRs between which the step with this index transfers data, if it does."""
+    step = move.steps[index] if index < len(move.steps) else None
+    refs = (step.source, step.disk) if isinstance(step, SendStep) else ()
+    return [pool.vdis[ref].config.SR for ref in refs if ref in pool.vdis]
 
 
 def _advance(pool: Pool, move: Move, context: Context) -> list[ev.Event]:
@@ -119,8 +141,10 @@ def _error_of(pool: Pool, move: Move) -> tuple[str, ...]:
     vm = pool.vms.get(move.vm)
     # A restart of the VM must not wait for copies that have become useless.
     if vm and vm.power_state is PowerState.HALTED and move.power_state is not PowerState.HALTED:
-        error = VmBadPowerState(vm.ref, expected=(move.power_state,), actual=vm.power_state)
-        return move.error_info or (() if pool.operations_of(vm) else tuple(error.description))
+        has_failed = move.error_info and move.error_info[0] != TaskCancelled.code
+        if not (has_failed or pool.operations_of(vm)):
+            error = VmBadPowerState(vm.ref, expected=(move.power_state,), actual=vm.power_state)
+            return tuple(error.description)
     return move.error_info
 
 
@@ -232,7 +256,7 @@ def _send(
     # The move of another linked clone may be sending the same backing image.
     if others := {task: x for task, x in source.current_operations.items() if task != move.task}:
         raise OtherOperationInProgress("VDI", source.ref, others)
-    accepted = accept_disk_send(pool, source, pool.vdis[step.disk], base, context)
+    accepted = accept_disk_send(pool, step, context)
     if not accepted:
         raise SrHasNoPbds(source.config.SR)
     return accepted
@@ -252,7 +276,7 @@ def _hand_over(pool: Pool, move: Move, step: HandOverStep, context: Context) -> 
 def pending_vtpm_step(pool: Pool, move: Move) -> VtpmStep | None:
     """Return the step for which the leader must copy TPM state now, or None."""
     step = move.steps[move.step] if move.step < len(move.steps) else None
-    is_blocked = _error_of(pool, move) or any(task in pool.operations for task in move.tasks)
+    is_blocked = _error_of(pool, move) or _is_busy(pool, move)
     return step if isinstance(step, VtpmStep) and not is_blocked else None
 
 

@@ -34,11 +34,16 @@ class ResizeStep(_Step, frozen=True, kw_only=True):
 
 
 class SendStep(_Step, frozen=True, kw_only=True):
-    """Give the new disk `disk` the content of `source`. It has that of `base`, or is empty."""
+    """Give the new disk `disk` the content of `source`. It has that of `base`, or is empty.
+
+    With `end`, only the bytes from `start` to that offset are sent, after the earlier parts.
+    """
 
     source: VdiRef
     disk: VdiRef
     base: VdiRef = NULL_VDI
+    start: int = 0
+    end: int = 0
 
 
 class VtpmStep(_Step, frozen=True, kw_only=True):
@@ -87,9 +92,10 @@ class Move(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=
         copies: the copy of each original disk. The originals are locked until the move ends.
         clone: the VM that a copy creates, if any.
         returns: the reference that the task returns.
+        network: the network for the transfers, or "" for the pool's migration network.
         step: the number of steps that have begun.
         tasks: the tasks of the step that has begun last.
-        error_info: the first error of a step.
+        error_info: the error of a step.
     """
 
     # Null, so that a host failure ends only the step that the host executes.
@@ -104,6 +110,7 @@ class Move(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=
     copies: dict[VdiRef, VdiRef]
     clone: args.Clone | None = None
     returns: str
+    network: str = ""
     step: int = 0
     tasks: tuple[TaskRef, ...] = ()
     error_info: tuple[str, ...] = ()

@@ -10,11 +10,12 @@ every SR type has. migration/moves.py runs the steps.
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
+from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.rules.storage.contents import is_working_snapshot
 from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
@@ -48,6 +49,9 @@ from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, SrFull
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef, VmRef
+
+PART_BYTES_MIN: Final = 4 << 30
+PARTS_MAX: Final = 128
 
 
 class PlannedCopy(NamedTuple):
@@ -162,6 +166,19 @@ def _transfer_bytes(pool: Pool, vdi: Vdi, base: Vdi | None) -> int:
     return min(whole, sum(layer.physical_utilisation for layer in above))
 
 
+def _parts(pool: Pool, vdi: Vdi, size_bytes: int) -> list[tuple[int, int]]:
+    """Return the ranges in which a disk with this much data is sent; (0, 0) is the whole disk.
+
+    The destination stages each transfer in a file, which is on its system disk if the SR has no
+    files. Parts limit the size of that file.
+    """
+    size = vdi.config.virtual_size
+    if (size if type_of(pool.srs[vdi.config.SR]).is_thick else size_bytes) <= PART_BYTES_MIN:
+        return [(0, 0)]
+    length = -(-size // (PARTS_MAX * PART_BYTES_MIN)) * PART_BYTES_MIN
+    return [(start, min(start + length, size)) for start in range(0, size, length)]
+
+
 def successor_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDisk:
     """Return the plan for the disk in `sr` that replaces `vdi`; `number` is its index in the call."""
     disk = as_successor(copied_disk(context, vdi, sr, number), vdi)
@@ -232,13 +249,24 @@ class MovePlan:
         return bases
 
     def accept(
-        self, kind: VmOperation, host: HostRef, *, returns: str, vm: Vm | None = None
+        self,
+        kind: VmOperation,
+        host: HostRef,
+        *,
+        returns: str,
+        vm: Vm | None = None,
+        network: str = "",
     ) -> ev.MoveAccepted:
         """Return the event that accepts the planned steps, which `host` receives.
 
         Raises:
             SrFull: an SR has less free space than the estimated data.
+            XenApiError: a host lacks `network`, or else the pool's migration network.
         """
+        for ref in dict.fromkeys(self._pool.vdis[vdi].config.SR for vdi in self.copies):
+            sources = hosts_with_access(self._pool, [ref])
+            if sources and host not in sources:
+                migration_route(self._pool, sources[0], host, network)
         for ref, needed in self._needed_bytes.items():
             sr = self._pool.srs[ref]
             free = max(0, sr.physical_size - sr.physical_utilisation)
@@ -256,6 +284,7 @@ class MovePlan:
             steps=tuple(self.steps),
             copies=self.copies,
             returns=returns,
+            network=network,
         )
 
     def _new_disk(self, vdi: Vdi, sr: SrRef) -> NewDisk:
@@ -310,8 +339,13 @@ class MovePlan:
             raise error
         size, base_ref = _transfer_bytes(self._pool, source, base), base.ref if base else NULL_VDI
         self._needed_bytes[disk.config.SR] += size
-        self.steps.append(
-            SendStep(source=source.ref, disk=disk.vdi, base=base_ref, size_bytes=size)
+        step, parts = (
+            SendStep(source=source.ref, disk=disk.vdi, base=base_ref),
+            _parts(self._pool, source, size),
+        )
+        self.steps += (
+            with_changes(step, start=start, end=end, size_bytes=size // len(parts))
+            for start, end in parts
         )
 
     def _snapshot(self, vdi: Vdi, image: Vdi, receiver: NewDisk) -> VdiRef:

@@ -32,6 +32,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
+from pool_master.core.state.move import SendStep
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import Task
@@ -142,18 +143,26 @@ def decide_disk_send(
 
 
 def accept_disk_send(
-    pool: Pool, vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context
+    pool: Pool, step: SendStep, context: Context
 ) -> list[sev.StorageOperationAccepted]:
-    """Return the events of `decide_disk_send` for a caller that has locked and checked the disks.
+    """Return the events of `decide_disk_send` for a move, which has locked and checked the disks.
 
-    `vdi` and `base` can therefore be backing images or memory images. The result is empty if no live
-    host can access them.
+    The source and the base can therefore be backing images or memory images. The result is empty if
+    no live host can access them.
     """
-    holds = base.uuid if base else ""
+    vdi, destination, base = pool.vdis[step.source], pool.vdis[step.disk], pool.vdis.get(step.base)
+    size = vdi.config.virtual_size
+    holds = partial_content_id(vdi.uuid, size, step.start, base.uuid if base else "")
     sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
     if _choose_host(pool, sent, sending) is None:
         return []
-    export = args.Transfer(content=sent.content, base=sent.base, is_compact=sent.is_compact)
+    export = args.Transfer(
+        content=sent.content,
+        base=sent.base,
+        start=step.start,
+        end=step.end,
+        is_compact=sent.is_compact,
+    )
     arguments = args.Transfer(content=received.content, holds=holds, sender=sending.task)
     return [
         _accept(pool, sent, sending, StorageTask.EXPORT, export),

@@ -1,4 +1,4 @@
-"""Connects the two hosts of each disk transfer for VM replication.
+"""Connects the two hosts of each disk transfer for VM replication, and for moves and copies.
 
 core/protection/host_replication/controller.py starts an export on the source host, and an import on
 the target host that names the export's task as its sender. The leader only gives the target the URL
@@ -16,6 +16,7 @@ import structlog
 
 from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.state import arguments as args
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken, send_transfer_request
@@ -24,7 +25,7 @@ from pool_master.shell.log.writer import Commit, Writer
 from shared.messaging.bus import Bus
 from shared.messaging.topics import Topics
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, FetchTransfer, TransferPending
-from shared.settings.definitions import REPLICATION_RATE
+from shared.settings.definitions import MIGRATION_RATE, REPLICATION_RATE
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import TaskRef
 
@@ -47,9 +48,14 @@ def transfers_between_hosts(pool: Pool) -> dict[TaskRef, TaskRef]:
     return {task: sender for task, sender in found.items() if sender in pool.operations}
 
 
-def bandwidth_limit(pool: Pool) -> int:
-    """Return the bandwidth limit of each transfer in bytes per second; 0 means no limit."""
-    return REPLICATION_RATE.value_in(pool.record.other_config) * MIB
+def _move_of(pool: Pool, task: TaskRef) -> Move | None:
+    return next((move for move in pool.in_flight(Move).values() if task in move.tasks), None)
+
+
+def bandwidth_limit(pool: Pool, task: TaskRef) -> int:
+    """Return the bandwidth limit of a transfer in bytes per second; 0 means no limit."""
+    setting = MIGRATION_RATE if _move_of(pool, task) else REPLICATION_RATE
+    return setting.value_in(pool.record.other_config) * MIB
 
 
 class ReplicaTransfers:
@@ -145,9 +151,9 @@ class ReplicaTransfers:
         if source.task not in operations or target.task not in operations:
             raise TransferBroken("the transfer has ended")
         try:
-            route = migration_route(
-                pool, operations[source.task].host, operations[target.task].host
-            )
+            hosts = operations[source.task].host, operations[target.task].host
+            move = _move_of(pool, target.task)
+            route = migration_route(pool, *hosts, move.network if move else "")
         except XenApiError as error:
             raise TransferBroken(str(error)) from error
         return route.source if route else ""
@@ -170,7 +176,7 @@ class ReplicaTransfers:
 
         Without a URL, this only queries the state. `address` is as in `FetchTransfer`.
         """
-        rate = bandwidth_limit(self._writer.pool)
+        rate = bandwidth_limit(self._writer.pool, target.task)
         request = FetchTransfer(transfer=target.name, url=url, address=address, bytes_per_s=rate)
         response = await send_transfer_request(self._bus, target.topic, request)
         return not isinstance(response, TransferPending)

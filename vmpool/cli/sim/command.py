@@ -6,7 +6,7 @@ A violation results in exit code 1, and is printed with the command line that re
 import time
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
@@ -177,17 +177,15 @@ def sim(
     as_json: JsonFlag = False,
 ) -> None:
     """Simulate pools with random faults, and check for split brain and data loss."""
-    from vmpool.simulator.world.config import FAULT_PHASE_S, S_PER_HOUR, SimulationConfig
-
     terminal = _check_options(context, timeline, as_json=as_json)
     if scenario:
         play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline, log=from_log)
         return
-    config = SimulationConfig(
+    config = _config(
+        hours,
         hosts=hosts,
         masters=masters,
         vms=vms,
-        fault_phase_s=hours * S_PER_HOUR or FAULT_PHASE_S,
         kinds=parse_fault_kinds(faults),
         only=parse_fault_numbers(only),
         is_protected=ha,
@@ -201,6 +199,12 @@ def sim(
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
     _run(seeds, reporter, terminal, jobs=jobs, resume=resume, require_situations=require_situations)
+
+
+def _config(hours: float, **fields: Any) -> "SimulationConfig":
+    from vmpool.simulator.world.config import FAULT_PHASE_S, S_PER_HOUR, SimulationConfig
+
+    return SimulationConfig(fault_phase_s=hours * S_PER_HOUR or FAULT_PHASE_S, **fields)
 
 
 def _check_options(context: typer.Context, timeline: Path | None, *, as_json: bool) -> Terminal:

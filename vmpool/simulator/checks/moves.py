@@ -49,10 +49,11 @@ class MoveChecks:
         checks.listeners.append(self._on_event)
 
     def __contains__(self, name: object) -> bool:
-        """Return whether a reference is that of one of the client's VMs or snapshots, or its VBD."""
+        """Return whether a reference or UUID is that of one of the client's VMs, or of its VBD."""
         pool = self._checks.pool
         vbd = pool.vbds.get(VbdRef(str(name)))
         vm = pool.vms.get(VmRef(str(name)) if vbd is None else vbd.config.VM)
+        vm = vm or pool.vm_of_uuid(str(name))
         return vm is not None and vm.config.name_label.startswith(NAME_PREFIX)
 
     @property

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from pool_master.core.ha.planner import RESTART
+from pool_master.core.migration.migration_plan import MOVE_DISKS
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
@@ -44,6 +45,7 @@ class ReplicationClient(Client):
         super().__init__(cluster, checks, CLIENT_NAME, vms_max=VMS_MAX)
         self._replication_checks = replication_checks
         self.priority = RESTART
+        self.moves_disks = False  # Whether the VMs also move to hosts without their replica.
 
     async def use_replication(self, *, lasts: float) -> None:
         """Use replicated VMs for `lasts` seconds, and then wait for their final replicas.
@@ -89,6 +91,11 @@ class ReplicationClient(Client):
             await call("VM.power_state_reset", vm)  # Refused unless the VM's host has failed.
         elif rng.random() < 0.1:
             await self._replicate(vm, rng.choice((NULL, *await call("host.get_all"))))
+        elif self.moves_disks and rng.random() < 0.2:
+            host = rng.choice(await call("host.get_all"))
+            if rng.random() < 0.5:
+                await self.operate("VM.hard_shutdown", vm)
+            await call("VM.pool_migrate", vm, host, {MOVE_DISKS: "true"})
         elif rng.random() < 0.2:
             # The VM moves to its replica, if the chosen host has it.
             host = rng.choice(await call("host.get_all"))

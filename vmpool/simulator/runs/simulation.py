@@ -199,12 +199,7 @@ class Simulation:
             for n in range(CLIENTS)
         ]
         for client in self.clients:
-            client.pause_s *= config.time_scale(seed)
-            self._extend_patience(client)
-            if config.starts_protected(seed):
-                client.priority = RESTART
-            if config.operations:
-                client.pause_s = S_PER_HOUR * CLIENTS / config.operations
+            self._configure_client(client)
         self.replication_clients: list[ReplicationClient] = []
         self.disk_clients = [DiskClient(self.cluster, self.checks, "disks", vms_max=config.vms)]
         self._slow_down(self.disk_clients[0])
@@ -228,6 +223,15 @@ class Simulation:
         self.watcher = Watcher(self.cluster, self.checks)
         self.checks.rewind_listeners.append(self.watcher.expect_lost_events)
         self.recovered_s = 0.0
+
+    def _configure_client(self, client: Client) -> None:
+        """Set the pace of a client of VMs, and whether its VMs are protected."""
+        client.pause_s *= self.config.time_scale(self.seed)
+        self._extend_patience(client)
+        if self.config.starts_protected(self.seed):
+            client.priority = RESTART
+        if self.config.operations:
+            client.pause_s = S_PER_HOUR * CLIENTS / self.config.operations
 
     def _slow_down(self, client: DiskClient) -> None:
         """Spread a disk client's operations over a long run with degraded hosts or a restore."""
@@ -455,6 +459,7 @@ class Simulation:
                 ReplicationClient(self.cluster, self.checks, self.replication_checks)
             )
             self._extend_patience(self.replication_clients[-1])
+            self.replication_clients[-1].moves_disks = self.config.moves_vms
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
         elif isinstance(action, TriggeredFault):
             await run_triggered_fault(self.cluster, self.checks, action, expand=self._expand)

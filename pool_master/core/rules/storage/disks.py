@@ -14,6 +14,7 @@ from pool_master.core.schema.marshal import INT64
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.foreign_keys import INDEXED_LINKS
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
     MERGES,
@@ -524,8 +525,13 @@ def _blocks_attach(pool: Pool, task: TaskRef, vbd: Vbd) -> bool:
     """Return whether the VBD's disk cannot be attached until this task has ended.
 
     Every task blocks, except any live copy, and a merge for this VM's own disk. These fail when the
-    guest stops, so a restart does not wait for them.
+    guest stops, so a restart does not wait for them. A guest can also reboot while its move copies a
+    disk that it only reads.
     """
+    if vbd.config.mode is VbdMode.RO and (owner := pool.vms.get(vbd.config.VM)):
+        for move in map(pool.operations.get, owner.current_operations):
+            if isinstance(move, Move) and task in {move.task, *move.tasks}:
+                return move.power_state is not PowerState.RUNNING
     match pool.operations.get(task):
         case StorageOperationRecord(kind=StorageTask.COPY_LIVE):
             return False

@@ -9,12 +9,14 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.moves import (
+    TRANSFERS_PER_SR_MAX,
     decide_move_steps,
     decide_vtpm_copied,
     pending_vtpm_step,
 )
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.recovery.crashes import halt_and_restart
 from pool_master.core.rules.storage.disks import disks_of, layers_of, vdi_in
 from pool_master.core.state.move import Move
 from pool_master.core.state.storage import StorageOperationRecord, Vdi
@@ -22,11 +24,11 @@ from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandSucceeded, HostAction, MigrateDomain, MoveDisk
 from shared.protocol.migration import READ_ONLY_MIGRATION
-from shared.protocol.storage import ExportDisk
+from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.protocol.vtpm import LOCAL_VTPM
 from shared.xenapi.enums import TaskStatus, VbdMode
 from shared.xenapi.errors import CannotContactHost
-from shared.xenapi.refs import SrRef, TaskRef, VmRef, VtpmRef, derive_ref
+from shared.xenapi.refs import NULL, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
 from tests.support.facts import (
     GIB,
     HOST,
@@ -36,6 +38,7 @@ from tests.support.facts import (
     VM,
     a_pool,
     domain_observation,
+    live_host,
     vm_created,
     vm_started,
 )
@@ -51,7 +54,7 @@ from tests.support.storage import (
     vdi_created,
 )
 from tests.unit.pool_master.core.migration.local_storage import THERE
-from tests.unit.pool_master.core.protection.host_replication.steps import work
+from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, THIRD, go_on, work
 
 OLD_CAPABILITIES: Final = (STORAGE_MIGRATION_CAPABILITY, LIVE_SNAPSHOT_CAPABILITY, LOCAL_VTPM)
 SEED_DISK: Final = (
@@ -314,3 +317,61 @@ def test_the_disks_of_a_guest_that_stays_on_its_host_move_one_after_another() ->
     assert sum(isinstance(x, MoveDisk) for x in run_steps(example)) == 2
     assert example.pool.tasks[task].status is TaskStatus.SUCCESS
     assert images(example, SR) == {}
+
+
+def test_a_large_disk_is_sent_in_parts_that_build_on_each_other() -> None:
+    example = halted_vm(replace(vdi_created(virtual_size=10 * GIB), physical_utilisation=9 * GIB))
+    begin(migrate(example))
+    actions = run_steps(example)
+    exports = [x for x in actions if isinstance(x, ExportDisk)]
+    assert [(x.start // GIB, x.end // GIB) for x in exports] == [(0, 4), (4, 8), (8, 10)]
+    held = ["".join(x.holds) for x in actions if isinstance(x, ImportDisk)]
+    assert held == [x.parent for x in exports] == ["", *(x.uuid for x in exports[:-1])]
+
+
+def test_further_moves_wait_for_the_transfers_of_an_sr() -> None:
+    disks = [VdiRef(derive_ref(str(x), "VDI")) for x in range(TRANSFERS_PER_SR_MAX + 2)]
+    example = halted_vm(*map(vdi_created, disks))
+    for disk in disks:
+        example.when_called("VDI.pool_migrate", disk, THERE).then_apply()
+    assert sum(isinstance(x, ExportDisk) for x in run_steps(example, 2)) == TRANSFERS_PER_SR_MAX
+    run_steps(example)
+    assert set(images(example, THERE)) == set(disks)
+
+
+def test_the_error_of_a_transfer_is_its_cause_and_not_the_interruption_of_the_other_host() -> None:
+    example = halted_vm()
+    task = begin(migrate(example))
+    run_steps(example, 1)
+    advance(example)
+    sender, receiver = example.pool.in_flight(StorageOperationRecord)
+    example.and_given(
+        ev.TaskFailed(task=sender, error_info=("VDI_IO_ERROR", "the transfer was interrupted")),
+        ev.TaskFailed(task=receiver, error_info=("SR_FULL", "2", "1")),
+    )
+    advance(example)
+    assert example.pool.tasks[task].error_info == ("SR_FULL", "2", "1")
+
+
+def test_replication_continues_after_a_move_and_its_snapshots_do_not_move() -> None:
+    example = halted_vm(*live_host(3, capabilities=OLD_CAPABILITIES), *an_sr(3, sr=THIRD))
+    go_on(example.when_called("VM.replicate", VM, NULL, THIRD, EVERY, 0).then_apply())
+    begin(migrate(example))
+    assert sum(isinstance(x, ExportDisk) for x in run_steps(example)) == 1
+    (export,) = (x for x in go_on(example.after(2 * EVERY)) if isinstance(x, ExportDisk))
+    assert (export.storage.location, export.base) == ("/srv/there", None)
+    assert images(example, SR) == {}
+
+
+def test_a_guest_can_reboot_while_its_read_only_disk_is_copied() -> None:
+    example = halted_vm(*SEED_DISK).and_given(vm_started())
+    begin(migrate(example))
+    run_steps(example, 1)
+    advance(example)
+    rebooted = ev.VmHalted(vm=VM, reason="reboot", incarnation_left=1)
+    events = halt_and_restart(
+        example.pool, rebooted, example.next_context("report"), is_restart=True
+    )
+    advance(example.and_given(*events))
+    assert [x.host for x in example.pool.operations_of(example.vm())] == [HOST]
+    assert not any(x.is_cancelling for x in example.pool.operations.values())
