@@ -1,1 +1,1 @@
-import"./chunk-2ZZUUT7R.js";
+import"./chunk-OVYG33TE.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-3HMVEMWK.js";import"./chunk-4EKVWFKA.js";import"./chunk-EWIYGYA4.js";import"./chunk-E4OTEQN6.js";import"./chunk-LEIDPO3J.js";import"./chunk-IUD6TNMU.js";import"./chunk-2ZZUUT7R.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ZBVGOKKM.js";import"./chunk-2TF7QGWK.js";import"./chunk-FNOQ66CJ.js";import"./chunk-AXTNBZPU.js";import"./chunk-4QFDJZ7U.js";import"./chunk-HGGETEO3.js";import"./chunk-2ZZUUT7R.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-MQJR63JJ.js";import"./chunk-CNKFRCK6.js";import"./chunk-IUD6TNMU.js";import"./chunk-2ZZUUT7R.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
