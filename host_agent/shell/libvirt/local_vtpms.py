@@ -213,6 +213,9 @@ class LocalVtpms:
         Raises:
             OSError: the state cannot be copied, or the domain is running and has none.
         """
+        if self.is_tracked(vm_uuid):
+            # The domain had a VM before. A newer generation would make `copy` delete its state.
+            return
         file = self._state_path(vm_uuid)
         is_local = is_running or file.exists()
         contents = _read_durably(file) if is_local else self.store.latest(vm_uuid, storage)[1]

@@ -62,7 +62,9 @@ def test_a_guest_that_grub_has_booted_migrates_resumes_and_boots_again(
     write_pv_disk(tmp_path / "disk", files)
     plugged(api, guest.vm, vdi := a_disk(api, stage.sr, virtual_size=str(16 << 20)))
     image = stage.disks / api.VDI.get_location(vdi)
-    subprocess.run(["qemu-img", "convert", "-n", tmp_path / "disk", image], check=True)
+    subprocess.run(
+        ["qemu-img", "convert", "-n", "-O", "qcow2", tmp_path / "disk", image], check=True
+    )
     assert api.host.get_supported_bootloaders(stage.hosts["host1"]) == ["pygrub"]
 
     api.VM.start_on(guest.vm, stage.hosts["host1"], False, False)

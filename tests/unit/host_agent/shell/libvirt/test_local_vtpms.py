@@ -412,3 +412,17 @@ async def test_the_writes_to_a_replica_do_not_use_up_its_generations(tmp_path: P
         assert (await store.handle_request(write)).contents == contents
         generations.add(store.latest(VM_UUID)[0])
     assert len(generations) == 1
+
+
+def test_adopting_a_guest_again_does_not_delete_its_tracked_state(hosts: tuple[Host, Host]) -> None:
+    host, _ = hosts
+    host.vtpms.prepare_start(VM_UUID, 1)
+    host.write(b"one")
+    host.vtpms.store_foreign_state(VM_UUID, 9, None, is_running=True)
+    host.vtpms.copy(VM_UUID)
+    assert host.file.read_bytes() == b"one"
+    host.vtpms.on_guest_arrived(VM_UUID, 9)
+    host.vtpms.copy_and_remove(VM_UUID)
+    # A third attempt finds the state only in the store.
+    host.vtpms.store_foreign_state(VM_UUID, 12, None, is_running=False)
+    assert host.vtpms.store.latest(VM_UUID)[1] == b"one"
