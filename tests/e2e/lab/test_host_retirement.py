@@ -1,6 +1,7 @@
 """A host of a default pool, with local storage only, is emptied and removed as deploy.md says."""
 
 import os
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -17,6 +18,7 @@ from tests.support.pool import until
 
 pytestmark = [*BOOTED, pytest.mark.nightly, pytest.mark.timeout(1_800)]
 MIB: Final = 1 << 20
+IMAGE_MIB: Final = 4
 # A boot sector that halts the CPU: cli; hlt; jmp to hlt.
 BOOT_SECTOR: Final = bytes.fromhex("fa f4 ebfd").ljust(510, b"\0") + b"\x55\xaa"
 IMPORT: Final = "vm import /srv/{0}.raw --name {0} --memory 64MiB --sr {{sr}}"
@@ -83,7 +85,7 @@ def machines(package: Path, tmp_path: Path) -> Iterator[list[BootedMachine]]:
 
 def populate(first: BootedMachine, second: BootedMachine) -> None:
     for name in IMAGES:
-        (first.shared / f"{name}.raw").write_bytes(BOOT_SECTOR + os.urandom(4 * MIB - 512))
+        (first.shared / f"{name}.raw").write_bytes(BOOT_SECTOR + os.urandom(IMAGE_MIB * MIB - 512))
     (first.shared / "user-data").write_text("#cloud-config\ntimezone: UTC\n")
     (first.shared / "adopted.xml").write_text(DOMAIN)
     second.command("cp", "/srv/adopted.raw", "/var/lib/libvirt/images")
@@ -148,3 +150,5 @@ def test_a_host_with_every_kind_of_vm_is_removed_without_a_restart_or_a_loss(
         first.vmpool("vm", "resume" if snapshot == "wiki-2" else "start", snapshot[:-2])
     for name in ("wiki", "halted"):
         assert_holds_its_image(first, name)
+    (announced_mib,) = re.findall(r"About\s+([\d.]+)\s+MiB", unconfirmed.stderr)
+    assert float(announced_mib) >= IMAGE_MIB * len(IMAGES), unconfirmed.stderr

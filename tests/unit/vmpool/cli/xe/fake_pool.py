@@ -75,6 +75,8 @@ class FakePool(PoolClient):
                 return {}
             case "get_uninstalled_objects":
                 return table[parameters[0]].get("uninstalled", {parameters[0]: []})
+            case "preview_removal" | "preview_forget":
+                return []
             case "get_record":
                 return table[parameters[0]]
             case _ if message.startswith("get_") and message[4:] in table.get(parameters[0], {}):
