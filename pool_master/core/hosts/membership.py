@@ -12,7 +12,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import memory_available
-from pool_master.core.rules.storage.contents import contents_of, local_srs_of
+from pool_master.core.rules.sr_contents import contents_of, local_srs_of
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.schema.datamodel import (
     INT,

@@ -31,7 +31,7 @@ from pool_master.core.maintenance.local_disks import (
 from pool_master.core.rules.allowed.host_operations import host_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of
-from pool_master.core.rules.storage.contents import contents_of, describe_content, local_srs_of
+from pool_master.core.rules.sr_contents import contents_of, describe_content, local_srs_of
 from pool_master.core.schema.datamodel import (
     STRING,
     StringMap,

@@ -40,7 +40,7 @@ from pool_master.core.rules.scheduling.scheduler import (
     place_all_or_most,
     violates_strict_group,
 )
-from pool_master.core.rules.storage.contents import local_srs_of
+from pool_master.core.rules.sr_contents import local_srs_of
 from pool_master.core.rules.storage.disks import attach_error, hosts_with_sr, srs_of_vm
 from pool_master.core.state.evacuation import Evacuation, MigrationFailures, MovedDisks
 from pool_master.core.state.move import Move

@@ -14,14 +14,12 @@ from pool_master.core.log.context import Context
 from pool_master.core.migration import disk_migration, pool_migration
 from pool_master.core.migration.migration_plan import (
     MOVE_DISKS,
-    choose_srs,
-    free_bytes,
     plan_migration,
 )
 from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.migration_network import NETWORK
-from pool_master.core.rules.storage.contents import (
+from pool_master.core.rules.sr_contents import (
     Content,
     ContentKind,
     contents_of,
@@ -31,9 +29,12 @@ from pool_master.core.rules.storage.contents import (
 )
 from pool_master.core.rules.storage.disks import can_access_sr, srs_of_vm
 from pool_master.core.rules.storage.space import allocated_bytes
+from pool_master.core.rules.storage.sr_choice import choose_srs, free_bytes
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import MovedDisks
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.move_plan import planned_copies
@@ -124,7 +125,8 @@ class CopyPlanner:
         """
         pool, sizes = self._pool, Counter[SrRef]()
         if vdi := pool.vdis.get(VdiRef(ref)):
-            sizes[choose_srs(pool, [vdi], host)[vdi.ref]] = allocated_bytes(pool, vdi)
+            target = choose_srs(pool, [vdi], host)[vdi.ref]
+            sizes[target] = _size_of_copy(pool, vdi, target, allocated_bytes(pool, vdi))
         else:
             vm = pool.vms[VmRef(ref)]
             vdi_map = plan_migration(pool, vm, host).vdi_map
@@ -136,7 +138,7 @@ class CopyPlanner:
             if not vm.current_operations:
                 pool_migration.get_migration_plan(pool, vm, pool.hosts[host], self._options)
             for copy in copies:
-                sizes[copy.sr] += copy.size_bytes
+                sizes[copy.sr] += _size_of_copy(pool, copy.vdi, copy.sr, copy.size_bytes)
         for sr, size in ((pool.srs[sr], size) for sr, size in sizes.items()):
             free = free_bytes(sr) - self._planned[sr.ref]
             if sr.physical_size and size > free:
@@ -177,6 +179,12 @@ class CopyPlanner:
         missing = sum(not can_access_sr(pool, host, sr) for sr in needed)
         needs = requirements_without(pool, vm, self.local_srs)
         return missing, host_error(pool, needs, host, is_memory_counted=False) is not None, -free
+
+
+def _size_of_copy(pool: Pool, vdi: Vdi, target: SrRef, data_bytes: int) -> int:
+    """Return the disk's whole size if either SR is thick, and otherwise the estimate of its data."""
+    is_thick = any(type_of(pool.srs[sr]).is_thick for sr in (vdi.config.SR, target))
+    return vdi.config.virtual_size if is_thick else data_bytes
 
 
 def requirements_without(pool: Pool, vm: Vm, srs: Sequence[SrRef]) -> HostRequirements:

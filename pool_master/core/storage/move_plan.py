@@ -16,7 +16,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.migration_network import migration_route
-from pool_master.core.rules.storage.contents import is_working_snapshot
+from pool_master.core.rules.sr_contents import is_working_snapshot
 from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     can_access_sr,

@@ -11,7 +11,7 @@ from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.host_conditions import reachable_hosts
-from pool_master.core.rules.storage.contents import contents_of, describe_content
+from pool_master.core.rules.sr_contents import contents_of, describe_content
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.rules.storage.unknown_disks import (

@@ -5,12 +5,12 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from pool_master.core.ha.planner import PRIORITIES
-from pool_master.core.migration.migration_plan import choose_srs
 from pool_master.core.rules.access.scopes import settings_selectors
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.core.rules.lookup import sr_of, vm_of
 from pool_master.core.rules.networks.vifs import DEVICES
 from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, hosts_with_sr, vdi_in
+from pool_master.core.rules.storage.sr_choice import choose_srs
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import STRING, fields_of, map_of, set_of
 from pool_master.core.schema.marshal import assert_storable, from_wire
