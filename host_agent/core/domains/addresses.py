@@ -307,7 +307,12 @@ def drive_position(drive: Element) -> str:
     if address is None or bus not in {"ide", "sata"}:
         return ""
     group, units = ("bus", _IDE_UNITS) if bus == "ide" else ("controller", SATA_UNITS)
-    return f"{bus}{int(address.get(group, '0')) * units + int(address.get('unit', '0'))}"
+    index, unit = address.get(group, "0"), address.get("unit", "0")
+    # Users can edit the addresses of adopted drives.
+    if not (index.isdecimal() and unit.isdecimal()):
+        return ""
+    position = f"{bus}{int(index) * units + int(unit)}"
+    return position if _POSITION.fullmatch(position) else ""
 
 
 def _is_valid_position(position: str, drive: Element, chipset: str) -> bool:

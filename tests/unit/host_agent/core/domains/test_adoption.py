@@ -287,3 +287,10 @@ def test_a_halted_domain_is_adopted_without_its_cd() -> None:
     domain = found(definition(drive), state=DomainState.SHUTOFF)
     assert domain.obstacles == ()
     assert "has no medium in its CD drive sda" in domain.changes
+
+
+@pytest.mark.parametrize("unit", ["0x1", "99999"])
+def test_a_drive_with_an_unusable_address_gets_a_free_position(unit: str) -> None:
+    hardware = found(definition().replace(DISK, ata_disk("sda", 5))).hardware
+    domain = started(hardware.replace('unit="5"', f'unit="{unit}"'))
+    assert drives_of(domain) == [("sata0", "sda", "disk")]
