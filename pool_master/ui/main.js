@@ -1,1 +1,1 @@
-import"./chunk-OVYG33TE.js";
+import"./chunk-RSY23PCO.js";

@@ -94,6 +94,8 @@ def planned_copies(
     for ref, (sr, owner_ref) in found.items():
         vdi = pool.vdis[ref]
         size = _transfer_bytes(pool, vdi, previous.get(_history_key(vdi, sr)))
+        if type_of(pool.srs[vdi.config.SR]).is_thick:
+            size = vdi.config.virtual_size  # The amount of data in a thick volume is unknown.
         previous[_history_key(vdi, sr)] = vdi
         copies.append(PlannedCopy(vdi, sr, owner_ref, size))
     return copies

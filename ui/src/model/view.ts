@@ -42,6 +42,7 @@ const OPERATION_LABELS: Record<string, string> = {
   resume: "resuming",
   resume_on: "resuming",
   pool_migrate: "migrating",
+  migrate_send: "migrating",
   clone: "being cloned",
   copy: "being copied",
   snapshot: "taking a snapshot",

@@ -74,6 +74,12 @@ def test_a_migration_copies_what_its_plan_has_shown() -> None:
     assert example.pool.vdis[moves_of(operation)[VDI]].config.SR == THERE
 
 
+def test_a_thick_volume_is_shown_with_its_full_size() -> None:
+    example = apart(*an_sr(1, sr=SECOND, type="lvm", device_config={"vg": "local"}))
+    example.and_given(*second_disk(SECOND), filled(OTHER_VDI, 50))
+    assert {x["VDI"]: x["size"] for x in shown(example)}[OTHER_VDI] == str(50 * GIB)
+
+
 def test_whole_disks_move_only_on_request() -> None:
     apart().when_called("VM.pool_migrate", VM, HOST_2, {}).then_refused("VM_REQUIRES_SR", VM, SR)
     apart().when_called("VM.pool_migrate", VM, HOST_2, {"move_disks": "yes"}).then_refused(

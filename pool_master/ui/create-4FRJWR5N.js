@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-M647I3WX.js";import"./chunk-O3HZG7LA.js";import"./chunk-CAO27O3Y.js";import"./chunk-UBHSLYY4.js";import"./chunk-PSCTETPQ.js";import"./chunk-VGVEHOBS.js";import"./chunk-OVYG33TE.js";export{o as CreateVm,m as images,r as isos};

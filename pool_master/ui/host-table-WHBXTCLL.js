@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-WEN6VU7I.js";import"./chunk-5G5D242I.js";import"./chunk-EXD5BNFZ.js";import"./chunk-6PIRKOGN.js";import"./chunk-CDEFXEGP.js";import"./chunk-HGGETEO3.js";import"./chunk-OVYG33TE.js";export{o as HostTable};

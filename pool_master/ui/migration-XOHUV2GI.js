@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-CK77L4JQ.js";import"./chunk-UA7VKMJS.js";import"./chunk-VGVEHOBS.js";import"./chunk-OVYG33TE.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
