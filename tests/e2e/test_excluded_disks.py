@@ -157,7 +157,7 @@ def test_the_web_ui_excludes_a_disk_and_clones_a_running_vm(
     open_view(page, "VMs")
     page.get_by_role("link", name="cameras", exact=True).first.click()
     panel, dialog = page.get_by_role("complementary", name="cameras"), page.get_by_role("dialog")
-    panel.get_by_role("tab", name="Devices").click()
+    panel.get_by_role("link", name="Devices").click()
     panel.get_by_role("button", name="Backup of recordings").click()
     dialog.get_by_label("Exclude from backups").check()
     dialog.get_by_role("button", name="Save").click()
