@@ -82,6 +82,23 @@ def test_a_host_is_emptied_of_every_kind_of_object_without_a_restart(local: Loca
     call("VM.start_on", web, destination, False, False)
 
 
+def test_a_snapshot_that_its_running_vm_has_left_behind_is_moved(local: LocalPool) -> None:
+    call, web, shared = local.call, local.new_vm("web"), local.pool.sr
+    snapshot = call("VM.snapshot", web, "old", [])
+    call("VBD.destroy", *call("VM.get_VBDs", web))
+    disk = call("VDI.create", {**NEW_DISK, "SR": shared})
+    call("VBD.create", {**NEW_DRIVE, "VM": web, "VDI": disk})
+    call("VM.start_on", web, local.hosts[0], False, False)
+    lost = local.texts("host.preview_removal", local.hosts[0], "running")
+    assert "disks of the snapshot old of web" in lost
+
+    call("host.evacuate", local.hosts[0], NULL, "0", False, "all")
+
+    assert not call("SR.preview_forget", local.srs[0])
+    call("VM.revert", snapshot)
+    call("VM.start_on", web, local.hosts[1], False, False)
+
+
 @pytest.mark.parametrize("choice", ["SR", "affinity"])
 def test_a_local_template_is_installed_on_another_host(local: LocalPool, choice: str) -> None:
     call, template = local.call, local.new_vm("base")
