@@ -12,6 +12,7 @@ from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILI
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.evacuation import Evacuation
 from shared.xenapi.enums import TaskStatus
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
 from tests.support.facts import GIB, HOST, HOST_2, HOST_3, POOL, a_pool, host_uuid, task
 from tests.support.spec import Example, given
@@ -129,6 +130,15 @@ def test_an_object_that_can_no_longer_move_delays_the_evacuation() -> None:
     waiting = example.pool.tasks[task(1)]
     assert waiting.status is TaskStatus.PENDING
     assert "the unattached disk b (SR_FULL)" in waiting.name_description
+
+
+def test_a_removal_is_refused_with_the_name_of_an_object_that_cannot_move() -> None:
+    example = local_pool(*disk("large", 50), filled(2, 60), filled(3, 60))
+    example.when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    refusal = example.when_called("pool.eject", HOST, "all").refusal
+    assert "the unattached disk large cannot move" in str(refusal and refusal.description)
+    with pytest.raises(OperationNotAllowed, match="SR_FULL"):
+        example.answer("host.preview_evacuation", HOST, "all")
 
 
 def test_a_removal_names_whatever_it_does_not_move() -> None:
