@@ -26,8 +26,8 @@ CHECKSUM: Final = ".checksum"
 BLOCK: Final = tarfile.BLOCKSIZE
 END: Final = bytes(2 * BLOCK)
 _ZEROES: Final = bytes(PIECE_BYTES)
-# Every nth piece is sent even if it is all zeros, so that a client does not mistake a long gap for
-# a broken connection.
+# Every nth piece that is read is sent even if it is all zeros, so that a client does not mistake a
+# long gap for a broken connection.
 _KEEPALIVE_INTERVAL_PIECES: Final = 256
 _PIECE: Final = re.compile(r"(Ref:\d+)/(\d{1,20})(\.checksum|\.xxhash)?")
 _HEAD_BYTES: Final = 4
@@ -75,16 +75,16 @@ def piece_framing(
 def piece_numbers(size: int, hole: Callable[[int], int]) -> Iterator[int]:
     """Yield the numbers of the pieces to export from a disk of `size` bytes.
 
-    Pieces in holes are skipped, except for the first, the last and the keepalives. `hole` returns
-    the length in bytes of the hole at an offset.
+    Pieces in holes are skipped, except for the first and the last. Skipping takes no time, so a hole
+    needs no keepalives, which would add 4 GiB for each TiB. `hole` returns the length in bytes of
+    the hole at an offset.
     """
     last = max(0, (size - 1) // PIECE_BYTES)
     number = 0
     while number < last:
         yield number
         number += 1
-        after_hole = number + hole(number * PIECE_BYTES) // PIECE_BYTES
-        number = min(after_hole, number + -number % _KEEPALIVE_INTERVAL_PIECES, last)
+        number += hole(number * PIECE_BYTES) // PIECE_BYTES
     yield last
 
 

@@ -103,7 +103,7 @@ def test_zero_pieces_are_omitted_except_for_the_first_and_last() -> None:
     assert piece_files("Ref:1", 1, b"x" + ZEROES[1:], is_last=False)
 
 
-def test_a_terabyte_hole_still_produces_periodic_output() -> None:
+def test_a_terabyte_hole_adds_nothing_to_the_archive() -> None:
     """Its end is in a piece that holds data."""
     size, hole_end = 2 * GIB * 1024, GIB * 1024 + 100
 
@@ -113,9 +113,8 @@ def test_a_terabyte_hole_still_produces_periodic_output() -> None:
     numbers = list(piece_numbers(size, hole))
 
     behind = hole_end // PIECE_BYTES
-    assert numbers[:4] == [0, 256, 512, 768]
-    assert numbers[numbers.index(behind) :] == list(range(behind, size // PIECE_BYTES))
-    assert list(piece_numbers(GIB, lambda offset: GIB - offset)) == [0, 256, 512, 768, 1023]
+    assert numbers == [0, *range(behind, size // PIECE_BYTES)]
+    assert list(piece_numbers(GIB, lambda offset: GIB - offset)) == [0, 1023]
 
 
 def packed(compression: str, data: bytes) -> bytes:
