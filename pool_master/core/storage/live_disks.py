@@ -211,8 +211,9 @@ def _plan_with_overlays(
     new_disks = []
     for number, vbd in enumerate(vbds):
         if vbd.currently_attached and can_link(pool, vdi_in(pool, vbd)):
-            guard = guard_vdi if vbd.config.VDI in devices else guard_unused_vdi
-            vdi = guard(pool, vdi_in(pool, vbd), VdiOperation.SNAPSHOT)
+            vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.SNAPSHOT)
+            if vdi.ref not in devices:  # The guest only reads this disk, but another may write.
+                guard_unused_vdi(pool, vdi, VdiOperation.COPY)
             new_disks.append(cloned_disk(pool, context, vdi, number))
         elif vbd.config.VDI in devices:
             vdi = guard_vdi(pool, vdi_in(pool, vbd), VdiOperation.SNAPSHOT)

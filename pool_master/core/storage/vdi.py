@@ -255,7 +255,8 @@ def resize(
 ) -> list[ev.Event]:
     """Enlarge a VDI. Shrinking is not supported.
 
-    A disk that is stored as a file can also be enlarged while one guest is using it.
+    A qcow2 disk or a disk in Ceph can also be enlarged while one guest is using it. A suspended
+    guest finds the new size when it next scans the disk.
     XenAPI reference 5.3.
     """
     guard_vdi(pool, vdi, VdiOperation.RESIZE)
@@ -264,7 +265,7 @@ def resize(
         raise InvalidValue("size", size)
     if size == vdi.config.virtual_size:
         return []
-    if (vbd := online_resize_vbd(pool, vdi)) is None:
+    if (vbd := online_resize_vbd(pool, vdi)) is None or is_suspended_and_idle(pool, vbd):
         return [_accept_on_disk(pool, vdi, StorageTask.RESIZE, context, args.Resize(size=size))]
     vm = pool.vms[vbd.config.VM]
     host = pool.hosts.get(vm.resident_on)

@@ -106,8 +106,9 @@ def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_returns_to_its_snaps
     with pool.session() as api, running_ceph(LabNetwork(pool.name).gateway) as ceph:
         stage = LabPool(pool, api)
         sr, guest = rbd_sr(api, ceph), stage.guest("original")
-        for each in (sr, stage.sr):
-            plugged(api, guest.vm, a_disk(api, each))
+        for vdi in (vdis := [a_disk(api, each) for each in (sr, stage.sr)]):
+            plugged(api, guest.vm, vdi)
+        api.VBD.set_mode(plugged(api, guest.vm, a_disk(api, sr)), "RO")
         api.VM.start(guest.vm, False, False)
         guest.wait_for_output(r"tick 2 .* blocks=vda")
 
@@ -115,6 +116,8 @@ def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_returns_to_its_snaps
         snapshot = api.VM.snapshot(guest.vm, "s", [])
         latest = guest.ticks()[-1] + 1
         guest.wait_for_output(rf"tick {latest + 2} ")
+        api.VDI.resize(vdis[0], str(8 * MIB))
+        assert api.VDI.get_virtual_size(vdis[0]) == str(8 * MIB)
         assert api.VM.get_power_state(guest.vm) == "Running"
         api.VM.revert(snapshot)
         for vbd in api.VM.get_VBDs(snapshot):
@@ -126,7 +129,7 @@ def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_returns_to_its_snaps
         assert (mark, earliest - 1 <= int(tick) <= latest) == ("original", True)
         api.VM.hard_shutdown(guest.vm)
         api.SR.scan(sr)
-        assert len(api.SR.get_VDIs(sr)) == 1
+        assert len(api.SR.get_VDIs(sr)) == 2
 
 
 def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_resumes_from_its_checkpoint(

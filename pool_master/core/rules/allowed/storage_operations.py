@@ -207,12 +207,13 @@ def _can_copy_consistently(pool: Pool, writers: list[Vbd]) -> bool:
 def online_resize_vbd(pool: Pool, vdi: Vdi) -> Vbd | None:
     """Return the VBD through which the disk can be resized online, or None.
 
-    The disk must be qcow2, and attached read-write to exactly one guest. Whether the host supports
-    the resize is checked later.
+    The disk must be qcow2 or in Ceph, and attached read-write to exactly one guest. Whether the host
+    supports the resize is checked later.
     """
     users = users_of(pool, vdi)
     is_alone = len(users) == 1 and users[0].config.mode is VbdMode.RW
-    is_possible = is_alone and _can_copy_consistently(pool, users) and vdi.format == QCOW2
+    can_grow = vdi.format == QCOW2 or type_of(pool.srs.get(vdi.config.SR)).has_linked_disks
+    is_possible = is_alone and _can_copy_consistently(pool, users) and can_grow
     return users[0] if is_possible else None
 
 

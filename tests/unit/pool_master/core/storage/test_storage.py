@@ -330,6 +330,17 @@ def test_a_disk_is_resized_online_if_the_host_supports_it(method: str) -> None:
     assert record(example, "VDI", VDI)["virtual_size"] == 2 * GIB
 
 
+def test_a_suspended_guest_does_not_resume_while_its_disk_is_resized() -> None:
+    example = a_disk(vm_started(), ev.VmSuspended(vm=VM, image="memory"), hosts=1)
+    example.when_called("VDI.resize", VDI, str(2 * GIB)).then_apply()
+    action = action_of(example, 1)
+    assert isinstance(action, ResizeDisk)
+    assert not action.vm_uuid
+    refusal = example.when_called("VM.resume_on", VM, HOST, False, False).refusal
+    assert refusal is not None
+    assert refusal.code == "OTHER_OPERATION_IN_PROGRESS"
+
+
 @pytest.mark.parametrize(
     ("method", "arguments", "word"),
     [
