@@ -54,7 +54,7 @@ from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_
 from shared.storage.space_reserve import reserve_bytes
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import PowerState, SnapshotState
-from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, XenApiError
+from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, VmIsTemplate, XenApiError
 from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
 
@@ -195,7 +195,9 @@ def replica_error(  # noqa: PLR0911 - one return per case
     access to it must be able to run the VM. Neither free memory nor free space is checked.
     """
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
-    if vm.config.is_a_template or vm.is_a_snapshot or not disks:
+    if vm.config.is_a_template and not vm.is_a_snapshot:
+        return VmIsTemplate(vm.ref, "replicate")
+    if vm.is_a_snapshot or not disks:
         return OperationNotAllowed("only VMs with disks can be replicated")
     if error := vtpm_failover_error(pool, vm):
         return error
@@ -229,17 +231,26 @@ def has_replication(vm: Vm) -> bool:
     return vm.replication is not None
 
 
-def choose_replica_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr | None:
+def choose_replica_sr(
+    pool: Pool, vm: Vm, host: HostRef, *, ignores_shared_disks: bool = False
+) -> Sr | None:
     """Return the suitable SR for the VM's replica that has the most free space per VM, or None.
 
     No host that can access the VM's own disks may have access to the SR. Unless `host` is null,
     that host must have access. The conditions of the hosts count first, and then whether the
     replica fits. Dividing by the VMs that an SR already receives spreads them over the hosts, each of
     which receives only a few replicas at a time.
+
+    With `ignores_shared_disks`, access to a shared SR does not exclude a host, unless the VM runs
+    there. Only a user's request sets this, because such a replica protects from the loss of that SR
+    and not of a host.
     """
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
     own, size = [x.config.SR for x in disks], sum(x.physical_utilisation for x in disks)
+    own = [sr for sr in own if not (ignores_shared_disks and pool.srs[sr].shared)]
     source_hosts = [host for host in pool.hosts if any(can_access_sr(pool, host, sr) for sr in own)]
+    if vm.resident_on in pool.hosts and vm.resident_on != host:
+        source_hosts.append(vm.resident_on)
     candidates = [
         sr
         for sr in pool.srs.values()

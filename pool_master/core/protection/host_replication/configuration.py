@@ -21,7 +21,8 @@ from pool_master.core.rules.replica_queries import (
     protecting_replicas,
     replica_error,
 )
-from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.rules.storage.disks import can_access_sr, disks_of, vdi_in
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
@@ -83,11 +84,9 @@ def replicate(
     is_anywhere = is_null(host) and is_null(sr)
     current_sr = pool.srs.get(current.sr) if is_anywhere else None
     if current_sr is not None and replica_error(pool, self, current_sr) is None:
-        target: Sr | None = current_sr  # Keep the SR, so that only changes are sent.
+        target = current_sr  # Keep the SR, so that only changes are sent.
     else:
-        target = choose_replica_sr(pool, self, host) if is_null(sr) else sr_of(pool, sr)
-    if target is None:
-        raise OperationNotAllowed("no suitable host has a local SR and can run the VM")
+        target = _requested_sr(pool, self, host) if is_null(sr) else sr_of(pool, sr)
     if error := replica_error(pool, self, target):
         raise error
     guard_failover_plan(pool, _expected_replica(pool, self, target), context)
@@ -99,6 +98,25 @@ def replicate(
         ordered_at=context.now,
     )
     return [ev.VmReplicationConfigured(vm=self.ref, replication=current.reconfigured(new))]
+
+
+def _requested_sr(pool: Pool, vm: Vm, host: HostRef) -> Sr:
+    """Return the SR for a replica that a user has requested on `host`, or anywhere if that is null.
+
+    Raises:
+        XenApiError: No SR is suitable. The error is that of another local SR, if there is one.
+    """
+    if target := choose_replica_sr(pool, vm, host) or choose_replica_sr(
+        pool, vm, host, ignores_shared_disks=True
+    ):
+        return target
+    own = {vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)}
+    for sr in pool.srs.values():
+        is_other = not (sr.shared or sr.ref in own or type_of(sr).has_isos)
+        is_wanted = is_other and (is_null(host) or can_access_sr(pool, host, sr.ref))
+        if is_wanted and (error := replica_error(pool, vm, sr)):
+            raise error
+    raise OperationNotAllowed("no suitable host has a local SR and can run the VM")
 
 
 def _expected_replica(pool: Pool, vm: Vm, sr: Sr) -> list[ev.Event]:
