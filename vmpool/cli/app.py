@@ -116,6 +116,7 @@ SUBCOMMANDS: Final = {
         "remove-pci": "vm.pci:remove_pci",
         "exclude-disk": "vm.hotplug:exclude_disk",
         "include-disk": "vm.hotplug:include_disk",
+        "remove-usb": "vm.usb:remove_usb",
         "limit-disk": "vm.hotplug:limit_disk",
         "limit-nic": "vm.hotplug:limit_nic",
         "connect-nic": "vm.hotplug:connect_nic",

@@ -48,7 +48,13 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.ranges import EVACUATION_BATCH_RANGE
 from shared.xenapi.enums import HostOperation, Role
-from shared.xenapi.errors import CannotEvacuateHost, HostOffline, OperationNotAllowed, XenApiError
+from shared.xenapi.errors import (
+    CannotEvacuateHost,
+    HostOffline,
+    OperationNotAllowed,
+    VmHasVusbs,
+    XenApiError,
+)
 from shared.xenapi.refs import NULL, HostRef, NetworkRef, VmRef, is_null
 
 # The default number of concurrent migrations, as in XenServer.
@@ -168,6 +174,8 @@ def _plan_copies(
     copies = list(plan.copies.values())
     stored = stored_objects(pool, host) if moved_disks is MovedDisks.ALL else []
     for ref, outcome in plan_stored_objects(pool, host, plan, stored):
+        if isinstance(outcome, VmHasVusbs):
+            raise outcome  # It names the VM, and clients have advice for it.
         if isinstance(outcome, XenApiError):
             raise OperationNotAllowed(
                 f"{describe_object(pool, ref)} cannot move to another host: "

@@ -3,7 +3,7 @@
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.allowed.vm_operations import operation_error
+from pool_master.core.rules.allowed.vm_operations import disk_snapshot_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of, vdi_of
 from pool_master.core.rules.storage.delta_formats import has_qcow2_deltas
@@ -19,7 +19,7 @@ from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.transfers import content_ids, decide_disk_send
 from pool_master.core.storage.vdi import can_link, cloned_disk, copied_disk, created_vdi, guard_vdi
 from shared.storage.disk_images import QCOW2_DELTA, VHD
-from shared.xenapi.enums import Role, VdiOperation, VmOperation
+from shared.xenapi.enums import Role, VdiOperation
 from shared.xenapi.errors import (
     RevertOnlyAllowedOnSnapshot,
     ValueNotSupported,
@@ -87,7 +87,7 @@ def _accept_if_live(
     if not writing:
         return None
     vm = pool.vms[writing[0].config.VM]
-    if error := operation_error(vm, VmOperation.SNAPSHOT, is_host_offline=pool.is_host_offline(vm)):
+    if error := disk_snapshot_error(vm, is_host_offline=pool.is_host_offline(vm)):
         raise error
 
     def arguments(devices: DeviceNames) -> args.LiveDisk:

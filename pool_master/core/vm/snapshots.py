@@ -9,7 +9,10 @@ from pool_master.core.devices.vtpm import create_snapshot_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
-from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.allowed.vm_operations import (
+    assert_vm_operation_allowed,
+    disk_snapshot_error,
+)
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
 from pool_master.core.rules.lookup import vdi_of
@@ -49,12 +52,17 @@ def snapshot(
     vm: Vm,
     new_name: str,
     ignore_vdis: tuple[VdiRef, ...] = (),
+    *,
+    ignore_vusbs: bool = False,
 ) -> list[ev.Event]:
     """Snapshot the specified VM, making a new VM.
 
     All disks of a running guest are captured at the same instant. The disks in `ignore_vdis` are
-    omitted. XenAPI reference 1.4.
+    omitted. A VM with USB devices needs `ignore_vusbs`, a vmpool extension. Its snapshot has no
+    USB devices, and a revert keeps the VM's. XenAPI reference 1.4.
     """
+    if not ignore_vusbs:
+        assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
     return decide_snapshot(pool, context, vm, new_name=new_name, ignore_vdis=ignore_vdis)
 
 
@@ -76,7 +84,11 @@ def decide_snapshot(
         working_snapshot: makes the snapshot a working snapshot.
         held_replica: makes the snapshot a complete replica, which also gets the VM's resume points.
     """
-    assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
+    # A template has no changes to keep, but its backups are copied from a working snapshot.
+    is_template_backup = working_snapshot and not (vm.is_a_snapshot or vm.is_default_template)
+    config = with_changes(vm.config, is_a_template=False) if is_template_backup else vm.config
+    if error := disk_snapshot_error(with_changes(vm, config=config)):
+        raise error
     for ref in ignore_vdis:
         vdi_of(pool, ref)
     disks = [vbd for vbd in disks_of(pool, vm) if vbd.config.VDI not in ignore_vdis]

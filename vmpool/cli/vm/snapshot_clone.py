@@ -12,7 +12,7 @@ from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import NULL, name_of
+from vmpool.client.pool_client import NULL, PoolClient, name_of
 
 NewName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the new VM.")]
 
@@ -89,6 +89,12 @@ def revert(
         show_state(client, vm, terminal, seconds=result.seconds)
 
 
+def snapshot_call(client: PoolClient, vm: str, name: str) -> tuple[Any, ...]:
+    """Return the call that snapshots a VM. Only USB devices need a parameter that 0.2.0 lacks."""
+    has_usb = bool(client.call("VM.get_VUSBs", vm))
+    return ("VM.snapshot", vm, name, [], *[True] * has_usb)
+
+
 def _create_from(
     context: typer.Context,
     vm: str,
@@ -116,6 +122,8 @@ def _create_from(
             return
         sr_argument = () if storage is None else (sr or NULL,)
         call: tuple[Any, ...] = (f"VM.{method}", ref, name, *sr_argument)
+        if method == "snapshot":
+            call = snapshot_call(client, ref, name)
         result = run_command_task(client, terminal, *call, label=f"{label} {name_of(client, ref)}")
         assert result is not None, "the task was awaited"
         show_new_vm(client, terminal, result.value)

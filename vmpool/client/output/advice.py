@@ -260,12 +260,13 @@ ADVICE: Final[dict[str, str]] = {
     "USB_ALREADY_ATTACHED": "the device is attached to {2}: detach it first with VUSB.unplug.",
     "USB_GROUP_CONFLICT": "the device is already assigned to a VM.",
     "VM_HAS_VUSBS": (
-        "{1} uses USB devices of its host, so it cannot leave that host: remove them with "
-        "VUSB.destroy."
+        "{1} uses USB devices of its host, so it cannot leave that host, and its memory cannot be "
+        "saved: remove them with `vmpool vm remove-usb {1:word}`."
     ),
     "VM_REQUIRES_VUSB": (
-        "no host can provide {1} with its USB device {2}: check that the device is plugged in, and"
-        " that PUSB.passthrough_enabled is set."
+        "{1} needs its USB device {2}, which the host does not have. To run the VM on another host,"
+        " remove the device with `vmpool vm remove-usb {1:word}`. Otherwise check that the device is"
+        " plugged in, and that PUSB.passthrough_enabled is set."
     ),
     "VTPM_MAX_AMOUNT_REACHED": "the VM already has a TPM, and can have at most {1}.",
     "VMSS_HAS_VM": "the schedule still has VMs: remove them with `vmpool schedule remove-vm VM`.",
@@ -301,7 +302,10 @@ ADVICE: Final[dict[str, str]] = {
         '{1} is protected by high availability: set its ha_restart_priority to "" first.'
     ),
     "VM_IS_SNAPSHOT": "{1} is a snapshot.",
-    "VM_IS_TEMPLATE": "{1} is a template: it can be cloned, but not started.",
+    "VM_IS_TEMPLATE": (
+        "{1} is a template, which does not run: clone it, or turn it into a VM with `vmpool "
+        "template-param-set uuid={1:word} is-a-template=false`."
+    ),
     "VM_LACKS_FEATURE": (
         "the guest in {1} does not support this operation: `--force` does not need the guest's "
         "cooperation."
@@ -373,6 +377,12 @@ SINGLE_PARAMETER_ADVICE: Final[dict[str, str]] = {
     ),
 }
 
+# The advice after VM_BAD_POWER_STATE if the VM must be halted, by its power state.
+HALTING_ADVICE: Final = {
+    "running": " Shut it down with `vmpool vm stop {1:word}`.",
+    "suspended": " Resume it and shut it down, or discard its memory with `vmpool vm poweroff {1:word}`.",
+}
+
 # SR_BACKEND_FAILURE with the status DISK_LOCKED.
 DISK_LOCKED_ADVICE: Final = (
     "a disk is locked by another process ({2}). After a host failure, an NFS server retains that "
@@ -420,6 +430,8 @@ def explain(refusal: ApiError) -> str:
     elif refusal.code.startswith("SR_BACKEND_FAILURE_"):
         template = "{2}. {3}"  # XenServer's numbered codes have a reason, and perhaps a list.
         words[3:] = [_ErrorParameter(text) for text in refusal.description[3:]]
+    elif refusal.code == "VM_BAD_POWER_STATE" and len(words) == 4 and "halted" in words[2]:
+        template = ADVICE[refusal.code] + HALTING_ADVICE.get(words[3], "")
     elif refusal.code == "PCI_DEVICE_UNAVAILABLE" and len(words) == 4:
         words[2] = _ErrorParameter(describe_obstacle(*refusal.description[2:]))
     login = decode_login_refusal(refusal.description[1:])

@@ -67,7 +67,7 @@ from pool_master.core.storage.vdi import cloned_disk, guard_vdi
 from pool_master.core.storage.vdi import destroy as destroy_vdi
 from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
-from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from pool_master.core.vm.snapshots import decide_snapshot
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.settings.definitions import REPLICATION_INTERVAL
 from shared.xenapi.enums import PowerState, VdiOperation, VmOperation
@@ -404,7 +404,9 @@ def _start_replica(
         return
     if error := replica_error(pool, vm, pool.srs.get(replication.sr)):
         raise error
-    yield from snapshot_vm(pool, context, vm, f"{vm.config.name_label}, for its replica")
+    yield from decide_snapshot(
+        pool, context, vm, new_name=f"{vm.config.name_label}, for its replica"
+    )
     # The snapshot is taken after this time, so the reported data loss is an upper bound (I26).
     started = replication.copy_started(created_vm(context), len(disks), context.now)
     yield replication_advanced(vm, started.step_started(context.task))

@@ -68,8 +68,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.vdi import created_vdi, guard_vdi
 from pool_master.core.vm.cloning import copy_vbds, new_vbd
 from pool_master.core.vm.creation import created_vm, new_vm
-from pool_master.core.vm.snapshots import copy_vifs_with_macs
-from pool_master.core.vm.snapshots import snapshot as snapshot_vm
+from pool_master.core.vm.snapshots import copy_vifs_with_macs, decide_snapshot
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
 from shared.limits.ranges import MAX_LOSS_RANGE
@@ -263,8 +262,11 @@ def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> l
     reverse = replication.failed_over(vdi_in(pool, former_disks[0]).config.SR, context.now)
     snapshotted: list[ev.Event] = []
     with suppress(XenApiError):
-        snapshotted = snapshot_vm(
-            pool, snapshot_context, pool.vms[vm.ref], f"{vm.config.name_label}, for its replica"
+        snapshotted = decide_snapshot(
+            pool,
+            snapshot_context,
+            pool.vms[vm.ref],
+            new_name=f"{vm.config.name_label}, for its replica",
         )
         # After the exchange, the replica's disks hold the VM's former data.
         source_of_copy = {copy: disk for disk, copy in replication.equal.items()}

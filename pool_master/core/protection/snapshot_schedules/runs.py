@@ -44,7 +44,7 @@ from pool_master.core.storage.vdi import guard_vdi
 from pool_master.core.vm.checkpoints import checkpoint
 from pool_master.core.vm.creation import created_vm
 from pool_master.core.vm.creation import destroy as destroy_vm
-from pool_master.core.vm.snapshots import snapshot
+from pool_master.core.vm.snapshots import decide_snapshot
 from pool_master.core.vm.working_snapshots import is_in_use
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
@@ -223,7 +223,7 @@ def _take_snapshot(pool: Pool, vmss: Vmss, vm: Vm, context: Context) -> list[ev.
     name = f"{vmss.config.name_label[:NAME_CHARACTERS_MAX]} {taken_at}".strip()
     if has_memory:
         return checkpoint(pool, replace(context, label="VM.checkpoint"), vm, name)
-    return snapshot(pool, replace(context, label="VM.snapshot"), vm, name)
+    return decide_snapshot(pool, replace(context, label="VM.snapshot"), vm, new_name=name)
 
 
 def _continue_after_step(

@@ -173,6 +173,16 @@ def live_clone_error(vm: Vm) -> XenApiError | None:
     return operation_error(with_changes(vm, power_state=_H), _Op.CLONE)
 
 
+def disk_snapshot_error(vm: Vm, *, is_host_offline: bool = False) -> XenApiError | None:
+    """Return why the VM's disks cannot be captured now, for a snapshot, a backup or a replica.
+
+    Unlike XenAPI's VM.snapshot, this allows USB devices, because no state of a device is saved.
+    """
+    return operation_error(
+        with_changes(vm, VUSBs=()), _Op.SNAPSHOT, is_host_offline=is_host_offline
+    )
+
+
 def assert_vm_operation_allowed(vm: Vm, kind: VmOperation) -> None:
     """Raise the `operation_error` for this operation, if any. The host's state is not checked."""
     if error := operation_error(vm, kind):

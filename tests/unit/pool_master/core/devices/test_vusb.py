@@ -221,3 +221,11 @@ def test_a_vm_has_six_devices_at_most() -> None:
     for group in groups:
         example.when_called("VUSB.create", VM, group, {}).then_apply()
     example.when_called("VUSB.create", VM, last, {}).then_refused("TOO_MANY_VUSBS", "6")
+
+
+def test_only_the_extension_parameter_allows_a_snapshot_with_a_device() -> None:
+    example, vusb = running()
+    example.when_called("VM.snapshot", VM, "before", []).then_refused("VM_HAS_VUSBS", VM)
+    example.when_called("VM.snapshot", VM, "before", [], True).then_apply()
+    (snapshot,) = record(example, "VM", VM)["snapshots"]
+    assert (example.vm().VUSBs, example.vm(snapshot).VUSBs) == ((vusb,), ())

@@ -271,6 +271,8 @@ CASES = (
 )
 # Each has a test of its own below.
 OTHERS = ("HOST_OFFLINE", "OTHER_OPERATION_IN_PROGRESS", "VM_SHUTDOWN_TIMEOUT")
+# tests/e2e/operation_matrix follows the advice of these errors.
+IN_MATRIX = ("VM_HAS_VUSBS", "VM_IS_TEMPLATE", "VM_REQUIRES_VUSB")
 LOOKING = re.compile(r"(\S+[ -])?(list|show|status|doctor|plan|restore-report)\b")
 
 
@@ -318,7 +320,7 @@ def test_all_advice_that_changes_the_pool_has_a_test() -> None:
     acting = {
         code for code, text in texts.items() if not all(map(LOOKING.match, commands_in(text)))
     }
-    assert acting == {*(case.code for case in CASES), *OTHERS}
+    assert acting == {*(case.code for case in CASES), *OTHERS, *IN_MATRIX}
 
 
 @pytest.mark.parametrize("name", ["VM", "VBD", "VM_group", "host"])

@@ -317,7 +317,10 @@ def test_the_advice_for_a_locked_disk_names_the_image() -> None:
 def test_advice_replaces_references_with_names() -> None:
     refusal = ApiError(["VM_BAD_POWER_STATE", "OpaqueRef:1", "halted", "running"])
     refusal.names["OpaqueRef:1"] = "web"
-    assert explain(refusal) == "VM_BAD_POWER_STATE: web is running, but must be halted."
+    assert explain(refusal) == (
+        "VM_BAD_POWER_STATE: web is running, but must be halted. Shut it down with "
+        "`vmpool vm stop web`."
+    )
 
 
 def test_a_name_in_a_suggested_command_is_one_shell_word() -> None:
