@@ -25,6 +25,7 @@ from deploy.release_check.record import PAGE, Record
 from deploy.release_check.steps import STEPS
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
+from docs.operations import operation_parts
 from host_agent.config import AgentConfig
 from host_agent.shell.ports.metrics import Metrics as AgentMetrics
 from pool_master.config import MasterConfig
@@ -115,6 +116,7 @@ def pages() -> dict[Path, str]:
     files[Path("docs/reference/settings.md")] = _settings_page()
     files[Path("ui/src/pool/declared.json")] = _declared_settings()
     files[Path("docs/reference/metrics.md")] = _metrics_page()
+    files[Path("docs/reference/operations.md")] = _page("Supported operations", *operation_parts())
     files[PAGE] = render(Record.read(ROOT), STEPS)
     schema = event_schema()
     files[Path("docs/reference/event.schema.json")] = f"{json.dumps(schema, indent=1)}\n"

@@ -83,8 +83,13 @@ def _read(file: Path) -> San:
 class PoolWithSan(RunningPool):
     """Two simulated hosts with the SAN in `san_file`, whose iSCSI target requires PASSWORD."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory / "pool", hosts=2, hypervisor="simulated")
+    # The module that runs `vmpool up`.
+    program = __name__
+
+    def __init__(
+        self, directory: Path, *, hypervisor: str = "simulated", name: str = "vmpool"
+    ) -> None:
+        super().__init__(directory / "pool", hosts=2, hypervisor=hypervisor, name=name)
         self.san_file = directory / "san.json"
 
     def _spawn(self, words: list[str], environment: dict[str, str]) -> Process:
@@ -92,7 +97,7 @@ class PoolWithSan(RunningPool):
         padding = ("-X", f"padding={'-' * 400}")
         with (self.data / "up.log").open("ab") as log:
             return subprocess.Popen(
-                [sys.executable, *padding, "-m", __name__, *words],
+                [sys.executable, *padding, "-m", self.program, *words],
                 env={**environment, _FILE_VARIABLE: str(self.san_file)},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -198,7 +203,8 @@ class _ScriptedLuns:
         return san.luns
 
 
-def _backends_with_san(config: AgentConfig) -> Backends:
+def backends_with_san(config: AgentConfig) -> Backends:
+    """Return the backends of a simulated host that sees the SAN."""
     backends = choose_backends(config)
     (host,) = parse_qs(urlsplit(config.hypervisor_uri).query)["host"]
     luns = _ScriptedLuns(host, backends.storage)
@@ -207,6 +213,6 @@ def _backends_with_san(config: AgentConfig) -> Backends:
 
 
 if __name__ == "__main__":
-    vars(agent_main).update(choose_backends=_backends_with_san)
+    vars(agent_main).update(choose_backends=backends_with_san)
     vars(lun_watch).update(POLL_INTERVAL_S=0.2)
     main()

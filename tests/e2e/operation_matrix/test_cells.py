@@ -1,0 +1,44 @@
+"""Every operation works for every ordinary VM, on simulated hosts.
+
+CI runs each pair of values, and the release check the other cells. To run some cells, select them
+by their IDs: `pytest tests/e2e/operation_matrix -m "" -k "local-cloud and move_host"`.
+"""
+
+import shutil
+from collections.abc import Iterator
+from itertools import combinations
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.e2e.operation_matrix.cases import CellRunner, case
+from tests.e2e.operation_matrix.pools import MatrixPool
+from tests.e2e.operation_matrix.table import EXCEPTIONS, Cell, all_cells, pairwise
+
+IN_CI: Final = pairwise(all_cells())
+
+
+@pytest.fixture(scope="module")
+def runner() -> Iterator[CellRunner]:
+    with CellRunner(MatrixPool) as runner:
+        yield runner
+
+
+@pytest.mark.nats
+@pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
+@pytest.mark.parametrize(
+    "cell", [case(x, [] if x in IN_CI else [pytest.mark.nightly]) for x in all_cells()]
+)
+def test_the_operation_works_and_keeps_all_content(
+    runner: CellRunner, cell: Cell, tmp_path: Path
+) -> None:
+    runner.run(cell, tmp_path)
+
+
+def test_ci_runs_each_pair_of_values_each_refusal_and_each_missing_entry() -> None:
+    def pairs(cells: list[Cell]) -> set[object]:
+        return {pair for cell in cells for pair in combinations(cell, 2)}
+
+    assert pairs(IN_CI) == pairs(all_cells())
+    assert [x for x in EXCEPTIONS if not any(cell in x for cell in IN_CI)] == []
