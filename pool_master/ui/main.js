@@ -1,1 +1,1 @@
-import"./chunk-RSY23PCO.js";
+import"./chunk-3P5ZALMO.js";

@@ -166,6 +166,8 @@ export function whyUnavailable(vm: Vm, operation: string): string {
   if (lookUp(vm.blocked_operations, operation))
     return `Blocked: ${lookUp(vm.blocked_operations, operation)}`;
   const activity = activityOf(vm);
+  // XenAPI does not advertise the snapshot of a VM with USB devices, which needs `ignore_vusbs`.
+  if (!activity && operation === "snapshot" && vm.VUSBs[0]) return "";
   return activity
     ? `The VM is ${activity}.`
     : `Not possible while the VM is ${vm.power_state.toLowerCase()}.`;

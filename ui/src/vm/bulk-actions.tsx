@@ -105,7 +105,7 @@ async function snapshot(vms: Vm[]): Promise<void> {
   });
   if (input)
     await runBulkWithText("Snapshot", input.text, vms, (vm) =>
-      runTask("VM.snapshot", vm.ref, input.text),
+      runTask("VM.snapshot", vm.ref, input.text, ...(vm.VUSBs?.[0] ? [[], true] : [])),
     );
 }
 

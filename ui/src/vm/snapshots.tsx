@@ -12,9 +12,17 @@ import { quiescenceLabel } from "../backups/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 
+/** Return the parameters of VM.snapshot. Only USB devices need the last two, which 0.2.0 lacks. */
+const snapshotParameters = (vm: Vm, name: string) =>
+  vm.VUSBs?.length ? [vm.ref, name, [], true] : [vm.ref, name];
+
 /** Take a snapshot that is named after the current time. Errors are shown in a banner. */
 export const takeSnapshot = (vm: Vm) =>
-  runAndReport(`Snapshot of ${vm.name_label}`, "VM.snapshot", vm.ref, formatInstant(new Date()));
+  runAndReport(
+    `Snapshot of ${vm.name_label}`,
+    "VM.snapshot",
+    ...snapshotParameters(vm, formatInstant(new Date())),
+  );
 
 /**
  * Return the formatted date and time of a snapshot, or "" if its name already contains the date.
@@ -37,7 +45,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
       title: `Snapshot of ${vm.name_label}`,
       confirmLabel: "Take snapshot",
       text,
-      run: (input) => runTask("VM.snapshot", vm.ref, input.text),
+      run: (input) => runTask("VM.snapshot", ...snapshotParameters(vm, input.text)),
     });
   }
 

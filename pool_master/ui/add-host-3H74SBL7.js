@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-T5JSDYML.js";import"./chunk-RSY23PCO.js";export{o as addHost};

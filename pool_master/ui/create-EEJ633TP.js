@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-JOTBQJ3B.js";import"./chunk-FF343IL5.js";import"./chunk-MRHXSDFX.js";import"./chunk-I6TMKPFV.js";import"./chunk-GXY2TS7A.js";import"./chunk-6B5ETRU7.js";import"./chunk-RSY23PCO.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-E7FDQSGA.js";import"./chunk-AMFUK4GQ.js";import"./chunk-QFVXOT3E.js";import"./chunk-LYNE5JMV.js";import"./chunk-PKYX4KON.js";import"./chunk-HGGETEO3.js";import"./chunk-RSY23PCO.js";export{o as HostTable};

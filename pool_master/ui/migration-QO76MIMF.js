@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-CPOACSCK.js";import"./chunk-6UL2BBXH.js";import"./chunk-6B5ETRU7.js";import"./chunk-RSY23PCO.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
