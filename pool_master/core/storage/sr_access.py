@@ -237,7 +237,9 @@ class _Decision:
         """Issue a key to the host if it needs one; return a refusal if it may not use the SR."""
         pool, own, request = self._pool, self._own, self._request
         if pool.unconfirmed_hosts:
-            return self._refuse("waits until all hosts have reported to the restored pool")
+            # A host reports only when its commands from before the restore have ended.
+            why = "waits until all hosts have reported to the restored pool"
+            return self._refuse(why, is_final=self._host in pool.unconfirmed_hosts)
         if not pool.is_reachable(self._host):
             return self._refuse("is not live")
         if not may_clear_keys and keys.belongs_to_others(pool, self._sr_uuid, lun):

@@ -614,6 +614,13 @@ def test_a_restored_pool_grants_nothing_until_every_host_has_reported(has_keys: 
     assert san.lock(2).error
 
 
+def test_the_commands_of_an_unconfirmed_host_do_not_wait_for_its_confirmation() -> None:
+    san = San()
+    san.restore()
+    san.confirm(1)
+    assert [x and x.is_final for x in (san.ask(2).access, san.ask(1).access)] == [True, False]
+
+
 def test_a_restored_pool_preempts_the_key_of_a_dead_host_before_any_grant() -> None:
     san = San()
     san.restore()
