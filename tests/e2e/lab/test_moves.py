@@ -15,8 +15,6 @@ from tests.e2e.lab.guest_disks import SIZE, fill
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
 from tests.e2e.lab.tpm_state import secrets_of
 from tests.e2e.sdk.devices import a_disk, device_of, plugged
-from tests.support.lab.backups import SIZE as WRITTEN
-from tests.support.lab.backups import check_pattern
 from tests.support.lab.guests import FAST_TICKS, MIB, Guest, LabPool
 from tests.support.pool import until
 
@@ -25,6 +23,9 @@ pytestmark = [
     pytest.mark.skipif(shutil.which("swtpm_setup") is None, reason="there is no swtpm"),
 ]
 NAME: Final = "nomad"
+# The guest writes a ring of records to the start of its disk, and verifies it at every tick.
+WRITTEN: Final = MIB
+OUTPUT_TIMEOUT_S: Final = 60.0
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -49,11 +50,12 @@ class Nomad:
     @classmethod
     def create(cls, stage: LabPool) -> "Nomad":
         api, srs = stage.api, {name: stage.create_local_sr(name) for name in stage.hosts}
-        guest = stage.guest(NAME, PV_args=f"{FAST_TICKS} vmpool.mark={NAME} vmpool.spread=1")
+        guest = stage.guest(NAME, PV_args=f"{FAST_TICKS} vmpool.check=8")
         nomad = cls(stage, guest, srs)
         disk, seed = (a_disk(api, srs["host1"], virtual_size=str(x)) for x in (SIZE, MIB))
         fill(nomad.image(disk))
-        subprocess.run(["qemu-io", "-c", "write -qP 7 0 64k", str(nomad.image(seed))], check=True)
+        for vdi, command in ((disk, f"write -qz 0 {WRITTEN}"), (seed, "write -qP 7 0 64k")):
+            subprocess.run(["qemu-io", "-c", command, str(nomad.image(vdi))], check=True)
         plugged(api, guest.vm, disk)
         api.VBD.create(device_of(guest.vm, seed) | {"mode": "RO"})
         api.VTPM.create(guest.vm, False)
@@ -105,7 +107,9 @@ class Nomad:
         assert used < 1.5 * SIZE
 
     def wait_for_ticks(self) -> None:
-        self.guest.wait_for_output(rf"tick {self.guest.ticks()[-1] + 5} ")
+        self.guest.wait_for_output(
+            rf"tick {self.guest.ticks()[-1] + 5} ", timeout_s=OUTPUT_TIMEOUT_S
+        )
 
 
 def test_disks_snapshots_memory_and_tpm_arrive_unchanged_in_every_power_state(
@@ -116,8 +120,9 @@ def test_disks_snapshots_memory_and_tpm_arrive_unchanged_in_every_power_state(
     api.VM.set_suspend_SR(vm, nomad.srs["host1"])
     filled = nomad.content(nomad.disks(vm)[0])
     api.VM.start(vm, False, False)
-    guest.wait_for_output(r"tick 2 ")
-    first, secrets = api.VM.snapshot(vm, "first", []), secrets_of(nomad.tpm(vm))
+    guest.wait_for_output(r"tick 2 ", timeout_s=OUTPUT_TIMEOUT_S)
+    secrets = until(lambda: secrets_of(nomad.tpm(vm)), what="the TPM state is stored")
+    first = api.VM.snapshot(vm, "first", [])
     api.VDI.resize(nomad.disks(vm)[0], str(SIZE + 64 * MIB))
     nomad.wait_for_ticks()
     checkpoint = api.VM.checkpoint(vm, "checkpoint")
@@ -134,14 +139,14 @@ def test_disks_snapshots_memory_and_tpm_arrive_unchanged_in_every_power_state(
     api.VM.hard_shutdown(vm)
     nomad.move_to("host2")
     content = nomad.content(nomad.disks(vm)[0])
-    check_pattern(content[:WRITTEN])
     assert content[WRITTEN:] == filled[WRITTEN:] + bytes(64 * MIB)
     assert len(secrets & secrets_of(nomad.tpm(vm))) > 0.8 * len(secrets)
 
     api.VM.revert(checkpoint)
     printed = len(guest.output)
     api.VM.resume(vm, False, False)
-    guest.wait_for_output(r"tick \d+ ", after=printed)
+    guest.wait_for_output(r"tick \d+ ", after=printed, timeout_s=OUTPUT_TIMEOUT_S)
+    assert "wrong block" not in guest.output
     api.VM.revert(first)
     assert nomad.tpm(vm) == nomad.tpm(first)
     assert nomad.content(nomad.disks(vm)[0]) == nomad.content(nomad.disks(first)[0])
