@@ -23,6 +23,9 @@ def run_cell(pool: MatrixPool, cell: Cell, directory: Path) -> None:
 def _finish(subject: Subject, host: str = "") -> None:
     """Assert that the VM is unharmed, and runs on `host`. Its backups and replicas must continue."""
     subject.assert_intact()
+    if host and subject.refusals:  # Nothing had to move, so the start is what the pool refuses.
+        subject.run("vm", "start", subject.name, "--on", host)
+        subject.note_state()
     if subject.cell.kind is Kind.PROTECTED:
         _back_up_and_restore(subject, "--to", subject.store)
         subject.run("vm", "replicate", subject.name, "--wait")

@@ -161,16 +161,17 @@ REFUSALS: Final = (
     ),
 )
 
+_ISO_STAYS: Final = (
+    "Nothing has to be copied, so an ISO of the host's library stays inserted, and ties the VM to "
+    "that host. `vmpool vm migrate` ejects it."
+)
 MISSING: Final[tuple[Missing, ...]] = (
     Missing(
         cells(K.WINDOWS, O.REPLICATE, Storage.LOCAL),
         "Replicas do not include TPM state, so that state must be in a shared SR.",
     ),
-    Missing(
-        cells(K.ISO, O.EVACUATE, S.HALTED, S.SUSPENDED, *_SHARED),
-        "An ISO of the host's local library stays inserted, and still ties the VM to that host. "
-        "`vmpool vm migrate` ejects it.",
-    ),
+    Missing(cells(K.ISO, O.EVACUATE, S.HALTED, *_SHARED), _ISO_STAYS),
+    Missing(cells(K.ISO, O.EVACUATE, S.SUSPENDED, Storage.DIRECTORY), _ISO_STAYS),
 )
 
 EXCEPTIONS: Final = (*(x.cells for x in REFUSALS), *(x.cells for x in MISSING))
