@@ -108,7 +108,6 @@ def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_returns_to_its_snaps
         sr, guest = rbd_sr(api, ceph), stage.guest("original")
         for vdi in (vdis := [a_disk(api, each) for each in (sr, stage.sr)]):
             plugged(api, guest.vm, vdi)
-        api.VBD.set_mode(plugged(api, guest.vm, a_disk(api, sr)), "RO")
         api.VM.start(guest.vm, False, False)
         guest.wait_for_output(r"tick 2 .* blocks=vda")
 
@@ -129,7 +128,13 @@ def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_returns_to_its_snaps
         assert (mark, earliest - 1 <= int(tick) <= latest) == ("original", True)
         api.VM.hard_shutdown(guest.vm)
         api.SR.scan(sr)
-        assert len(api.SR.get_VDIs(sr)) == 2
+        assert len(api.SR.get_VDIs(sr)) == 1
+
+        # This guest writes to every disk, so it stays paused while it has a read-only one.
+        api.VBD.set_mode(plugged(api, guest.vm, a_disk(api, sr)), "RO")
+        api.VM.start(guest.vm, True, False)
+        assert len(api.VM.get_VBDs(api.VM.snapshot(guest.vm, "with a read-only disk", []))) == 3
+        api.VM.hard_shutdown(guest.vm)
 
 
 def test_a_running_guest_with_disks_on_a_ceph_and_in_a_file_resumes_from_its_checkpoint(
