@@ -138,6 +138,10 @@ CAMPAIGN: Final = """
 RESTORE_CAMPAIGN: Final = """
 .venv/bin/vmpool sim --restore --seeds 500 --resume $TMPDIR/seeds --seed {seed}000
 """
+OPERATION_CAMPAIGN: Final = """
+.venv/bin/vmpool sim --install --seeds 200 --resume $TMPDIR/seeds --seed {seed}000; first=$?
+.venv/bin/vmpool sim --move --seeds 300 --resume $TMPDIR/seeds --seed {seed}000 && exit $first
+"""
 FAULTS: Final = (PYTHON, "-m", "bench.faults", "--seed={seed}")
 
 STEPS: Final = (
@@ -266,6 +270,13 @@ STEPS: Final = (
         minutes=25,
         minutes_max=120,
         command=("sh", "-c", RESTORE_CAMPAIGN),
+    ),
+    Step(
+        "sim-operations",
+        "200 fresh seeds with installations, and 300 with moves",
+        minutes=55,
+        minutes_max=150,
+        command=("sh", "-c", OPERATION_CAMPAIGN),
     ),
     Step(
         "examples",
