@@ -34,7 +34,8 @@ def _(pool: Pool, event: ev.DiskRecordsOutdated, recorded: RecordedEvent) -> Tou
             is_pristine=False,
             content="",
             restore_result=RestoreResult.FOUND if vdi.ref in abandoned else None,
-            is_temporary=vdi.is_temporary and vdi.ref not in abandoned,
+            # A person can choose the image of any other disk, which then gets the current one.
+            is_temporary=vdi.is_temporary and vdi.is_a_snapshot and vdi.ref not in abandoned,
             image_of=NULL_VM if vdi.is_incomplete else vdi.image_of,
         )
         pool.put(unverified)

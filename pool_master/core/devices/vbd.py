@@ -25,6 +25,7 @@ from pool_master.core.rules.storage.disks import (
     has_conflicting_user,
     has_no_disk,
     may_claim_disks,
+    moves_locking,
     vbds_of_vdi,
     vbds_of_vm,
 )
@@ -118,6 +119,9 @@ def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
     if any(vbd.config.VM == config.VM for vbd in vbds_of_vdi(pool, vdi.ref)):
         # The hypervisor cannot open one image for two devices of a guest.
         raise VdiInUse(vdi.ref, "attach")
+    if any(move.kind is VmOperation.MIGRATE_SEND for move in moves_locking(pool, vdi)):
+        # The move would take the disk to a host on which the VM may not be able to run.
+        raise OtherOperationInProgress("VDI", vdi.ref, vdi.current_operations)
 
 
 def guard_devices(vm: Vm) -> None:

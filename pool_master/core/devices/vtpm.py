@@ -29,6 +29,7 @@ from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
 from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
+from pool_master.core.state.move import Move, VtpmStep
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.vm import Vm
@@ -147,13 +148,22 @@ def _assert_halted_and_idle(vm: Vm) -> None:
 def destroy_vtpms(pool: Pool, vm: Vm) -> list[ev.Event]:
     """Return the events that destroy the VM's VTPM, if it has one.
 
-    The event names one host, which deletes the stored state.
+    The event names one host, which deletes the stored state. A copy that a move has made of a
+    snapshot's state is deleted too.
 
     A reachable host is preferred. There are no events if the pool has no hosts.
     """
     hosts = _hosts_with_state(pool, vm) or list(pool.hosts)
     candidates = reachable_hosts(pool, hosts) or hosts
-    return [vev.VtpmDestroyed(vtpm=ref, host=candidates[0]) for ref in vm.VTPMs if candidates]
+    copies = (
+        event
+        for move in (pool.in_flight(Move).values() if vm.VTPMs else ())
+        for step in move.steps[: move.step + 1]
+        if isinstance(step, VtpmStep) and step.vm == vm.ref
+        for event in abandon_vtpm_copy(pool, vm, step.sr_uuid, writer=move.destination)
+    )
+    destroyed = (vev.VtpmDestroyed(vtpm=ref, host=candidates[0]) for ref in vm.VTPMs if candidates)
+    return [*copies, *destroyed]
 
 
 def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:

@@ -34,6 +34,7 @@ from pool_master.core.rules.lookup import sr_of, vdi_of
 from pool_master.core.rules.storage.disks import (
     assert_available,
     disks_of,
+    hosts_with_access,
     is_image_held,
 )
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
@@ -49,8 +50,9 @@ from pool_master.core.state.move import (
     VtpmStep,
 )
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import NewDisk, StorageTask
+from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.move_plan import assert_host_stays
 from pool_master.core.storage.operations import accept_storage, choose_storage_host
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.suspend_images import delete_images
@@ -117,21 +119,42 @@ def _advance(pool: Pool, move: Move, context: Context) -> list[ev.Event]:
     """Return a move's next events. There are none while it waits for a step or for a lock."""
     error_info = _error_of(pool, move)
     if running := [task for task in move.tasks if task in pool.operations]:
-        return _cancel(pool, running) if error_info else _record_progress(pool, move, running)
+        events = _cancel(pool, running) if error_info else _record_progress(pool, move, running)
+        if events or not (error_info and all(_is_stranded(pool, x) for x in running)):
+            return events
     if _has_handed_over(pool, move):
         return _end(pool, move, context, move.error_info, is_complete=True)
     try:
         if error_info:
             raise ReportedError(*error_info)
+        assert_host_stays(pool, move.destination, move.steps)
         if move.step < len(move.steps):
             return _begin_step(pool, move, context)
-        for copy in move.copies.values():
-            assert_available(vdi_of(pool, copy))
+        _assert_copies_usable(pool, move)
         return _end(pool, move, context, (), is_complete=True)
     except OtherOperationInProgress as error:
         return cancel_blocking_merges(pool, error)
     except XenApiError as error:
         return _end(pool, move, context, tuple(error.description), is_complete=False)
+
+
+def _is_stranded(pool: Pool, task: TaskRef) -> bool:
+    """Return whether a step's task is on an unreachable host, and uses only temporary disks.
+
+    A failed move does not wait for such a task, so that its VM can start. The disks are deleted later.
+    """
+    step = pool.operations[task]
+    if not isinstance(step, StorageOperationRecord) or step.kind is StorageTask.EXPORT:
+        return False
+    return not pool.is_reachable(step.host)
+
+
+def _assert_copies_usable(pool: Pool, move: Move) -> None:
+    """Raise a XenAPI error if a copy is missing, or if its host has failed since it was written."""
+    for copy in (vdi_of(pool, ref) for ref in move.copies.values()):
+        assert_available(copy)
+        if not hosts_with_access(pool, [copy.config.SR]):
+            raise SrHasNoPbds(copy.config.SR)
 
 
 def _error_of(pool: Pool, move: Move) -> tuple[str, ...]:
@@ -264,8 +287,7 @@ def _send(
 
 def _hand_over(pool: Pool, move: Move, step: HandOverStep, context: Context) -> list[ev.Event]:
     """Return the events that accept the guest's live migration, which is validated again."""
-    for copy in move.copies.values():
-        assert_available(vdi_of(pool, copy))
+    _assert_copies_usable(pool, move)
     unlocked = Draft(pool, context)
     unlocked.add(ev.TaskSucceeded(task=move.task))
     request = Relocation(move.vm, {HOST: move.destination}, step.vdi_map, EMPTY_MAP, step.options)

@@ -26,8 +26,12 @@ from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.storage.disks import (
     attach_error,
     can_access_sr,
+    disks_of,
     memory_image_of,
     missing_sr,
+    moves_locking,
+    persistent_disk_error,
+    vdi_in,
 )
 from pool_master.core.rules.storage.sr_types import can_store_memory_images
 from pool_master.core.schema.restart_causes import RestartCause
@@ -135,12 +139,15 @@ def _restart_on_same_host(
 ) -> list[ev.Event]:
     """Return the VM's restart on its host: immediate, delayed, or none.
 
-    The delay comes from the rate limit, or from the backoff after a crash soon after the boot.
-    There is no restart if the host was declared dead or cannot attach the VM's disks, and no
-    immediate one if it lacks the VM's PCI devices.
+    The delay comes from the rate limit, from the backoff after a crash soon after the boot, or from
+    a move that has locked a disk. There is no restart if the host was declared dead or cannot attach
+    the VM's disks, and no immediate one if it lacks the VM's PCI devices.
     """
     # The host may have been declared dead since it sent the report.
-    if not pool.may_run_guests(vm.resident_on) or not _can_attach_disks(pool, vm):
+    if not pool.may_run_guests(vm.resident_on) or missing_sr(pool, vm, vm.resident_on):
+        return []
+    is_blocked = attach_error(pool, vm) is not None
+    if is_blocked and not _only_waits_for_move(pool, vm):
         return []
     permitted_us, cause = _restart_permitted_us(vm), RestartCause.RATE_LIMITED
     if is_crash and _is_crash_loop(vm, context):
@@ -149,7 +156,9 @@ def _restart_on_same_host(
     if permitted_us <= datetime_to_us(context.now):
         if pci_error(pool, vm, vm.resident_on):
             return []
-        return [accept_restart(pool, vm, vm.resident_on, context)]
+        if not is_blocked:
+            return [accept_restart(pool, vm, vm.resident_on, context)]
+        cause = RestartCause.STOPPED
     return [
         ev.VmRestartScheduled(
             vm=vm.ref,
@@ -184,10 +193,10 @@ def _restart_permitted_us(vm: Vm) -> int:
     return round(RESTARTS.permitted_at(vm.restart_bucket_full_at.timestamp()) * 1e6)
 
 
-def _can_attach_disks(pool: Pool, vm: Vm) -> bool:
-    """Return whether the VM's host can attach all of the VM's current disks."""
-    has_access = missing_sr(pool, vm, vm.resident_on) is None
-    return has_access and attach_error(pool, vm) is None
+def _only_waits_for_move(pool: Pool, vm: Vm) -> bool:
+    """Return whether a move has locked one of the VM's disks, and no disk has a lasting error."""
+    is_locked = any(moves_locking(pool, vdi_in(pool, vbd)) for vbd in disks_of(pool, vm))
+    return is_locked and persistent_disk_error(pool, vm) is None
 
 
 def dump_sr(pool: Pool, vm: Vm) -> SrRef | None:

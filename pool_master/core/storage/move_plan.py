@@ -16,7 +16,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.migration_network import migration_route
-from pool_master.core.rules.sr_contents import is_working_snapshot
+from pool_master.core.rules.sr_contents import is_working_snapshot, local_srs_of
 from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -36,7 +36,7 @@ from pool_master.core.rules.storage.sr_types import (
     type_of,
 )
 from pool_master.core.state import arguments as args
-from pool_master.core.state.move import CreateStep, MoveStep, ResizeStep, SendStep
+from pool_master.core.state.move import CreateStep, MoveStep, ResizeStep, SendStep, created_disks
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, Vdi
 from pool_master.core.state.vm import Vm
@@ -71,7 +71,8 @@ def planned_copies(
     These are the VM's disks that `targets` gives another SR, and the disks of its `moving_snapshots`
     that are versions of them. Other disks of those snapshots, and memory images, move if they are in
     `targets`, if the host cannot access them, or if they are in an SR that the VM leaves. An image
-    of a snapshot stays if it is missing, or if no live host has it.
+    of a snapshot stays if it is missing, or if no live host has it. A memory image gets another SR
+    if its target has no files.
 
     Raises:
         OperationNotAllowed: the host has no SR for one of the images.
@@ -85,7 +86,8 @@ def planned_copies(
         for vdi, is_memory in _images_of(pool, owner):
             is_stranded = vdi.config.SR in left or not can_access_sr(pool, host, vdi.config.SR)
             sr = targets.get(vdi.ref) or moved.get(vdi.snapshot_of)
-            if sr is None and is_stranded:
+            is_unsuitable = sr is not None and is_memory and not can_store_memory_images(pool, sr)
+            if is_unsuitable or (sr is None and is_stranded):
                 sr = _fallback_sr(pool, vdi, host, [*moved.values(), *srs], is_memory=is_memory)
             if sr is not None and sr != vdi.config.SR:
                 found[vdi.ref] = sr, owner.ref
@@ -188,6 +190,20 @@ def successor_disk(context: Context, vdi: Vdi, sr: SrRef, number: int) -> NewDis
     return with_changes(disk, config=config, job=inherited_job(vdi.job))
 
 
+def assert_host_stays(pool: Pool, host: HostRef, steps: Iterable[MoveStep]) -> None:
+    """Raise OperationNotAllowed if these steps fill a local SR of a host that is being removed.
+
+    The removal has named its losses before, and would take the only copy of these disks along.
+    """
+    record = pool.hosts.get(host)
+    if record is None or not pool.ejection_of(record.uuid):
+        return
+    if {disk.config.SR for disk in created_disks(tuple(steps))} & {*local_srs_of(pool, host)}:
+        raise OperationNotAllowed(
+            f"{record.name_label} is being removed from the pool; choose another host"
+        )
+
+
 class MovePlan:
     """The steps of a move or copy, while they are being planned.
 
@@ -263,8 +279,10 @@ class MovePlan:
 
         Raises:
             SrFull: an SR has less free space than the estimated data.
+            OperationNotAllowed: the host is being removed.
             XenApiError: a host lacks `network`, or else the pool's migration network.
         """
+        assert_host_stays(self._pool, host, self.steps)
         for ref in dict.fromkeys(self._pool.vdis[vdi].config.SR for vdi in self.copies):
             sources = hosts_with_access(self._pool, [ref])
             if sources and host not in sources:

@@ -448,6 +448,12 @@ def is_merge(pool: Pool, task: TaskRef) -> bool:
     return isinstance(operation, StorageOperationRecord) and operation.kind in MERGES
 
 
+def moves_locking(pool: Pool, vdi: Vdi) -> list[Move]:
+    """Return the moves and copies between hosts that have this disk as an original."""
+    operations = map(pool.operations.get, vdi.current_operations)
+    return [operation for operation in operations if isinstance(operation, Move)]
+
+
 def persistent_disk_error(pool: Pool, vm: Vm) -> XenApiError | None:
     """Return a lasting reason why one of the VM's disks cannot be attached, or None.
 

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.moves import (
@@ -17,17 +18,18 @@ from pool_master.core.migration.moves import (
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.restored import decide_pool_restore
 from pool_master.core.recovery.crashes import halt_and_restart
+from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.storage.disks import disks_of, layers_of, vdi_in
 from pool_master.core.state.move import Move
-from pool_master.core.state.storage import StorageOperationRecord, Vdi
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandSucceeded, HostAction, MigrateDomain, MoveDisk
 from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.protocol.vtpm import LOCAL_VTPM
-from shared.xenapi.enums import TaskStatus, VbdMode
-from shared.xenapi.errors import CannotContactHost
+from shared.xenapi.enums import TaskStatus, VbdMode, VmOperation
+from shared.xenapi.errors import CannotContactHost, OtherOperationInProgress
 from shared.xenapi.refs import NULL, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
 from tests.support.facts import (
     GIB,
@@ -35,9 +37,11 @@ from tests.support.facts import (
     HOST_2,
     OTHER_VM,
     OTHER_VM_UUID,
+    POOL,
     VM,
     a_pool,
     domain_observation,
+    host_uuid,
     live_host,
     vm_created,
     vm_started,
@@ -62,6 +66,7 @@ SEED_DISK: Final = (
     vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1", mode=VbdMode.RO),
 )
 VTPM: Final = VtpmCreated(vtpm=VtpmRef(derive_ref("tpm", "VTPM")), uuid="tpm", vm=VM)
+UNREACHABLE: Final = HostBecameUnreachable(host=HOST_2, evidence="test")
 ROUNDS_MAX: Final = 60
 
 
@@ -375,3 +380,113 @@ def test_a_guest_can_reboot_while_its_read_only_disk_is_copied() -> None:
     advance(example.and_given(*events))
     assert [x.host for x in example.pool.operations_of(example.vm())] == [HOST]
     assert not any(x.is_cancelling for x in example.pool.operations.values())
+
+
+def copy_everything(example: Example) -> None:
+    """Run all steps of the only move, but do not end it."""
+    (move,) = example.pool.in_flight(Move).values()
+    for _ in move.steps:
+        advance(example)
+        work(example)
+
+
+@pytest.mark.parametrize("is_own_move", [True, False])
+def test_a_guest_that_reboots_starts_once_its_unplugged_disk_is_free(is_own_move: bool) -> None:
+    unplugged = vdi_created(OTHER_VDI), vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1")
+    example = halted_vm().and_given(vm_started(), *unplugged)
+    begin(migrate(example) if is_own_move else example.when_called("VDI.copy", OTHER_VDI, THERE))
+    run_steps(example, 1)
+    rebooted, context = ev.VmHalted(vm=VM, reason="reboot"), example.next_context("report")
+    example.record(halt_and_restart(example.pool, rebooted, context, is_restart=True))
+    example.record(decide_restarts(example.pool, example.next_context("restarts")))
+    assert not example.pool.operations_of(example.vm())
+    run_steps(example, 3)
+    example.record(decide_restarts(example.pool, example.next_context("restarts")))
+    starts = [(x.kind, x.host) for x in example.pool.operations_of(example.vm())]
+    assert starts == [(VmOperation.START_ON, HOST)]
+
+
+@pytest.mark.parametrize("steps_done", [0, 1, 2])
+def test_a_cancelled_move_does_not_wait_for_an_unreachable_destination(steps_done: int) -> None:
+    example = halted_vm(snapshots=1)
+    before, task = images(example, SR), begin(migrate(example))
+    run_steps(example, steps_done)
+    advance(example)
+    example.and_given(UNREACHABLE).when_called("task.cancel", task).then_apply()
+    advance(example)
+    for step in example.pool.in_flight(StorageOperationRecord).values():
+        if step.host == HOST:
+            assert task in example.pool.operations
+            example.and_given(ev.TaskFailed(task=step.task, error_info=("TASK_CANCELLED",)))
+    advance(example)
+    assert example.pool.tasks[task].status is TaskStatus.CANCELLED
+    assert example.when_called("VM.start", VM, False, False).refusal is None
+    example.and_given(ev.HostBecameLive(host=HOST_2))
+    for step in list(example.pool.in_flight(StorageOperationRecord).values()):
+        if step.kind is StorageTask.IMPORT:
+            example.and_given(ev.TaskFailed(task=step.task, error_info=("TASK_CANCELLED",)))
+    run_steps(example, 5)
+    assert (images(example, SR), images(example, THERE)) == (before, {})
+
+
+def test_the_originals_stay_if_the_destination_fails_after_the_last_copy() -> None:
+    example = halted_vm()
+    before, task = images(example, SR), begin(migrate(example))
+    copy_everything(example)
+    advance(example.and_given(UNREACHABLE))
+    assert example.pool.tasks[task].status is TaskStatus.FAILURE
+    assert images(example, SR) == before == {VDI: before[VDI]}
+
+
+def test_nothing_moves_to_a_host_that_is_being_removed() -> None:
+    example = halted_vm()
+    example.when_called("pool.set_machines", POOL, {host_uuid(2): {"name": "n2"}}).then_apply()
+    task = begin(migrate(example))
+    copy_everything(example)
+    advance(example.when_called("pool.eject", HOST_2).then_apply())
+    assert "is being removed" in str(example.pool.tasks[task].error_info)
+    assert example.pool.vdis[VDI].config.SR == SR
+    assert "is being removed" in str(migrate(example).refusal)
+
+
+def test_a_memory_image_is_not_mapped_to_an_sr_without_files() -> None:
+    volumes = SrRef(derive_ref("volumes", "SR"))
+    example = halted_vm(*an_sr(2, sr=volumes, type="lvm", device_config={"device": "/dev/sdb"}))
+    example.and_given(vm_started())
+    example.when_called("VM.suspend", VM).then_apply().when_done(1).then_apply()
+    memory, force = example.vm().suspend_VDI, {"force": "true"}
+    vdi_map = {VDI: THERE, memory: volumes}
+    begin(example.when_called("VM.migrate_send", VM, {"host": HOST_2}, True, vdi_map, {}, force))
+    (move,) = example.pool.in_flight(Move).values()
+    assert {x.config.SR for x in move.new_disks} == {THERE}
+
+
+def test_the_copied_tpm_state_of_a_deleted_snapshot_is_deleted_too() -> None:
+    example = halted_vm(VTPM, snapshots=1)
+    snapshot = example.pool.vms[example.vm().parent]
+    task = begin(migrate(example))
+    copy_everything(example)
+    example.record(decide_vtpm_copied(example.pool, example.pool.in_flight(Move)[task], None))
+    example.when_called("VM.destroy", snapshot.ref).then_apply()
+    run_steps(example, 5)
+    stale = example.pool.stale_domains.values()
+    assert {x.host for x in stale if x.vm_uuid == snapshot.uuid} == {HOST, HOST_2}
+
+
+def test_no_vm_gets_a_disk_that_is_leaving_its_host() -> None:
+    example = halted_vm(vdi_created(OTHER_VDI), vm_created(OTHER_VM, OTHER_VM_UUID))
+    begin(example.when_called("VDI.pool_migrate", OTHER_VDI, THERE))
+    record = {"VM": OTHER_VM, "VDI": OTHER_VDI, "userdevice": "1", "bootable": False}
+    record |= {"mode": "RW", "type": "Disk", "empty": False}
+    assert isinstance(example.when_called("VBD.create", record).refusal, OtherOperationInProgress)
+
+
+def test_a_restored_pool_does_not_delete_a_disk_whose_image_a_person_can_choose() -> None:
+    example = halted_vm()
+    begin(migrate(example))
+    copy_everything(example)
+    advance(example)
+    (old,) = (x.ref for x in example.pool.vdis.values() if x.is_temporary)
+    example.record(decide_pool_restore(example.pool))
+    # VDI.choose_image would give it the VM's current image.
+    assert not example.pool.vdis[old].is_temporary
