@@ -180,7 +180,8 @@ def test_a_move_that_ends_early_leaves_only_the_originals(
         "TASK_CANCELLED" if is_cancelled else "SR_FULL"
     )
     assert (images(example, SR), images(example, THERE)) == (before, {})
-    assert not any(x.current_operations for x in (example.vm(), *family_disks(example)))
+    assert not example.vm().current_operations
+    assert not any(x.current_operations for x in family_disks(example))
 
 
 def test_nothing_changes_the_originals_or_the_copies_during_a_move() -> None:
