@@ -119,6 +119,8 @@ class Session:
         self._connection.request("POST", "/jsonrpc", body, headers)
         response = self._connection.getresponse()
         content = response.read()
+        if response.status == http.client.REQUEST_ENTITY_TOO_LARGE:
+            raise OperationError(f"the input is too large for the pool ({len(body):,} bytes)")
         if response.status != http.client.OK:
             raise http.client.HTTPException(f"HTTP {response.status}: {response.reason}")
         decoded: dict[str, Any] = orjson.loads(content)

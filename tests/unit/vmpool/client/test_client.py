@@ -287,6 +287,16 @@ def test_a_master_that_knows_of_no_leader_is_believed_only_if_no_other_one_does(
     ],
 )
 def test_what_is_no_xenapi_server_is_unreachable_and_no_traceback(answer: bytes) -> None:
+    with pytest.raises(Unreachable):
+        log_in_to_server_that_sends(answer)
+
+
+def test_a_request_that_is_too_large_is_reported_as_such() -> None:
+    with pytest.raises(OperationError, match="too large"):
+        log_in_to_server_that_sends(b"HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n")
+
+
+def log_in_to_server_that_sends(answer: bytes) -> None:
     with closing(socket.create_server(("127.0.0.1", 0))) as listener:
         listener.settimeout(0.05)
         is_over = threading.Event()
@@ -303,8 +313,7 @@ def test_what_is_no_xenapi_server_is_unreachable_and_no_traceback(answer: bytes)
         thread = threading.Thread(target=serve)
         thread.start()
         try:
-            with pytest.raises(Unreachable):
-                PoolClient(target(f"127.0.0.1:{listener.getsockname()[1]}")).login()
+            PoolClient(target(f"127.0.0.1:{listener.getsockname()[1]}")).login()
         finally:
             is_over.set()
             thread.join(10)
