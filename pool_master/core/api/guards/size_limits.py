@@ -82,7 +82,7 @@ def assert_within_limits(pool: Pool, events: Iterable[Any], user: str) -> None:
                     _check_size("task", event)
             case sev.StorageOperationAccepted():
                 _check_operation(pool, event)
-            case ev.MoveAccepted(clone=args.Clone()):
+            case ev.MoveAccepted(clone=args.Clone()) if event.vm in pool.vms:
                 _check_new_size("VM", pool.vms[event.vm].config)
                 _check_object_count(pool, "VM")
             case _:
