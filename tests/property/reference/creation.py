@@ -62,7 +62,7 @@ class Making(Rules):
 
         def effect(new: Any) -> None:
             values = {**vars(source), "power_state": HALTED, "host": NULL, "blocked": {}, **changes}
-            self.vms[new] = replace(Vm(**values), overcommit=0)
+            self.vms[new] = replace(Vm(**values), overcommit=0, lost_disks=())
             self.learn_devices(new)
             numbers = [(x.number, x.is_drive, x.unpluggable) for x in self.vbds_of(new)]
             wanted = [(x.number, x.is_drive, x.unpluggable) for x in self.vbds_of(ref)]
@@ -121,12 +121,14 @@ class Making(Rules):
             return Foreseen(refusals=[("VM_REVERT_FAILED",), ("HANDLE_INVALID", "VM", NULL)])
         if self.vms[vm].is_template:
             return refused("VM_IS_TEMPLATE", vm, "reverting")
+        own, saved = ({x.number for x in self.vbds_of(y) if not x.is_drive} for y in (vm, ref))
+        if not (own - saved).isdisjoint(self.vms[ref].lost_disks):
+            return refused("OPERATION_NOT_ALLOWED")
         is_up = self.vms[vm].power_state != HALTED
         if is_up and (error := self.operation_error(vm, "hard_shutdown")):
             return refused(*error)
         taken = [x.vdi for x in self.vbds_of(vm) + self.vbds_of(ref) if self.holders(x.vdi)]
-        # Other disks stay, whether they were added since or their copy is gone: nothing takes their
-        # place.
+        # Disks that were added since the snapshot stay, because nothing takes their place.
         copies = [x.vdi for x in self.vbds_of(ref) if not x.is_drive]
         replaced = {self.record("VDI", copy)["snapshot_of"] for copy in copies}
 

@@ -24,6 +24,16 @@ AUTODETECT = "autodetect"
 class Devices(Rules):
     """What becomes of VDIs, VBDs and VIFs."""
 
+    def protection_errors(self, *vbds: Vbd) -> list[tuple[str, ...]]:
+        """A VM that cannot be destroyed keeps its disks, except snapshots that it only reads."""
+        errors: list[tuple[str, ...]] = []
+        for vbd in (x for x in vbds if not x.is_drive):
+            vm = self.vms[vbd.vm]
+            is_borrowed = self.vdis[vbd.vdi].is_a_snapshot and not (vm.snapshot_of or vbd.writes)
+            if "destroy" in vm.blocked and not is_borrowed:
+                errors.append(("OPERATION_BLOCKED", vbd.vm, vm.blocked["destroy"]))
+        return errors
+
     # --- VDI
 
     def vdi_create(self, record: dict[str, Any]) -> Foreseen:
@@ -34,6 +44,8 @@ class Devices(Rules):
 
     def vdi_destroy(self, ref: str) -> Foreseen:
         """The devices without a disk go with it; drives are empty."""
+        if errors := self.protection_errors(*(x for x in self.vbds.values() if x.vdi == ref)):
+            return Foreseen(refusals=errors)
         if self.holders(ref):
             return refused("VDI_IN_USE", ref)
 
@@ -43,6 +55,7 @@ class Devices(Rules):
                 if vbd.vdi == ref and vbd.is_drive:
                     vbd.vdi = ""
                 elif vbd.vdi == ref:
+                    self.vms[vbd.vm].lost_disks += (vbd.number,)
                     del self.vbds[name]
 
         return Foreseen(effect=effect)
@@ -138,6 +151,8 @@ class Devices(Rules):
         return min(set(range(DEVICES_MAX[kind])) - set(self.numbers(kind, vm)))
 
     def vbd_destroy(self, ref: str) -> Foreseen:
+        if errors := self.protection_errors(self.vbds[ref]):
+            return Foreseen(refusals=errors)
         if self.vbds[ref].attached:
             return refused("OPERATION_NOT_ALLOWED")
         return Foreseen(effect=lambda _answer: self.vbds.__delitem__(ref))
@@ -158,7 +173,7 @@ class Devices(Rules):
 
     def vbd_unplug(self, ref: str) -> Foreseen:
         vbd = self.vbds[ref]
-        errors: list[tuple[str, ...]] = []
+        errors = self.protection_errors(vbd)
         if self.vms[vbd.vm].power_state != RUNNING:
             errors.append(("VM_BAD_POWER_STATE", vbd.vm))
         if not vbd.attached:

@@ -64,6 +64,7 @@ class Vm:
     blocked: dict[str, str] = field(default_factory=dict)
     is_immobile: bool = False
     disks_to_make: int = 0
+    lost_disks: tuple[int, ...] = ()  # the device numbers of the disks that were destroyed
 
 
 @dataclass(kw_only=True)
