@@ -145,7 +145,10 @@ class Rules:
         }
         name, _, message = method.partition(".")
         if message != "create" and values[0] not in table[name]:
-            return refused("HANDLE_INVALID", name, values[0])
+            errors: list[tuple[str, ...]] = [("HANDLE_INVALID", name, values[0])]
+            if message == "assert_operation_valid" and values[1] not in STATES:
+                errors.append(("INVALID_VALUE",))
+            return Foreseen(refusals=errors)
         found: Foreseen = getattr(self, f"{name.lower()}_{message}")(*values)
         return found
 
