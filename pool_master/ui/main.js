@@ -1,1 +1,1 @@
-import"./chunk-3P5ZALMO.js";
+import"./chunk-XDCXSE5O.js";

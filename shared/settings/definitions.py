@@ -144,7 +144,7 @@ EVACUATION_MOVES_DISKS: Final = Setting(
     key="evacuation-moves-disks",
     values=one_of("on", "off"),
     default="off",
-    doc="whether reboots, updates and other evacuations that nobody has confirmed copy the local "
+    doc="whether reboots, updates and other unattended evacuations copy the local "
     "disks of running VMs to other hosts",
 )
 HA_STORM_FRACTION: Final = Setting(

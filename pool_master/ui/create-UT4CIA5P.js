@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-FFGDHEAR.js";import"./chunk-4KCSMI4P.js";import"./chunk-WIEAJHFQ.js";import"./chunk-SBB762UA.js";import"./chunk-RRM5CUWN.js";import"./chunk-Y4RI7IWH.js";import"./chunk-3P5ZALMO.js";export{o as CreateVm,m as images,r as isos};

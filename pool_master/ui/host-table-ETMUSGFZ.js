@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-3J4GU3GH.js";import"./chunk-62DDIOSF.js";import"./chunk-DSDD2EXS.js";import"./chunk-FFONGW4D.js";import"./chunk-ZRRBCVPM.js";import"./chunk-HGGETEO3.js";import"./chunk-3P5ZALMO.js";export{o as HostTable};

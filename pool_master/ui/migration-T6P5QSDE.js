@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-3KW4APMV.js";import"./chunk-BZICD4T3.js";import"./chunk-Y4RI7IWH.js";import"./chunk-3P5ZALMO.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
