@@ -33,7 +33,7 @@ def _(pool: Pool, event: vev.VtpmDestroyed, recorded: RecordedEvent, gone: Vtpm)
     left = StaleDomain(
         event.host, vm.uuid, VTPM_STATE, found=recorded.sequence, vtpm_sr=gone.sr_uuid
     )
-    pool.stale_domains[left.key] = left
+    _schedule_deletion(pool, left)
     return [*pool.drop("VTPM", gone.ref), *_set_vtpms(pool, vm, ())]
 
 
@@ -52,8 +52,50 @@ def _(pool: Pool, event: vev.VtpmCopyAbandoned, recorded: RecordedEvent, vm: Vm)
     left = StaleDomain(
         event.host, vm.uuid, VTPM_STATE, recorded.sequence, event.sr_uuid, is_vtpm_copy=True
     )
-    pool.stale_domains[left.key] = left
+    _schedule_deletion(pool, left)
     return []
+
+
+@applies
+def _(pool: Pool, event: vev.VtpmsSwapped, _recorded: RecordedEvent, vm: Vm) -> Touched:
+    other = pool.vms.get(event.other)
+    if other is None or not (vm.VTPMs and other.VTPMs):
+        return []
+    first, second = pool.vtpms[vm.VTPMs[0]], pool.vtpms[other.VTPMs[0]]
+    return [
+        *pool.put(with_changes(first, sr_uuid=second.sr_uuid, has_state=second.has_state)),
+        *pool.put(with_changes(second, sr_uuid=first.sr_uuid, has_state=first.has_state)),
+    ]
+
+
+@applies
+def _(pool: Pool, event: vev.VtpmStateRetained, recorded: RecordedEvent) -> Touched:
+    heir = pool.vms.get(event.heir)
+    retained = StaleDomain(
+        event.host,
+        event.vm_uuid,
+        VTPM_STATE,
+        recorded.sequence,
+        heir=event.heir,
+        heir_incarnation=heir.last_incarnation if heir else 0,
+        snapshot=event.snapshot,
+    )
+    pool.stale_domains[retained.key] = retained
+    return []
+
+
+@applies
+def _(pool: Pool, event: vev.VtpmStateReleased, recorded: RecordedEvent) -> Touched:
+    left = StaleDomain(event.host, event.vm_uuid, VTPM_STATE, recorded.sequence, is_vtpm_copy=True)
+    if pool.stale_domains.pop(left.key, None) and not event.is_in_use:
+        _schedule_deletion(pool, left)
+    return []
+
+
+def _schedule_deletion(pool: Pool, left: StaleDomain) -> None:
+    """Make a host delete TPM state, unless it is retained. Its release then deletes it."""
+    if not pool.stale_domains.get(left.key, left).is_retained:
+        pool.stale_domains[left.key] = left
 
 
 def _set_vtpms(pool: Pool, vm: Vm, vtpms: tuple[VtpmRef, ...]) -> Touched:

@@ -15,7 +15,9 @@ from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import (
+    assert_vtpm_state_arrived,
     choose_vtpm_sr,
+    has_local_vtpm,
     has_obsolete_vtpm_state,
     has_shared_vtpm_state,
     has_vtpm_state,
@@ -24,6 +26,7 @@ from pool_master.core.rules.hardware.vtpms import (
 )
 from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.lookup import lookup_record
+from pool_master.core.rules.replica_queries import release_events
 from pool_master.core.rules.storage.deletion_protection import vm_protection_error
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.schema.datamodel import STRING, Audit, command, secret_call
@@ -31,6 +34,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
 from pool_master.core.state.move import Move, VtpmStep
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
@@ -65,7 +69,15 @@ def create(pool: Pool, context: Context, vM: Vm, *, is_unique: bool = False) -> 
         return []
     assert_vm_operation_allowed(vM, VmOperation.CREATE_VTPM)
     assert_can_create_vtpm(pool, vM.uuid)
-    return [_creation_event(pool, context, vM, is_unique=is_unique)]
+    return [_creation_event(pool, context, vM, is_unique=is_unique), *_renew_replica(vM, context)]
+
+
+def _renew_replica(vm: Vm, context: Context) -> list[ev.Event]:
+    """Return the event that starts a periodic replica, which unchanged disks would not cause."""
+    if not (isinstance(vm.replication, ActiveReplication) and vm.replication.every_s):
+        return []
+    replication = vm.replication.vtpm_changed(context.now)
+    return [ev.VmReplicationAdvanced(vm=vm.ref, replication=replication)]
 
 
 def create_template_vtpm(
@@ -85,8 +97,10 @@ def create_template_vtpm(
     return [_creation_event(pool, context, vm, is_unique=False, new_srs=new_srs)]
 
 
-def create_clone_vtpm(pool: Pool, identity: str, clone: VmRef, srs: Sequence[SrRef]) -> ev.Event:
-    """Return the event that gives a new clone, whose disks are in `srs`, an empty VTPM."""
+def create_clone_vtpm(
+    pool: Pool, identity: str, clone: VmRef, srs: Sequence[SrRef]
+) -> vev.VtpmCreated:
+    """Return the event that gives a clone or a replica, whose disks are in `srs`, an empty VTPM."""
     return vev.VtpmCreated(
         vtpm=VtpmRef(derive_ref(identity, "VTPM")),
         uuid=derive(identity, "VTPM"),
@@ -128,14 +142,16 @@ def assert_can_create_vtpm(pool: Pool, vm_uuid: str) -> None:
 def destroy(pool: Pool, self: Vtpm) -> list[ev.Event]:
     """Destroy the specified VTPM instance and its state. The VM must be Halted.
 
-    A VM with deletion protection keeps its VTPM. XenAPI reference 5.6.
+    A VM with deletion protection keeps its VTPM. A replica becomes an ordinary snapshot.
+    XenAPI reference 5.6.
     """
     vm = pool.vms[self.VM]
     # The replica of another pool's VM must follow its source.
     if (vm.is_a_snapshot or not source_of(vm)) and (error := vm_protection_error(vm)):
         raise error
     _assert_halted_and_idle(vm)
-    return destroy_vtpms(pool, vm)
+    # A failover must not use a replica that has lost its TPM.
+    return [*destroy_vtpms(pool, vm), *(release_events(vm) if vm.replicates else ())]
 
 
 def _assert_halted_and_idle(vm: Vm) -> None:
@@ -151,7 +167,8 @@ def destroy_vtpms(pool: Pool, vm: Vm) -> list[ev.Event]:
     The event names one host, which deletes the stored state. A copy that a move has made of a
     snapshot's state is deleted too.
 
-    A reachable host is preferred. There are no events if the pool has no hosts.
+    A reachable host is preferred. If local state has outlived the VM's disks, its host is unknown,
+    and all reachable hosts delete it. There are no events if the pool has no hosts.
     """
     hosts = _hosts_with_state(pool, vm) or list(pool.hosts)
     candidates = reachable_hosts(pool, hosts) or hosts
@@ -163,11 +180,13 @@ def destroy_vtpms(pool: Pool, vm: Vm) -> list[ev.Event]:
         for event in abandon_vtpm_copy(pool, vm, step.sr_uuid, writer=move.destination)
     )
     destroyed = (vev.VtpmDestroyed(vtpm=ref, host=candidates[0]) for ref in vm.VTPMs if candidates)
-    return [*copies, *destroyed]
+    others = candidates[1:] if has_local_vtpm(pool, vm) and has_vtpm_state(pool, vm) else ()
+    unlocated = (vev.VtpmCopyAbandoned(vm=vm.ref, host=host) for host in others)
+    return [*copies, *unlocated, *destroyed]
 
 
 def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:
-    return hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref), vtpm_sr_of(pool, vm))
+    return hosts_with_vtpms(pool, srs_of_vm(pool, vm.ref, with_media=False), vtpm_sr_of(pool, vm))
 
 
 def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm | None:
@@ -317,10 +336,12 @@ class VtpmSetContents:
     contents: str
 
 
-def decide_vtpm_written(pool: Pool, ref: VtpmRef) -> list[ev.Event]:
-    """Return the event that records a VTPM's first state, after a host has stored it."""
-    vtpm = pool.vtpms.get(ref)
-    return [] if vtpm is None or vtpm.has_state else [vev.VtpmInitialized(vtpm=ref)]
+def decide_vtpm_written(pool: Pool, ref: VtpmRef, context: Context) -> list[ev.Event]:
+    """Return the events that follow VTPM.set_contents, after a host has stored the state."""
+    if (vtpm := pool.vtpms.get(ref)) is None:
+        return []
+    first = () if vtpm.has_state else (vev.VtpmInitialized(vtpm=ref),)
+    return [*first, *_renew_replica(pool.vms[vtpm.VM], context)]
 
 
 def vtpm_host_and_vm(pool: Pool, request: VtpmGetContents | VtpmSetContents) -> tuple[Host, Vm]:
@@ -329,13 +350,16 @@ def vtpm_host_and_vm(pool: Pool, request: VtpmGetContents | VtpmSetContents) -> 
     Raises:
         FeatureRestricted: no host of the pool supports VTPMs.
         CannotContactHost: no suitable host is reachable.
+        OperationNotAllowed: the state has yet to arrive after a failover.
         XenApiError: the request sets the state, but the VM is not halted and idle. A running TPM
             would not notice the change.
     """
     vm = pool.vms[lookup_record(pool.vtpms, "VTPM", request.self).VM]
     if isinstance(request, VtpmSetContents):
         _assert_halted_and_idle(vm)
-    return choose_vtpm_host(pool, srs_of_vm(pool, vm.ref), vtpm_sr_of(pool, vm)), vm
+    assert_vtpm_state_arrived(pool, vm)
+    srs = srs_of_vm(pool, vm.ref, with_media=False)
+    return choose_vtpm_host(pool, srs, vtpm_sr_of(pool, vm)), vm
 
 
 def choose_vtpm_host(pool: Pool, srs: Sequence[SrRef], sr_uuid: str = "") -> Host:

@@ -1,7 +1,7 @@
 """Events about virtual TPMs. The rules in events.py apply."""
 
 from pool_master.core.schema.event import Event
-from shared.xenapi.refs import HostRef, VmRef, VtpmRef
+from shared.xenapi.refs import NULL_VM, HostRef, VmRef, VtpmRef
 
 
 class VtpmCreated(Event, frozen=True, kw_only=True):
@@ -41,6 +41,34 @@ class VtpmCopyAbandoned(Event, frozen=True, kw_only=True):
     vm: VmRef
     host: HostRef
     sr_uuid: str = ""
+
+
+class VtpmsSwapped(Event, frozen=True, kw_only=True):
+    """A VM has failed over to the replica `other`, and their VTPMs have exchanged their states."""
+
+    vm: VmRef
+    other: VmRef
+
+
+class VtpmStateRetained(Event, frozen=True, kw_only=True):
+    """No VTPM owns the TPM state under `vm_uuid` in the host's directory, but the host must keep it.
+
+    Either a failover has given the state to `heir`, to whose UUID the leader copies it. Or the
+    leader copies the state of `snapshot` there, for the replica that will have this UUID.
+    """
+
+    host: HostRef
+    vm_uuid: str
+    heir: VmRef = NULL_VM
+    snapshot: VmRef = NULL_VM
+
+
+class VtpmStateReleased(Event, frozen=True, kw_only=True):
+    """The host must delete retained TPM state, unless a new replica owns it now (`is_in_use`)."""
+
+    host: HostRef
+    vm_uuid: str
+    is_in_use: bool = False
 
 
 class VtpmDestroyed(Event, frozen=True, kw_only=True):

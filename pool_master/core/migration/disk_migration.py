@@ -30,6 +30,7 @@ from pool_master.core.rules.hardware.vtpms import (
     assert_no_obsolete_vtpm_state,
     can_access_vtpm_sr,
     choose_vtpm_target,
+    has_local_vtpm,
     has_shared_vtpm_state,
     vtpm_error,
     vtpm_sr_of,
@@ -218,7 +219,7 @@ def _validate_disks(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskM
     if vm.power_state is PowerState.RUNNING:
         _check_live_move(pool, vm, host, moves)
         vtpm_target = _live_vtpm_target(pool, vm, host, moves)
-        if vm.VTPMs and not has_shared_vtpm_state(pool, vm):
+        if has_local_vtpm(pool, vm):
             assert_no_obsolete_vtpm_state(pool, vm, host)
         check_destination(
             pool, vm, host, options=request.all_options, srs=tuple(srs), vtpm_target=vtpm_target
@@ -443,9 +444,8 @@ def _needs_steps(
     srs = _srs_of([(vdi_in(pool, vbd), sr) for vbd, sr in moves])
     if vm.power_state is PowerState.SUSPENDED or not hosts_with_access(pool, srs):
         return True
-    has_local_state = bool(vm.VTPMs) and not has_shared_vtpm_state(pool, vm)
     # One host can move local TPM state only to a shared SR.
-    return has_local_state and not any(step.sr_uuid for step in vtpms)
+    return has_local_vtpm(pool, vm) and not any(step.sr_uuid for step in vtpms)
 
 
 def _vtpm_steps(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef, SrRef]) -> list[VtpmStep]:

@@ -16,8 +16,12 @@ Safety:
 from collections.abc import Iterable
 from typing import Final
 
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
 from pool_master.core.reconciler.kinds import KINDS
-from pool_master.core.reconciler.reports import stale_command_id
+from pool_master.core.reconciler.reports import decide_unsendable_command, stale_command_id
+from pool_master.core.rules.hardware.vtpms import awaited_vtpm_state
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
@@ -35,6 +39,7 @@ from shared.protocol.messages import (
     HostCommand,
     image_name,
 )
+from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import HostRef, TaskRef, derive
 
 TARGET_GONE: Final = "the object of the operation no longer exists"
@@ -45,7 +50,7 @@ def plan_commands(pool: Pool, tasks: Iterable[TaskRef]) -> list[tuple[HostRef, H
 
     An operation that is being cancelled also gets a cancel command, unless it has passed its commit
     point. A task is skipped if it has no operation that a host of the pool executes, or nothing to
-    send yet.
+    send yet. It is also skipped until its VM's TPM state has arrived after a failover.
     """
     planned: list[tuple[HostRef, HostCommand]] = []
     for task in tasks:
@@ -53,7 +58,7 @@ def plan_commands(pool: Pool, tasks: Iterable[TaskRef]) -> list[tuple[HostRef, H
         if not isinstance(operation, HostOperationRecord) or operation.host not in pool.hosts:
             continue
         command = _command(pool, operation)
-        if command is None:
+        if command is None or _awaits_vtpm_state(pool, operation):
             continue
         planned.append((operation.host, command))
         if operation.is_cancelling and not KINDS[operation.object_class].is_past_cancel(operation):
@@ -63,6 +68,30 @@ def plan_commands(pool: Pool, tasks: Iterable[TaskRef]) -> list[tuple[HostRef, H
                 (operation.host, with_changes(command, command_id=command_id, action=cancel))
             )
     return planned
+
+
+def _awaits_vtpm_state(pool: Pool, operation: HostOperationRecord) -> bool:
+    vm = pool.vms.get(operation.vm)
+    return vm is not None and awaited_vtpm_state(pool, vm) is not None
+
+
+def fail_awaiting_operations(
+    pool: Pool, entry: StaleDomain, error: XenApiError, context: Context
+) -> list[ev.Event]:
+    """Return the events that fail the operations that wait for TPM state which cannot be copied.
+
+    The VM that has left the state on the host waits too, if it has failed back there.
+    """
+    draft, former = Draft(pool, context), pool.vm_of_uuid(entry.vm_uuid)
+    awaited = awaited_vtpm_state(pool, former) if former else None
+    heirs = {entry.heir, awaited.heir if awaited and awaited.host == entry.host else entry.heir}
+    for operation in pool.operations.values():
+        if not isinstance(operation, HostOperationRecord) or operation.vm not in heirs:
+            continue
+        if _awaits_vtpm_state(pool, operation) and (command := _command(pool, operation)):
+            host = operation.host
+            draft.add(*decide_unsendable_command(draft.pool, host, command, error, context))
+    return draft.events
 
 
 def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
@@ -124,12 +153,12 @@ def plan_stale_removals(pool: Pool) -> list[tuple[HostRef, HostCommand]]:
 
     A host that was declared dead gets these commands only after it has returned. A domain is
     skipped while its incarnation has an operation in flight. An entry with the incarnation
-    VTPM_STATE gives a command that discards the VM's TPM state instead.
+    VTPM_STATE gives a command that discards the VM's TPM state instead, unless it is retained.
     """
     return [
         (stale.host, _removal_command(pool, stale))
         for stale in pool.stale_domains.values()
-        if pool.may_run_guests(stale.host) and not _is_in_flight(pool, stale)
+        if pool.may_run_guests(stale.host) and not (stale.is_retained or _is_in_flight(pool, stale))
     ]
 
 

@@ -14,7 +14,7 @@ from pool_master.core.rules.access.managed_copies import managed_copy_with_disk
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.capacity.impairments import impairment_error, usage_of
 from pool_master.core.rules.capacity.placement import eligible_hosts, host_error, requirements_of
-from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.hardware.vtpms import has_local_vtpm, local_host_of, vtpm_error
 from pool_master.core.rules.host_conditions import (
     Usage,
     blocking_condition,
@@ -55,7 +55,7 @@ from shared.storage.space_reserve import reserve_bytes
 from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import PowerState, SnapshotState
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, VmIsTemplate, XenApiError
-from shared.xenapi.refs import NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
+from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
 
 # A host is declared dead about this long after its grace period. The margin covers the last lease
@@ -176,14 +176,20 @@ def hosts_for_replica(pool: Pool, vm: Vm, replica: Vm) -> list[HostRef]:
     return eligible_hosts(pool, vm, srs=srs_of_vm(pool, replica.ref))
 
 
-def vtpm_failover_error(pool: Pool, vm: Vm) -> XenApiError | None:
-    """Return an error if the VM has a VTPM whose state other hosts cannot access, or else None."""
-    if not vm.VTPMs or has_shared_vtpm_state(pool, vm):
+def _vtpm_replica_error(pool: Pool, vm: Vm, sr: Sr) -> XenApiError | None:
+    """Return why the VM's local TPM state cannot accompany a replica in this SR, or None."""
+    if not has_local_vtpm(pool, vm):
         return None
-    return OperationNotAllowed(
-        "the VM's TPM state is stored only on its host; migrate one of its disks to a shared SR "
-        "and back, which leaves the state in that SR"
-    )
+    if (own := local_host_of(pool, vm)) == NULL_HOST:
+        return OperationNotAllowed(
+            "the VM's TPM state is stored on a host that has none of its disks; attach a disk there"
+        )
+    if sr.shared or can_access_sr(pool, own, sr.ref):
+        return OperationNotAllowed(
+            f"the VM's TPM state is stored on host {pool.hosts[own].name_label}, so its replica "
+            "needs another host; choose a local SR of another host"
+        )
+    return vtpm_error(pool, vm, own, [sr.ref], "")
 
 
 def replica_error(  # noqa: PLR0911 - one return per case
@@ -199,14 +205,14 @@ def replica_error(  # noqa: PLR0911 - one return per case
         return VmIsTemplate(vm.ref, "replicate")
     if vm.is_a_snapshot or not disks:
         return OperationNotAllowed("only VMs with disks can be replicated")
-    if error := vtpm_failover_error(pool, vm):
-        return error
     if sr is None or type_of(sr).has_isos or sr.content_type == "iso":
         return OperationNotAllowed("replicas need an SR that can store VM disks")
     if any(sr.ref == disk.config.SR for disk in disks):
         return OperationNotAllowed(
             f"{sr.name_label} already holds disks of this VM; choose another SR"
         )
+    if error := _vtpm_replica_error(pool, vm, sr):
+        return error
     if not (hosts := hosts_with_access(pool, [sr.ref])):
         return SrHasNoPbds(sr.ref)
     if error := next(filter(None, (disk_send_error(pool, x, sr.ref) for x in disks)), None):

@@ -48,6 +48,7 @@ from pool_master.core.state.vtpm import Vtpm
 from shared.xenapi.refs import (
     NULL,
     NULL_HOST,
+    NULL_VM,
     BondRef,
     CertificateRef,
     ConsoleRef,
@@ -131,6 +132,16 @@ class StaleDomain(Struct, frozen=True, gc=False):
     vtpm_sr: str = ""
     # The VTPM still exists, with its state in another location.
     is_vtpm_copy: bool = False
+    # A failover has given the TPM state to this VM or snapshot, which then had this last incarnation.
+    heir: VmRef = NULL_VM
+    heir_incarnation: int = 0
+    # The TPM state is for the incomplete replica of this snapshot.
+    snapshot: VmRef = NULL_VM
+
+    @property
+    def is_retained(self) -> bool:
+        """Whether this is TPM state that the host must not delete yet (host_replication/vtpms.py)."""
+        return self.heir != NULL_VM or self.snapshot != NULL_VM
 
     @property
     def key(self) -> str:

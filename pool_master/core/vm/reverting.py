@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from pool_master.core.devices.vtpm import abandon_vtpm_copy
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.ha.planner import is_protected
 from pool_master.core.ha.settled_pool import expected_disks
@@ -31,7 +32,8 @@ from pool_master.core.rules.copying.inheritance import inherited_vbd, inherited_
 from pool_master.core.rules.device_limits import without_limit
 from pool_master.core.rules.hardware.vtpms import (
     assert_no_obsolete_vtpm_state,
-    has_shared_vtpm_state,
+    has_local_vtpm,
+    local_host_of,
 )
 from pool_master.core.rules.internal_errors import (
     contain_errors,
@@ -121,7 +123,7 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
             done,
         ]
     host = host_for_disks(pool, vm, new_disks, context)
-    if vm.VTPMs and not has_shared_vtpm_state(pool, vm):
+    if has_local_vtpm(pool, vm):
         assert_no_obsolete_vtpm_state(pool, vm, host)
     accepted = accept_storage(
         context,
@@ -229,11 +231,14 @@ def complete_revert(
 
     All new disks must be complete. A replaced disk is kept if the VM no longer has a VBD for it, if
     another VM has one, if it cannot be destroyed now, or if its VBD in the snapshot is marked
-    `is_added`.
+    `is_added`. If the revert takes the VM to another host, its former host deletes its TPM state.
     """
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
     role = role_of_task(pool, operation.task)
     events = _revert_records(pool, vm, snapshot, operation.identity, disks, role=role)
+    former = local_host_of(pool, vm)
+    if has_local_vtpm(pool, vm) and snapshot.VTPMs and former != operation.host:
+        events += abandon_vtpm_copy(pool, vm, "", writer=former)
     for number, source in enumerate(disks):
         old = pool.vdis.get(pool.vdis[source].snapshot_of)
         if old is None or any(vbd.is_added for vbd in _vbds_of_disk(pool, snapshot, source)):

@@ -246,7 +246,8 @@ class ShellCalls:
             if isinstance(request, kind):
                 result = await handler(self._hosts, pool, request)
                 if isinstance(request, VtpmSetContents):
-                    decide = partial(decide_vtpm_written, ref=request.self)
+                    context = caller.context(services.now)
+                    decide = partial(decide_vtpm_written, ref=request.self, context=context)
                     await services.writer.submit(caller.proposal(decide))
                 return result
         assert isinstance(request, MetricsRequest)

@@ -23,6 +23,7 @@ from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log import vtpm_events as vev
 from pool_master.core.reconciler.commands import (
     plan_all_commands,
     plan_commands,
@@ -113,7 +114,7 @@ class CommandSender:
         """Queue the commands that have become pending through this commit.
 
         If a host has come alive or its agent has started, all its pending commands are queued
-        again.
+        again. So are they if they may have waited for TPM state.
         """
         tasks: dict[TaskRef, None] = {}
         may_have_stale_domains = False
@@ -125,7 +126,11 @@ class CommandSender:
                     # A stale domain that a migration left at its source is removed once the
                     # migration has ended.
                     may_have_stale_domains = True
-                case ev.HostBecameLive(host=host) | ev.HostAgentStarted(host=host):
+                case (
+                    ev.HostBecameLive(host=host)
+                    | ev.HostAgentStarted(host=host)
+                    | vev.VtpmStateReleased(host=host, is_in_use=False)
+                ):
                     self.resend(host)
                 case _:
                     pass

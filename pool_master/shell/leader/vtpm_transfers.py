@@ -1,4 +1,4 @@
-"""Copies TPM state between hosts for the moves of VMs (core/migration/moves.py).
+"""Copies TPM state for moves (core/migration/moves.py) and replicas (host_replication/vtpms.py).
 
 The state unlocks the guest's encrypted disks, so it passes only through the leader's memory, and
 never enters the event log. A new leader repeats a copy whose end is not recorded. A late copy is
@@ -10,30 +10,40 @@ from typing import Final
 
 import structlog
 
-from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.migration.moves import decide_vtpm_copied, pending_vtpm_step
+from pool_master.core.protection.host_replication.controller import LABEL
+from pool_master.core.protection.host_replication.vtpms import (
+    VtpmCopy,
+    decide_vtpm_entry,
+    due_vtpm_entries,
+    pending_vtpm_copy,
+)
+from pool_master.core.reconciler.commands import fail_awaiting_operations
 from pool_master.core.rules.hardware.vtpms import has_vtpm_state
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.move import Move, VtpmStep
+from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.storage.disk_configs import vtpm_storage
 from pool_master.shell.api.disk_calls import send_vtpm_request
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.errors import XenApiError
-from shared.xenapi.refs import VmRef
 
 RETRY_DELAY_S: Final = 1.0
+# A host that cannot copy the state after a failover is asked again after this time.
+FAILED_COPY_DELAY_S: Final = 5.0
 
 log = structlog.get_logger(__name__)
 
 
 class VtpmTransfers:
-    """Executes the steps of moves that copy TPM state, one at a time for each VM."""
+    """Executes the copies of TPM state, one at a time for each move and each retained entry."""
 
     def __init__(self, writer: Writer, hosts: HostQueries) -> None:
         self._writer, self._hosts = writer, hosts
-        self._running: set[VmRef] = set()
+        self._running: set[str] = set()
         self._is_changed = asyncio.Event()
         writer.listeners.append(lambda _commit: self._is_changed.set())
 
@@ -47,7 +57,44 @@ class VtpmTransfers:
                     if move.vm not in self._running and (step := pending_vtpm_step(pool, move)):
                         self._running.add(move.vm)
                         group.create_task(self._execute(move, step))
+                for entry in due_vtpm_entries(pool):
+                    if entry.key not in self._running:
+                        self._running.add(entry.key)
+                        group.create_task(self._resolve(entry, pending_vtpm_copy(pool, entry)))
                 await self._is_changed.wait()
+
+    async def _resolve(self, entry: StaleDomain, copy: VtpmCopy | None) -> None:
+        """Make the copy that a retained entry needs, if any, and record the outcome."""
+        failure = await self._try_copy(copy) if copy else None
+        context = self._writer.context(f"vtpm/{entry.found}/{self._writer.pool.sequence}", LABEL)
+
+        def decide(pool: Pool) -> list[Event]:
+            events = decide_vtpm_entry(pool, entry, failure, context)
+            if events or failure is None:
+                return events
+            return fail_awaiting_operations(pool, entry, failure, context)
+
+        try:
+            await self._writer.submit(Proposal.from_context(context, decide))
+        except XenApiError as error:
+            failure = error
+        if failure is not None:
+            log.warning("vtpm_transfer.failed", vm=entry.vm_uuid, why=str(failure))
+            await asyncio.sleep(FAILED_COPY_DELAY_S)
+        self._running.discard(entry.key)
+        self._is_changed.set()
+
+    async def _try_copy(self, copy: VtpmCopy) -> XenApiError | None:
+        pool, read = self._writer.pool, ReadVtpm(vm_uuid=copy.source_uuid, has_state=copy.has_state)
+        try:
+            contents = await send_vtpm_request(self._hosts, host_of(pool, copy.source), read)
+            write = WriteVtpm(
+                vm_uuid=copy.destination_uuid, contents=contents, incarnation=copy.incarnation
+            )
+            await send_vtpm_request(self._hosts, host_of(pool, copy.destination), write)
+        except XenApiError as error:
+            return error
+        return None
 
     async def _execute(self, move: Move, step: VtpmStep) -> None:
         failure: XenApiError | None = None

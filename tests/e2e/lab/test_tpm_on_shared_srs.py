@@ -1,4 +1,4 @@
-"""In a pool without a shared directory, a real TPM's state follows its VM through shared SRs."""
+"""In a pool without a shared directory, a real TPM's state follows its VM to SRs and replicas."""
 
 import base64
 import shutil
@@ -6,6 +6,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 import XenAPI
@@ -13,8 +14,10 @@ import XenAPI
 from deploy.lab.ceph import POOL, Ceph
 from deploy.lab.network import LabNetwork
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
+from tests.e2e.lab.power_cuts import MISSED_S_MAX, unplugged
 from tests.e2e.lab.tpm_state import secrets_of
 from tests.e2e.sdk.devices import a_disk, plugged
+from tests.support.cli import vmpool
 from tests.support.lab import ceph as lab_ceph
 from tests.support.lab.guests import Guest, LabPool
 from tests.support.pool import LONG_TIMEOUTS, until
@@ -183,6 +186,46 @@ def test_a_tpm_moves_into_ceph_where_it_is_encrypted_and_out_again(
     tpm.start_on("host1")
     tpm.wait_for_copies("tpm")
     api.VM.hard_shutdown(vm)
+
+
+def test_a_local_tpm_fails_over_with_its_replica_and_back(
+    stage: LabPool, srs: dict[str, str]
+) -> None:
+    api, tpm = stage.api, TpmGuest.create(stage, srs["local"])
+    vm, name = tpm.guest.vm, api.VM.get_uuid(tpm.guest.vm)
+    stage.create_local_sr("host2")
+    tpm.start_on("host1")
+    # After this migration, the former base snapshot on the first host is the replica.
+    vmpool(stage.pool, "vm", "replicate", name, "--to", "host2", "--wait")
+    vmpool(stage.pool, "vm", "migrate", name, "--to", "host2")
+    tpm.verify_on("host2")
+    api.VM.hard_shutdown(vm)
+    vmpool(stage.pool, "vm", "failover", name)
+    tpm.verify_on("host1")
+
+    vmpool(stage.pool, "vm", "replicate", name, "--to", "host2", "--wait")
+    vmpool(stage.pool, "vm", "protect", name)
+    api.pool.enable_ha([], {})
+    before = len(tpm.guest.output)
+    with unplugged(stage, 0):
+        tpm.guest.wait_for_output(r"lab guest: TPM 2", after=before, timeout_s=MISSED_S_MAX)
+        tpm.verify_on("host2")
+    api.pool.disable_ha()
+    metrics = api.host.get_metrics(stage.hosts["host1"])
+    until(lambda: api.host_metrics.get_live(metrics), what="the host is back")
+    api.host.enable(stage.hosts["host1"])
+    vmpool(stage.pool, "vm", "replicate", name, "--to", "host1", "--wait")
+    lost = [x for x in api.VM.get_snapshots(vm) if " until " in api.VM.get_name_label(x)]
+    api.VM.revert(max(lost, key=api.VM.get_snapshot_time))
+    tpm.start_on("host1")
+
+    api.VM.hard_shutdown(vm)
+    api.VM.stop_replication(vm, True)
+    until(lambda: not api.VM.get_replication(vm), what="the replicas are deleted")
+    vmpool(stage.pool, "vm", "destroy", name, "--disks", "--yes")
+    uuids = {x["uuid"] for x in api.VM.get_all_records().values()}
+    files = partial(stage.pool.data.glob, "host*/**/vtpm/*-*")
+    until(lambda: {x.stem for x in files()} <= uuids, what="no copy is left")
 
 
 def test_a_tpm_moves_with_the_disk_of_a_running_vm_and_survives_a_power_cut(

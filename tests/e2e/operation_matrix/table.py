@@ -166,10 +166,6 @@ _ISO_STAYS: Final = (
     "that host. `vmpool vm migrate` ejects it."
 )
 MISSING: Final[tuple[Missing, ...]] = (
-    Missing(
-        cells(K.WINDOWS, O.REPLICATE, Storage.LOCAL),
-        "Replicas do not include TPM state, so that state must be in a shared SR.",
-    ),
     Missing(cells(K.ISO, O.EVACUATE, S.HALTED, *_SHARED), _ISO_STAYS),
     Missing(cells(K.ISO, O.EVACUATE, S.SUSPENDED, Storage.DIRECTORY), _ISO_STAYS),
 )

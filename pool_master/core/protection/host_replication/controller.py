@@ -24,6 +24,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.devices.vtpm import destroy_vtpms
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAccepted
@@ -34,6 +35,7 @@ from pool_master.core.protection.host_replication.replica_builder import (
 )
 from pool_master.core.protection.host_replication.slots import Slots
 from pool_master.core.rules.clock import may_expire
+from pool_master.core.rules.hardware.vtpms import has_local_vtpm
 from pool_master.core.rules.host_conditions import Usage, blocking_condition
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.managed_state import set_state
@@ -313,12 +315,14 @@ def _is_in_grace_period(pool: Pool, sr: Sr, now: datetime) -> bool:
 
 
 def _intact_snapshot(pool: Pool, replication: ActiveReplication) -> Vm | None:
-    """Return the snapshot that is being replicated, or None if it is missing or lacks a disk."""
+    """Return the snapshot that is being replicated, or None if it is missing or incomplete."""
     if not isinstance(replication, CopyingReplication):
         return None
     snapshot = pool.vms.get(replication.snapshot)
-    is_intact = snapshot is not None and len(disks_of(pool, snapshot)) == replication.disks
-    return snapshot if is_intact else None
+    if snapshot is None or len(disks_of(pool, snapshot)) != replication.disks:
+        return None
+    vm = pool.vms.get(snapshot.snapshot_of, snapshot)
+    return None if has_local_vtpm(pool, vm) and not snapshot.VTPMs else snapshot
 
 
 def _is_due(pool: Pool, vm: Vm, replication: IdleReplication, now: datetime) -> bool:
@@ -452,12 +456,17 @@ def _delete_unused(
     exists = ref in pool.vms or ref in pool.vdis
     if not exists and VmOperation.SNAPSHOT in vm.current_operations.values():
         raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
+    snapshot = pool.vms.get(VmRef(ref))
     try:
         if disks := _deletable_disks(pool, ref):
             yield from destroy_vdi(pool, context, disks[0])
+            if snapshot is not None:
+                yield from destroy_vtpms(
+                    pool, snapshot
+                )  # Only its disks identify the state's host.
             yield replication_advanced(vm, replication.step_started(context.task))
             return
-        if (snapshot := pool.vms.get(VmRef(ref))) is not None:
+        if snapshot is not None:
             yield from destroy_vm(pool, context, snapshot)
     except VdiInUse:
         pass

@@ -5,7 +5,7 @@ replica of its disks. A replica is a snapshot of the VM whose disks are in anoth
 
 A failover exchanges the contents of the VM's disks with those of the replica's disks. The VM keeps
 its UUID, VDIs and VIFs. The replica becomes a snapshot that holds the VM's previous, newer data.
-Replication then reverses its direction, which prepares the failback.
+Replication then reverses its direction, which prepares the failback. vtpms.py exchanges TPM state.
 
 Safety:
 
@@ -27,10 +27,12 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import SLOWED_CLOCK_RATE, Context
+from pool_master.core.protection.host_replication.vtpms import exchange_vtpms
 from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import renew_generation_id
+from pool_master.core.rules.hardware.vtpms import has_local_vtpm
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.replica_queries import (
@@ -39,7 +41,6 @@ from pool_master.core.rules.replica_queries import (
     is_stopped_replica,
     is_unchanged,
     replicas_of,
-    vtpm_failover_error,
 )
 from pool_master.core.rules.storage.disks import (
     assert_verified,
@@ -105,8 +106,10 @@ def add_replica(
         return []
     if snapshot.snapshot_of not in pool.vms:
         raise OperationNotAllowed("only a snapshot of an existing VM can be replicated")
-    if error := vtpm_failover_error(pool, pool.vms[snapshot.snapshot_of]):
-        raise error
+    if has_local_vtpm(pool, pool.vms[snapshot.snapshot_of]):
+        raise OperationNotAllowed(
+            "the VM's TPM state is stored only on its host; use VM.replicate, which copies it"
+        )
     for copy in disks.values():  # A failover writes to them.
         assert_disk_writable(pool, context.actor, vdi_of(pool, copy), context.label)
     # A date in the future would make this replica outrank all later ones.
@@ -198,7 +201,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     The VM keeps its UUID, VDIs and VIFs, and its disks get the replica's contents. The replica
     becomes a snapshot with the previous contents of the VM's disks, which may be inaccessible. A
     disk that another VM has too keeps its contents, and the VM gets the replica's disk instead.
-    XenAPI reference 6.9.
+    TPM state that is stored on the VM's host is exchanged like the disks. XenAPI reference 6.9.
     """
     vm = pool.vms.get(self.snapshot_of)
     if vm is None or not is_replica(pool, self):
@@ -207,8 +210,6 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         raise VmBadPowerState(vm.ref, expected=(PowerState.HALTED,), actual=vm.power_state)
     if vm.current_operations:
         raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
-    if error := vtpm_failover_error(pool, vm):
-        raise error
     # An operation's result would be applied to the other content. Those of a dead host have ended.
     for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
         assert_verified(vdi_in(pool, vbd))
@@ -223,6 +224,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     draft = Draft(pool, context)
     draft.add(
         *(sev.VbdEjected(vbd=vbd.ref) for vbd in media),
+        *exchange_vtpms(pool, vm, self, context),
         *_exchange_disks(pool, vm, self, context),
         _set(self, "name_label", _lost_data_snapshot_name(pool, vm, context)),
         # The snapshot now holds newer data than the replica did.
@@ -422,6 +424,8 @@ def _failover_alert(pool: Pool, vm: Vm, replica: Vm, context: Context) -> AlertR
         f"last {loss} of writes are lost. If its former host returns, that data is in the "
         f"snapshot {_lost_data_snapshot_name(pool, vm, context)}"
     )
+    if has_local_vtpm(pool, vm) and not replica.VTPMs:
+        body += ". The replica is older than the VM's TPM, so the TPM is now empty"
     if (newest := replicas_of(pool, vm)[0]).ref != replica.ref:
         body += f". The newer replica {newest.config.name_label} was not used"
     return _alert(vm, catalog.VM_FAILED_OVER, body, context)

@@ -10,7 +10,7 @@ Safety:
 - Changes are applied only to an unmodified clone of the previous replica's disk, whose content is
   known to equal the previous snapshot.
 - A partially imported disk is discarded, and so is a disk that a user has attached to a VM.
-- The new replica replaces the previous one only after all its disks are complete (I25).
+- The new replica replaces the previous one only after its disks and TPM state are complete (I25).
 """
 
 from collections.abc import Iterator
@@ -19,6 +19,12 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.protection.host_replication.failover import create_replica
+from pool_master.core.protection.host_replication.vtpms import (
+    create_replica_vtpm,
+    replica_context,
+    request_vtpm_copy,
+)
+from pool_master.core.rules.hardware.vtpms import has_local_vtpm
 from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.rules.replica_queries import replica_space_error
 from pool_master.core.rules.storage.disks import (
@@ -51,8 +57,8 @@ def next_replica_step(
 ) -> Iterator[ev.Event]:
     """Yield the events of the next step for the first incomplete disk of the new replica.
 
-    If all disks are complete, the events create the replica. `snapshot` is the snapshot of `vm`
-    that is being replicated.
+    If all disks are complete, the events request the copy of local TPM state, and after that create
+    the replica. `snapshot` is the snapshot of `vm` that is being replicated.
     """
     for vbd in disks_of(pool, snapshot):
         disk = vdi_in(pool, vbd)
@@ -67,7 +73,11 @@ def next_replica_step(
         if copy.content != disk.uuid:
             yield from _send_disk(pool, vm, replication, (disk, copy), context)
             return
-    yield from _complete_replica(pool, vm, replication, snapshot, context)
+    if has_local_vtpm(pool, snapshot) and not replication.has_vtpm_copy:
+        yield from request_vtpm_copy(pool, replication, snapshot)
+    else:
+        context = replica_context(snapshot, context)
+        yield from _complete_replica(pool, vm, replication, snapshot, context)
 
 
 def _create_replica_disk(
@@ -192,6 +202,7 @@ def _complete_replica(
         new_name=name,
         snapshot_time=replication.started_at,
     )
+    yield from create_replica_vtpm(pool, snapshot, context)
     size = sum(pool.vdis[copy].physical_utilisation for copy in replication.copies.values())
     yield replication_advanced(vm, replication.copy_completed(created_vm(context), size))
 

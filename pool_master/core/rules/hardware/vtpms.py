@@ -8,14 +8,18 @@ non-shared SR. Otherwise the VM could start on a host that lacks the state, and 
 """
 
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
-from pool_master.core.rules.storage.disks import can_access_sr
+from pool_master.core.rules.storage.disks import can_access_sr, disks_of, vdi_in
 from pool_master.core.rules.storage.sr_types import type_of
-from pool_master.core.state.pool import Pool
+from pool_master.core.state.derived import Index
+from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.state.vm import Vm
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM, VTPM_STATE
 from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost, XenApiError
-from shared.xenapi.refs import NULL_HOST, NULL_SR, HostRef, SrRef, VtpmRef
+from shared.xenapi.refs import NULL_HOST, NULL_SR, NULL_VM, HostRef, PbdRef, SrRef, VtpmRef
+
+_STATE_BY_HEIR: Final = Index[StaleDomain]("stale_domains", lambda x: x.heir != NULL_VM and x.heir)
 
 
 def vtpms_of(pool: Pool, vm: Vm) -> tuple[VtpmRef, ...]:
@@ -75,12 +79,28 @@ def choose_vtpm_target(pool: Pool, vm: Vm, srs: Sequence[SrRef], hosts: Sequence
 def assert_no_obsolete_vtpm_state(pool: Pool, vm: Vm, host: HostRef = NULL_HOST) -> None:
     """Raise OperationNotAllowed if `host`, or any host, has yet to delete TPM state of the VM.
 
-    The deletion could otherwise remove state that has arrived meanwhile.
+    The deletion could otherwise remove state that has arrived meanwhile. The error is also raised
+    until the VM's state has arrived after a failover.
     """
+    assert_vtpm_state_arrived(pool, vm)
     if has_obsolete_vtpm_state(pool, vm.uuid, host):
         raise OperationNotAllowed(
             "an earlier copy of the VM's TPM state has not been deleted yet; try again later"
         )
+
+
+def assert_vtpm_state_arrived(pool: Pool, vm: Vm) -> None:
+    """Raise OperationNotAllowed if the VM or snapshot has `awaited_vtpm_state`."""
+    if entry := awaited_vtpm_state(pool, vm):
+        raise OperationNotAllowed(
+            f"host {pool.hosts[entry.host].name_label} has yet to hand over the TPM state of "
+            f"{vm.config.name_label} after a failover; try again when that host is available"
+        )
+
+
+def awaited_vtpm_state(pool: Pool, vm: Vm) -> StaleDomain | None:
+    """Return the state that a failover has given to the VM, while it is stored under another UUID."""
+    return next(iter(_STATE_BY_HEIR.find(pool, vm.ref)), None) if vm.VTPMs else None
 
 
 def _first_shared_sr(
@@ -98,10 +118,13 @@ def _first_shared_sr(
 
 
 def has_obsolete_vtpm_state(pool: Pool, vm_uuid: str, host: HostRef = NULL_HOST) -> bool:
-    """Return whether `host`, or any host, has yet to delete TPM state of the VM with this UUID."""
+    """Return whether `host`, or any host, has yet to delete TPM state of the VM with this UUID.
+
+    State that a failover has left on a host concerns only that host.
+    """
     return any(
         (stale.vm_uuid, stale.incarnation) == (vm_uuid, VTPM_STATE)
-        and host in {NULL_HOST, stale.host}
+        and (host == stale.host or (host == NULL_HOST and not stale.is_retained))
         for stale in pool.stale_domains.values()
     )
 
@@ -119,6 +142,18 @@ def can_access_vtpm_sr(pool: Pool, host: HostRef, sr_uuid: str) -> bool:
 def has_shared_vtpm_state(pool: Pool, vm: Vm) -> bool:
     """Return whether other hosts than the VM's own can read its TPM state."""
     return shares_vtpms(pool) or bool(vtpm_sr_of(pool, vm))
+
+
+def has_local_vtpm(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM or snapshot has its own VTPM, whose state only one host can read."""
+    return bool(vm.VTPMs) and not has_shared_vtpm_state(pool, vm)
+
+
+def local_host_of(pool: Pool, vm: Vm) -> HostRef:
+    """Return the host of the VM's first local disk, which has its local TPM state, or NULL_HOST."""
+    srs = (vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm))
+    pbds = (x for sr in srs if not pool.srs[sr].shared for x in pool.linked_refs("SR.PBDs", sr))
+    return next((pool.pbds[PbdRef(ref)].host for ref in pbds), NULL_HOST)
 
 
 def vtpm_error(

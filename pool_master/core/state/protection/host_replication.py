@@ -193,6 +193,10 @@ class _Active(_Configured, frozen=True, kw_only=True):
         """Exclude the last replica from the failover plan until the next one is complete."""
         return with_changes(self, is_overdue=True)
 
+    def vtpm_changed(self, now: datetime) -> Self:
+        """Start the next replica immediately, because the VM has got another TPM or TPM state."""
+        return with_changes(self, ordered_at=now)
+
     def redirected(self, sr: SrRef) -> "IdleReplication":
         """Replicate to another SR, which immediately gets a full copy.
 
@@ -285,11 +289,13 @@ class CopyingReplication(_Active, frozen=True, kw_only=True, tag="copying"):
         snapshot: the snapshot that is being copied.
         disks: the number of disks to copy.
         copies: maps the disks of `snapshot` to their copies.
+        has_vtpm_copy: the replica's host has stored the local TPM state of `snapshot`.
     """
 
     snapshot: VmRef
     disks: int
     copies: dict[VdiRef, VdiRef] = field(default_factory=dict)
+    has_vtpm_copy: bool = False
 
     def _incomplete_refs(self) -> tuple[str, ...]:
         return (self.snapshot, *self.new_disks)
@@ -313,6 +319,10 @@ class CopyingReplication(_Active, frozen=True, kw_only=True, tag="copying"):
         """Delete a destination whose import was interrupted."""
         copies = {disk: each for disk, each in self.copies.items() if each != copy}
         return with_changes(self, copies=copies, unused=(*self.unused, copy))
+
+    def vtpm_copied(self) -> Self:
+        """Record that the replica's host has stored the snapshot's TPM state."""
+        return with_changes(self, has_vtpm_copy=True)
 
     def copy_abandoned(self) -> IdleReplication:
         """Delete the incomplete replica, and start another one immediately."""

@@ -17,6 +17,7 @@ from pool_master.core.reconciler.commands import plan_commands, plan_stale_remov
 from pool_master.core.rules.capacity.placement import agile_error
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import vtpm_storage
+from shared.protocol.messages import StartDomain
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM_STATE, DiscardVtpm
 from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
 from tests.support.facts import (
@@ -196,9 +197,11 @@ def test_a_start_requires_the_state_that_the_tpm_has_had(history: str) -> None:
     if history == "started":
         example.and_given(vm_started(), ev.VmHalted(vm=VM, reason="test"))
     elif history == "restored":
-        example.and_given(*decide_vtpm_written(example.pool, VTPM))
+        example.and_given(*decide_vtpm_written(example.pool, VTPM, example.next_context("set")))
     example.when_called("VM.start", VM, False, False).then_apply()
-    assert next_action(example).config.has_vtpm_state == (history != "new")
+    ((_, start),) = plan_commands(example.pool, example.vm().current_operations)
+    assert isinstance(start.action, StartDomain)
+    assert start.action.config.has_vtpm_state == (history != "new")
 
 
 def migrate_to_local_sr(example: Example) -> int:

@@ -110,8 +110,8 @@ def test_an_incomplete_replica_is_refused() -> None:
     example.when_called(*add, {disk: VDI}).then_refused("VDI_IN_USE", VDI, "snapshot")
 
 
-def test_a_vm_whose_tpm_is_on_its_host_alone_has_no_replica() -> None:
-    """It would start with an empty one, and its disks may be encrypted."""
+def test_a_client_cannot_register_a_replica_that_lacks_local_tpm_state() -> None:
+    """The VM would start with an empty TPM, and its disks may be encrypted."""
     tpm = VtpmCreated(vtpm=VtpmRef("OpaqueRef:tpm"), uuid="tpm", vm=VM, is_unique=False)
     example, snapshot, disk = a_snapshot()
     example = example.and_given(tpm)
