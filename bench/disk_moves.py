@@ -1,25 +1,31 @@
 """Measures the move of a halted VM between two hosts' local SRs against `qemu-img convert`.
 
-Usage: python -m bench.disk_moves [--size 2048]
+Usage: python -m bench.disk_moves [--size 2048] [--spread 1] [--rounds 5]
 """
 
 import argparse
 import os
+import resource
 import signal
 import subprocess
 import tempfile
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
+from unittest.mock import patch
 
 from rich.console import Console
 
 from bench.real_hosts import real_hosts, run, time_call
 from bench.results import BenchmarkResult, median_pair, results_table
 from deploy.lab.guest import real_guests_unavailable_reason
+from host_agent.core.images.blocks import BLOCK_BYTES
+from host_agent.shell.streams.zero_copy import NICENESS
 from shared.process.programs import die_with_parent
+from tests.e2e.sdk.transfers import place_for
 from tests.support.pool import polling_in_background, until
 
 if TYPE_CHECKING:  # The module imports libvirt.
@@ -34,34 +40,48 @@ SIZE_FACTOR: Final = 4
 MEMORY_POLL_INTERVAL_S: Final = 0.05
 # Agents open libvirt's default migration ports only for the pool's guests.
 NBD_PORT: Final = 48153
+# Installed hosts encrypt their transfers, but those of `vmpool up` do so only with this setting.
+INSTALLED_TLS: Final = {"VMPOOL_AGENT_CLIENT_TLS": "true"}
+# Transfers yield the CPU to guests. A baseline that did not would win on any busy machine.
+NICE: Final = ("nice", f"-n{NICENESS}")
+TICK_S: Final = 1 / os.sysconf("SC_CLK_TCK")
 
 
-def measure_disk_moves(data: Path, size_mib: int = SIZE_MIB) -> list[BenchmarkResult]:
-    """Measure the duration and the peak memory of moving a halted VM with a full disk.
+class _Round(NamedTuple):
+    """The seconds of one move and of its baseline."""
 
-    The baseline is a flushed `qemu-img convert` of the same image between the same hosts, over NBD
-    with TLS. The two alternate. The memory is sampled in separate moves, because sampling costs
-    time. Nothing is measured if real guests cannot run.
+    duration_s: float
+    baseline_s: float
+    cpu_s: float
+    baseline_cpu_s: float
+
+
+def measure_disk_moves(
+    data: Path, size_mib: int = SIZE_MIB, *, spread: int = 1, rounds: int = ROUNDS
+) -> list[BenchmarkResult]:
+    """Measure the duration, the CPU time and the peak memory of moving a halted VM.
+
+    The baseline is a flushed `qemu-img convert` of the same image between the same hosts, over NBD.
+    Both use TLS and the same CPU priority, and they alternate. The memory is sampled in separate
+    moves, because sampling costs time. Nothing is measured if real guests cannot run.
     """
     if reason := real_guests_unavailable_reason():
         print(f"disk moves are not measured: {reason}")
         return []
-    with real_hosts(data, "disks") as lab_pool:
+    with patch.dict(os.environ, INSTALLED_TLS), real_hosts(data, "disks") as lab_pool:
         srs = [lab_pool.create_local_sr(host.name) for host in lab_pool.lab.hosts]
-        small = _MovingVm(lab_pool, srs[0], size_mib // SIZE_FACTOR)
-        large = _MovingVm(lab_pool, srs[0], size_mib)
-        pairs = [large.time_round() for _ in range(ROUNDS)]
+        small = _MovingVm(lab_pool, srs[0], size_mib // SIZE_FACTOR, spread=spread)
+        large = _MovingVm(lab_pool, srs[0], size_mib, spread=spread)
+        times = [large.time_round() for _ in range(rounds)]
         small_peak, peak = (_peak_memory_mib(lab_pool, each.move) for each in (small, large))
-    duration_s, baseline_s = median_pair(pairs)
+        assert _uses_tls(lab_pool, srs[0]), "the hosts encrypt their transfers"
+    duration_s, baseline_s = median_pair([(x.duration_s, x.baseline_s) for x in times])
+    cpu_s, baseline_cpu_s = median_pair([(x.cpu_s, x.baseline_cpu_s) for x in times])
+    compared = partial(BenchmarkResult, unit="s", floor_name="qemu-img convert over NBD with TLS")
+    name = f"move of a halted VM, {size_mib} MiB"
     return [
-        BenchmarkResult(
-            name=f"move of a halted VM, {size_mib} MiB",
-            value=duration_s,
-            unit="s",
-            floor_name="qemu-img convert over NBD with TLS",
-            floor=baseline_s,
-            goal=RATIO_GOAL * baseline_s,
-        ),
+        compared(name=name, value=duration_s, floor=baseline_s, goal=RATIO_GOAL * baseline_s),
+        compared(name="CPU time of that move", value=cpu_s, floor=baseline_cpu_s),
         BenchmarkResult(
             name="peak memory of both hosts during that move",
             value=peak,
@@ -73,38 +93,62 @@ def measure_disk_moves(data: Path, size_mib: int = SIZE_MIB) -> list[BenchmarkRe
 
 
 class _MovingVm:
-    """A halted VM with a disk of random data, which moves back and forth between the two hosts."""
+    """A halted VM that moves back and forth between the two hosts.
 
-    def __init__(self, lab_pool: "LabPool", sr: str, size_mib: int) -> None:
+    Its disk has `size_mib` of random data, in one of every `spread` clusters.
+    """
+
+    def __init__(self, lab_pool: "LabPool", sr: str, size_mib: int, *, spread: int) -> None:
         from tests.e2e.sdk.devices import a_disk, plugged
 
-        self._lab_pool, self._api, self._size_mib = lab_pool, lab_pool.api, size_mib
+        self._lab_pool, self._api, self._size = lab_pool, lab_pool.api, size_mib * MIB * spread
         self._source, self._destination = lab_pool.lab.hosts
         self._vm = lab_pool.guest(f"{size_mib} MiB").vm
-        plugged(self._api, self._vm, a_disk(self._api, sr, virtual_size=str(size_mib * MIB)))
+        plugged(self._api, self._vm, a_disk(self._api, sr, virtual_size=str(self._size)))
         raw = lab_pool.disks / "random.raw"
         with raw.open("wb") as file:
-            for _ in range(size_mib):
-                file.write(os.urandom(MIB))
-        run("qemu-img", "convert", "-n", "-t", "none", "-O", "qcow2", raw, self._image())
+            for offset in range(0, self._size, spread * BLOCK_BYTES):
+                os.pwrite(file.fileno(), os.urandom(BLOCK_BYTES), offset)
+            file.truncate(self._size)
+        # Like all later images, this one is in the page cache when the baseline reads it.
+        run("qemu-img", "convert", "-n", "-t", "writeback", "-O", "qcow2", raw, self._image())
         raw.unlink()
         self._api.SR.scan(sr)
 
-    def time_round(self) -> tuple[float, float]:
-        """Return the seconds that a move and the baseline take, and check that their data agree."""
+    def time_round(self) -> _Round:
+        """Time the baseline and then a move, and check that their data agree."""
         copy = self._lab_pool.disks / "baseline.qcow2"
-        run("qemu-img", "create", "-f", "qcow2", copy, f"{self._size_mib}M")
+        run("qemu-img", "create", "-f", "qcow2", copy, self._size)
+        baseline_cpu_s = -_children_cpu_s()
         with self._nbd_server(copy) as target:
-            argv = ["qemu-img", "convert", "-n", "-t", "writeback", "-f", "qcow2"]
-            argv += [str(self._image()), *target]
+            argv = [*NICE, "qemu-img", "convert", "-n", "--target-is-zero", "-t", "writeback"]
+            argv += ["-f", "qcow2", str(self._image()), *target]
             baseline_s = time_call(partial(run, *self._lab_pool.lab.argv_in(self._source, argv)))
-        old_image = self._image()
+        baseline_cpu_s += _children_cpu_s()
+        old_image, before = self._image(), self._cpu_ticks()
         duration_s = time_call(self.move)
+        used = self._cpu_ticks(is_moved=True) - before
         until(lambda: not old_image.exists(), what="the source image is deleted")
         run("qemu-img", "compare", copy, self._image())
         copy.unlink()
-        print(f"{duration_s:.2f} s, baseline {baseline_s:.2f} s", flush=True)
-        return duration_s, baseline_s
+        processes = ", ".join(f"{name} {x * TICK_S:.2f}" for name, x in sorted(used.items()))
+        print(f"{duration_s:.2f} s (CPU: {processes}),", end=" ")
+        print(f"baseline {baseline_s:.2f} s (CPU: {baseline_cpu_s:.2f})", flush=True)
+        return _Round(duration_s, baseline_s, used.total() * TICK_S, baseline_cpu_s)
+
+    def _cpu_ticks(self, *, is_moved: bool = False) -> "Counter[str]":
+        """Return the CPU time of the pool's processes, by their role in the next or last move."""
+        pids, used = self._lab_pool.pool.pids, Counter[str]()
+        roles = ("receiver", "sender") if is_moved else ("sender", "receiver")
+        names = {pids["master"]: "master", pids["nats"]: "master"}
+        for role, host in zip(roles, (self._source, self._destination), strict=True):
+            names |= dict.fromkeys(self._lab_pool.lab.processes_on(host), f"{role}'s tools")
+            names[pids[host.name]] = role
+        for pid, name in names.items():
+            with suppress(OSError):  # The process has exited.
+                fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+                used[name] += sum(map(int, fields[11:15]))  # It includes children that have exited.
+        return used
 
     def move(self) -> None:
         """Move the VM to the other host."""
@@ -127,7 +171,7 @@ class _MovingVm:
         pid_file.unlink(missing_ok=True)
         argv = ["qemu-nbd", "--object", f"{keys},endpoint=server", "--tls-creds=tls", "-f", "qcow2"]
         argv += [f"--bind={address}", f"--port={NBD_PORT}", f"--pid-file={pid_file}", str(image)]
-        argv = self._lab_pool.lab.argv_in(self._destination, argv)
+        argv = self._lab_pool.lab.argv_in(self._destination, [*NICE, *argv])
         with subprocess.Popen(argv, preexec_fn=die_with_parent) as server:
             try:
                 until(pid_file.exists, what="qemu-nbd listens")
@@ -136,6 +180,19 @@ class _MovingVm:
                 server.wait(timeout=60)  # It exits after its only client.
             finally:
                 server.kill()
+
+
+def _children_cpu_s() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def _uses_tls(lab_pool: "LabPool", sr: str) -> bool:
+    """Return whether the SR's host offers its transfers at an HTTPS URL."""
+    from tests.e2e.sdk.devices import a_disk
+
+    url = place_for(lab_pool.pool, "/import_raw_vdi", vdi=a_disk(lab_pool.api, sr))
+    return url.startswith("https:")
 
 
 def _peak_memory_mib(lab_pool: "LabPool", action: Callable[[], None]) -> float:
@@ -158,11 +215,16 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         prog="python -m bench.disk_moves", description=measure_disk_moves.__doc__
     )
-    parser.add_argument("--size", type=int, default=SIZE_MIB, help="size of the disk, in MiB")
-    size_mib = parser.parse_args().size
+    parser.add_argument("--size", type=int, default=SIZE_MIB, help="amount of data, in MiB")
+    parser.add_argument("--spread", type=int, default=1, help="one of this many clusters has data")
+    parser.add_argument("--rounds", type=int, default=ROUNDS, help="number of moves to time")
+    options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # Clean up the hosts on SIGTERM.
     with tempfile.TemporaryDirectory(prefix="v") as directory:
-        Console().print(results_table(measure_disk_moves(Path(directory), size_mib)))
+        results = measure_disk_moves(
+            Path(directory), options.size, spread=options.spread, rounds=options.rounds
+        )
+        Console().print(results_table(results))
 
 
 if __name__ == "__main__":
