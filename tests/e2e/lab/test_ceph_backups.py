@@ -20,6 +20,8 @@ from bench.real_hosts import real_hosts
 from deploy.lab.ceph import Ceph
 from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.network import LabNetwork
+from host_agent.core.images.blocks import Blocks
+from host_agent.core.images.qcow2 import Qcow2Layout
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from tests.e2e.sdk.devices import a_disk, does, plugged
 from tests.e2e.sdk.transfers import get
@@ -320,7 +322,8 @@ def test_a_site_with_ceph_receives_only_the_changes(site: Site, embedded_pool: R
             sent.append(replicator.sent_bytes)
 
     assert [site.digests(x) for x in replicas(uuid)] == [[digest(x)] for x in versions]
-    assert max(sent[1:]) <= 6 * BLOCK, "one block, and five for the header and the tables"
+    (changed := Blocks(FILE_SIZE)).add(0, BLOCK)
+    assert [size - Qcow2Layout(changed).metadata_bytes for size in sent[1:]] == [BLOCK, BLOCK]
 
 
 def test_a_backup_of_two_percent_of_scattered_changes_reads_at_most_four(
