@@ -369,6 +369,8 @@ class ImportDisk(Action, frozen=True, kw_only=True):
         content: The format of the transferred data.
         holds: The UUIDs of the images whose content the disk has. If a differencing image names a
             parent, it must be one of these.
+        is_disposable: Another host sends the data, and the pool deletes the disk after a failure.
+            A qcow2 delta is then written while it arrives, instead of being staged in a file.
     """
 
     storage: StorageConfig
@@ -377,6 +379,7 @@ class ImportDisk(Action, frozen=True, kw_only=True):
     size: int
     content: str = "raw"
     holds: tuple[str, ...] = ()
+    is_disposable: bool = False
 
 
 class BaseDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -119,6 +119,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         start=1,
         end=2,
         is_compact=True,
+        is_disposable=True,
     ),
     args.Clone(
         vm_operation=VmOperation.COPY,

@@ -4,16 +4,19 @@ Such an image is a qcow2 overlay from a client or from another pool, so it is un
 open the backing file and the data file that it names. This module therefore reads the tables
 itself, through a function that can read only the image. The name of the backing file is compared
 with the disk's content IDs, and is never used as a path (I29).
+
+`Qcow2Delta` reads any delta from a complete file. `DeltaDecoder` reads a host's export in one pass.
 """
 
 import uuid
 from array import array
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.qcow2 import HEADER, IDENTITY, IDENTITY_EXTENSION
 from host_agent.core.images.vhd import Read
 from shared.storage.disk_images import QCOW2, qcow2_extension, read_qcow2_header
@@ -23,6 +26,7 @@ _ENTRIES: Final = _CLUSTER // 8  # table entries per cluster
 _OFFSET: Final = (1 << 56) - 512
 _COMPRESSED: Final = 1 << 62
 _ZERO: Final = 1
+_ZERO_CLUSTER: Final = bytes(_CLUSTER)
 # A file may exceed twice the size of its disk by this much, for the tables of a small disk.
 _EXCESS_BYTES_MAX: Final = 64 << 20
 _REWRITE: Final = "rewrite it with `qemu-img convert -O qcow2 -F qcow2 -B BASE`"
@@ -42,7 +46,7 @@ class Qcow2Delta:
     parent: str
     size: int
     is_whole: bool
-    _l1_offset: int
+    l1_offset: int
 
     def ranges(self, read: Read) -> Iterator[tuple[int | None, int, int]]:
         """Yield (file offset, disk offset, length) in bytes for each range that the image changes.
@@ -50,7 +54,7 @@ class Qcow2Delta:
         The file offset is None for a range of zeros. The ranges are in the order of the disk.
         """
         for table, first in self._tables(read):
-            for offset, start, length in _runs(self._clusters(read, table, first)):
+            for offset, start, length in _runs(self.clusters(read, table, first)):
                 yield offset, start, min(length, self.size - start)
 
     def check(self, read: Read, file_size: int) -> None:
@@ -73,7 +77,7 @@ class Qcow2Delta:
                 raise ValueError("one of its clusters overlaps other content")
             used[first : first + count] = b"\1" * count
 
-        use(self._l1_offset, 8 * _table_count(self.size))
+        use(self.l1_offset, 8 * _table_count(self.size))
         for table, _ in self._tables(read):
             use(table, _CLUSTER)
         for offset, _, length in self.ranges(read):
@@ -82,11 +86,11 @@ class Qcow2Delta:
 
     def _tables(self, read: Read) -> Iterator[tuple[int, int]]:
         """Yield the file offset of each L2 table, and the disk offset at which its range starts."""
-        for number, entry in enumerate(_entries(read, self._l1_offset, _table_count(self.size))):
+        for number, entry in enumerate(_entries(read, self.l1_offset, _table_count(self.size))):
             if entry & _OFFSET:
                 yield entry & _OFFSET, number * _ENTRIES * _CLUSTER
 
-    def _clusters(self, read: Read, table: int, first: int) -> Iterator[tuple[int | None, int]]:
+    def clusters(self, read: Read, table: int, first: int) -> Iterator[tuple[int | None, int]]:
         """Yield (file offset or None for zeros, disk offset) for the clusters of one L2 table."""
         entries = _entries(read, table, _ENTRIES)
         starts = range(first, min(self.size, first + _ENTRIES * _CLUSTER), _CLUSTER)
@@ -121,8 +125,115 @@ def read_qcow2_delta(read: Read) -> Qcow2Delta:
         parent=name.encode("unicode_escape").decode(),  # An error message may quote it.
         size=size,
         is_whole=is_whole,
-        _l1_offset=l1_offset,
+        l1_offset=l1_offset,
     )
+
+
+class DeltaDecoder:
+    """Decodes a qcow2 delta while it arrives, so that it need not be stored.
+
+    The image must have the order of `Qcow2Layout`: the header, the L1 table, the L2 tables, and then
+    the data in the order of the disk. Every table is thus checked before the first data is returned.
+    `check_header` is called first, and must refuse a delta that is larger than the disk. The decoder
+    needs two bytes of memory for each cluster of that size.
+
+    Attributes:
+        own: The content ID of the disk after the import.
+        zeros: The blocks that the caller must zero after `finish`. A whole disk has none, because it
+            is written to an empty disk.
+    """
+
+    def __init__(self, check_header: Callable[[Qcow2Delta], None]) -> None:
+        self.own, self.zeros = "", Blocks(0)
+        self._check_header = check_header
+        self._delta: Qcow2Delta | None = None
+        self._data = Blocks(0)
+        # The disk offsets of the L2 tables and of the data clusters that have not arrived yet.
+        self._tables = deque[int]()
+        self._starts = self._data_starts()
+        # Offsets in the image: of the next cluster, and of the end of all clusters known so far.
+        self._position, self._end = 0, _CLUSTER
+
+    def feed(self, offset: int, data: memoryview) -> list[tuple[int, memoryview]]:
+        """Decode whole clusters at `offset` in the image, and return (disk offset, data) to write.
+
+        Clusters that were skipped since the last call are zeros, and repeated ones are ignored.
+
+        Raises:
+            struct.error, ValueError: The image is damaged or unsupported, or has another order.
+        """
+        if offset % _CLUSTER or len(data) % _CLUSTER:
+            raise ValueError("it is incomplete")
+        while self._position < offset:
+            self._decode(memoryview(_ZERO_CLUSTER))
+        places = range(self._position - offset, len(data), _CLUSTER)
+        found = [(at, self._decode(data[at : at + _CLUSTER])) for at in places]
+        runs = _runs((at, start) for at, start in found if start is not None)
+        size = self._data.size
+        return [(start, data[at:][: min(length, size - start)]) for at, start, length in runs]
+
+    def finish(self, length: int) -> None:
+        """Verify that the image, which has ended after `length` bytes, is complete.
+
+        Raises:
+            struct.error, ValueError: As for `feed`, or the image is incomplete.
+        """
+        self.feed(length, memoryview(b""))
+        if self._position < self._end:
+            raise ValueError("it is incomplete")
+
+    def _decode(self, cluster: memoryview) -> int | None:
+        """Decode the next cluster, and return its disk offset if it has data other than zeros."""
+        at, self._position = self._position, self._position + _CLUSTER
+        if at >= self._end:
+            raise ValueError("it continues after its last cluster")
+
+        def read(offset: int, length: int) -> bytes:
+            return bytes(cluster[offset : offset + length])
+
+        if (delta := self._delta) is None:
+            self._read_header(read)
+        elif at < delta.l1_offset:
+            pass  # The reference counts are not needed.
+        elif (first := (at - delta.l1_offset) // 8) < max(1, _table_count(delta.size)):
+            count = min(_ENTRIES, _table_count(delta.size) - first)
+            for number, entry in enumerate(_entries(read, 0, count), first):
+                if entry & _OFFSET:
+                    self._expect(entry & _OFFSET)
+                    self._tables.append(number * _ENTRIES * _CLUSTER)
+        elif self._tables:
+            for offset, start in delta.clusters(read, 0, self._tables.popleft()):
+                if offset is None:
+                    self.zeros.add(start, _CLUSTER)
+                else:
+                    self._expect(offset)
+                    self._data.add(start, _CLUSTER)
+        else:
+            start = next(self._starts)
+            if not _ZERO_CLUSTER.startswith(cluster):
+                return start
+            self.zeros.add(start, _CLUSTER)
+        return None
+
+    def _read_header(self, read: Read) -> None:
+        self._delta = delta = read_qcow2_delta(read)
+        self._check_header(delta)
+        if delta.l1_offset % _CLUSTER or not delta.l1_offset:
+            raise ValueError("one of its clusters overlaps other content")
+        self.own, self._data = delta.own, Blocks(delta.size)
+        self.zeros = Blocks(0 if delta.is_whole else delta.size)
+        self._end = delta.l1_offset + _CLUSTER * max(1, -(-_table_count(delta.size) // _ENTRIES))
+
+    def _expect(self, offset: int) -> None:
+        """Add the cluster that a table names. It must directly follow all clusters known so far."""
+        if offset != self._end:
+            raise ValueError("its clusters are not in the order of the disk")
+        self._end += _CLUSTER
+
+    def _data_starts(self) -> Iterator[int]:
+        """Yield the disk offset of each data cluster. The iteration starts after the last table."""
+        for first, end in self._data.runs():
+            yield from range(first * _CLUSTER, end * _CLUSTER, _CLUSTER)
 
 
 def _table_count(size: int) -> int:

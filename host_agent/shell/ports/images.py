@@ -32,6 +32,14 @@ class OpenImage(Protocol):
         """
         ...
 
+    async def clear(self, offset: int, length: int) -> None:
+        """Zero `length` bytes at `offset`, and release their space if the storage supports it.
+
+        Raises:
+            OSError: the write failed.
+        """
+        ...
+
     async def flush(self) -> None:
         """Wait until all previous writes are durable, even across a power failure."""
         ...

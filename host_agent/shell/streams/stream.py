@@ -452,15 +452,25 @@ class ImportStream(WritingStream):
             self._throttle()
             self.check_space()
             count = min(PIECE_BYTES, length)
-            if not self._buffered and should_splice(connection):
-                self._splice(connection, pipe, target.begin_write(offset, count), count)
-            else:
-                piece = memoryview(self._buffer)[:count]
-                self._receive(connection, piece)
-                self.await_permission()
-                if not ZEROES.startswith(piece):
-                    target.write(offset, piece)
+            self._write_piece(connection, pipe, target, (offset, count))
             offset, length = offset + count, length - count
+
+    def _write_piece(
+        self,
+        connection: socket.socket,
+        pipe: SplicePipe,
+        target: ImportTarget,
+        extent: tuple[int, int],
+    ) -> None:
+        offset, count = extent
+        if not self._buffered and should_splice(connection):
+            self._splice(connection, pipe, target.begin_write(offset, count), count)
+        else:
+            piece = memoryview(self._buffer)[:count]
+            self._receive(connection, piece)
+            self.await_permission()
+            if not ZEROES.startswith(piece):
+                target.write(offset, piece)
 
     def _throttle(self) -> None:
         """Sleep until the average rate is within `bytes_per_s_max`, if that limit is set."""

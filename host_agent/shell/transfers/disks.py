@@ -1,8 +1,8 @@
 """Executes the import and export commands of disks (ADR 28, ADR 33).
 
 A command opens a transfer. A client then transfers the data directly over HTTP, or the master
-relays it over NATS. Exports and raw imports access the disk directly. All other imports go through
-a staging file, which is validated before the disk is changed.
+relays it over NATS. Exports, raw imports and qcow2 deltas for a disposable disk access the disk
+directly. All other imports go through a staging file, which is validated before the disk is changed.
 
 A disk is written only while the command runs and the host has not lost its lease. A transfer does
 not survive a restart of the agent, and fails. A direct client may use the disk as soon as it has
@@ -56,6 +56,7 @@ from host_agent.shell.transfers.exported_images import (
     build_layout,
 )
 from host_agent.shell.transfers.staging_files import StagingFiles
+from host_agent.shell.transfers.streamed_deltas import StreamedDelta
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
 from shared.process.threads import in_sr_thread
@@ -85,7 +86,7 @@ from shared.protocol.requests.transfer import (
     is_zero,
 )
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
-from shared.storage.disk_images import RAW
+from shared.storage.disk_images import QCOW2_DELTA, RAW
 from shared.xenapi.errors import ReportedError, SrBackendFailure, VdiIoError, XenApiError
 
 _POLL_INTERVAL_S: Final = 1.0
@@ -227,6 +228,8 @@ class DiskTransfers:
                 return await iso_uploads.commit(disk)
             if action.content == RAW:
                 await self._import_raw(name, disk, control, check)
+            elif action.content == QCOW2_DELTA and action.is_disposable:
+                uuid = await self._import_streamed(name, disk, action, control, check)
             else:
                 uuid = await self._import_file(name, disk, action, control, check)
         except DiskUntouched:
@@ -267,6 +270,30 @@ class DiskTransfers:
             stream = ImportStream(lambda x: x.open_image(path), disk.size, space=guarded.space)
             await self._supervise(name, Transfer(image, disk.size, guarded, check, stream))
             await image.flush()
+
+    async def _import_streamed(
+        self,
+        name: str,
+        disk: DiskSpec,
+        action: ImportDisk,
+        control: CommandControl,
+        check: Callable[[], int],
+    ) -> str:
+        """Write a qcow2 delta to the disk while it arrives, flush it, and return its content ID.
+
+        A disk without a content ID is emptied first, and accepts only a whole disk.
+        """
+        if action.holds:
+            options = await self._storage.image_options(disk.storage, disk.name, disk.format)
+        else:
+            options = await self._storage.empty(disk, control.part(0, 100))
+        write = ImageWrite(location=disk.name, size_max=disk.size)
+        claim = self._storage.claim_space(disk.storage, write, control)
+        async with claim as guarded, self._images.open_image(options, writes=True) as image:
+            delta = StreamedDelta(action, image, guarded.space)
+            transfer = Transfer(delta, 0, guarded, check, delta.stream)
+            await self._supervise(name, transfer)
+            return await delta.finish(transfer.length, guarded, check)
 
     async def _empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
         if disk.storage.kind.has_isos:

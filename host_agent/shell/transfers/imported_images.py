@@ -183,18 +183,30 @@ def parse_difference(
     elif action.content == VHD:
         difference = _parse_vhd_difference(read, image_size, size)
     if difference is not None and difference.parent and difference.parent not in action.holds:
-        raise VdiContentIdMismatch(difference.parent, " or ".join(action.holds) or "unknown")
+        raise base_mismatch_error(difference.parent, action)
     return difference
 
 
-def _parse_qcow2_delta(read: Read, image_size: int, size: int) -> Qcow2Delta:
+def base_mismatch_error(parent: str, action: ImportDisk) -> VdiContentIdMismatch:
+    """Return the error for a difference whose `parent` is not the content of the import's disk."""
+    return VdiContentIdMismatch(parent, " or ".join(action.holds) or "unknown")
+
+
+@contextmanager
+def delta_errors() -> Iterator[None]:
+    """Raise the errors with which the block rejects a qcow2 delta as VdiIoError."""
     try:
-        delta = read_qcow2_delta(read)
-        if delta.size > size:
-            raise _too_large_error(delta.size, size)
-        delta.check(read, image_size)
+        yield
     except (struct.error, ValueError) as error:
         raise VdiIoError(f"the image cannot be imported as {QCOW2_DELTA}: {error}") from error
+
+
+def _parse_qcow2_delta(read: Read, image_size: int, size: int) -> Qcow2Delta:
+    with delta_errors():
+        delta = read_qcow2_delta(read)
+        if delta.size > size:
+            raise too_large_error(delta.size, size)
+        delta.check(read, image_size)
     return delta
 
 
@@ -211,7 +223,7 @@ def _parse_vhd_difference(read: Read, image_size: int, size: int) -> VhdDifferen
     if not is_complete:
         raise VdiIoError("the image is incomplete")
     if difference.size > size:
-        raise _too_large_error(difference.size, size)
+        raise too_large_error(difference.size, size)
     return difference
 
 
@@ -263,7 +275,7 @@ async def validate_image(path: Path, content: str, size: int) -> ImageOptions:
         raise VdiIoError(f"the image's format is {header.format}, not {content}")
     excess = header.virtual_size - size
     if excess > (_CYLINDER_BYTES_MAX if content == VHD else 0):
-        raise _too_large_error(header.virtual_size, size)
+        raise too_large_error(header.virtual_size, size)
     driver = _DRIVERS.get(content, content)
     if content in {QCOW2, VMDK, VHDX}:
         try:
@@ -288,12 +300,13 @@ async def _truncate_view(source: ImageOptions, image_size: int, size: int) -> Im
     """
     async with open_nbd_image(source, writes=False) as image:
         if not is_zero(await image.read(size, image_size - size)):
-            raise _too_large_error(image_size, size)
+            raise too_large_error(image_size, size)
     below = {f"file.{key}": value for key, value in source.options.items()}
     return ImageOptions(options={"driver": "raw", "size": str(size), **below})
 
 
-def _too_large_error(image_size: int, size: int) -> VdiIoError:
+def too_large_error(image_size: int, size: int) -> VdiIoError:
+    """Return the error for an image of `image_size` bytes that exceeds a disk of `size` bytes."""
     return VdiIoError(
         f"the image is larger than the disk: {image_size} bytes, but the disk has {size}"
     )

@@ -30,7 +30,7 @@ class Transfer:
     """An open import or export, carried by its stream or relayed in chunks by the master.
 
     Attributes:
-        size: The content's size in bytes, or 0 for a staging file, which has no fixed size.
+        size: The content's size in bytes, or 0 for an image, which has no fixed size.
         check: Raises if the disk must no longer be accessed, or returns the newest master's term.
         length: The total number of bytes to transfer, or 0 if it is not known.
         hole: Returns how many bytes from an offset on are known to be zeros.

@@ -330,6 +330,7 @@ class Transfer(Arguments, frozen=True):
         start: the first byte to export, if `end` is set.
         end: the offset at which the export stops (exclusive); 0 for the whole disk.
         is_compact: the export uses the most compact block size, which only hosts can read.
+        is_disposable: the disk is deleted if the import fails, so it may be left partly written.
     """
 
     content: str
@@ -341,6 +342,7 @@ class Transfer(Arguments, frozen=True):
     start: int = 0
     end: int = 0
     is_compact: bool = False
+    is_disposable: bool = False
 
 
 class Clone(Arguments, frozen=True):

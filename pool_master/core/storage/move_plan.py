@@ -17,7 +17,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.rules.sr_contents import is_working_snapshot, local_srs_of
-from pool_master.core.rules.storage.delta_formats import disk_send_error
+from pool_master.core.rules.storage.delta_formats import disk_send_error, has_qcow2_deltas
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
     common_layer,
@@ -170,12 +170,15 @@ def _transfer_bytes(pool: Pool, vdi: Vdi, base: Vdi | None) -> int:
     return min(whole, sum(layer.physical_utilisation for layer in above))
 
 
-def _parts(pool: Pool, vdi: Vdi, size_bytes: int) -> list[tuple[int, int]]:
+def _parts(pool: Pool, vdi: Vdi, sr: SrRef, size_bytes: int) -> list[tuple[int, int]]:
     """Return the ranges in which a disk with this much data is sent; (0, 0) is the whole disk.
 
-    The destination stages each transfer in a file, which is on its system disk if the SR has no
-    files. Parts limit the size of that file.
+    If a host runs 0.2.0, the format is VHD. The destination stages a VHD in a file, which is on its
+    system disk if `sr` has no files. Parts limit the size of that file.
     """
+    hosts = (host for each in (vdi.config.SR, sr) for host in hosts_with_access(pool, [each]))
+    if all(has_qcow2_deltas(pool, host) for host in hosts):
+        return [(0, 0)]
     size = vdi.config.virtual_size
     if (size if type_of(pool.srs[vdi.config.SR]).is_thick else size_bytes) <= PART_BYTES_MIN:
         return [(0, 0)]
@@ -361,7 +364,7 @@ class MovePlan:
         self._needed_bytes[disk.config.SR] += size
         step, parts = (
             SendStep(source=source.ref, disk=disk.vdi, base=base_ref),
-            _parts(self._pool, source, size),
+            _parts(self._pool, source, disk.config.SR, size),
         )
         self.steps += (
             with_changes(step, start=start, end=end, size_bytes=size // len(parts))

@@ -78,6 +78,7 @@ class DiskTransfer:
         end: the offset at which a partial export stops (exclusive); 0 for the whole disk. The
             receiving disk must already have received all parts before `start`.
         is_compact: use the compact export format, which only hosts can read.
+        is_disposable: for an import from another host, the disk is deleted if the import fails.
     """
 
     vdi: VdiRef
@@ -92,6 +93,7 @@ class DiskTransfer:
     start: int = 0
     end: int = 0
     is_compact: bool = False
+    is_disposable: bool = False
 
 
 def decide_import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Event]:
@@ -120,25 +122,38 @@ def _import(pool: Pool, request: DiskTransfer, context: Context) -> list[ev.Even
         )
     holds = "" if vdi.missing else request.holds or " ".join(content_ids(pool, vdi))
     arguments = args.Transfer(
-        content=request.content, was_missing=vdi.missing, holds=holds, sender=request.sender
+        content=request.content,
+        was_missing=vdi.missing,
+        holds=holds,
+        sender=request.sender,
+        is_disposable=request.is_disposable,
     )
     return [_accept(pool, request, context, StorageTask.IMPORT, arguments)]
 
 
 def decide_disk_send(
-    pool: Pool, vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context, *, holds: str = ""
+    pool: Pool,
+    vdi: Vdi,
+    destination: Vdi,
+    base: Vdi | None,
+    context: Context,
+    *,
+    holds: str = "",
+    is_disposable: bool = False,
 ) -> list[ev.Event]:
     """Return the events that start a paired export of `vdi` and import into `destination`.
 
     The two disks may be on different hosts. With `base`, only the changes since that snapshot are
     sent, and the destination must have its content. `holds` is the UUID of a snapshot whose content
     the caller knows the destination to have; by default, the recorded content IDs are used. The
-    call's task is that of the import. The format is that of `delta_format`.
+    call's task is that of the import. The format is that of `delta_format`. `is_disposable` is as
+    in `DiskTransfer`.
 
     Raises:
         XenApiError: the export or the import is refused.
     """
     sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
+    received = replace(received, is_disposable=is_disposable)
     return [*decide_export(pool, sent, sending), *decide_import(pool, received, context)]
 
 
@@ -163,7 +178,9 @@ def accept_disk_send(
         end=step.end,
         is_compact=sent.is_compact,
     )
-    arguments = args.Transfer(content=received.content, holds=holds, sender=sending.task)
+    arguments = args.Transfer(
+        content=received.content, holds=holds, sender=sending.task, is_disposable=True
+    )
     return [
         _accept(pool, sent, sending, StorageTask.EXPORT, export),
         _accept(pool, received, context, StorageTask.IMPORT, arguments),
@@ -330,6 +347,7 @@ def _import_disk(pool: Pool, operation: StorageOperationRecord) -> ImportDisk | 
         size=vdi.config.virtual_size,
         content=arguments.content,
         holds=tuple(arguments.holds.split()),
+        is_disposable=arguments.is_disposable,
     )
 
 

@@ -21,6 +21,7 @@ from host_agent.shell.ports.images import Images
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
+from host_agent.shell.transfers.staging_files import STAGING_PREFIX
 from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     EndTransfer,
@@ -30,6 +31,7 @@ from shared.protocol.requests.transfer import (
 )
 from shared.protocol.storage import DiskSpec, ImportDisk, StorageConfig
 from shared.storage.disk_images import QCOW2, QCOW2_DELTA
+from shared.xenapi.errors import XenApiError
 from tests.contract.storage.srs import calm, needs_qemu
 from vmpool.simulator.memory.images import DISK_BYTES, MemoryImages, MemoryStorage, image_bytes
 from vmpool.simulator.memory.received import MemoryReceivedFiles
@@ -40,6 +42,8 @@ FIRST, SECOND, OTHER = (str(uuid.UUID(int=number)) for number in (1, 2, 3))
 # The offsets of the L1 table, the L2 table and the data in the image of a small disk.
 L1, L2, DATA = (number * BLOCK_BYTES for number in (3, 4, 5))
 IN_OPEN: Final = 0x20
+IN_CREATE: Final = 0x100
+RELAYED_BYTES: Final = 4 * BLOCK_BYTES
 
 
 def delta(*words: str | None, own: str = SECOND, parent: str = FIRST) -> bytes:
@@ -73,15 +77,21 @@ class Host:
         self.sr = StorageConfig(sr_uuid="sr", type="file", device_config=location)
         self.disk, self.holds = f"{uuid.uuid4()}.qcow2", ""
 
-    async def receive(self, image: bytes) -> None:
+    async def receive(self, image: bytes, *, is_disposable: bool = False) -> None:
         """Import an image, and remember the content ID as the pool does."""
         disk: Any = {"storage": self.sr, "location": self.disk, "format": QCOW2, "size": DISK_BYTES}
-        action = ImportDisk(**disk, content=QCOW2_DELTA, holds=(self.holds,))
+        action = ImportDisk(
+            **disk, content=QCOW2_DELTA, holds=(*self.holds.split(),), is_disposable=is_disposable
+        )
         handle = self.transfers.handle
         running = asyncio.ensure_future(self.transfers.run("t", action, calm(), lambda: 1))
         while isinstance(await handle(OpenTransfer(transfer="t")), TransferPending):
             assert not running.done()
-        await handle(WriteTransfer(transfer="t", offset=0, data=image))
+        for offset in range(0, len(image), RELAYED_BYTES):
+            # Like the master, omit zeros, and repeat a request whose response was lost.
+            for data in 2 * [image[offset : offset + RELAYED_BYTES]]:
+                if any(data):
+                    await handle(WriteTransfer(transfer="t", offset=offset, data=data))
         await handle(EndTransfer(transfer="t", is_complete=True, length=len(image)))
         observed = await running
         assert observed is not None
@@ -104,12 +114,32 @@ async def host(request: pytest.FixtureRequest, tmp_path: Path) -> Host:
     return host
 
 
-async def test_a_delta_applies_its_data_and_its_zero_clusters_and_nothing_else(host: Host) -> None:
-    await host.receive(delta(None, "c"))
+@pytest.mark.parametrize("is_disposable", [False, True])
+async def test_a_delta_applies_its_data_and_its_zero_clusters_and_nothing_else(
+    host: Host, is_disposable: bool
+) -> None:
+    await host.receive(delta(None, "c"), is_disposable=is_disposable)
     assert (await host.has("a+c"), host.holds) == (True, SECOND)
 
-    await host.receive(delta("", None, own=OTHER, parent=SECOND))
+    await host.receive(delta("", None, own=OTHER, parent=SECOND), is_disposable=is_disposable)
     assert (await host.has("+c"), host.holds) == (True, OTHER)
+
+    # These data clusters contain only zeros.
+    await host.receive(delta("d", "\0", parent=OTHER), is_disposable=is_disposable)
+    assert (await host.has("d+"), host.holds) == (True, SECOND)
+
+
+async def test_a_disposable_disk_needs_no_staging_file_and_keeps_none_of_its_old_data(
+    host: Host, tmp_path: Path
+) -> None:
+    host.holds = ""
+    (tmp_path / "sr").mkdir(exist_ok=True)
+
+    with watching(tmp_path / "sr", IN_CREATE) as events:
+        await host.receive(delta("\0", None, parent=""), is_disposable=True)
+        assert STAGING_PREFIX.encode() not in events()
+
+    assert (await host.has("+"), host.holds) == (True, SECOND)
 
 
 async def test_an_image_without_a_base_replaces_the_disk(host: Host) -> None:
@@ -159,13 +189,38 @@ async def test_a_damaged_delta_is_refused_before_the_disk_changes(host: Host) ->
     assert await host.has("a+b")
 
 
+async def test_a_damaged_delta_or_one_for_other_content_fails_on_a_disposable_disk(
+    host: Host,
+) -> None:
+    for image, reason in (
+        (delta("c", "d", parent=OTHER), "VDI_CONTENT_ID_MISMATCH"),
+        (delta("c", "d", parent=""), "VDI_CONTENT_ID_MISMATCH"),
+        (b"", "incomplete"),
+        (delta("c", "d")[:L2], "incomplete"),
+        (delta("c", "d")[:-1], "incomplete"),
+        (delta("c", "d")[:-BLOCK_BYTES], "incomplete"),
+        (delta("c", "d") + bytes(BLOCK_BYTES), "after its last cluster"),
+        (patched(24, ">Q", 1 << 40), "too short"),
+        (patched(24, ">Q", DISK_BYTES + 512), "larger than the disk"),
+        (patched(40, ">Q", 0), "overlaps"),
+        (patched(40, ">Q", 1 << 63), "incomplete"),
+        (patched(L1, ">Q", L1), "order"),
+        (patched(L2 + 120, ">Q", DATA), "order"),
+        (patched(L2 + 120, ">Q", 1 << 62 | DATA), "compressed"),
+    ):
+        with pytest.raises(XenApiError) as failed:
+            await host.receive(image, is_disposable=True)
+        assert reason in " ".join(failed.value.description)
+        assert not isinstance(failed.value, DiskUntouched)
+
+
 @contextmanager
-def watching_opens(path: Path) -> Iterator[Callable[[], bool]]:
-    """Yield a function that returns whether any process has opened the file since its last call."""
+def watching(path: Path, mask: int) -> Iterator[Callable[[], bytes]]:
+    """Yield a function that returns the file's inotify events since its last call."""
     libc = ctypes.CDLL(None)
     with open(libc.inotify_init1(os.O_NONBLOCK), "rb", buffering=0) as events:
-        assert libc.inotify_add_watch(events.fileno(), bytes(path), IN_OPEN) > 0
-        yield lambda: bool(events.read(4_096))
+        assert libc.inotify_add_watch(events.fileno(), bytes(path), mask) > 0
+        yield lambda: events.read(BLOCK_BYTES) or b""
 
 
 def create_image(path: Path, *options: str) -> bytes:
@@ -184,13 +239,17 @@ async def test_no_file_that_a_delta_names_is_opened(host: Host, tmp_path: Path) 
     with_base = create_image(file, "-u", "-F", "raw", "-b", str(secret))
     secret.write_bytes(image_bytes("secret+secret"))
 
-    with watching_opens(secret) as was_opened:
+    with watching(secret, IN_OPEN) as was_opened:
         for image in (with_data_file, with_hidden_data_file, with_protocol):
             with pytest.raises(DiskUntouched):
                 await host.receive(image)
         await host.receive(with_base)
+        assert (await host.has("a+b"), host.holds) == (True, "")
+        host.holds = FIRST
+        for image in (with_data_file, with_hidden_data_file, with_protocol):
+            with pytest.raises(XenApiError):
+                await host.receive(image, is_disposable=True)
+        await host.receive(with_base.ljust(L2, b"\0"), is_disposable=True)
         assert not was_opened()
         secret.read_bytes()
         assert was_opened()
-
-    assert (await host.has("a+b"), host.holds) == (True, "")

@@ -125,8 +125,13 @@ class MemoryImage:
 
         await self._access("storage.write", apply)
 
+    async def clear(self, offset: int, length: int) -> None:
+        """Zero `length` bytes at `offset`."""
+        await self.write(offset, bytes(length))
+
     async def flush(self) -> None:
-        """Do nothing, because simulated writes are durable immediately."""
+        """Mark the end of an import. Simulated writes are durable immediately."""
+        self.mark_complete()
 
     def mark_complete(self) -> None:
         """Mark a disk that contains only zeros as completely written. Other disks are unchanged."""

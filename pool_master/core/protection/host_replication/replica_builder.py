@@ -177,7 +177,10 @@ def _send_disk(
     # A linked disk has no parent, and inherits the content ID instead.
     has_content = old is not None and old.uuid in content_ids(pool, copy)
     base = old if is_unmodified_clone or has_content else None
-    events = decide_disk_send(pool, disk, copy, base, context, holds=base.uuid if base else "")
+    # A disk without a content ID is new, so nothing is lost if its transfer breaks.
+    is_new = base is None and not content_ids(pool, copy)
+    holds = base.uuid if base else ""
+    events = decide_disk_send(pool, disk, copy, base, context, holds=holds, is_disposable=is_new)
     source, destination = (x.host for x in events if isinstance(x, StorageOperationAccepted))
     migration_route(pool, source, destination)
     yield from events

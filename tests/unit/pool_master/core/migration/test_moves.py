@@ -28,6 +28,7 @@ from shared.protocol.messages import CommandSucceeded, HostAction, MigrateDomain
 from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.protocol.vtpm import LOCAL_VTPM
+from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.enums import TaskStatus, VbdMode, VmOperation
 from shared.xenapi.errors import CannotContactHost, OtherOperationInProgress
 from shared.xenapi.refs import NULL, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
@@ -41,6 +42,7 @@ from tests.support.facts import (
     VM,
     a_pool,
     domain_observation,
+    host_described,
     host_uuid,
     live_host,
     vm_created,
@@ -325,7 +327,7 @@ def test_the_disks_of_a_guest_that_stays_on_its_host_move_one_after_another() ->
     assert images(example, SR) == {}
 
 
-def test_a_large_disk_is_sent_in_parts_that_build_on_each_other() -> None:
+def test_a_large_vhd_is_sent_in_parts_that_build_on_each_other() -> None:
     example = halted_vm(replace(vdi_created(virtual_size=10 * GIB), physical_utilisation=9 * GIB))
     begin(migrate(example))
     actions = run_steps(example)
@@ -333,6 +335,14 @@ def test_a_large_disk_is_sent_in_parts_that_build_on_each_other() -> None:
     assert [(x.start // GIB, x.end // GIB) for x in exports] == [(0, 4), (4, 8), (8, 10)]
     held = ["".join(x.holds) for x in actions if isinstance(x, ImportDisk)]
     assert held == [x.parent for x in exports] == ["", *(x.uuid for x in exports[:-1])]
+
+
+def test_updated_hosts_write_a_large_disk_while_it_arrives_in_one_transfer() -> None:
+    disk = replace(vdi_created(virtual_size=10 * GIB), physical_utilisation=9 * GIB)
+    capabilities = (*OLD_CAPABILITIES, QCOW2_DELTA_CAPABILITY)
+    example = halted_vm(disk, *(host_described(x, capabilities=capabilities) for x in (1, 2)))
+    begin(migrate(example))
+    assert [x.is_disposable for x in run_steps(example) if isinstance(x, ImportDisk)] == [True]
 
 
 def test_further_moves_wait_for_the_transfers_of_an_sr() -> None:

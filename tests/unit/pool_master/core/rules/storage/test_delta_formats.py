@@ -11,9 +11,9 @@ from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.storage.disk_images import QCOW2_DELTA, QCOW2_DELTA_CAPABILITY, VHD, VHD_BYTES_MAX
 from shared.xenapi.errors import ValueNotSupported
 from shared.xenapi.refs import NULL
-from tests.support.facts import HOST_2, VM, a_pool, host_described, vm_created
+from tests.support.facts import GIB, HOST_2, VM, a_pool, host_described, vm_created, vm_started
 from tests.support.spec import Example, given
-from tests.support.storage import VDI, a_disk, an_sr, vbd_created, vdi_created
+from tests.support.storage import OTHER_VDI, VDI, a_disk, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, THERE, go_on
 
 REPLICATE: Final[Any] = ("VM.replicate", VM, NULL, THERE, EVERY, 0)
@@ -55,6 +55,20 @@ def test_a_large_disk_is_replicated_once_the_host_in_the_refusal_is_updated(
 
     assert sent_formats(example) == [QCOW2_DELTA] * 2
     assert len(replicas_of(example.pool, example.vm())) == 1
+
+
+def test_only_the_first_replica_is_written_while_it_arrives() -> None:
+    example = update(two_hosts(GIB), 1, 2).and_given(vm_started())
+    actions = go_on(example.when_called(*REPLICATE).then_apply())
+    actions += go_on(example.after(EVERY))
+    imports = [(x.is_disposable, bool(x.holds)) for x in actions if isinstance(x, ImportDisk)]
+    assert imports == [(True, False), (False, True)]
+
+
+def test_a_copy_into_an_existing_disk_is_staged() -> None:
+    example = update(two_hosts(GIB), 1, 2).and_given(vdi_created(OTHER_VDI, SR=THERE))
+    actions = go_on(example.when_called("VDI.copy", VDI, NULL, NULL, OTHER_VDI).then_apply())
+    assert [x.is_disposable for x in actions if isinstance(x, ImportDisk)] == [False]
 
 
 @pytest.mark.parametrize("decide", [decide_export, decide_import])

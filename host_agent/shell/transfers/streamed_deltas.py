@@ -1,0 +1,99 @@
+"""Writes another host's qcow2 delta to a disk while it arrives, without a staging file (ADR 154).
+
+A transfer that breaks leaves the disk partly written. The pool therefore requests this only for a
+disk that it deletes after a failure (`ImportDisk.is_disposable`).
+"""
+
+import socket
+from collections.abc import Callable
+from typing import Final
+
+from host_agent.core.images.blocks import BLOCK_BYTES
+from host_agent.core.images.qcow2_delta import DeltaDecoder, Qcow2Delta
+from host_agent.shell.ports.images import OpenImage
+from host_agent.shell.ports.storage import CommandControl, Space
+from host_agent.shell.streams.stream import ImportStream, ImportTarget
+from host_agent.shell.streams.zero_copy import SplicePipe
+from host_agent.shell.transfers.imported_images import (
+    base_mismatch_error,
+    delta_errors,
+    too_large_error,
+)
+from shared.protocol.storage import ImportDisk
+from shared.storage.disk_images import QCOW2_DELTA
+
+_CLEAR_BYTES_MAX: Final = 512 << 20
+
+
+class StreamedDelta:
+    """The `Content` of a transfer that applies a delta to the open disk `image`.
+
+    The disk must be empty unless `action.holds` is set. `stream` receives the delta if the other
+    host sends it directly, and `write` if the master relays it.
+    """
+
+    def __init__(self, action: ImportDisk, image: OpenImage, space: Space | None) -> None:
+        self._action, self._image = action, image
+        self._decoder = DeltaDecoder(self._check_header)
+        self.stream = _DeltaStream(self._decoder, image.path, space)
+
+    def _check_header(self, delta: Qcow2Delta) -> None:
+        if delta.size > self._action.size:
+            raise too_large_error(delta.size, self._action.size)
+        if delta.parent not in (self._action.holds or ("",)):
+            raise base_mismatch_error(delta.parent, self._action)
+
+    async def read(self, offset: int, length: int) -> bytes:
+        """Read `length` bytes of the disk at `offset`."""
+        return await self._image.read(offset, length)
+
+    async def write(self, offset: int, data: bytes) -> None:
+        """Apply the part of the delta that starts at `offset`."""
+        with delta_errors():
+            writes = self._decoder.feed(offset, memoryview(data))
+        for start, piece in writes:
+            await self._image.write(start, bytes(piece))
+
+    async def finish(self, length: int, control: CommandControl, check: Callable[[], int]) -> str:
+        """Apply the zeros of a delta of `length` bytes, flush the disk, and return its content ID.
+
+        `check` raises if the disk must no longer be accessed.
+
+        Raises:
+            VdiIoError: The delta is incomplete.
+        """
+        with delta_errors():
+            self._decoder.finish(length)
+        zeros = self._decoder.zeros
+        for first, last in zeros.runs():
+            end = min(last * BLOCK_BYTES, zeros.size)
+            for start in range(first * BLOCK_BYTES, end, _CLEAR_BYTES_MAX):
+                control.check()
+                check()
+                await self._image.clear(start, min(_CLEAR_BYTES_MAX, end - start))
+        await self._image.flush()
+        return self._decoder.own
+
+
+class _DeltaStream(ImportStream):
+    """Receives a delta, and writes its data to the qemu-nbd that listens at `path`."""
+
+    def __init__(self, decoder: DeltaDecoder, path: str, space: Space | None) -> None:
+        super().__init__(lambda x: x.open_image(path), space=space, image_format=QCOW2_DELTA)
+        self._decoder = decoder
+
+    def _write_piece(
+        self,
+        connection: socket.socket,
+        _pipe: SplicePipe,
+        target: ImportTarget,
+        extent: tuple[int, int],
+    ) -> None:
+        offset, count = extent
+        piece = memoryview(self._buffer)[:count]
+        self._receive(connection, piece)
+        with delta_errors():
+            writes = self._decoder.feed(offset, piece)
+        for start, data in writes:
+            self.await_permission()
+            target.write(start, data)

@@ -1,0 +1,48 @@
+"""A delta that is decoded while it arrives makes the changes that its sender has described."""
+
+import uuid
+from typing import Final
+
+from hypothesis import example, given
+from hypothesis import strategies as st
+
+from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
+from host_agent.core.images.parts import DiskRange
+from host_agent.core.images.qcow2 import Qcow2Layout
+from host_agent.core.images.qcow2_delta import DeltaDecoder
+
+OWN, PARENT = (str(uuid.UUID(int=number)) for number in (1, 2))
+# The number of blocks that one L2 table maps, and that one cluster of the L1 table maps.
+L2_BLOCKS: Final = BLOCK_BYTES // 8
+L1_BLOCKS: Final = L2_BLOCKS * L2_BLOCKS
+BLOCKS: Final = st.builds(lambda x, y: x * L2_BLOCKS + y, st.integers(1, 4), st.integers(-3, 3))
+# A changed block has data, is a data cluster that contains only zeros, or is a zero cluster.
+CHANGES: Final = st.dictionaries(BLOCKS, st.sampled_from(["data", "zeros", "trimmed"]))
+
+
+def content(block: int, kind: str) -> bytes:
+    return (block + 1 if kind == "data" else 0).to_bytes(8) * (BLOCK_BYTES // 8)
+
+
+@given(CHANGES, st.integers(1, 16))
+@example({0: "data", L1_BLOCKS - 1: "trimmed", L1_BLOCKS: "data"}, 16)
+def test_each_change_arrives_at_its_offset(changes: dict[int, str], piece_blocks: int) -> None:
+    size = (max(changes, default=0) + 1) * BLOCK_BYTES - 512
+    data, zeros = Blocks(size), Blocks(size)
+    for block, kind in changes.items():
+        (zeros if kind == "trimmed" else data).add(block * BLOCK_BYTES, 1)
+    layout = Qcow2Layout(data, zeros, own=OWN, parent=PARENT)
+    blocks = {x * BLOCK_BYTES: content(x, kind) for x, kind in changes.items()}
+    parts = layout.parts(0, layout.size)
+    image = b"".join(blocks[x.start] if isinstance(x, DiskRange) else bytes(x) for x in parts)
+    decoder, written = DeltaDecoder(lambda _header: None), dict[int, bytes]()
+
+    for offset in range(0, len(image), step := piece_blocks * BLOCK_BYTES):
+        for start, run in decoder.feed(offset, memoryview(image)[offset : offset + step]):
+            for at in range(0, len(run), BLOCK_BYTES):
+                written[start + at] = bytes(run[at : at + BLOCK_BYTES])
+    decoder.finish(len(image))
+
+    assert written == {x: block[: size - x] for x, block in blocks.items() if any(block)}
+    zeroed = {x for run in decoder.zeros.runs() for x in range(*run)}
+    assert zeroed == {x for x, kind in changes.items() if kind != "data"}
