@@ -149,9 +149,7 @@ _CLOCK: Final = Node(
 _OS: Final = Node(
     {"firmware": "bios|efi"},
     {
-        "type": Node(
-            {"arch": "x86_64|i686", "machine": r"pc|q35fv|pc-[\w.+-]{1,40}"}, text="(hvm)?"
-        ),
+        "type": Node({"arch": "x86_64|i686", "machine": r"pc|q35|pc-[\w.+-]{1,40}"}, text="(hvm)?"),
         "bootmenu": Node({"enable": _YES_NO, "timeout": Range(0, 65_535)}),
     },
 )
@@ -191,7 +189,7 @@ _INTERFACE: Final = Node(
     {
         "mac": Node({"address": "[0-9a-fA-F]{2}(:[0-9a-fA-F]{2}){5}"}),
         "model": Node(
-            {"type": f"{_VIRTIO_MODELS}|e1000|e1000e|igb|rtl8139|vmxnet3|pcnet|ne2k_pci|netfront"},
+            {"type": f"{_VIRTIO_MODELS}|e1000|e1000e|igb|rtl8139|vmxnet3|pcnet|ne2k_pci"},
             essential=("type",),
         ),
         "address": _ADDRESS,
@@ -213,7 +211,7 @@ _INTERFACE: Final = Node(
 )
 _CONTROLLER: Final = Node(
     {
-        "type": "pci|usb|sata|ide|scsi|fdc|virtio-serial|ccidbus",
+        "type": "pci|usb|sata|ide|scsi|fdc|virtio-serial|ccid",
         "index": Range(0, 255),
         "model": "pci-root|pcie-root|pcie-root-port|pci-bridge|pcie-to-pci-bridge|dmi-to-pci-bridge"
         "|pcie-switch-(up|down)stream-port|none|(qemu|nec)-xhci|ehci|piix[34](-uhci)?|ich6"

@@ -117,3 +117,10 @@ def test_counted_video_memory_does_not_change_while_the_vm_runs() -> None:
         refusal = example.when_called(*call).refusal
         assert refusal is not None
         assert "video memory" in refusal.parameters[0]
+
+
+def test_the_hardware_that_release_0_2_0_has_stored_stays_allowed() -> None:
+    machine, reader = "<os><type machine='q35'/></os>", devices("<controller type='ccid'/>")
+    domain = started(f"<domain>{machine}{reader}</domain>")
+    assert domain.find("os/type[@machine='q35']") is not None
+    assert domain.find("devices/controller[@type='ccid']") is not None
