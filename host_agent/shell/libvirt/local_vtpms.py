@@ -36,6 +36,7 @@ from host_agent.shell.qemu.vtpm_store import (
     GENERATIONS_PER_INCARNATION,
     REPLACEMENT_OFFSET,
     VtpmStore,
+    read_small_file,
     swtpm_directory,
     write_private_file,
 )
@@ -385,9 +386,10 @@ def _read_durably(file: Path) -> bytes:
     """Return a state file's content, after flushing it.
 
     Otherwise a power failure could leave older state here than in the store, which this host would
-    then copy over the newer state.
+    then copy over the newer state. A compromised swtpm could replace the file with a link, which is
+    therefore not followed.
     """
-    contents = file.read_bytes()
+    contents = read_small_file(file)
     fsync_path(file)
     fsync_path(file.parent)
     return contents

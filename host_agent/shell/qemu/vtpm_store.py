@@ -118,7 +118,7 @@ class DirectoryVtpms:
         """Return the VM's files by generation. An SR that is not mounted raises OSError."""
         directory = _subdirectory(storage)
         marker = directory.with_name(SR_MARKER)
-        if not marker.exists() or _read_file(marker).strip() != storage.sr_uuid.encode():
+        if not marker.exists() or read_small_file(marker).strip() != storage.sr_uuid.encode():
             raise OSError(f"the SR {storage.sr_uuid} is not mounted at {storage.location}")
         if directory.is_symlink():
             raise OSError(f"{directory} is a link, not a directory")
@@ -361,11 +361,11 @@ def _subdirectory(storage: StorageConfig) -> Path:
 
 def _read_latest(copies: dict[int, Path]) -> tuple[int, bytes]:
     generation = max(copies, default=0)
-    return generation, _read_file(copies[generation]) if generation else b""
+    return generation, read_small_file(copies[generation]) if generation else b""
 
 
-def _read_file(path: Path) -> bytes:
-    """Read a small file of an SR, without following a link."""
+def read_small_file(path: Path) -> bytes:
+    """Read at most BYTES_MAX of a regular file. A link or a device raises OSError."""
     try:
         with open_image(path) as file:
             return file.read(BYTES_MAX)

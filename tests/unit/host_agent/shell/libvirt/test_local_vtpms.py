@@ -426,3 +426,16 @@ def test_adopting_a_guest_again_does_not_delete_its_tracked_state(hosts: tuple[H
     # A third attempt finds the state only in the store.
     host.vtpms.store_foreign_state(VM_UUID, 12, None, is_running=False)
     assert host.vtpms.store.latest(VM_UUID)[1] == b"one"
+
+
+def test_a_link_in_place_of_the_state_discloses_no_file_of_the_host(
+    hosts: tuple[Host, Host], tmp_path: Path
+) -> None:
+    host, _ = hosts
+    (tmp_path / "shadow").write_bytes(b"secret")
+    host.vtpms.prepare_start(VM_UUID, 1)
+    host.file.parent.mkdir(parents=True, exist_ok=True)
+    host.file.symlink_to(tmp_path / "shadow")  # swtpm owns this directory.
+    with pytest.raises(OSError, match="link"):
+        host.vtpms.copy(VM_UUID)
+    assert host.vtpms.store.latest(VM_UUID)[1] == b""
