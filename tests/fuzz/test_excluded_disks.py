@@ -6,6 +6,7 @@ from typing import Final
 import pytest
 
 from shared.xenapi.enums import Role
+from shared.xenapi.refs import NULL_VDI
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, Teams, User, two_teams
 
@@ -68,3 +69,31 @@ def test_a_revert_excludes_no_disk_because_of_its_device_number(teams: Teams, vm
     call("VBD.create", {**NEW_DRIVE, "VM": vm, "VDI": disk, "exclude_from_backups": True})
     call("VM.revert", snapshot)
     assert not is_excluded(teams, vm)
+
+
+def test_a_user_cannot_put_another_disk_into_an_excluded_device(
+    teams: Teams, user: User, vm: str
+) -> None:
+    vbd = vbd_of(teams, vm)
+    teams.pool.call(SETTER, vbd, True)
+    user.call("VBD.set_mode", vbd, "RO")
+    assert user.refusal("VBD.set_type", vbd, "CD")[0] == "VALUE_NOT_SUPPORTED"
+    drive = {**NEW_DRIVE, "VM": vm, "userdevice": "1", "type": "CD", "mode": "RO", "empty": True}
+    drive |= {"VDI": NULL_VDI, "exclude_from_backups": True}
+    operator = teams.user("otto", Role.POOL_OPERATOR)
+    assert operator.refusal("VBD.create", drive)[0] == "VALUE_NOT_SUPPORTED"
+    operator.call(SETTER, vbd, False)
+    user.call("VBD.set_type", vbd, "CD")
+
+
+def test_a_revert_to_the_snapshot_of_a_backup_does_not_drop_an_excluded_disk(
+    teams: Teams, user: User, vm: str
+) -> None:
+    call, disk = teams.pool.call, teams.disk_of(vm)
+    call(SETTER, vbd_of(teams, vm), True)
+    store = teams.pool.record("VM", vm)["uuid"]
+    snapshot = call("VM.create_working_snapshot", vm, "backup", store, False, [disk])
+    assert "first detach the VM's disk" in user.refusal("VM.revert", snapshot)[1]
+    user.call("VBD.destroy", vbd_of(teams, vm))
+    user.call("VM.revert", snapshot)
+    assert disk in call("VDI.get_all")

@@ -86,6 +86,7 @@ def create(
         raise ValueNotSupported("type", config.type, "only Disk and CD")
     if config.type is VbdType.CD and config.mode is not VbdMode.RO:
         raise VbdCdsMustBeReadonly
+    _validate_exclusion(config)
     if config.empty:
         if config.type is not VbdType.CD:
             raise InvalidValue("empty", "true")
@@ -236,9 +237,15 @@ def set_exclude_from_backups(self: Vbd, value: bool) -> list[ev.Event]:
 
     XenAPI reference 5.4.
     """
-    if value and self.config.type is not VbdType.DISK:
-        raise ValueNotSupported("exclude_from_backups", "true", "backups never contain CDs")
+    _validate_exclusion(with_changes(self.config, exclude_from_backups=value))
     return [_set(self, "exclude_from_backups", value)]
+
+
+def _validate_exclusion(config: VbdConfig) -> None:
+    """Refuse an excluded CD drive. A vm-admin could use it to exclude any other disk."""
+    if config.exclude_from_backups and config.type is not VbdType.DISK:
+        reason = "a CD drive cannot be excluded from backups, which never contain CDs"
+        raise ValueNotSupported("exclude_from_backups", "true", reason)
 
 
 @call(command, role=Role.VM_ADMIN, waits=True)
@@ -253,6 +260,7 @@ def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
         raise VbdCdsMustBeReadonly
     if value is VbdType.DISK and has_no_disk(vbd):
         raise InvalidValue("empty", "true")
+    _validate_exclusion(with_changes(vbd.config, type=value))
     return [_set(vbd, "type", value.value)]
 
 

@@ -138,12 +138,15 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
 
 
 def _assert_no_disk_lost(pool: Pool, vm: Vm, snapshot: Vm) -> None:
-    """Raise an error if the revert would detach a disk whose copy the snapshot has lost."""
+    """Raise an error if the revert would detach a disk that the snapshot has lost or omitted."""
     saved = {vbd.config.userdevice for vbd in disks_of(pool, snapshot)}
     for vbd in disks_of(pool, vm):
-        if (device := vbd.config.userdevice) in snapshot.lost_devices and device not in saved:
+        device = vbd.config.userdevice
+        is_omitted = snapshot.working_snapshot is not None and vbd.config.exclude_from_backups
+        if device not in saved and (is_omitted or device in snapshot.lost_devices):
+            problem = "omits the excluded" if is_omitted else "has lost its"
             raise OperationNotAllowed(
-                f"the snapshot {snapshot.config.name_label} has lost its disk {device}, so a revert "
+                f"the snapshot {snapshot.config.name_label} {problem} disk {device}, so a revert "
                 f"would leave {vm.config.name_label} without that disk. Use another snapshot, or "
                 f"first detach the VM's disk {device} to revert the rest"
             )
