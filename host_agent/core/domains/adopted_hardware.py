@@ -276,8 +276,7 @@ def _add_drives(domain: Element, allowed: Element, config: DomainConfig) -> None
     pairs = _match_drives(own, adopted, config)
     wanted = {}
     for drive, original in pairs.items():
-        is_overridden = bool(config.platform.get("disk_type")) and not _is_cd(drive)
-        _inherit_drive(drive, original, keeps_bus=not is_overridden)
+        _inherit_drive(drive, original, keeps_bus=_keeps_bus(drive, original, config))
         if _bus(drive) == _bus(original):
             wanted[disk_key(_name(drive))] = drive_position(original)
     # CD drives that the pool does not know are retained, without a medium.
@@ -290,6 +289,12 @@ def _add_drives(domain: Element, allowed: Element, config: DomainConfig) -> None
     for drive in own:
         _fit_drive(domain, drive, is_placed=bool(wanted.get(disk_key(_name(drive)))))
     place_drives(domain, wanted)
+
+
+def _keeps_bus(drive: Element, original: Element, config: DomainConfig) -> bool:
+    """Return whether a drive gets the adopted bus. QEMU has no read-only disks on IDE or SATA."""
+    is_unsupported = drive.find("readonly") is not None and _bus(original) in _ATA_BUSES
+    return _is_cd(drive) or not (config.platform.get("disk_type") or is_unsupported)
 
 
 def _match_drives(

@@ -90,8 +90,8 @@ def add_root_ports(devices: Element, config: DomainConfig) -> None:
 def has_sata_disks(config: DomainConfig) -> bool:
     """Return whether the disks use SATA, for a guest without virtio drivers.
 
-    This does not apply to disks that are hot-plugged later. An unknown `platform:disk_type` raises
-    InvalidValue.
+    This does not apply to disks that are hot-plugged later, or to read-only disks, which QEMU's SATA
+    does not support. An unknown `platform:disk_type` raises InvalidValue.
     """
     return _platform_choice(config, "disk_type", DISK_TYPES) == SATA
 

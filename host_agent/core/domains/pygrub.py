@@ -29,14 +29,21 @@ def wants_grub(config: DomainConfig) -> bool:
     return is_pygrub(config.bootloader) and not config.kernel and config.uefi is None
 
 
-def add_grub(domain: Element, config: DomainConfig, image: str) -> None:
-    """Make the GRUB `image` the domain's kernel, and add the VM's arguments to its SMBIOS tables."""
+def add_grub(domain: Element, config: DomainConfig, image: str, *, first_disk: int) -> None:
+    """Make the GRUB `image` the domain's kernel, and add the VM's arguments to its SMBIOS tables.
+
+    `first_disk` is the index of the disk that precedes the others in the BIOS's boot order.
+    """
     (os,) = domain.findall("os")
     SubElement(os, "kernel").text = image
     if (tables := domain.find("sysinfo")) is None:
         SubElement(os, "smbios", mode="sysinfo")
         tables = SubElement(domain, "sysinfo", type="smbios")
-    SubElement(SubElement(tables, "oemStrings"), "entry").text = _settings_script(config)
+    target = domain.find("devices/disk[@device='disk']/target")
+    is_virtio = target is None or target.get("bus") == "virtio"
+    # GRUB numbers the disks in boot order, and must read the VM's first disk.
+    disks = f"pv_disk=hd{min(first_disk, 1)}; pv_device=/dev/{'vd' if is_virtio else 'sd'}; "
+    SubElement(SubElement(tables, "oemStrings"), "entry").text = disks + _settings_script(config)
 
 
 def has_grub(domain: Element) -> bool:

@@ -185,7 +185,7 @@ def domain_xml(config: DomainConfig, emulation: DomainEmulation, *, first_disk: 
         add_default_devices(domain, config)
         add_sleep_states(domain, config.platform)
     if emulation.grub_image and wants_grub(config):
-        add_grub(domain, config, emulation.grub_image)
+        add_grub(domain, config, emulation.grub_image, first_disk=first_disk)
         # The BIOS offers GRUB only the disks in the boot order.
         _set_boot_order(domain, f"{config.boot_order}c", first_disk)
     elif emulation.driver == "qemu" and not config.kernel:
@@ -253,12 +253,10 @@ def nic_xml(nic: NicConfig) -> str:
 def read_hardware(xml: str, cpu: GuestCpu | None, offered: dict[str, str]) -> dict[str, str]:
     """Return the machine type and the CPU features with which a domain was booted.
 
-    The key PYGRUB is added if the GRUB image is the kernel.
-
-    The other keys are MACHINE and "features", separated by spaces. With KVM, the features
-    are those of `cpu` or, if it is None, those in the host's `cpu_info` (`offered`), less any that
-    the domain disables. Without KVM they are empty, because emulated CPUs are the same on every
-    host.
+    The keys are MACHINE, "features", and PYGRUB if the GRUB image is the kernel. The features are
+    separated by spaces. With KVM, they are those of `cpu` or, if it is None, those in the host's
+    `cpu_info` (`offered`), less any that the domain disables. Without KVM they are empty, because
+    emulated CPUs are the same on every host.
     """
     domain = defusedxml.ElementTree.fromstring(xml)
     machine = domain.find("os/type")
@@ -415,7 +413,7 @@ def _add_devices(domain: Element, config: DomainConfig, emulation: DomainEmulati
         target = _add_disk(devices, disk, name, emulation)
         if disk.is_cdrom and has_q35:
             attach_to_sata(devices[-1], target, cdroms)
-        elif not disk.is_cdrom and has_sata_disks(config):
+        elif not (disk.is_cdrom or disk.read_only) and has_sata_disks(config):
             attach_disk_to_sata(devices[-1], target, index - cdroms)
         cdroms += disk.is_cdrom
     for nic in config.nics:

@@ -36,7 +36,7 @@ from shared.hardware.device_addresses import (
     parse_addresses,
     parse_pci,
 )
-from shared.xenapi.enums import VbdType
+from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.virtual_hardware import DEVICE_ADDRESSES
 
 _RECORD_PREFIXES: Final = ("vif.", "vbd.")
@@ -75,7 +75,8 @@ def boot_addresses(pool: Pool, vm: Vm) -> dict[str, str]:
     if not (addresses := recorded_addresses(vm)):
         return {}
     vifs, vbds, names = vifs_of(pool, vm.ref), vbds_of_vm(pool, vm.ref), device_names(pool, vm.ref)
-    disks = [] if has_sata_disks(vm.config) else [x for x in vbds if _is_disk(x)]
+    is_sata = has_sata_disks(vm.config)
+    disks = [x for x in vbds if _is_disk(x) and (not is_sata or x.config.mode is VbdMode.RO)]
     for device in list[Vif | Vbd]((*vifs, *disks)):
         addresses = _with_address_for(vm, device, addresses)
     keys = {record_key(vif): nic_key(vif.config.MAC) for vif in vifs}

@@ -121,6 +121,35 @@ async def test_the_disks_boot_code_runs_if_grub_cannot_boot_the_guest(
         assert "returns to the BIOS" in guest.text
 
 
+async def test_the_first_disk_boots_from_sata_although_a_data_disk_has_boot_code(
+    tmp_path: Path,
+) -> None:
+    """parted writes boot code to each disk that it partitions."""
+    system, data = tmp_path / "system", tmp_path / "data"
+    write_pv_disk(system, FILES | {CFG: GRUB_CFG})
+    write_pv_disk(data, {"file": b""}, is_partitioned=True, boot_code=boot_sector("data"))
+    disks = (
+        DiskConfig(device="vda", source=str(system)),
+        DiskConfig(device="vdb", source=str(data)),
+    )
+    wanted = pv_guest(system, disks=disks, platform={"disk_type": "sata"})
+    async with running_guest(wanted, has_vnc=False, first="RAMDISK|booted from") as guest:
+        assert "root=/dev/sda ro" in guest.text
+
+
+@pytest.mark.nightly
+async def test_a_later_disk_with_boot_code_boots_if_the_first_has_no_system(tmp_path: Path) -> None:
+    data, system = tmp_path / "data", tmp_path / "system"
+    write_pv_disk(data, {"file": b""})
+    write_pv_disk(system, {"file": b""}, is_partitioned=True, boot_code=boot_sector("vdb"))
+    disks = (
+        DiskConfig(device="vda", source=str(data)),
+        DiskConfig(device="vdb", source=str(system)),
+    )
+    async with running_guest(pv_guest(data, disks=disks), has_vnc=False, first="booted from vdb"):
+        pass
+
+
 @pytest.mark.nightly
 async def test_linux_boots_from_an_unpartitioned_disk(tmp_path: Path) -> None:
     linux = build_linux(default_cache())
