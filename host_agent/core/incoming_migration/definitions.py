@@ -170,8 +170,8 @@ def validate_definition(xml: str, arrival: IncomingVmPermit, console: str) -> No
     """Raise NotAllowed unless untrusted domain XML is this VM's, and uses only its resources.
 
     `arrival` lists the VM's files and networks, and `console` is its serial console log. The VM's
-    NVRAM file and the standard paths of QEMU, its firmware and GRUB are allowed too. The devices must be
-    of allowed types, network disks must use a `NetworkProtocol`, the security label must be
+    NVRAM file and the standard paths of QEMU, its firmware and GRUB are allowed too. The devices
+    must be of allowed types, network disks must use a `NetworkProtocol`, the security label must be
     dynamic, and the memory must not exceed any limit in `arrival`. Malformed or ambiguous XML and
     QEMU pass-through options are rejected.
     """

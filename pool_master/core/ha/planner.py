@@ -210,13 +210,13 @@ class _Resident(NamedTuple):
 
     Attributes:
         guest: the VM. Unless `requirements` is None, its eligible and avoided hosts are missing.
-        machine_type: its pinned machine type, if any.
+        preferences: its pinned machine type, and whether it boots with GRUB.
         home: its current or scheduled host if it is protected, and otherwise None.
     """
 
     guest: Guest
     requirements: tuple[Requirement, ...] | None
-    machine_type: BootPreferences
+    preferences: BootPreferences
     home: HostRef | None
 
 
@@ -266,12 +266,12 @@ def _guests_of(pool: Pool, residents: Iterable[_Resident]) -> Iterator[Guest]:
     """Yield the guest of each VM, completed with its eligible and avoided hosts."""
     eligible = RestartHosts(pool)
     avoided: dict[BootPreferences, frozenset[HostRef]] = {}
-    for guest, requirements, kind, _ in residents:
+    for guest, requirements, preferences, _ in residents:
         if requirements is None:
             yield guest
             continue
-        if kind not in avoided:
-            avoided[kind] = avoided_hosts(pool, kind)
+        if preferences not in avoided:
+            avoided[preferences] = avoided_hosts(pool, preferences)
         hosts = eligible.meeting(requirements)
         yield Guest(
             guest.vm,
@@ -280,7 +280,7 @@ def _guests_of(pool: Pool, residents: Iterable[_Resident]) -> Iterator[Guest]:
             guest.cpu,
             guest.preferred,
             guest.ties,
-            avoided[kind],
+            avoided[preferences],
             (),
             guest.devices,
         )

@@ -86,7 +86,8 @@ def send_sysrq(pool: Pool, context: Context, vm: Vm, key: str) -> list[ev.Event]
 def send_trigger(pool: Pool, context: Context, vm: Vm, trigger: str) -> list[ev.Event]:
     """Send the named trigger (nmi, reset, power or sleep) to this Running VM.
 
-    The trigger init fails with VALUE_NOT_SUPPORTED, because libvirt cannot send it. XenAPI reference 1.5.
+    The trigger init fails with VALUE_NOT_SUPPORTED, because libvirt cannot send it.
+    XenAPI reference 1.5.
     """
     host = host_for_operation(pool, vm, VmOperation.SEND_TRIGGER)
     if trigger not in tuple(VmTrigger):
