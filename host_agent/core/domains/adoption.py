@@ -11,6 +11,7 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 import defusedxml.ElementTree
+from msgspec.structs import replace
 
 from host_agent.core.domains.adopted_hardware import (
     DEVICES,
@@ -20,8 +21,11 @@ from host_agent.core.domains.adopted_hardware import (
     lost_settings,
     ordered_drives,
 )
-from shared.protocol.messages import DomainState
+from host_agent.core.domains.pygrub import has_grub
+from host_agent.core.domains.xml import DomainMetadata, read_metadata
+from shared.protocol.messages import DomainConfig, DomainState
 from shared.protocol.requests.found_domains import FoundDisk, FoundDomain, FoundNic
+from shared.xenapi.vm_keys import CLOUD_INIT
 
 ARCH: Final = "x86_64"
 FORMATS: Final = ("qcow2", "raw")
@@ -108,7 +112,7 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
     names = [_name_of(drive) for drive in ordered_drives(inactive)]
     disks = {disk.device: disk for disk in _disks(live, facts.files)}
     buses = {_child_attribute(disk, "target", "bus") for disk in _plain_disks(inactive)}
-    return FoundDomain(
+    found = FoundDomain(
         uuid=inactive.findtext("uuid") or "",
         name=inactive.findtext("name") or "",
         state=facts.state,
@@ -136,14 +140,31 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
         obstacles=tuple(dict.fromkeys(_obstacles(live, inactive, facts))),
         changes=tuple(_changes(inactive)),
     )
+    metadata = read_metadata(facts.live_xml)
+    return found if metadata is None else _with_own_settings(found, metadata.config, inactive)
+
+
+def _with_own_settings(found: FoundDomain, config: DomainConfig, domain: Element) -> FoundDomain:
+    """Add the settings of a domain that a pool has created, which are in its SMBIOS tables."""
+    found = replace(found, cloud_identity=config.platform.get(CLOUD_INIT, ""))
+    if not has_grub(domain):
+        return found
+    return replace(
+        found,
+        kernel="",
+        kernel_args=config.kernel_args,
+        bootloader=config.bootloader,
+        bootloader_args=config.bootloader_args,
+    )
 
 
 def _obstacles(live: Element, inactive: Element, facts: DomainFacts) -> Iterator[str]:
     yield from _obstacles_of_state(facts)
-    yield from _obstacles_of_settings(inactive)
+    yield from _obstacles_of_settings(inactive, read_metadata(facts.live_xml))
     yield from _obstacles_of_devices(inactive)
     yield from _obstacles_of_disks(live, facts)
     yield from _obstacles_of_nics(live)
+    yield from _obstacles_of_tpm(live)
     yield from _obstacles_of_tpm(inactive)
     if _devices(live) != _devices(inactive):
         yield "its running devices differ from its persistent definition: shut it down first"
@@ -153,6 +174,12 @@ def file_disks(definition: str) -> tuple[str, ...]:
     """Return the paths of a domain's file-backed disks, excluding CD drives."""
     domain = defusedxml.ElementTree.fromstring(definition)
     return tuple(path for disk in _plain_disks(domain) if (path := _file_of(disk)))
+
+
+def nvram_file(definition: str) -> str:
+    """Return the path of a domain's NVRAM file, or "" if its definition names none."""
+    domain: Element = defusedxml.ElementTree.fromstring(definition)
+    return domain.findtext("os/nvram", "").strip()
 
 
 def _size_bytes(domain: Element, tag: str) -> int:
@@ -357,9 +384,11 @@ def _obstacles_of_tpm(domain: Element) -> Iterator[str]:
             yield "the state of its TPM is encrypted, or is not in libvirt's directory"
 
 
-def _obstacles_of_settings(domain: Element) -> Iterator[str]:
+def _obstacles_of_settings(domain: Element, metadata: DomainMetadata | None) -> Iterator[str]:
+    # Without BIOS strings, a pool's SMBIOS tables hold only what `_with_own_settings` preserves.
+    own = ("sysinfo",) if metadata is not None and not metadata.config.bios_strings else ()
     for setting in domain:
-        if setting.tag not in _KNOWN_SETTINGS and setting.tag not in _LOST_SETTINGS:
+        if setting.tag not in (*_KNOWN_SETTINGS, *_LOST_SETTINGS, *own):
             yield f"it has the unsupported setting {setting.tag.rpartition('}')[2]}"
     machine = domain.find("os/type")
     if machine is None or machine.text != "hvm" or machine.get("arch") != ARCH:

@@ -186,7 +186,10 @@ async def _start(
     await host.activate(pending, () if config.adopts else config.disks)
     async with host.start_slots.slot(pending.command.owner, (x.source for x in config.disks)):
         observation = await host.hypervisor.start(config, paused=True)
-    if observation.state is DomainState.PAUSED and not config.adopts:
+    if config.adopts:
+        # A halted domain is removed after the adoption, together with its NVRAM file.
+        await host.report_firmware_state(config.vm_uuid, config.incarnation)
+    elif observation.state is DomainState.PAUSED:
         await host.record_new_guest(pending, config.disks)
     await _abort_start_if_lease_lost(host, pending, config)
     if paused or observation.state is not DomainState.PAUSED:

@@ -22,6 +22,7 @@ from host_agent.core.domains.adoption import (
     DomainFacts,
     describe_domain,
     file_disks,
+    nvram_file,
 )
 from host_agent.core.domains.errors import Operation, translate_error
 from host_agent.core.domains.migration_xml import with_persistent_tpm
@@ -141,13 +142,14 @@ def _adopt(connection: Any, config: DomainConfig) -> None:
     with _translate_errors(connection, config.vm_uuid):
         domain = connection.lookupByUUIDString(config.vm_uuid)
         if found is not None:
+            nvram, name = nvram_file(domain.XMLDesc(0)), domain_name(config.vm_uuid)
+            link_nvram(connection.getURI(), domain.name(), name, file=nvram)
             if found.has_tpm or not domain.isPersistent():
                 definition = domain.XMLDesc(_INACTIVE_XML | libvirt.VIR_DOMAIN_XML_SECURE)
                 connection.defineXML(with_persistent_tpm(definition))
             disks = [disk for disk in config.disks if not disk.is_cdrom]
             for disk, pool_disk in zip(found.disks, disks, strict=True):
                 _rename_disk(Path(disk.source), Path(pool_disk.source))
-            link_nvram(connection.getURI(), domain.name(), domain_name(config.vm_uuid))
             _write_metadata(domain, replace(config, adopts=False))
         # From now on, the pool decides whether the VM starts after a power failure.
         domain.setAutostart(0)

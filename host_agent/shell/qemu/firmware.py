@@ -25,7 +25,7 @@ from host_agent.core.firmware.efi_variables import (
 )
 from host_agent.shell.qemu.microsoft_certificates import CertificateCache, CertificatesUnavailable
 from shared.protocol.messages import UefiConfig
-from shared.xenapi.errors import InvalidValue, VmIncompatibleWithThisHost
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, VmIncompatibleWithThisHost
 from shared.xenapi.secure_boot import missing_certificates
 
 log = structlog.get_logger()
@@ -150,15 +150,27 @@ def read_nvram(uri: str, name: str) -> str:
     return export_variables(image)
 
 
-def link_nvram(uri: str, name: str, pool_name: str) -> None:
+def link_nvram(uri: str, name: str, pool_name: str, *, file: str) -> None:
     """Hard-link the NVRAM file of the adopted domain `name` under vmpool's `pool_name`.
 
-    Nothing is done if the domain has no local NVRAM file, or if the new name already exists.
+    `file` is the path in the domain's definition, or "" if libvirt derives it from `name`. Nothing
+    is done if the domain has no local NVRAM file, or if the new name already exists.
+
+    Raises:
+        OperationNotAllowed: the link cannot be created, for example to another file system.
     """
-    if directory := _nvram_directory(uri):
-        path, link = _nvram_path(directory, name), _nvram_path(directory, pool_name)
+    if (directory := _nvram_directory(uri)) is None:
+        return
+    path = Path(file).resolve() if file else _nvram_path(directory, name)
+    link = _nvram_path(directory, pool_name)
+    try:
         if path.exists() and not link.exists():
             os.link(path, link)
+    except OSError as error:
+        raise OperationNotAllowed(
+            f"the domain's UEFI variables in {path} cannot be linked: {error.strerror}. Shut it "
+            f"down, move that file to {directory}, and change its path with virsh edit"
+        ) from error
 
 
 def remove_nvram(uri: str, name: str) -> None:

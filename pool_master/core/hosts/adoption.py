@@ -89,6 +89,7 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
+from shared.xenapi.vm_keys import CLOUD_INIT
 
 _DRIVE_NAME: Final = re.compile(r"[vsh]d[a-z]{1,3}")
 _POWER_STATES: Final = {
@@ -315,7 +316,9 @@ def _vm_config(found: FoundDomain, host: Host, context: Context) -> VmConfig:
         PV_kernel=found.kernel,
         PV_ramdisk=found.ramdisk,
         PV_args=found.kernel_args,
-        HVM_boot_policy="BIOS order",
+        PV_bootloader=found.bootloader,
+        PV_bootloader_args=found.bootloader_args,
+        HVM_boot_policy="" if found.bootloader else "BIOS order",
         HVM_boot_params={
             "order": found.boot_order,
             "firmware": "uefi" if found.has_uefi else "bios",
@@ -323,6 +326,7 @@ def _vm_config(found: FoundDomain, host: Host, context: Context) -> VmConfig:
         platform={
             HARDWARE: found.hardware,
             **({EXACT_HARDWARE: "true"} if EXACT_HARDWARE in host.capabilities else {}),
+            **({CLOUD_INIT: found.cloud_identity} if found.cloud_identity else {}),
             # The guest may lack virtio drivers, so disks that are added later use SATA too.
             **({"disk_type": "sata"} if found.has_sata_disks else {}),
             **({"secureboot": str(found.has_secure_boot).lower()} if found.has_uefi else {}),

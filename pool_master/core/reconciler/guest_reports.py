@@ -20,6 +20,7 @@ from pool_master.core.log.live_events import (
 from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.arguments import Adoption
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
@@ -49,9 +50,12 @@ def decide_guest_report(
     """Return the events that record a guest's agent data or UEFI variables.
 
     A report of stalled or recovered storage gives an alert instead. The result is empty if the VM
-    does not reside on `host`, or if the values are unchanged or belong to another incarnation.
+    does not reside on `host`, or if the values are unchanged or belong to another incarnation. A
+    host also reports the UEFI variables of a domain that it is adopting, which may be halted.
     """
     vm = pool.vm_of_uuid(report.vm_uuid)
+    if vm and isinstance(report, EfiVariablesChanged) and _is_adopting(pool, vm, host, report):
+        return _record_efi_variables(vm, report.variables)
     if vm is None or vm.resident_on != host:
         return []
     if isinstance(report, StorageStalled):
@@ -65,6 +69,13 @@ def decide_guest_report(
         case EfiVariablesChanged(variables=variables):
             return _record_efi_variables(vm, variables)
     assert_never(report)
+
+
+def _is_adopting(pool: Pool, vm: Vm, host: HostRef, report: EfiVariablesChanged) -> bool:
+    return any(
+        isinstance(x.arguments, Adoption) and (x.host, x.incarnation) == (host, report.incarnation)
+        for x in pool.operations_of(vm)
+    )
 
 
 def decide_agent_silence(

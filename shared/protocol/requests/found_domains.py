@@ -60,6 +60,8 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
         disks: The disks without the CD drives, in boot order.
         cd_drives: The device names of the CD drives.
         has_sata_disks: The domain has disks, and all are on SATA.
+        bootloader: `VM.PV_bootloader`, if a pool has booted the domain with its GRUB image.
+        cloud_identity: `VM.platform:cloud-init`, if a pool has created the domain.
         obstacles: The reasons why the domain cannot be adopted.
         changes: The differences that the guest will see after its next start.
     """
@@ -90,6 +92,9 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cd_drives: tuple[str, ...] = ()
     has_sata_disks: bool = False
     has_tpm: bool = False
+    bootloader: str = ""
+    bootloader_args: str = ""
+    cloud_identity: str = ""
 
 
 class FindDomains(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -9,8 +9,10 @@ from typing import Any
 import libvirt
 import libvirt_qemu
 import pytest
+from defusedxml.ElementTree import fromstring
 from msgspec.structs import replace
 
+from host_agent.core.firmware.efi_variables import export_variables
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.process import ignoring, open_libvirt
 from host_agent.shell.libvirt.settings import LibvirtSettings
@@ -153,3 +155,32 @@ async def test_a_failed_adoption_leaves_the_tpm_state_and_a_halted_domain_keeps_
         await hypervisor.start(wanted, paused=True)
         await hypervisor.destroy(found.uuid, 7)
         assert VtpmStore(str(tmp_path)).latest(found.uuid)[1] == state
+
+
+def change_nvram(xml: str) -> str:
+    """Make a domain's NVRAM file differ from the firmware's template, and return its variables."""
+    nvram = Path(fromstring(xml).findtext("os/nvram"))
+    nvram.write_bytes(image := nvram.read_bytes()[:-1] + b"\0")
+    return export_variables(image)
+
+
+@pytest.mark.nightly
+async def test_a_renamed_domain_keeps_its_uefi_variables_and_takes_a_read_only_disk(
+    tmp_path: Path,
+) -> None:
+    async with foreign(tmp_path, virt_install.WINDOWS_11._replace(devices="")) as (host, domain):
+        xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_MIGRATABLE)
+        domain.destroy()
+        open_libvirt(uri()).defineXML(xml).rename("renamed")  # The file keeps the old name.
+        variables = change_nvram(xml)
+        (found,) = (await host.find_domains(FindDomains())).domains
+        wanted = adoption(found)
+
+        await host.start(wanted, paused=True)
+
+        assert await host.efi_variables(found.uuid) == variables != ""
+        await host.destroy(found.uuid, 7)
+        (seed := tmp_path / "seed").write_bytes(bytes(MIB))
+        disks = (*wanted.disks[:1], DiskConfig(device="vdb", source=str(seed), read_only=True))
+        platform = {**wanted.platform, "disk_type": "sata"}
+        await host.start(next_start(replace(wanted, disks=disks, platform=platform)), paused=True)

@@ -8,6 +8,8 @@ from shared.protocol.messages import (
     CommandSucceeded,
     DestroyDomain,
     DomainChanged,
+    DomainConfig,
+    DomainObservation,
     EfiVariablesChanged,
     GuestChanged,
     HostAction,
@@ -116,6 +118,24 @@ async def test_firmware_variables_are_reported_before_the_guests_end_or_snapshot
                 firmware = kinds.index(EfiVariablesChanged)
                 assert DomainChanged not in kinds[:firmware]
                 assert CommandSucceeded in kinds[firmware:]
+
+
+@virtual
+async def test_firmware_variables_are_reported_before_an_adoption_ends() -> None:
+    """A halted domain is removed afterwards, together with its NVRAM file."""
+
+    class Adopting(WithFirmware):
+        async def start(self, config: DomainConfig, *, paused: bool) -> DomainObservation:
+            return await super().start(replace(config, adopts=False), paused=paused)
+
+    async with agent_test_bed() as pool:
+        pool.hypervisor = Adopting
+        async with pool.agent():
+            adoption = StartDomain(config=replace(domain(), adopts=True), start_paused=True)
+            await pool.leader.send(HOST, command("adopt", adoption))
+            await pool.leader.outcome("adopt")
+            kinds = [type(report.body) for report in await pool.leader.reports()]
+            assert EfiVariablesChanged in kinds[: kinds.index(CommandSucceeded)]
 
 
 @virtual

@@ -5,6 +5,7 @@ from xml.etree.ElementTree import Element
 import defusedxml.ElementTree
 
 from host_agent.core.domains.adoption import DiskFile, DomainFacts, describe_domain
+from host_agent.core.domains.pygrub import GRUB_IMAGE
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from shared.protocol.messages import DomainConfig, DomainState, NicConfig
 from shared.protocol.requests.found_domains import HARDWARE, FoundDomain
@@ -64,6 +65,7 @@ def started(hardware: str, **changes: object) -> Element:
         "nics": (NicConfig(device="0", mac=MAC, bridge="br0"),),
     }
     config = DomainConfig(**{**values, **changes})  # type: ignore[arg-type]
-    xml = domain_xml(config, DomainEmulation(driver="qemu", accelerator="kvm"))
+    emulation = DomainEmulation(driver="qemu", accelerator="kvm", grub_image=GRUB_IMAGE)
+    xml = domain_xml(config, emulation)
     domain: Element = defusedxml.ElementTree.fromstring(xml)
     return domain

@@ -1,6 +1,6 @@
 """Parsing a foreign domain, and the settings that its adopted VM retains."""
 
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import Element, tostring
 
 import pytest
 
@@ -9,6 +9,7 @@ from shared.protocol.messages import DomainState
 from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundNic
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import InvalidValue
+from shared.xenapi.vm_keys import CLOUD_INIT
 from tests.unit.host_agent.core.domains.foreign_domains import (
     DISK,
     MAC,
@@ -294,3 +295,28 @@ def test_a_drive_with_an_unusable_address_gets_a_free_position(unit: str) -> Non
     hardware = found(definition().replace(DISK, ata_disk("sda", 5))).hardware
     domain = started(hardware.replace('unit="5"', f'unit="{unit}"'))
     assert drives_of(domain) == [("sata0", "sda", "disk")]
+
+
+@pytest.mark.parametrize("platform", [{}, {"disk_type": "sata"}])
+def test_a_read_only_disk_is_on_virtio_because_sata_cannot_be_read_only(
+    platform: dict[str, str],
+) -> None:
+    hardware = found(definition().replace(DISK, ata_disk("sda", 0))).hardware
+    disk = DiskConfig(device="vda", source="/data/seed", read_only=True)
+    domain = started("", platform={HARDWARE: hardware, **platform}, disks=(disk,))
+    assert drives_of(domain) == [("virtio", "sda", "disk")]
+
+
+def test_a_tpm_whose_state_is_encrypted_until_the_next_start_prevents_the_adoption() -> None:
+    tpm = "<tpm><backend type='emulator' version='2.0'>{}</backend></tpm>"
+    domain = found(definition(tpm.format("<encryption/>")), later=definition(tpm.format("")))
+    assert "encrypted" in "".join(domain.obstacles)
+
+
+def test_a_guest_that_a_restored_pool_has_forgotten_keeps_grub_and_its_cloud_identity() -> None:
+    boot = {"bootloader": "pygrub", "bootloader_args": "--entry=1", "kernel_args": "quiet"}
+    own = started("", platform={CLOUD_INIT: "i=1;h=web"}, disks=(), nics=(), **boot)
+    domain = found(tostring(own, encoding="unicode"), incarnation=2)
+    assert (domain.obstacles, domain.kernel, domain.cloud_identity) == ((), "", "i=1;h=web")
+    assert {name: getattr(domain, name) for name in boot} == boot
+    assert "sysinfo" in "".join(found(definition(settings="<sysinfo type='smbios'/>")).obstacles)

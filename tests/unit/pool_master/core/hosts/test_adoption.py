@@ -13,7 +13,7 @@ from pool_master.core.rules.hardware.virtual_hardware import firmware_error
 from pool_master.core.state.network import NetworkConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
-from shared.protocol.messages import DomainState, StartDomain
+from shared.protocol.messages import DomainState, EfiVariablesChanged, StartDomain
 from shared.protocol.requests.found_domains import HARDWARE, FoundDisk, FoundDomain, FoundNic
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import NetworkRef, PifRef, VdiRef, VmRef, derive, derive_ref
@@ -295,3 +295,21 @@ def test_a_tpm_needs_swtpm_and_adopted_hardware_needs_an_updated_host() -> None:
 @pytest.mark.parametrize("name", ["vda", "sd<"])
 def test_the_names_of_drives_must_be_distinct_and_well_formed(name: str) -> None:
     assert "names of its drives" in str(asked(a_host(), found(cd_drives=(name,))).refusal)
+
+
+def test_the_uefi_variables_that_the_host_reports_during_the_adoption_are_stored() -> None:
+    example = adopting(found(state=DomainState.SHUTOFF))
+    incarnation = example.operation().incarnation
+    report = EfiVariablesChanged(vm_uuid=VM_UUID, incarnation=incarnation, variables="own")
+    example.when_host_reports(with_changes(report, incarnation=incarnation - 1)).then()
+    example.when_host_reports(report, number=2).then()
+    example.when_host_reports(report).then_apply()
+    assert example.vm(ADOPTED).config.NVRAM == {"EFI-variables": "own"}
+
+
+def test_a_forgotten_guest_of_the_pool_boots_as_before() -> None:
+    domain = found(bootloader="pygrub", bootloader_args="--entry=1", cloud_identity="i=1")
+    example = adopting(domain)
+    config = domain_config(example.pool, example.vm(ADOPTED), example.operation())
+    assert (config.bootloader, config.bootloader_args) == ("pygrub", "--entry=1")
+    assert config.platform["cloud-init"] == "i=1"
