@@ -9,8 +9,6 @@ records the base, the overlay and the clone together. Until then the disk is its
 overlay and the clone of an interrupted operation are worthless, and are recorded for deletion.
 """
 
-from collections.abc import Container
-
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.storage.sr_types import new_disk_location, type_of
 from pool_master.core.state.pool import Pool
@@ -70,26 +68,19 @@ def record_overlay(
     ]
 
 
-def record_abandoned_volumes(
-    pool: Pool, operation: StorageOperationRecord, provisional: Container[str] = ()
-) -> list[sev.VdiCreated]:
-    """Return the events that record the volumes which an interrupted operation may have created.
+def record_abandoned_volumes(pool: Pool, operation: StorageOperationRecord) -> list[sev.VdiCreated]:
+    """Return the events that record the images which an interrupted operation may have created.
 
     A scan then deletes them. It would otherwise record them as disks without a name, which take
-    space and keep their base images from being merged. An ordinary file is recorded only if its disk
-    is among the `provisional` ones, of which a failed import or installation must leave nothing.
+    space and keep their base images from being merged. An ISO library has no such images, because
+    an upload gets its name only when it is complete.
     """
     events = []
     for new_disk in planned_disks(pool, operation):
-        locations = [_overlay_location(new_disk)] if needs_overlay(pool, new_disk) else []
-        if (
-            locations
-            or new_disk.is_linked
-            or (new_disk.is_temporary and not new_disk.base)
-            or new_disk.vdi in provisional
-            or type_of(pool.srs.get(new_disk.config.SR)).needs_fencing
-        ):
-            locations.append(new_disk_location(pool, new_disk))
+        if type_of(pool.srs.get(new_disk.config.SR)).has_isos:
+            continue
+        overlays = [_overlay_location(new_disk)] if needs_overlay(pool, new_disk) else []
+        locations = [*overlays, new_disk_location(pool, new_disk)]
         events += [
             record_abandoned_image(operation, f"abandoned/{location}", new_disk.config, location)
             for location in locations

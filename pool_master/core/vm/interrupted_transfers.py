@@ -151,11 +151,6 @@ def is_needed_for_cleanup(pool: Pool, task: Task) -> bool:
 _TRANSFERS: Final = Index[Task]("tasks", lambda task: task.method in METHODS_WITH_CLEANUP)
 
 
-def provisional_objects(pool: Pool) -> set[str]:
-    """Return the references of the objects that are removed if their unfinished task fails."""
-    return {ref for x in _TRANSFERS.find(pool) if not x.is_finished for ref in _created_refs(x)}
-
-
 def decide_transfer_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events for the next cleanup step of one failed or interrupted transfer."""
     for task in _TRANSFERS.find(pool):

@@ -43,7 +43,6 @@ from pool_master.core.storage.operations import (
 from pool_master.core.storage.transfers import content_ids
 from pool_master.core.vm.checkpoints import memory_image_owner
 from pool_master.core.vm.cloning import complete_clone, complete_provision
-from pool_master.core.vm.interrupted_transfers import provisional_objects
 from pool_master.core.vm.reverting import complete_revert
 from pool_master.core.vm.snapshots import complete_snapshot
 from shared.protocol.messages import CommandFailed, HostAction
@@ -225,8 +224,7 @@ def _on_live_snapshot_host_lost(pool: Pool, operation: StorageOperationRecord) -
 
 
 def _on_host_lost(pool: Pool, operation: StorageOperationRecord) -> list[ev.Event]:
-    abandoned = record_abandoned_volumes(pool, operation, provisional_objects(pool))
-    return [*abandoned, *fail_host_offline(pool, operation)]
+    return [*record_abandoned_volumes(pool, operation), *fail_host_offline(pool, operation)]
 
 
 def _on_failure(
@@ -235,7 +233,7 @@ def _on_failure(
     """Return the events for a failed step, which record the images that the host may have left."""
     if not may_have_left_disks(pool, operation, failure.code):
         return []
-    return [*record_abandoned_volumes(pool, operation, provisional_objects(pool))]
+    return [*record_abandoned_volumes(pool, operation)]
 
 
 def _on_live_snapshot_failure(

@@ -132,18 +132,23 @@ def rebase_events(
     would be deleted with the clone, and the original disk would lose its content.
 
     Two cases are not corrected. After a merge whose end was never reported, the log is right: the
-    lower image may lack the merged data, and the disk's next host undoes the merge. Incomplete
-    overlays that a failed host left behind are skipped, because they are deleted later.
+    lower image may lack the merged data, and the disk's next host undoes the merge. An abandoned
+    image is about to be deleted, so its base is recorded only if nothing else needs that base,
+    which is then deleted with it.
     """
     refs = {created.location: created.vdi for created in new}
     vdis = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr)]
     refs |= {vdi.location: vdi.ref for vdi in vdis}
     built_on = {disk.location: refs.get(disk.backing or "", NULL_VDI) for disk in seen.disks}
     below = {vdi.ref: built_on.get(vdi.location, NULL_VDI) for vdi in vdis}
+    abandoned = {vdi.location for vdi in vdis if vdi.is_incomplete and not vdi.managed}
+    needed = {parent for location, parent in built_on.items() if location not in abandoned}
+    needed |= {vdi.parent for vdi in vdis if vdi.location not in abandoned}
+    needed |= {vdi.ref for vdi in vdis if vdi.managed}
     return [
         VdiRebased(vdi=vdi.ref, parent=parent, is_found=True)
         for vdi in vdis
-        if (vdi.managed or not vdi.is_incomplete)
+        if (vdi.location not in abandoned or below[vdi.ref] not in needed)
         and (parent := below[vdi.ref]) not in {NULL_VDI, vdi.parent, below.get(vdi.parent)}
     ]
 

@@ -99,25 +99,49 @@ def test_an_unplugged_sr_is_scanned_when_it_is_plugged_again() -> None:
     assert kinds(look(example.and_given(sev.PbdAttached(pbd=pbd_ref(1))))) == [StorageTask.SCAN]
 
 
-def test_an_unreported_clone_does_not_delete_the_data_of_its_source() -> None:
+def abandoned_location(example: Example) -> str:
+    (location,) = (vdi.location for vdi in example.pool.vdis.values() if vdi.is_incomplete)
+    return location
+
+
+def locations_after_deletions(example: Example) -> set[str]:
+    """Let the host complete each deletion, and return the locations of the remaining images."""
+    while operations := list(example.pool.in_flight(StorageOperationRecord).values()):
+        assert operations[0].kind is StorageTask.DESTROY
+        report = CommandSucceeded(
+            command_id=operations[0].command_id,
+            task=operations[0].task,
+            vm_uuid="",
+            incarnation=0,
+            storage=storage_observation(),
+        )
+        example = example.when_host_reports(report).then_apply()
+    return {vdi.location for vdi in example.pool.vdis.values()}
+
+
+def test_an_unreported_clone_is_deleted_without_the_data_of_its_source() -> None:
     """Both share a base now, of which the log must know that the source needs it, too."""
     example = lost_while("VDI.clone", VDI, {})
-    source = example.pool.vdis[VDI].location
-    example = look(example)
-    seen = disk(source, "b.qcow2"), disk("b.qcow2"), disk("c.qcow2", "b.qcow2")
-    example = host_succeeded(example, 4, *seen).then_apply()
+    source, clone = example.pool.vdis[VDI].location, abandoned_location(example)
+    seen = disk(source, "b.qcow2"), disk("b.qcow2"), disk(clone, "b.qcow2")
+    example = host_succeeded(look(example), 4, *seen).then_apply()
 
-    refs = {vdi.location: vdi.ref for vdi in example.pool.vdis.values()}
-    assert example.pool.vdis[VDI].parent == refs["b.qcow2"]
+    assert example.pool.vdis[example.pool.vdis[VDI].parent].location == "b.qcow2"
     # The disk may have been written to since then.
     assert not example.pool.vdis[VDI].is_pristine
-    example = example.when_called("VDI.destroy", refs["c.qcow2"]).then_apply()
-    example = host_succeeded(example, 6).then_apply()
-    assert {vdi.location for vdi in example.pool.vdis.values()} == {source, "b.qcow2"}
+    assert locations_after_deletions(example) == {source, "b.qcow2"}
 
 
-@pytest.mark.parametrize("was_built", [True, False])
-def test_a_base_is_retained_until_the_interrupted_host_has_scanned_the_sr(was_built: bool) -> None:
+def test_a_base_that_only_an_unreported_clone_uses_is_deleted_with_it() -> None:
+    example = lost_while("VDI.clone", VDI, {}).when_called("VDI.destroy", VDI).then_apply()
+    example = look(host_succeeded(example, 4).then_apply())
+    seen = disk("b.qcow2"), disk(abandoned_location(example), "b.qcow2")
+
+    assert locations_after_deletions(host_succeeded(example, 6, *seen).then_apply()) == set()
+
+
+@pytest.mark.parametrize("child_found", ["none", "abandoned", "other"])
+def test_a_base_is_retained_until_the_interrupted_host_has_scanned_the_sr(child_found: str) -> None:
     base, child = VdiRef("OpaqueRef:base"), VdiRef("OpaqueRef:child")
     there = with_changes(vdi_created(base), managed=False), vdi_created(child, parent=base)
     example = lost_while("VDI.snapshot", child, {}, migrate_command=there)
@@ -127,13 +151,13 @@ def test_a_base_is_retained_until_the_interrupted_host_has_scanned_the_sr(was_bu
     assert kinds(example) == [StorageTask.SCAN]
 
     own, below = (example.pool.vdis[vdi].location for vdi in (VDI, base))
-    built = [disk("s.qcow2", below)] if was_built else []
+    names = {"none": [], "abandoned": [abandoned_location(example)], "other": ["s.qcow2"]}
+    built = (disk(name, below) for name in names[child_found])
     example = host_succeeded(example, 6, disk(own), disk(below), *built).then_apply()
 
-    found = [vdi.location for vdi in example.pool.vdis.values() if vdi.parent == base]
-    assert found == [each.location for each in built]
-    assert kinds(example) == ([] if was_built else [StorageTask.DESTROY])
     assert not may_have_unknown_child(example.pool, example.pool.vdis[base])
+    kept = {below, "s.qcow2"} if child_found == "other" else set()
+    assert locations_after_deletions(example) == {own, *kept}
 
 
 def test_a_scan_by_another_host_does_not_replace_that_of_the_dead_host() -> None:

@@ -256,10 +256,10 @@ def test_an_invalid_disk_is_refused(wrong: Any, refusal: Any) -> None:
 
 def test_the_storage_operations_of_a_lost_host_fail_exactly_once() -> None:
     example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
-    example = example.when_lost().then(
-        ev.HostDeclaredDead(host=HOST, evidence="lease expired"),
-        ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST)),
-    )
+    outcome = example.when_lost()
+    failures = [x for x in outcome.events if isinstance(x, ev.TaskFailed)]
+    assert failures == [ev.TaskFailed(task=task(1), error_info=("HOST_OFFLINE", HOST))]
+    example = outcome.then_apply()
     assert not example.pool.in_flight(StorageOperationRecord)
     assert record(example, "SR", SR)["current_operations"] == {}
     assert plan_all_commands(example.pool) == []
