@@ -1,29 +1,34 @@
 """Checks that moves between hosts keep the content of disks and snapshots (I56).
 
-Each guest of the moving client repeatedly writes an increasing number to its writable disk.
+Each guest of the moving client repeatedly writes an increasing number to its writable disk and TPM.
 
 - A guest always finds its last write, or after a revert the content of the snapshot.
 - The content of a snapshot's disk, of a read-only disk and of a memory image never changes.
+- The TPM state of a VM or snapshot that is not running is on the host of its disks, and is current.
 - A copy of a VM has the content of the original.
 - A VM does not start or resume during its offline move.
-- After recovery, no temporary disk remains.
+- After recovery, no temporary disk remains, and no TPM state on another host.
 """
 
 import asyncio
+from dataclasses import replace
 from itertools import count
 from typing import Final
 
 from host_agent.shell.simulated.storage import disk_key, read_content
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.domains import CREATES_DOMAIN
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.state import arguments as args
 from pool_master.core.state.move import Move
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import DomainState
+from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.enums import PowerState, VbdMode, VmOperation
 from shared.xenapi.errors import VdiMissing
-from shared.xenapi.refs import PbdRef, VbdRef, VdiRef, VmRef
+from shared.xenapi.refs import NULL_HOST, PbdRef, VbdRef, VdiRef, VmRef
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.memory.images import uniform_content, write_content
 from vmpool.simulator.world.cluster import Cluster
@@ -33,6 +38,13 @@ ONE_CURRENT_COPY: Final = "56 A moved VM has one current copy of everything"
 NAME_PREFIX: Final = "moving "
 POLL_INTERVAL_S: Final = 0.2
 _MISSING: Final = "no image"
+
+
+def use_local_vtpms(cluster: Cluster) -> None:
+    """Let each host store TPM state in a directory of its own, as in a default installation."""
+    for host in cluster.hosts:
+        capabilities = tuple(LOCAL_VTPM if x == VTPM else x for x in host.machine.capabilities)
+        host.machine = replace(host.machine, capabilities=capabilities)
 
 
 class MoveChecks:
@@ -45,6 +57,9 @@ class MoveChecks:
         self._written: dict[str, str] = {}
         # The content of each image that must not change, by its VBD or its checkpoint.
         self._constant: dict[str, str] = {}
+        # The TPM states that each VM or snapshot may have, by its UUID. There are several during a
+        # revert, and after one that has failed.
+        self._tpm_states: dict[str, set[bytes]] = {}
         self.completed = 0
         checks.listeners.append(self._on_event)
 
@@ -80,6 +95,8 @@ class MoveChecks:
                     self._check_constant(vbd.ref, vdi_in(pool, vbd))
             if vm.is_a_snapshot and vm.suspend_VDI in pool.vdis:
                 self._check_constant(vm.ref, pool.vdis[vm.suspend_VDI])
+            if vm.VTPMs and vm.resident_on == NULL_HOST:
+                self._check_tpm(vm.uuid, self._host_of(vm))
         store, uuids = self._cluster.store, {vm.uuid for vm in vms}
         for guest in self._cluster.fabric.running_guests():
             is_running = guest.state is DomainState.RUNNING and guest.host not in store.frozen
@@ -87,9 +104,14 @@ class MoveChecks:
                 self._write(guest.host, guest.vm_uuid)
 
     def recovery_problems(self) -> list[str]:
-        """Describe the temporary disks that remain."""
+        """Describe the temporary disks and the obsolete copies of TPM state that remain."""
         vdis = self._checks.pool.vdis.values()
-        return [f"the temporary disk {x.location} remains" for x in vdis if x.is_temporary]
+        return [f"the temporary disk {x.location} remains" for x in vdis if x.is_temporary] + [
+            f"TPM state of {vm.uuid} remains on {host}"
+            for vm in self.vms
+            for host, store in self._cluster.vtpms.stores.items()
+            if vm.uuid in store.copies and host != self._host_of(vm)
+        ]
 
     def _write(self, host: str, vm_uuid: str) -> None:
         domain, storage = self._cluster.store.read(host, vm_uuid), self._cluster.storage
@@ -103,6 +125,25 @@ class MoveChecks:
         for key in (*own, *mirrors):
             if key in storage:
                 write_content(storage, key, content)
+        self._check_tpm(vm_uuid, host)
+        self._tpm_states[vm_uuid] = {content.encode()}
+        self._cluster.vtpms.in_guests[vm_uuid] = content.encode()
+        self._cluster.vtpms.save(host, vm_uuid, domain.config.incarnation)
+
+    def _check_tpm(self, vm_uuid: str, host: str) -> None:
+        _, found = self._cluster.vtpms.stores[host].latest(vm_uuid)
+        if found not in (expected := self._tpm_states.setdefault(vm_uuid, {found})):
+            problem = f"the TPM of {vm_uuid} has {found!r} on {host}, not one of {sorted(expected)}"
+            self._checks.fail(ONE_CURRENT_COPY, problem)
+
+    def _tpm_state_of(self, snapshot: VmRef) -> bytes:
+        vm = self._checks.pool.vms[snapshot]
+        return self._cluster.vtpms.stores[self._host_of(vm)].latest(vm.uuid)[1]
+
+    def _host_of(self, vm: Vm) -> str:
+        """Return the name of the host that has the disks of a VM or snapshot."""
+        pool = self._checks.pool
+        return self._key(vdi_in(pool, disks_of(pool, vm)[0])).partition(":")[0]
 
     def _check_constant(self, holder: str, vdi: Vdi) -> None:
         found = self._read(self._key(vdi))
@@ -118,6 +159,13 @@ class MoveChecks:
                 )
                 for vbd in vbds:
                     self._written[pool.vms[vm].uuid] = self._read(self._key(vdi_in(pool, vbd)))
+                if state := self._tpm_state_of(snapshot):
+                    self._tpm_states[pool.vms[vm].uuid] = {state}
+            case sev.StorageOperationAccepted(vm=vm, arguments=args.Revert() as revert) if (
+                vm in self
+            ):
+                states = self._tpm_states.setdefault(pool.vms[vm].uuid, {b""})
+                states.add(self._tpm_state_of(revert.snapshot))
             case ev.OperationAccepted(vm=vm, operation=kind) if kind in CREATES_DOMAIN:
                 for move in pool.in_flight(Move).values():
                     if move.vm == vm and move.power_state is not PowerState.RUNNING:

@@ -1,7 +1,7 @@
 """A client that moves and copies VMs on local SRs between hosts, with their snapshots.
 
-Each VM has a writable and a read-only disk. It moves in every power state, and the client sometimes
-cancels a move or tries to start the VM meanwhile.
+Each VM has a TPM, a writable and a read-only disk. It moves in every power state, and the client
+sometimes cancels a move or tries to start the VM meanwhile.
 """
 
 import asyncio
@@ -49,6 +49,7 @@ class MoveClient(Client):
             vbd |= {"bootable": False, "mode": mode, "type": "Disk", "empty": False}
             vbd |= {"other_config": {}, "qos_algorithm_type": "", "qos_algorithm_params": {}}
             await call("VBD.create", vbd)
+        await call("VTPM.create", self._vm, False)
         await call("VM.snapshot", self._vm, f"{NAME_PREFIX}snapshot", [])
         await self.operate("VM.start", self._vm, False, False)
 

@@ -28,7 +28,7 @@ from vmpool.simulator.checks.disks import DiskChecks
 from vmpool.simulator.checks.installations import COMPLETE_OR_ABSENT, InstallationChecks
 from vmpool.simulator.checks.invariants import Checks, Violation
 from vmpool.simulator.checks.log_checks import REPORTED_TRACE_LINES
-from vmpool.simulator.checks.moves import MoveChecks
+from vmpool.simulator.checks.moves import MoveChecks, use_local_vtpms
 from vmpool.simulator.checks.overdue_restarts import RestartChecks
 from vmpool.simulator.checks.responses import check_responses
 from vmpool.simulator.checks.san import SanChecks
@@ -265,6 +265,8 @@ class Simulation:
             cluster.add_lun(LUN_ID, has_reservations=self.config.has_reservations(self.seed))
         if self.config.has_pci_devices(self.seed):
             add_pci_devices(cluster)
+        if self.config.moves_vms:
+            use_local_vtpms(cluster)
         cluster.ceph.is_used = self.config.has_ceph_disks(self.seed)
         return cluster
 

@@ -77,6 +77,7 @@ from vmpool.simulator.memory.replica import LogOrigin, MemoryLogReplica, MemoryR
 from vmpool.simulator.memory.san import Initiator, MemoryLun, MemorySan
 from vmpool.simulator.memory.servers import NatsServer
 from vmpool.simulator.memory.stall import StorageStall
+from vmpool.simulator.memory.vtpms import MemoryVtpms
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, create_candidacy
 from vmpool.simulator.world.ceph_hypervisor import CephHypervisor
 from vmpool.simulator.world.daemon import SimulatedDaemon
@@ -288,6 +289,7 @@ class Cluster:
         is_used = random.Random(f"direct links/{seed}").random() < DIRECT_SHARE
         self.direct_links = DirectLinks(self._peers_reach, is_used=is_used)
         self.heartbeats = SharedHeartbeats(random.Random(f"notes/{seed}"))
+        self.vtpms = MemoryVtpms()
         self.beginning, self.hosts_skew = START_TIME, timedelta()
         self.internal_errors: list[str] = []
         self.disruptions: list[Disruption] = []
@@ -563,7 +565,8 @@ class Cluster:
         async def probe_port(request: ProbePort) -> PortProbeResult:
             return self.boots.probe_port(host.name, request)
 
-        handlers = agent.transfers.handle, agent.supervisor.restart, probe_port
+        vtpms = self.vtpms.stores[host.name].handle_request
+        handlers = agent.transfers.handle, agent.supervisor.restart, probe_port, vtpms
         return RequestRouter(*handlers, *(self.extra_handlers(host) if self.extra_handlers else ()))
 
     def _poll_guest_agents(self, name: str) -> None:
@@ -603,6 +606,7 @@ class Cluster:
             faults=host.fault_at,
             description=host.description,
             boots=self.boots,
+            vtpms=self.vtpms,
         )
 
     def _supervise(self, process: Process, main: Any) -> None:

@@ -44,6 +44,7 @@ from shared.protocol.messages import (
     LeaseGranted,
     MigrateDomain,
 )
+from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.xenapi.errors import FailedToStartEmulator, VmMigrateFailed
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
@@ -52,6 +53,7 @@ from vmpool.simulator.memory.peers import MemoryPeers, PeerNetwork
 from vmpool.simulator.memory.servers import CUT, ReplicatedBroker
 from vmpool.simulator.memory.stall import StorageStall
 from vmpool.simulator.memory.streams import Client, matches
+from vmpool.simulator.memory.vtpms import MemoryVtpms
 from vmpool.simulator.memory.watchdog import MemoryWatchdog
 from vmpool.simulator.world.daemon import ReceivedStart, SimulatedDaemon
 from vmpool.simulator.world.guest_boots import GuestBoots
@@ -406,6 +408,7 @@ class WorldHypervisor(SimulatedHypervisor):
         faults: Faults,
         description: HostDescription | None,
         boots: GuestBoots,
+        vtpms: MemoryVtpms,
     ) -> None:
         super().__init__(fabric, host_name, timings=timings, machine=machine, faults=faults)
         self._daemon, self.starts.first_daemon = daemon, daemon.generation
@@ -414,7 +417,7 @@ class WorldHypervisor(SimulatedHypervisor):
         # The VM UUIDs and incarnations of the guests without disks that are starting.
         self._diskless: set[tuple[str, int]] = set()
         self._description = description
-        self._boots = boots
+        self._boots, self._vtpms = boots, vtpms
         if description is not None:
             self._connected |= {network.bridge: network for network in description.networks}
 
@@ -455,6 +458,23 @@ class WorldHypervisor(SimulatedHypervisor):
         observation = await super().start(config, paused=paused)
         self._boots.record_start(self._host, config)
         return observation
+
+    async def copy_vtpm(self, copy: CopyVtpm) -> None:
+        await super().copy_vtpm(copy)
+        self._vtpms.stores[self._host].copy(copy)
+
+    async def discard_vtpm(
+        self, vm_uuid: str, storage: StorageConfig | None = None, *, is_copy: bool = False
+    ) -> None:
+        await super().discard_vtpm(vm_uuid, storage, is_copy=is_copy)
+        self._vtpms.stores[self._host].remove(vm_uuid)
+
+    async def settle_incoming(
+        self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
+    ) -> DomainObservation | None:
+        if seen := await super().settle_incoming(vm_uuid, incarnation, vtpm_storage):
+            self._vtpms.save(self._host, vm_uuid, incarnation)
+        return seen
 
     async def query_guest_agent(self, vm_uuid: str, incarnation: int) -> GuestInfo | None:
         info = await super().query_guest_agent(vm_uuid, incarnation)
