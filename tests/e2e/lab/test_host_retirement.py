@@ -86,6 +86,7 @@ def machines(package: Path, tmp_path: Path) -> Iterator[list[BootedMachine]]:
 def populate(first: BootedMachine, second: BootedMachine) -> None:
     for name in IMAGES:
         (first.shared / f"{name}.raw").write_bytes(BOOT_SECTOR + os.urandom(IMAGE_MIB * MIB - 512))
+    (first.shared / "backups").mkdir()
     (first.shared / "user-data").write_text("#cloud-config\ntimezone: UTC\n")
     (first.shared / "adopted.xml").write_text(DOMAIN)
     second.command("cp", "/srv/adopted.raw", "/var/lib/libvirt/images")
