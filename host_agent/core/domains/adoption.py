@@ -4,11 +4,11 @@ A description lists the settings that the VM would have, and the obstacles to ad
 setting that is not known to be preserved is an obstacle, unless it is reported as a change.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from shlex import quote
 from typing import Final
-from xml.etree.ElementTree import Element
+from xml.etree.ElementTree import Element, tostring
 
 import defusedxml.ElementTree
 from msgspec.structs import replace
@@ -182,6 +182,23 @@ def nvram_file(definition: str) -> str:
     return domain.findtext("os/nvram", "").strip()
 
 
+def with_volumes_as_files(definition: str, path_of: Callable[[str, str], str]) -> str:
+    """Return a definition in which the disks from libvirt's storage pools name their files.
+
+    `path_of(pool, volume)` returns the path, or "" if the volume is not a file.
+    """
+    domain: Element = defusedxml.ElementTree.fromstring(definition)
+    is_changed = False
+    for disk in _plain_disks(domain):
+        source = disk.find("source") if disk.get("type") == "volume" else None
+        if source is not None and (
+            path := path_of(source.get("pool", ""), source.get("volume", ""))
+        ):
+            disk.set("type", "file")
+            source.attrib, is_changed = {"file": path}, True
+    return tostring(domain, encoding="unicode") if is_changed else definition
+
+
 def _size_bytes(domain: Element, tag: str) -> int:
     return int(domain.findtext(tag) or "0") * _KIB
 
@@ -288,6 +305,10 @@ def _obstacles_of_disks(domain: Element, facts: DomainFacts) -> Iterator[str]:
         device, bus = _name_of(disk), _child_attribute(disk, "target", "bus")
         if disk.get("device", "disk") != "disk" or bus not in _DISK_BUSES:
             yield f"its drive {device} is not a virtio, SATA, IDE, SCSI or USB disk"
+        elif disk.get("type") == "volume" and facts.state is not DomainState.SHUTOFF:
+            yield f"its disk {device} is a volume of a libvirt storage pool: shut it down first"
+        elif disk.get("type") == "volume":
+            yield f"its disk {device} is not a file in an active storage pool"
         elif not _file_of(disk):
             yield f"its disk {device} is not a file"
         elif (file := facts.files.get(_file_of(disk))) is None:

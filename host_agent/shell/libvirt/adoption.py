@@ -23,6 +23,7 @@ from host_agent.core.domains.adoption import (
     describe_domain,
     file_disks,
     nvram_file,
+    with_volumes_as_files,
 )
 from host_agent.core.domains.errors import Operation, translate_error
 from host_agent.core.domains.migration_xml import with_persistent_tpm
@@ -144,9 +145,10 @@ def _adopt(connection: Any, config: DomainConfig) -> None:
         if found is not None:
             nvram, name = nvram_file(domain.XMLDesc(0)), domain_name(config.vm_uuid)
             link_nvram(connection.getURI(), domain.name(), name, file=nvram)
-            if found.has_tpm or not domain.isPersistent():
-                definition = domain.XMLDesc(_INACTIVE_XML | libvirt.VIR_DOMAIN_XML_SECURE)
-                connection.defineXML(with_persistent_tpm(definition))
+            definition = domain.XMLDesc(_INACTIVE_XML | libvirt.VIR_DOMAIN_XML_SECURE)
+            with_files = _with_files(domain, definition)
+            if found.has_tpm or with_files != definition or not domain.isPersistent():
+                connection.defineXML(with_persistent_tpm(with_files))
             disks = [disk for disk in config.disks if not disk.is_cdrom]
             for disk, pool_disk in zip(found.disks, disks, strict=True):
                 _rename_disk(Path(disk.source), Path(pool_disk.source))
@@ -208,13 +210,13 @@ def _write_metadata(domain: Any, config: DomainConfig) -> None:
 
 
 def _read_facts(domain: Any) -> DomainFacts:
-    live_xml = domain.XMLDesc(0)
+    live_xml = _with_files(domain, domain.XMLDesc(0))
     state, reason = domain.state()
     metadata = read_metadata(live_xml)
     files = {path: file for path in file_disks(live_xml) if (file := _disk_file(path))}
     return DomainFacts(
         live_xml=live_xml,
-        inactive_xml=domain.XMLDesc(_INACTIVE_XML),
+        inactive_xml=_with_files(domain, domain.XMLDesc(_INACTIVE_XML)),
         state=state_of(state, reason, is_leaving=False),
         incarnation=0 if metadata is None else metadata.incarnation,
         is_autostarted=bool(domain.isPersistent() and domain.autostart()),
@@ -222,6 +224,22 @@ def _read_facts(domain: Any) -> DomainFacts:
         snapshots=domain.snapshotNum(),
         files=files,
     )
+
+
+def _with_files(domain: Any, definition: str) -> str:
+    """Return the definition of a halted domain with the files of its volumes.
+
+    That of a running domain is unchanged. libvirt cannot change it, and snapshots and merges need the
+    files in it.
+    """
+
+    def path_of(pool: str, name: str) -> str:
+        with contextlib.suppress(libvirt.libvirtError):
+            volume = domain.connect().storagePoolLookupByName(pool).storageVolLookupByName(name)
+            return str(volume.path()) if volume.info()[0] == libvirt.VIR_STORAGE_VOL_FILE else ""
+        return ""
+
+    return definition if domain.isActive() else with_volumes_as_files(definition, path_of)
 
 
 def _disk_file(path: str) -> DiskFile | None:
