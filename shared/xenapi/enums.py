@@ -208,6 +208,7 @@ class SnapshotPurpose(StrEnum):
     """The kind of job that uses a working snapshot (vmpool extension)."""
 
     BACKUP = "backup"
+    EXPORT = "export"
     SITE_REPLICATION = "site_replication"
 
 

@@ -31,7 +31,14 @@ from pool_master.core.storage.vdi import cloned_disk, guard_unused_vdi
 from pool_master.core.vm.cloning import copy_vbds
 from pool_master.core.vm.creation import created_vm, new_vm
 from shared.backup.managed_state import HeldReplica, WorkingSnapshot
-from shared.xenapi.enums import PowerState, Quiescence, Role, VdiOperation, VmOperation
+from shared.xenapi.enums import (
+    PowerState,
+    Quiescence,
+    Role,
+    SnapshotPurpose,
+    VdiOperation,
+    VmOperation,
+)
 from shared.xenapi.errors import (
     NoHostsAvailable,
     VmSnapshotWithQuiesceNotSupported,
@@ -194,12 +201,12 @@ def _new_snapshot(
 
     `disks` maps the VM's disks to the snapshot's disks.
     """
-    ref = arguments.new_vm
+    ref, working = arguments.new_vm, arguments.working_snapshot
     config = with_changes(
         derive_config(
             Derivation.SNAPSHOT, vm.config, pool=pool, identity=identity, name=arguments.new_name
         ),
-        is_a_template=True,
+        is_a_template=working is None or working.purpose is not SnapshotPurpose.EXPORT,
     )
     created = with_changes(
         new_vm(identity, config, vm=ref, snapshot_of=vm.ref),

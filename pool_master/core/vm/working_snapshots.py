@@ -8,11 +8,15 @@ renames it. Deletion first sets its state, so that no later run uses a snapshot 
 of its disks. The cleanup in host_replication/controller.py, which any leader can continue, then
 deletes it.
 
+The export of a running VM uses a working snapshot too, so that it is deleted if the client dies.
+
 Backups and replicas are never deleted here. Neither are the working snapshots of
 `vmpool backup run --to`, whose stores no schedule has reported.
 """
 
 from collections.abc import Iterator
+from datetime import timedelta
+from typing import Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -39,6 +43,9 @@ from shared.xenapi.refs import NULL_SR, VdiRef
 from shared.xenapi.tags import matches_tags
 from shared.xenapi.vm_keys import SITE_NAME
 
+# A client deletes the snapshot of its export itself. It may pause between two disks to convert one.
+EXPORT_SNAPSHOT_LIFETIME: Final = timedelta(days=1)
+
 
 @call(
     operation,
@@ -62,7 +69,11 @@ def create_working_snapshot(
     `target` is the UUID of the backup store, or the name of the pool to which the VM is replicated.
     With `resumable`, the snapshot is incomplete until VM.complete_working_snapshot is called. Roles
     below pool-operator can take working snapshots only for a backup store that no schedule uses.
-    A backup omits its excluded disks with `ignore_vdis`. XenAPI reference 6.9.
+    A backup omits its excluded disks with `ignore_vdis`.
+
+    The snapshot for an `export` has the VM's name and is no template, so that it is imported as that
+    VM. Its `target` is any UUID. The pool deletes it when it is idle and a day old.
+    XenAPI reference 6.9.
     """
     if created_vm(context) in pool.vms:
         return []
@@ -79,6 +90,7 @@ def create_working_snapshot(
         raise ValueNotSupported("ignore_vdis", ignore_vdis[0], "a replica needs all disks")
     state = SnapshotState.INCOMPLETE if resumable else SnapshotState.COMPLETE
     name = f"for the replica in pool {target}" if is_for_site else f"backup for store {target}"
+    name = vm.config.name_label if purpose is SnapshotPurpose.EXPORT else name
     working = WorkingSnapshot(purpose, target, state)
     return decide_snapshot(
         pool, context, vm, new_name=name, working_snapshot=working, ignore_vdis=ignore_vdis
@@ -98,13 +110,15 @@ def complete_working_snapshot(self: Vm) -> list[ev.Event]:
     return [set_state(self.ref, "working_snapshot", working.in_state(SnapshotState.COMPLETE))]
 
 
-def decide_working_snapshots(pool: Pool, _context: Context) -> list[ev.Event]:
+def decide_working_snapshots(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that delete idle working snapshots which no job needs any more.
 
     A snapshot becomes unneeded when its VM leaves the backup schedule, or is no longer replicated
-    to that pool.
+    to that pool. That of an export expires.
     """
-    unneeded = [*_unneeded_for_sites(pool), *_unneeded_for_backups(pool)]
+    exported = vms_where(pool, _is_for_export)
+    expired = (x for x in exported if context.now >= x.snapshot_time + EXPORT_SNAPSHOT_LIFETIME)
+    unneeded = [*_unneeded_for_sites(pool), *_unneeded_for_backups(pool), *expired]
     idle = (each for each in unneeded if not is_in_use(pool, each))
     return [event for each in idle for event in delete_working_snapshot(pool, each)]
 
@@ -247,6 +261,10 @@ def _is_for_backup(vm: Vm) -> bool:
 
 def _is_for_site(vm: Vm) -> bool:
     return _is_deletable(vm) and _purpose_of(vm) is SnapshotPurpose.SITE_REPLICATION
+
+
+def _is_for_export(vm: Vm) -> bool:
+    return _is_deletable(vm) and _purpose_of(vm) is SnapshotPurpose.EXPORT
 
 
 def _purpose_of(vm: Vm) -> SnapshotPurpose | None:

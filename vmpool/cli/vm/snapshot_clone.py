@@ -89,7 +89,7 @@ def revert(
         show_state(client, vm, terminal, seconds=result.seconds)
 
 
-def snapshot_call(client: PoolClient, vm: str, name: str) -> tuple[Any, ...]:
+def _snapshot_call(client: PoolClient, vm: str, name: str) -> tuple[Any, ...]:
     """Return the call that snapshots a VM. Only USB devices need a parameter that 0.2.0 lacks."""
     has_usb = bool(client.call("VM.get_VUSBs", vm))
     return ("VM.snapshot", vm, name, [], *[True] * has_usb)
@@ -123,7 +123,7 @@ def _create_from(
         sr_argument = () if storage is None else (sr or NULL,)
         call: tuple[Any, ...] = (f"VM.{method}", ref, name, *sr_argument)
         if method == "snapshot":
-            call = snapshot_call(client, ref, name)
+            call = _snapshot_call(client, ref, name)
         result = run_command_task(client, terminal, *call, label=f"{label} {name_of(client, ref)}")
         assert result is not None, "the task was awaited"
         show_new_vm(client, terminal, result.value)

@@ -9,14 +9,13 @@ import typer
 
 from vmpool.cli.disks.contents import export_disk
 from vmpool.cli.disks.ova import export_ova
-from vmpool.cli.vm.snapshot_clone import snapshot_call
 from vmpool.client.disks import disks_of
 from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size
-from vmpool.client.pool_client import PoolClient, name_of
+from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import transfer_progress
 from vmpool.client.tasks import run_task
 from vmpool.client.transfers import download
@@ -87,11 +86,18 @@ def _exportable(client: PoolClient, terminal: Terminal, vm: str) -> Iterator[str
     except ApiError as error:
         if error.code != "VM_BAD_POWER_STATE":
             raise
-    # The snapshot has the VM's name, and is no template, so that it is imported as that VM.
-    call = snapshot_call(client, ref, name_of(client, ref))
-    snapshot = run_task(client, terminal, *call, label=f"Snapshotting {vm}").value
+    # The pool deletes a working snapshot if this command is killed.
+    call = ("VM.create_working_snapshot", ref, "export", client.call("VM.get_uuid", ref), False)
     try:
-        client.call("VM.set_is_a_template", snapshot, False)
+        snapshot = run_task(client, terminal, *call, label=f"Snapshotting {vm}").value
+    except ApiError as error:
+        if error.code != "INVALID_VALUE":
+            raise
+        raise OperationError(
+            f"the leader's version exports only VMs that are not running: shut down {vm}, or "
+            "finish the update of the pool"
+        ) from error
+    try:
         yield snapshot
     finally:
         uninstall(client, terminal, snapshot, None)

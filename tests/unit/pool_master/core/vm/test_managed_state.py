@@ -318,3 +318,14 @@ def test_the_host_under_test_creates_and_deletes_the_disk_of_a_validation(number
     call(example, "VDI.destroy", *example.pool.vdis)
     (deletion,) = example.pool.in_flight(StorageOperationRecord).values()
     assert deletion.host == host_ref(number)
+
+
+def test_the_snapshot_of_an_export_that_was_killed_is_deleted_after_a_day() -> None:
+    example = call(replicated(), "VM.create_working_snapshot", VM, "export", VM_UUID)
+    snapshot = newest(example)
+    assert snapshot.config.name_label == example.vm().config.name_label
+    assert not snapshot.config.is_a_template
+    for hours, state in ((23, "complete"), (1, "deleting")):
+        context = example.after(hours * 3600).next_context("clean up")
+        example.and_given(*decide_working_snapshots(example.pool, context))
+        assert shown(example, snapshot.ref)["state"] == state
