@@ -24,6 +24,7 @@ class MoveAccepted(Event, frozen=True, kw_only=True):
     clone: args.Clone | None = None
     returns: str
     network: str = ""
+    ejects_media: bool = False
 
 
 class MoveAdvanced(Event, frozen=True, kw_only=True):

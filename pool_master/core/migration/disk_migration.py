@@ -44,6 +44,7 @@ from pool_master.core.rules.storage.disks import (
     has_no_disk,
     hosts_with_access,
     hosts_with_sr,
+    inaccessible_media,
     srs_of_vm,
     users_of,
     vbds_of_vdi,
@@ -113,7 +114,7 @@ from shared.xenapi.refs import (
 STORAGE_MIGRATION_CAPABILITY: Final = "storage-migration"
 HOST: Final = "host"
 _NO_COPIES: Final = HandOverStep()
-_DRY_RUN: Final = Context(command_id="dry run", now=EPOCH, actor=NO_OWNER, label="")
+DRY_RUN: Final = Context(command_id="dry run", now=EPOCH, actor=NO_OWNER, label="")
 
 
 class Relocation(NamedTuple):
@@ -121,6 +122,9 @@ class Relocation(NamedTuple):
 
     `dest` is the result of host.migrate_receive. The disks in `vdi_map` move to the given SRs, and
     the other disks stay in their SRs. Without `moves_snapshots`, the snapshots stay too.
+
+    `is_planned` marks a request of VM.pool_migrate whose plan the user could see. It may eject the
+    CDs of a VM that is not running, and may move a snapshot whose VM was deleted.
     """
 
     vm: VmRef
@@ -129,6 +133,7 @@ class Relocation(NamedTuple):
     vif_map: dict[VifRef, NetworkRef]
     options: StringMap
     moves_snapshots: bool = True
+    is_planned: bool = False
 
     @property
     def all_options(self) -> StringMap:
@@ -156,19 +161,24 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
             _guard_live_plan(pool, context, vm, host, moves)
         return [move]
     if vm.power_state is not PowerState.RUNNING:
+        if not moves:
+            return [sev.VbdEjected(vbd=vbd.ref) for vbd in _media_to_eject(pool, request)]
         vdis = [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves]
-        return (
-            _accept_offline_move(
-                pool, vdis, context, vm=vm.ref, preferred_host=host, result_ref=vm.ref
-            )
-            if vdis
-            else []
+        return _accept_offline_move(
+            pool, vdis, context, vm=vm.ref, preferred_host=host, result_ref=vm.ref
         )
     if vm.resident_on == host and not moves:
         return []
     return _accept_live_move(
         pool, vm, host, moves, context, result_ref=vm.ref, options=request.all_options
     )
+
+
+def _media_to_eject(pool: Pool, request: Relocation) -> list[Vbd]:
+    """Return the CD drives that the move of a VM empties. A live migration does that itself."""
+    if not request.is_planned or pool.vms[request.vm].power_state is PowerState.RUNNING:
+        return []
+    return inaccessible_media(pool, request.vm, [HostRef(request.dest[HOST])])
 
 
 def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskMoves]:
@@ -181,7 +191,7 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
         XenApiError: the VM cannot migrate as requested.
     """
     vm, host, moves = _validate_disks(pool, request)
-    _plan_move(pool, _DRY_RUN, request, moves)
+    _plan_move(pool, DRY_RUN, request, moves)
     return vm, host, moves
 
 
@@ -190,7 +200,7 @@ def _validate_disks(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskM
     vm, force = vm_of(pool, request.vm), is_forced(request.options)
     host = host_of(pool, HostRef(request.dest.get(HOST, ""))).ref
     if error := operation_error(
-        as_migrating_to(pool, vm, host),
+        as_migrating_to(pool, vm, host, is_planned=request.is_planned),
         VmOperation.MIGRATE_SEND,
         is_host_offline=pool.is_host_offline(vm),
         is_forced=force,
@@ -229,8 +239,13 @@ def _validate_disks(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskM
     return vm, host, moves
 
 
-def as_migrating_to(pool: Pool, vm: Vm, host: HostRef) -> Vm:
-    """Return the VM for the check of a migration: without its USB devices, if it keeps its host."""
+def as_migrating_to(pool: Pool, vm: Vm, host: HostRef, *, is_planned: bool) -> Vm:
+    """Return the VM for the check of a migration: without its USB devices, if it keeps its host.
+
+    With `is_planned`, a snapshot whose VM was deleted counts as a template.
+    """
+    if is_planned and vm.is_a_snapshot and vm.snapshot_of not in pool.vms:
+        return with_changes(vm, is_a_snapshot=False)
     if not vm.VUSBs:
         return vm
     srs = srs_of_vm(pool, vm.ref, with_media=False)
@@ -243,7 +258,7 @@ def _check_suspended_move(pool: Pool, vm: Vm, host: HostRef, *, is_forced: bool)
     if vm.suspend_image:
         raise OperationNotAllowed(
             f"the memory of {vm.config.name_label} is in a host's suspend directory, and cannot "
-            "move; resume the VM, and migrate it then"
+            "move; resume the VM with `vmpool vm resume`, and try again"
         )
     if not is_forced and (error := cpu_error(pool, vm, host)):
         raise error
@@ -415,7 +430,9 @@ def _plan_move(
         copies = planned_copies(pool, vm, host, request.vdi_map)
     copies = [x for x in copies if not (is_running and x.vdi.ref in own)]
     vtpms = _vtpm_steps(pool, vm, host, own | {x.vdi.ref: x.sr for x in copies})
-    if not _needs_steps(pool, vm, host, moves, vtpms) and all(x.vdi.ref in own for x in copies):
+    ejects_media = bool(_media_to_eject(pool, request))
+    is_simple = all(x.vdi.ref in own for x in copies) and not (moves and ejects_media)
+    if is_simple and not _needs_steps(pool, vm, host, moves, vtpms):
         return None
     plan = MovePlan(pool, context)
     for copy in copies:
@@ -428,7 +445,8 @@ def _plan_move(
     last = _hand_over_steps(pool, plan, request, moves) if is_running else []
     plan.steps += (*vtpms, *last)
     network = request.all_options.get(NETWORK, "")
-    return plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm, network=network)
+    accepted = plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm, network=network)
+    return with_changes(accepted, ejects_media=ejects_media)
 
 
 def _needs_steps(
@@ -442,7 +460,8 @@ def _needs_steps(
     if not moves:
         return bool(vtpms)
     srs = _srs_of([(vdi_in(pool, vbd), sr) for vbd, sr in moves])
-    if vm.power_state is PowerState.SUSPENDED or not hosts_with_access(pool, srs):
+    keeps_refs = vm.power_state is PowerState.SUSPENDED or vm.is_a_snapshot
+    if keeps_refs or not hosts_with_access(pool, srs):
         return True
     # One host can move local TPM state only to a shared SR.
     return has_local_vtpm(pool, vm) and not any(step.sr_uuid for step in vtpms)

@@ -35,6 +35,7 @@ from pool_master.core.rules.storage.disks import (
     assert_available,
     disks_of,
     hosts_with_access,
+    inaccessible_media,
     is_image_held,
 )
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
@@ -336,6 +337,9 @@ def completion_events(pool: Pool, move: Move) -> list[ev.Event]:
     if move.kind is VmOperation.COPY:
         return _keep_copies(pool, move)
     events: list[ev.Event] = [sev.VdisSwapped(vdi=x, other=y) for x, y in move.swapped.items()]
+    if move.ejects_media:
+        drives = inaccessible_media(pool, move.vm, [move.destination])
+        events += (sev.VbdEjected(vbd=drive.ref) for drive in drives)
     for step in move.steps:
         if isinstance(step, VtpmStep) and (vm := pool.vms.get(step.vm)) and vm.VTPMs:
             moved = switch_vtpm(pool, vm, step.sr_uuid, writer=step.source)

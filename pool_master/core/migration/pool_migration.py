@@ -8,7 +8,6 @@ option MOVE_DISKS, as migration_plan.py decides. hand_over.py implements the han
 from contextlib import suppress
 
 from pool_master.core.log import events as ev
-from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.acceptance import (
     accept_migration,
@@ -38,7 +37,6 @@ from pool_master.core.rules.replica_queries import is_replication_busy
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
     disks_of,
-    inaccessible_media,
     merge_error,
     vdi_in,
 )
@@ -74,20 +72,15 @@ def pool_migrate(
 
     vmpool extension: with the option `move_disks` ("true"), the disks that the host cannot access
     move to SRs that the pool chooses, or all disks move to the SR in the option `sr`. The VM may
-    then also be Halted, Suspended or a template. VM.get_migration_plan shows what would be copied.
+    then also be Halted, Suspended, a template, or a snapshot whose VM was deleted.
+    VM.get_migration_plan shows what would be copied and ejected.
 
     XenAPI reference 6.6: memory is reserved on both hosts until the migration ends. If the VM is
     already on the host, it stays there, even if it was only evacuated there for another host's
     maintenance.
     """
     if request := _relocation(pool, vm, host.ref, options):
-        media = (
-            ()
-            if vm.power_state is PowerState.RUNNING
-            else inaccessible_media(pool, vm.ref, [host.ref])
-        )
-        ejected = (sev.VbdEjected(vbd=vbd.ref) for vbd in media)
-        return [*ejected, *accept_migrate_send(pool, context, request)]
+        return accept_migrate_send(pool, context, request)
     if vm.resident_on == host.ref:
         # Nothing moves, but the pool must record that the user wants the VM on this host.
         accepted = accept_migration(pool, vm, host.ref, context, options=options)
@@ -111,11 +104,7 @@ def get_migration_plan(
     XenAPI reference 6.6.
     """
     options = {**options, MOVE_DISKS: "true"}
-    with suppress(OtherOperationInProgress):  # The migration would wait for that operation.
-        if request := _relocation(pool, vm, host.ref, options):
-            validate_migrate_send(pool, request)
-        elif vm.resident_on != host.ref:
-            check_destination(pool, vm, host.ref, options=options)
+    assert_can_move(pool, vm, host.ref, options)
     plan = _plan(pool, vm, host.ref, options)
     bases = common_base_images(pool, vm, _moves(pool, vm, plan.vdi_map))
     entries = []
@@ -126,6 +115,15 @@ def get_migration_plan(
             entry["snapshot"] = pool.vms[owner].config.name_label
         entries.append(entry)
     return [*entries, *(_entry("eject", vdi_in(pool, vbd)) for vbd in plan.ejected)]
+
+
+def assert_can_move(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> None:
+    """Raise the error of VM.pool_migrate, apart from the failover plan and other operations."""
+    with suppress(OtherOperationInProgress):  # The migration would wait for that operation.
+        if request := _relocation(pool, vm, host, options):
+            validate_migrate_send(pool, request)
+        elif vm.resident_on != host:
+            check_destination(pool, vm, host, options=options)
 
 
 def _entry(action: str, vdi: Vdi) -> dict[str, str]:
@@ -155,7 +153,7 @@ def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Reloca
     moves_disks = value == "true" or DESTINATION_SR in options
     is_stopped = moves_disks and vm.power_state in {PowerState.HALTED, PowerState.SUSPENDED}
     if error := operation_error(
-        as_migrating_to(pool, vm, host) if moves_disks else vm,
+        as_migrating_to(pool, vm, host, is_planned=True) if moves_disks else vm,
         VmOperation.MIGRATE_SEND if is_stopped else VmOperation.POOL_MIGRATE,
         is_host_offline=pool.is_host_offline(vm),
         cannot_migrate=pool.cannot_migrate(vm),
@@ -177,6 +175,7 @@ def _relocation(pool: Pool, vm: Vm, host: HostRef, options: StringMap) -> Reloca
         vif_map=EMPTY_MAP,
         options=options,
         moves_snapshots=moves_disks,
+        is_planned=moves_disks,
     )
 
 

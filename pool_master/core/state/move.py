@@ -93,6 +93,7 @@ class Move(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=
         clone: the VM that a copy creates, if any.
         returns: the reference that the task returns.
         network: the network for the transfers, or "" for the pool's migration network.
+        ejects_media: the CDs that the destination cannot access are ejected if the move succeeds.
         step: the number of steps that have begun.
         tasks: the tasks of the step that has begun last.
         error_info: the error of a step.
@@ -111,6 +112,7 @@ class Move(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=
     clone: args.Clone | None = None
     returns: str
     network: str = ""
+    ejects_media: bool = False
     step: int = 0
     tasks: tuple[TaskRef, ...] = ()
     error_info: tuple[str, ...] = ()

@@ -83,7 +83,7 @@ def planned_copies(
     left = {vdi.config.SR for vdi in own}.difference(srs)
     found: dict[VdiRef, tuple[SrRef, VmRef]] = {}
     for owner in (*moving_snapshots(pool, vm), vm):
-        for vdi, is_memory in _images_of(pool, owner):
+        for vdi, is_memory in _images_of(pool, owner, is_optional=owner is not vm):
             is_stranded = vdi.config.SR in left or not can_access_sr(pool, host, vdi.config.SR)
             sr = targets.get(vdi.ref) or moved.get(vdi.snapshot_of)
             is_unsuitable = sr is not None and is_memory and not can_store_memory_images(pool, sr)
@@ -116,13 +116,16 @@ def moving_snapshots(pool: Pool, vm: Vm) -> list[Vm]:
     )
 
 
-def _images_of(pool: Pool, owner: Vm) -> list[tuple[Vdi, bool]]:
-    """Return the images that can move with a VM or snapshot, each with whether it is its memory."""
-    vbds = [x for x in disks_of(pool, owner) if not owner.is_a_snapshot or has_own_disk(pool, x)]
+def _images_of(pool: Pool, owner: Vm, *, is_optional: bool) -> list[tuple[Vdi, bool]]:
+    """Return the images of a VM or snapshot, each with whether it is its memory.
+
+    With `is_optional`, the images that cannot move with it are omitted.
+    """
+    vbds = [x for x in disks_of(pool, owner) if not is_optional or has_own_disk(pool, x)]
     images = [(vdi_in(pool, vbd), False) for vbd in vbds]
     if owner.suspend_VDI in pool.vdis:
         images.append((pool.vdis[owner.suspend_VDI], True))
-    if not owner.is_a_snapshot:
+    if not is_optional:
         return images
     return [x for x in images if not x[0].missing and hosts_with_access(pool, [x[0].config.SR])]
 

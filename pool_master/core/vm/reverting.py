@@ -46,7 +46,10 @@ from pool_master.core.rules.storage.disks import (
     assert_verified,
     disks_of,
     hosts_with_access,
+    hosts_with_sr,
+    inaccessible_media,
     merge_error,
+    srs_of_vm,
     vbds_of_vdi,
     vbds_of_vm,
     vdi_in,
@@ -84,7 +87,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
     Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
     deleted. To keep such a disk, detach it before the revert. The call is refused if the snapshot
-    has lost its copy of one of the VM's disks.
+    has lost its copy of one of the VM's disks. A CD that no host with these disks can access is
+    ejected.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -277,6 +281,28 @@ def _vbds_of_disk(pool: Pool, vm: Vm, disk: VdiRef) -> list[Vbd]:
     return [vbd for vbd in vbds_of_vdi(pool, disk) if vm.ref == vbd.config.VM]
 
 
+def _restore_vbds(
+    pool: Pool, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef], *, role: Role
+) -> list[ev.Event]:
+    """Return the events that give the VM the snapshot's VBDs, with the clones in `disks`.
+
+    A CD is ejected if no host has both it and the disks, because the VM could not start. That is the
+    case after the snapshot has moved away from the host of the CD's library.
+    """
+    srs = srs_of_vm(pool, snapshot.ref, with_media=False)
+    hosts = [host for host in pool.hosts if all(host in hosts_with_sr(pool, sr) for sr in srs)]
+    stranded = inaccessible_media(pool, snapshot.ref, hosts) if hosts else []
+    events: list[ev.Event] = []
+    for number, vbd in enumerate(vbds_of_vm(pool, snapshot.ref)):
+        vdi = disks.get(vbd.config.VDI, vbd.config.VDI)
+        restored = inherited_vbd(pool, snapshot, vbd.config, role)
+        config = with_changes(restored, VM=snapshot.snapshot_of, VDI=vdi)
+        events.append(created := new_vbd(identity, number, config))
+        if vbd in stranded:
+            events.append(sev.VbdEjected(vbd=created.vbd))
+    return events
+
+
 def _revert_records(
     pool: Pool, vm: Vm, snapshot: Vm, identity: str, disks: dict[VdiRef, VdiRef], *, role: Role
 ) -> list[ev.Event]:
@@ -311,10 +337,7 @@ def _revert_records(
     events: list[ev.Event] = [ev.VmReverted(vm=vm.ref, snapshot=snapshot.ref, config=config)]
     events += [sev.VbdDestroyed(vbd=vbd.ref) for vbd in vbds_of_vm(pool, vm.ref)]
     events += [nev.VifDestroyed(vif=vif.ref) for vif in vifs_of(pool, vm.ref)]
-    for number, vbd in enumerate(vbds_of_vm(pool, snapshot.ref)):
-        vdi = disks.get(vbd.config.VDI, vbd.config.VDI)
-        restored = inherited_vbd(pool, snapshot, vbd.config, role)
-        events.append(new_vbd(identity, number, with_changes(restored, VM=vm.ref, VDI=vdi)))
+    events += _restore_vbds(pool, snapshot, identity, disks, role=role)
     events += report_adjustments(vm.uuid, current.name_label, adjustments, f"{identity}/settings")
     vifs = [
         new_vif(

@@ -23,6 +23,7 @@ from tests.support.storage import (
     OTHER_VBD,
     OTHER_VDI,
     SR,
+    VBD,
     VDI,
     an_sr,
     pbd_ref,
@@ -142,8 +143,8 @@ def test_an_iso_that_the_host_lacks_is_announced_and_ejected_from_a_halted_vm() 
         ("eject", OTHER_VDI),
     ]
     example.when_called("VM.pool_migrate", VM, HOST, MOVE).then()
-    example.when_called("VM.pool_migrate", VM, HOST_2, {"sr": SHARED}).then_apply()
-    assert example.pool.vbds[OTHER_VBD].config.empty
+    example.and_given(sev.VbdDestroyed(vbd=VBD))  # Without a copy, the CD is ejected immediately.
+    example.when_called("VM.pool_migrate", VM, HOST_2, MOVE).then(sev.VbdEjected(vbd=OTHER_VBD))
 
 
 def test_a_snapshot_is_in_the_plan_and_follows_even_if_its_vm_needs_no_copy() -> None:

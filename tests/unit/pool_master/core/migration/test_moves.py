@@ -19,7 +19,7 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.reconciler.restored import decide_pool_restore
 from pool_master.core.recovery.crashes import halt_and_restart
 from pool_master.core.recovery.restarts import decide_restarts
-from pool_master.core.rules.storage.disks import disks_of, layers_of, vdi_in
+from pool_master.core.rules.storage.disks import disks_of, layers_of, srs_of_vm, vdi_in
 from pool_master.core.state.move import Move
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from pool_master.core.state.task import Operation
@@ -31,7 +31,7 @@ from shared.protocol.vtpm import LOCAL_VTPM
 from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.enums import TaskStatus, VbdMode, VmOperation
 from shared.xenapi.errors import CannotContactHost, OtherOperationInProgress
-from shared.xenapi.refs import NULL, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
+from shared.xenapi.refs import NULL, NULL_VDI, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
 from tests.support.facts import (
     GIB,
     HOST,
@@ -59,7 +59,7 @@ from tests.support.storage import (
     vbd_created,
     vdi_created,
 )
-from tests.unit.pool_master.core.migration.local_storage import THERE
+from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY, THERE
 from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, THIRD, go_on, work
 
 OLD_CAPABILITIES: Final = (STORAGE_MIGRATION_CAPABILITY, LIVE_SNAPSHOT_CAPABILITY, LOCAL_VTPM)
@@ -501,3 +501,51 @@ def test_a_restored_pool_does_not_delete_a_disk_whose_image_a_person_can_choose(
     example.record(decide_pool_restore(example.pool))
     # VDI.choose_image would give it the VM's current image.
     assert not example.pool.vdis[old].is_temporary
+
+
+INSTALLER: Final = (
+    *an_sr(1, sr=LIBRARY, type="iso", device_config={"location": "/isos"}),
+    vdi_created(OTHER_VDI, sr=LIBRARY),
+    vbd_created(OTHER_VBD, vdi=OTHER_VDI, **CD),
+)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_a_cd_is_ejected_only_if_the_move_succeeds(is_cancelled: bool, is_shared: bool) -> None:
+    shared = SrRef(derive_ref("shared", "SR"))
+    example = halted_vm(*INSTALLER, *an_sr(1, 2, sr=shared))
+    options = {"sr": shared if is_shared else THERE}
+    task = begin(example.when_called("VM.pool_migrate", VM, HOST_2, options))
+    if is_cancelled:
+        example.when_called("task.cancel", task).then_apply()
+    run_steps(example, 10)
+    assert (OTHER_VDI if is_cancelled else NULL_VDI) == example.pool.vbds[OTHER_VBD].config.VDI
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_revert_does_not_bring_back_a_cd_that_the_vm_has_left_behind(has_moved: bool) -> None:
+    example = halted_vm(*INSTALLER, snapshots=1)
+    if has_moved:
+        begin(migrate(example))
+        run_steps(example, 10)
+    work(example.when_called("VM.revert", example.vm().parent).then_apply())
+    assert (LIBRARY in srs_of_vm(example.pool, VM)) != has_moved
+    example.when_called("VM.start", VM, False, False).then_apply()
+
+
+def test_a_snapshot_moves_alone_only_if_its_vm_was_deleted() -> None:
+    example = halted_vm(VTPM, snapshots=1)
+    snapshot, (disk, _) = example.vm().parent, family_disks(example)
+    call = ("VM.pool_migrate", snapshot, HOST_2, {"move_disks": "true"})
+    example.when_called(*call).then_refused("VM_IS_SNAPSHOT", snapshot, "migrate_send")
+    example.when_called("VM.destroy", VM).then_apply()
+    send = ("VM.migrate_send", snapshot, {"host": HOST_2}, True, {disk.ref: THERE})
+    example.when_called(*send).then_refused("VM_IS_SNAPSHOT", snapshot, "migrate_send")
+    begin(example.when_called(*call))
+    run_steps(example, 10)
+    moved = example.pool.vdis[disk.ref]
+    assert (moved.config.SR, moved.is_a_snapshot) == (THERE, True)
+    assert example.pool.vdis[VDI].config.SR == SR
+    stale = example.pool.stale_domains.values()
+    assert [x.host for x in stale if x.vm_uuid == example.vm(snapshot).uuid] == [HOST]
