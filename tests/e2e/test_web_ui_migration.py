@@ -114,3 +114,20 @@ def test_an_iso_that_the_host_lacks_is_ejected_only_with_consent(
     vm.wait_until_moved()
     assert xenapi.VBD.get_empty(drive)
     xenapi.VM.assert_can_boot_here(vm.ref, hosts["host2"])
+
+
+def test_an_evacuation_shows_its_copies_and_ejections_first(
+    page: Any, xenapi: Any, hosts: dict[str, str], local_iso: str, vm: LocalVm
+) -> None:
+    drive = xenapi.VBD.create({**device_of(vm.ref, local_iso), "type": "CD", "mode": "RO"})
+    page.get_by_role("link", name="host1", exact=True).first.click()
+    page.get_by_role("button", name="Evacuate").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_label("Also move halted VMs").click()
+    dialog.get_by_text("disks of the VM nomad").wait_for()
+    dialog.get_by_text("setup.iso from the VM nomad").wait_for()
+    dialog.get_by_role("button", name="Evacuate now").click()
+    vm.wait_until_moved()
+    assert xenapi.VBD.get_empty(drive)
+    until(lambda: not xenapi.host.get_current_operations(hosts["host1"]), what="host1 is empty")
+    xenapi.host.enable(hosts["host1"])

@@ -32,10 +32,13 @@ def fetch_preview(client: PoolClient, method: str, *arguments: Any) -> Preview |
         return None
 
 
-def list_copies(client: PoolClient, copies: Preview) -> str:
+def list_copies(client: PoolClient, preview: Preview) -> str:
     """Print the result of host.preview_evacuation, and return its summary; "" if it is empty."""
+    copies, ejected = ([x for x in preview if x["action"] == name] for name in ("copy", "eject"))
+    if ejected:
+        print_list("To eject:", (x["text"] for x in ejected))
     if not copies:
-        return ""
+        return "These CDs will be ejected." if ejected else ""
     names = {ref: client.call("host.get_name_label", ref) for ref in {x["host"] for x in copies}}
     lines = (f"{x['text']}: {format_size(int(x['size']))} to {names[x['host']]}" for x in copies)
     print_list("To move, with their snapshots:", lines)

@@ -99,6 +99,7 @@ def _(pool: Pool, event: ev.EjectionAccepted, recorded: ev.RecordedEvent) -> Tou
         accepted_us=recorded.time_us,
         was_enabled=host is not None and host.enabled,
         moved_disks=event.moved_disks,
+        guests=event.guests,
     )
     return begin_task(pool, event, recorded, is_cancellable=True)
 

@@ -72,3 +72,4 @@ class EjectionAccepted(Event, frozen=True, kw_only=True):
     name: str
     host: HostRef = NULL_HOST
     moved_disks: MovedDisks = MovedDisks.NONE
+    guests: tuple[VmRef, ...] = ()

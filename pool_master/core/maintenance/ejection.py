@@ -14,7 +14,7 @@ from typing import Annotated, Final
 from pool_master.core.hosts.membership import host_not_dead_error
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.maintenance.evacuation import assert_all_can_migrate
+from pool_master.core.maintenance.evacuation import assert_all_can_migrate, guests_with_local_disks
 from pool_master.core.maintenance.local_disks import (
     describe_object,
     resolve_moved_disks,
@@ -55,7 +55,8 @@ def eject(
     task can be cancelled until the keys are revoked.
 
     `move_disks` is a vmpool extension, as in host.evacuate. Whatever stays in the host's local SRs
-    becomes inaccessible; host.preview_removal names it. XenAPI reference 6.5.
+    becomes inaccessible; host.preview_removal names it. `running` and `all` are refused for a dead
+    host with local disks, because the caller expects them to move. XenAPI reference 6.5.
     """
     moved_disks = MovedDisks.NONE
     if pool.is_reachable(host.ref):
@@ -63,11 +64,17 @@ def eject(
         assert_all_can_migrate(pool, host, context, moved_disks=moved_disks)
     elif error := host_not_dead_error(pool, host.ref):
         raise error
+    elif move_disks in {MovedDisks.RUNNING, MovedDisks.ALL} and stored_objects(pool, host.ref):
+        raise OperationNotAllowed(
+            f"{host.name_label} is down, so its local disks cannot move; start it, or remove it "
+            "again to see and confirm the losses"
+        )
     events = _accept_ejection(pool, context, host.uuid, host.ref)
     is_emptying = events and moved_disks is MovedDisks.ALL and stored_objects(pool, host.ref)
     if is_emptying and (conflict := evacuation_error(pool, host)):
         raise conflict  # The removal would join that evacuation, which may move less.
-    return [with_changes(event, moved_disks=moved_disks) for event in events]
+    guests = guests_with_local_disks(pool, host.ref) if moved_disks is MovedDisks.RUNNING else ()
+    return [with_changes(event, moved_disks=moved_disks, guests=guests) for event in events]
 
 
 @call(operation, role=Role.POOL_OPERATOR, of="pool")
@@ -176,12 +183,14 @@ def report_ejection(
 def _assert_disks_have_moved(pool: Pool, ejection: Ejection) -> None:
     """Raise an error if a removal would lose objects that its caller expects to have moved.
 
-    They may have been created after the evacuation, or the host may have died before its end.
+    They may have been created after the evacuation, the host may have died before its end, or a
+    guest may have stopped before it was copied.
     """
     host = pool.host_of_uuid(ejection.machine)
-    if host is None or ejection.moved_disks is not MovedDisks.ALL:
+    if host is None or ejection.moved_disks is MovedDisks.NONE:
         return
-    if refs := stored_objects(pool, host.ref):
+    moves_all = ejection.moved_disks is MovedDisks.ALL
+    if refs := [x for x in stored_objects(pool, host.ref) if moves_all or x in ejection.guests]:
         names = join_truncated([describe_object(pool, ref) for ref in refs], OBJECTS_NAMED_MAX)
         raise OperationNotAllowed(f"{host.name_label} still has {names}; remove the host again")
 

@@ -23,6 +23,7 @@ from pool_master.core.maintenance.evacuation_steps import (
 from pool_master.core.maintenance.local_disks import (
     DiskCopy,
     describe_object,
+    drives_with_local_isos,
     has_local_disks,
     mover_of,
     resolve_moved_disks,
@@ -31,7 +32,14 @@ from pool_master.core.maintenance.local_disks import (
 from pool_master.core.rules.allowed.host_operations import host_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of
-from pool_master.core.rules.sr_contents import contents_of, describe_content, local_srs_of
+from pool_master.core.rules.sr_contents import (
+    contents_of,
+    describe_content,
+    describe_vm,
+    local_srs_of,
+    unlocated_contents,
+)
+from pool_master.core.rules.storage.disks import vdi_in
 from pool_master.core.schema.datamodel import (
     STRING,
     StringMap,
@@ -82,7 +90,8 @@ def evacuate(
     The migrations use `network`, or the pool's migration network if it is null.
 
     `move_disks` is a vmpool extension. With `running`, VMs move with their local disks, and do not
-    return afterwards. With `all`, so do halted and suspended VMs, templates and unattached disks.
+    return afterwards. With `all`, so do halted and suspended VMs, templates and unattached disks,
+    and the ISOs of the host's own libraries are ejected from all VMs.
     `default` follows the pool's setting evacuation-moves-disks. See host.preview_evacuation.
 
     evacuate_batch_size is the number of concurrent migrations; 0 means the default, 10. If the task
@@ -177,9 +186,13 @@ def _plan_copies(
         if isinstance(outcome, VmHasVusbs):
             raise outcome  # It names the VM, and clients have advice for it.
         if isinstance(outcome, XenApiError):
+            reason = summarize_error(outcome.description)
+            if isinstance(outcome, OperationNotAllowed):
+                reason = outcome.parameters[0]  # It has its own advice.
+            else:
+                reason += ". Remove that obstacle, or move or delete the object"
             raise OperationNotAllowed(
-                f"{describe_object(pool, ref)} cannot move to another host: "
-                f"{summarize_error(outcome.description)}. Remove that obstacle, or move or delete the object"
+                f"{describe_object(pool, ref)} cannot move to another host: {reason}"
             ) from outcome
         copies.append(outcome)
     return copies
@@ -253,11 +266,12 @@ def plan_for_query(pool: Pool, host: Host, move_disks: MovedDisks) -> Evacuation
 
 @call(query)
 def preview_evacuation(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[StringMap, ...]:
-    """vmpool extension: return the local disks that host.evacuate would copy to other hosts.
+    """vmpool extension: return the local disks that host.evacuate would copy, and the CDs to eject.
 
-    Each entry has the `ref` of a VM or an unattached disk, a `text` that names it, the destination
-    `host`, and the estimated `size` in bytes, which includes snapshots. The call fails if one of
-    these objects cannot move. XenAPI reference 6.7.
+    Each entry has an `action` ("copy" or "eject"), the `ref` of a VM or an unattached disk, and a
+    `text` that names the object. A copy also has the destination `host`, and the estimated `size` in
+    bytes, which includes snapshots. With `running`, only the CDs of VMs with a copy are listed. The
+    call fails if one of these objects cannot move. XenAPI reference 6.7.
     """
     moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
     if moved_disks is MovedDisks.NONE or not pool.is_reachable(self.ref):
@@ -267,15 +281,17 @@ def preview_evacuation(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[
         if has_local_disks(pool, pool.vms[vm], local_srs):
             raise error
     copies = _plan_copies(pool, self.ref, plan, moved_disks)
-    return tuple(
-        {
-            "ref": copy.ref,
-            "text": describe_object(pool, copy.ref),
-            "host": copy.host,
-            "size": str(copy.sizes.total()),
-        }
-        for copy in copies
-    )
+    entries = [
+        {"action": "copy", "ref": x.ref, "text": describe_object(pool, x.ref)}
+        | {"host": x.host, "size": str(x.sizes.total())}
+        for x in copies
+    ]
+    for drive in drives_with_local_isos(pool, self.ref):
+        if moved_disks is MovedDisks.ALL or drive.config.VM in plan.copies:
+            iso, owner = vdi_in(pool, drive).config.name_label, pool.vms[drive.config.VM]
+            text = f"{iso} from {describe_vm(pool, owner)}"
+            entries.append({"action": "eject", "ref": owner.ref, "text": text})
+    return tuple(entries)
 
 
 @call(query)
@@ -283,7 +299,8 @@ def preview_removal(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[Str
     """vmpool extension: return everything that the pool would lose if the host were removed.
 
     These are the objects in its local SRs that pool.eject does not move with this value of
-    `move_disks`. Nothing moves off a host that is unreachable. The entries are those of
+    `move_disks`. Nothing moves off a host that is unreachable. Memory images and TPM states are
+    listed too if the pool does not know which host has them. The entries are those of
     SR.preview_forget. XenAPI reference 6.7.
     """
     local_srs, moving = local_srs_of(pool, self.ref), set[str]()
@@ -292,9 +309,16 @@ def preview_removal(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[Str
     if pool.is_reachable(self.ref) and moved_disks is MovedDisks.ALL:
         moving = {mover_of(pool, each) for each in contents} - {""}
     elif pool.is_reachable(self.ref) and moved_disks is MovedDisks.RUNNING:
-        guests = guests_to_evacuate(pool, self.ref)
-        moving = {vm.ref for vm in guests if has_local_disks(pool, vm, local_srs)}
-    return tuple(describe_content(pool, x) for x in contents if mover_of(pool, x) not in moving)
+        moving = set(guests_with_local_disks(pool, self.ref))
+    lost = (describe_content(pool, x) for x in contents if mover_of(pool, x) not in moving)
+    doubtful = (describe_content(pool, x) for x in unlocated_contents(pool))
+    return (*lost, *(x | {"text": f"{x['text']}, if this host has it"} for x in doubtful))
+
+
+def guests_with_local_disks(pool: Pool, host: HostRef) -> tuple[VmRef, ...]:
+    """Return the host's guests that can leave it only with their disks."""
+    local_srs, guests = local_srs_of(pool, host), guests_to_evacuate(pool, host)
+    return tuple(vm.ref for vm in guests if has_local_disks(pool, vm, local_srs))
 
 
 @call(query, queries_hosts=True, returns=map_of(ref_to("VM"), set_of(STRING)))

@@ -172,8 +172,9 @@ def _place_guests(
 ) -> EvacuationPlan:
     """Return the plan with destinations for its `guests`, or errors.
 
-    The scheduler knows nothing of disks. If a guest's disks cannot follow it to a host, that host is
-    excluded for the guest, and all guests are placed again. Each round uses up a candidate.
+    The scheduler knows nothing of disks. If a guest's disks cannot follow it to a host, that host and
+    all full ones are excluded for the guest, and all guests are placed again. Each round uses up a
+    candidate.
     """
     guests, errors = dict(plan.guests), dict(plan.errors)
     refusals: dict[VmRef, XenApiError] = {}
@@ -187,7 +188,8 @@ def _place_guests(
                     copies[vm] = planner.add(vm, host)
             except XenApiError as error:
                 refusals[vm], is_settled = error, False
-                guests[vm] = replace(guests[vm], may_boot_on=guests[vm].may_boot_on - {host})
+                others = planner.hosts_with_space(vm, guests[vm].may_boot_on - {host})
+                guests[vm] = replace(guests[vm], may_boot_on=frozenset(others))
     for vm in (vm for vm in guests if vm not in destinations):
         errors[vm] = refusals.get(vm) or ReportedError(HostNotEnoughFreeMemory.code, vm)
     errors = {vm: error for vm, error in errors.items() if not is_test_vm(pool.vms[vm])}

@@ -8,6 +8,7 @@ Rules:
 - At most `batch_size` migrations run concurrently.
 - Local disks move only if the evacuation was accepted with `moved_disks`, in at most COPIES_MAX
   concurrent copies. The guests come first, and then the other objects in the host's local SRs.
+  The last step of emptying these SRs ejects their ISOs from the VMs that had nothing to move.
 - The evacuation continues until the host is empty or declared dead, or the task is cancelled. A
   guest that cannot migrate does not block the others. The evacuation waits for it, and the task's
   description names the guest and the reason.
@@ -36,6 +37,7 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
+from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.evacuation_plan import (
     FORCED_ATTEMPTS_MAX,
@@ -50,6 +52,7 @@ from pool_master.core.maintenance.local_disks import (
     DiskCopy,
     accept_copy,
     describe_object,
+    drives_with_local_isos,
     stored_objects,
 )
 from pool_master.core.maintenance.power_operation import accept_stop_after_evacuation
@@ -102,6 +105,8 @@ FORCED_WAIT_MAX: Final = timedelta(minutes=5)
 COPIES_MAX: Final = 2
 # One decision examines at most this many of the objects that an evacuation has yet to copy.
 STORED_CHECKS_MAX: Final = 20
+# One decision ejects at most this many CDs of one host's library.
+EJECTIONS_MAX: Final = 100
 # The maximum number of VMs that the task's description lists.
 VMS_LISTED_MAX: Final = 5
 # A plan checks each guest against each host. One decision plans a further evacuation only within
@@ -222,16 +227,27 @@ def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = No
             draft, task, OperationNotAllowed("the host rebooted before its evacuation was complete")
         )
     elif not (stored or is_occupied(draft.pool, evacuation.host)):
-        _finish(draft, evacuation)
+        if _eject_local_isos(draft, evacuation):
+            _finish(draft, evacuation)
     elif evacuation.is_cancelling:
         _fail(draft, task, TaskCancelled(task))
 
 
 def _stored_objects(pool: Pool, evacuation: Evacuation) -> list[str]:
     """Return the VMs and VDIs that the evacuation has yet to move, other than the host's guests."""
-    is_emptying = evacuation.moved_disks is MovedDisks.ALL and not evacuation.is_forced
-    is_migrating = evacuation.by is EvacuationMethod.MIGRATE
-    return stored_objects(pool, evacuation.host) if is_emptying and is_migrating else []
+    return stored_objects(pool, evacuation.host) if _is_emptying(evacuation) else []
+
+
+def _is_emptying(evacuation: Evacuation) -> bool:
+    is_migrating = evacuation.by is EvacuationMethod.MIGRATE and not evacuation.is_forced
+    return is_migrating and evacuation.moved_disks is MovedDisks.ALL
+
+
+def _eject_local_isos(draft: Draft, evacuation: Evacuation) -> bool:
+    """Eject the ISOs that still tie VMs to an emptied host, and return whether none is left."""
+    drives = drives_with_local_isos(draft.pool, evacuation.host) if _is_emptying(evacuation) else []
+    draft.add(*(sev.VbdEjected(vbd=drive.ref) for drive in drives[:EJECTIONS_MAX]))
+    return len(drives) <= EJECTIONS_MAX
 
 
 def _has_booted(pool: Pool, evacuation: Evacuation) -> bool:

@@ -5,8 +5,11 @@ module only decides what must move, and to which host.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import cache, partial
+from itertools import groupby
 from typing import Final, NamedTuple
 
 from pool_master.core.log import events as ev
@@ -24,26 +27,37 @@ from pool_master.core.rules.sr_contents import (
     ContentKind,
     contents_of,
     describe_content,
+    describe_vm,
     is_working_snapshot,
     local_srs_of,
 )
-from pool_master.core.rules.storage.disks import can_access_sr, srs_of_vm
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    hosts_with_sr,
+    srs_of_vm,
+    vbds_of_vdi,
+    vdi_in,
+    vms_of_vdi,
+)
 from pool_master.core.rules.storage.space import allocated_bytes
-from pool_master.core.rules.storage.sr_choice import choose_srs, free_bytes
+from pool_master.core.rules.storage.sr_choice import choose_srs, free_bytes, srs_for_disks
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.evacuation import MovedDisks
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Vdi
+from pool_master.core.state.storage import Sr, Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.move_plan import planned_copies
+from pool_master.core.storage.move_plan import PlannedCopy, planned_copies
 from shared.settings.definitions import EVACUATION_MOVES_DISKS
+from shared.xenapi.enums import VbdType, VdiType
 from shared.xenapi.errors import (
     NoHostsAvailable,
     OperationNotAllowed,
+    OtherOperationInProgress,
     ReportedError,
     SrFull,
+    VdiInUse,
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VdiRef, VmRef
@@ -84,9 +98,13 @@ def has_local_disks(pool: Pool, vm: Vm, local_srs: Sequence[SrRef]) -> bool:
 
 def mover_of(pool: Pool, content: Content) -> str:
     """Return the VM or VDI whose move takes `content` along, or "" if no evacuation moves it."""
-    vm = pool.vms.get(VmRef(content.ref))
-    if content.kind in _STAYING or vm is None:
-        return content.ref if content.kind is ContentKind.DISK else ""
+    if content.kind is ContentKind.DISK:
+        # A list of changed blocks has no data to send, and is useless without its disk's history.
+        has_data = pool.vdis[VdiRef(content.ref)].config.type is not VdiType.CBT_METADATA
+        return content.ref if has_data else ""
+    if content.kind in _STAYING:
+        return ""
+    vm = pool.vms[VmRef(content.ref)]
     owner = pool.vms.get(vm.snapshot_of, vm)
     stays = (
         vm.replicates or is_working_snapshot(pool, vm) or owner.held_replica or is_test_vm(owner)
@@ -104,6 +122,15 @@ def stored_objects(pool: Pool, host: HostRef) -> list[str]:
     return [ref for ref in refs if ref and ref not in guests]
 
 
+def drives_with_local_isos(pool: Pool, host: HostRef) -> list[Vbd]:
+    """Return the CD drives with an ISO that only this host has, except in snapshots and replicas."""
+    libraries = (sr for sr in local_srs_of(pool, host) if type_of(pool.srs[sr]).has_isos)
+    isos = (VdiRef(ref) for sr in libraries for ref in pool.linked_refs("SR.VDIs", sr))
+    drives = (x for iso in isos for x in vbds_of_vdi(pool, iso) if iso == x.config.VDI)
+    owned = ((x, pool.vms[x.config.VM]) for x in drives if x.config.type is VbdType.CD)
+    return [drive for drive, vm in owned if not (vm.is_a_snapshot or vm.held_replica)]
+
+
 class CopyPlanner:
     """Plans the copies out of `local_srs`, and counts their space together with `planned`."""
 
@@ -117,6 +144,7 @@ class CopyPlanner:
     ) -> None:
         self._pool, self.local_srs, self._options = pool, local_srs, _options_of(network)
         self._planned = sum((copy.sizes for copy in planned), Counter[SrRef]())
+        self._srs_of = cache(partial(srs_for_disks, pool))
 
     def add(self, ref: str, host: HostRef) -> DiskCopy:
         """Plan the move of a VM or VDI to `host`, or raise the XenAPI error that prevents it.
@@ -126,25 +154,51 @@ class CopyPlanner:
         pool, sizes = self._pool, Counter[SrRef]()
         if vdi := pool.vdis.get(VdiRef(ref)):
             target = choose_srs(pool, [vdi], host)[vdi.ref]
+            with suppress(OtherOperationInProgress):
+                disk_migration.pool_migrate(pool, disk_migration.DRY_RUN, vdi, pool.srs[target])
             sizes[target] = _size_of_copy(pool, vdi, target, allocated_bytes(pool, vdi))
         else:
-            vm = pool.vms[VmRef(ref)]
-            vdi_map = plan_migration(pool, vm, host).vdi_map
-            copies = planned_copies(pool, vm, host, vdi_map)
-            if not copies:
-                raise OperationNotAllowed(
-                    f"the snapshots of {vm.config.name_label} cannot be moved; delete them"
-                )
-            if not vm.current_operations:
-                pool_migration.get_migration_plan(pool, vm, pool.hosts[host], self._options)
-            for copy in copies:
+            for copy in self._copies_of(pool.vms[VmRef(ref)], host):
                 sizes[copy.sr] += _size_of_copy(pool, copy.vdi, copy.sr, copy.size_bytes)
         for sr, size in ((pool.srs[sr], size) for sr, size in sizes.items()):
-            free = free_bytes(sr) - self._planned[sr.ref]
-            if sr.physical_size and size > free:
-                raise SrFull(str(size), str(max(0, free)))
+            if sr.physical_size and size > (free := self._free_bytes(sr)):
+                raise SrFull(str(size), str(free))
         self._planned.update(sizes)
         return DiskCopy(ref, host, sizes)
+
+    def _copies_of(self, vm: Vm, host: HostRef) -> list[PlannedCopy]:
+        pool = self._pool
+        vdi_map = plan_migration(pool, vm, host).vdi_map
+        if not (copies := planned_copies(pool, vm, host, vdi_map)):
+            raise OperationNotAllowed(
+                f"{vm.config.name_label} has a CD, or a snapshot with a missing or added disk, that "
+                "cannot move with it; eject the CD, or delete the snapshot"
+            )
+        if not vm.current_operations:
+            try:
+                pool_migration.assert_can_move(pool, vm, host, self._options)
+            except VdiInUse:
+                _assert_not_shared(pool, vm, vdi_map)
+                raise
+        return copies
+
+    def _free_bytes(self, sr: Sr) -> int:
+        return max(0, free_bytes(sr) - self._planned[sr.ref])
+
+    def hosts_with_space(self, ref: str, hosts: Iterable[HostRef]) -> list[HostRef]:
+        """Return the hosts whose SRs together may have space for a VM's local disks, or for a VDI.
+
+        This is much faster than trying each host with `add`.
+        """
+        pool, vm = self._pool, self._pool.vms.get(VmRef(ref))
+        disks = [vdi_in(pool, x) for x in disks_of(pool, vm)] if vm else [pool.vdis[VdiRef(ref)]]
+        needed = sum(allocated_bytes(pool, x) for x in disks if x.config.SR in self.local_srs)
+        return [
+            host
+            for host in hosts
+            if sum(self._free_bytes(x) if x.physical_size else needed for x in self._srs_of(host))
+            >= needed
+        ]
 
     def add_stored(
         self, ref: str, others: Sequence[HostRef], tried: Sequence[HostRef] = ()
@@ -159,26 +213,52 @@ class CopyPlanner:
         vm, errors = self._pool.vms.get(VmRef(ref)), list[XenApiError]()
         if vm is not None and vm.resident_on != NULL_HOST:
             others = [vm.resident_on]
-        for host in sorted(others, key=lambda x: (x in tried, *self._rank(vm, x))):
+        with_space: list[HostRef] | None = None
+        for host in self._best_first(vm, others, tried):
             try:
-                return self.add(ref, host)
+                if with_space is None or host in with_space:
+                    return self.add(ref, host)
             except XenApiError as error:
                 errors.append(error)
+                with_space = with_space or self.hosts_with_space(ref, others)
+                if not with_space:
+                    break
         raise errors[0] if errors else ReportedError(NoHostsAvailable.code, ref)
 
-    def _rank(self, vm: Vm | None, host: HostRef) -> tuple[int, bool, int]:
+    def _best_first(
+        self, vm: Vm | None, hosts: Sequence[HostRef], tried: Sequence[HostRef]
+    ) -> Iterator[HostRef]:
         """Prefer a host that has the VM's other disks, could run the VM, and has the most space."""
         pool = self._pool
-        srs = (pool.srs[ref] for ref in local_srs_of(pool, host))
-        free = max((free_bytes(sr) - self._planned[sr.ref] for sr in srs), default=0)
-        if vm is None:
-            return 0, False, -free
-        needed = [
-            sr for sr in srs_of_vm(pool, vm.ref, with_media=False) if sr not in self.local_srs
-        ]
-        missing = sum(not can_access_sr(pool, host, sr) for sr in needed)
-        needs = requirements_without(pool, vm, self.local_srs)
-        return missing, host_error(pool, needs, host, is_memory_counted=False) is not None, -free
+        needs = requirements_without(pool, vm, self.local_srs) if vm else None
+        with_srs = [hosts_with_sr(pool, sr) for sr in needs.srs] if needs else []
+
+        def rank(host: HostRef) -> tuple[bool, int]:
+            return host in tried, sum(host not in each for each in with_srs)
+
+        def free(host: HostRef) -> int:
+            return max((self._free_bytes(x) for x in self._srs_of(host) if not x.shared), default=0)
+
+        for _, peers in groupby(sorted(hosts, key=lambda x: (rank(x), -free(x))), key=rank):
+            unsuitable = []
+            for host in peers:
+                if needs and host_error(pool, needs, host, is_memory_counted=False):
+                    unsuitable.append(host)
+                else:
+                    yield host
+            yield from unsuitable
+
+
+def _assert_not_shared(pool: Pool, vm: Vm, disks: Iterable[VdiRef]) -> None:
+    """Raise OperationNotAllowed, with the names of both VMs, if another VM has one of the disks."""
+    for vdi in (pool.vdis[ref] for ref in disks):
+        for other in (pool.vms[ref] for ref in sorted(vms_of_vdi(pool, vdi.ref))):
+            if vm.ref not in {other.ref, other.snapshot_of}:
+                raise OperationNotAllowed(
+                    f"{describe_vm(pool, vm)} shares the local disk {vdi.config.name_label} with "
+                    f"{describe_vm(pool, other)}; detach it with `vmpool vm detach-disk "
+                    f"{other.uuid} {vdi.uuid}`, and attach it again after both have moved"
+                )
 
 
 def _size_of_copy(pool: Pool, vdi: Vdi, target: SrRef, data_bytes: int) -> int:

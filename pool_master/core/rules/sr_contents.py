@@ -6,11 +6,12 @@ The same list names the losses of a removal, and tells an evacuation what is lef
 
 from collections.abc import Iterator, Sequence
 from enum import StrEnum
+from functools import partial
 from typing import NamedTuple
 
-from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state
+from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state, shares_vtpms
 from pool_master.core.rules.replica_queries import has_replication
-from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.disks import srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
@@ -61,6 +62,24 @@ def contents_of(pool: Pool, srs: Sequence[SrRef]) -> list[Content]:
     owners = (pool.vms[vtpm.VM] for vtpm in pool.vtpms.values() if vtpm.sr_uuid in uuids)
     found.update((Content(ContentKind.TPM, vm.ref), None) for vm in owners)
     return sorted(found, key=lambda content: list(ContentKind).index(content.kind))
+
+
+def unlocated_contents(pool: Pool) -> list[Content]:
+    """Return the memory images and TPM states that one host has outside its SRs, if it is unknown.
+
+    A disk in a local SR shows which host that is, so only VMs without such a disk are listed.
+    """
+    tpm_owners = (pool.vms[x.VM] for x in pool.vtpms.values() if x.has_state and not x.sr_uuid)
+    found = [
+        *(Content(ContentKind.TPM, vm.ref) for vm in (() if shares_vtpms(pool) else tpm_owners)),
+        *(Content(ContentKind.MEMORY, vm.ref) for vm in vms_where(pool, _is_in_suspend_directory)),
+    ]
+    srs_of = partial(srs_of_vm, pool, with_media=False)
+    return [x for x in found if all(pool.srs[sr].shared for sr in srs_of(VmRef(x.ref)))]
+
+
+def _is_in_suspend_directory(vm: Vm) -> bool:
+    return bool(vm.suspend_image)
 
 
 def _users_of(pool: Pool, vdi: Vdi) -> Iterator[Content]:

@@ -5,7 +5,7 @@ from typing import ClassVar, Final
 from msgspec import Struct
 
 from pool_master.core.state.evacuation import MovedDisks
-from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef
+from shared.xenapi.refs import NULL_HOST, HostRef, TaskRef, VmRef
 
 # The commit point of an ejection. From this task progress on, the machine's keys may be revoked, so
 # there is no rollback.
@@ -21,6 +21,7 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
         accepted_us: when the ejection was accepted (UTC, microseconds).
         was_enabled: the host was enabled before, and is enabled again if it stays in the pool.
         moved_disks: the local disks that the host's evacuation moves.
+        guests: if only guests move with their disks, the VMs that were such guests at the start.
     """
 
     # Null, so that a failure of the ejected host does not end the operation.
@@ -31,4 +32,5 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
     accepted_us: int
     was_enabled: bool = False
     moved_disks: MovedDisks = MovedDisks.NONE
+    guests: tuple[VmRef, ...] = ()
     is_cancelling: bool = False

@@ -119,7 +119,6 @@ class Missing:
 
 
 K, S, O = Kind, State, Operation  # noqa: E741 - short names keep the lists readable
-_SHARED: Final = (Storage.DIRECTORY, Storage.LVM, Storage.CEPH)
 
 # The combinations that cannot exist.
 IMPOSSIBLE: Final = {
@@ -161,14 +160,7 @@ REFUSALS: Final = (
     ),
 )
 
-_ISO_STAYS: Final = (
-    "Nothing has to be copied, so an ISO of the host's library stays inserted, and ties the VM to "
-    "that host. `vmpool vm migrate` ejects it."
-)
-MISSING: Final[tuple[Missing, ...]] = (
-    Missing(cells(K.ISO, O.EVACUATE, S.HALTED, *_SHARED), _ISO_STAYS),
-    Missing(cells(K.ISO, O.EVACUATE, S.SUSPENDED, Storage.DIRECTORY), _ISO_STAYS),
-)
+MISSING: Final[tuple[Missing, ...]] = ()
 
 EXCEPTIONS: Final = (*(x.cells for x in REFUSALS), *(x.cells for x in MISSING))
 

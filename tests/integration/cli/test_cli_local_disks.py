@@ -26,6 +26,14 @@ def test_copies_and_losses_are_named_before_anything_changes(tmp_path: Path) -> 
         def refused(*words: str) -> str:
             return " ".join(vmpool(pool, *words, code={1, 2}).stderr.split())
 
+        # The advice for a disk that two VMs share must work.
+        (disk,) = (api.VBD.get_VDI(x) for x in api.VM.get_VBDs(*api.VM.get_by_name_label("old")))
+        vmpool(pool, "vm", "create", "twin")
+        vmpool(pool, "vm", "add-disk", "twin", "--vdi", api.VDI.get_uuid(disk))
+        text = refused("host", "remove", "host1")
+        assert "the VM old shares the local disk" in text
+        vmpool(pool, *text.partition("`vmpool ")[2].partition("`")[0].split())
+
         for verb in ("evacuate", "reboot", "shutdown", "remove"):
             text = refused("host", verb, "host1")
             assert all(x in text for x in ("the VM web", "to host2", "will be copied", "--yes"))
@@ -38,7 +46,7 @@ def test_copies_and_losses_are_named_before_anything_changes(tmp_path: Path) -> 
         vmpool(pool, "host", "evacuate", "host1", "--yes")
         assert api.VM.get_resident_on(*api.VM.get_by_name_label("web")) == hosts["host2"]
         assert lost in refused("sr", "forget", "of-host1")
-        vmpool(pool, "vm", "migrate", "old", "--to", "host2")
+        vmpool(pool, "host", "evacuate", "host1", "--all", "--yes")
         (sr,) = api.SR.get_by_name_label("of-host1")
         until(lambda: not api.SR.get_VDIs(sr), what="the old images are deleted")
         vmpool(pool, "sr", "forget", "of-host1")

@@ -111,3 +111,29 @@ def test_a_local_template_is_installed_on_another_host(local: LocalPool, choice:
         is_linked = call("VDI.get_parent", call("VBD.get_VDI", vbd)) != NULL
         assert is_linked == (host == local.hosts[0])
         call("VM.start_on", vm, host, False, False)
+
+
+def test_snapshots_of_a_deleted_vm_are_moved(local: LocalPool) -> None:
+    call, web = local.call, local.new_vm("web", is_running=True)
+    snapshots = [call("VM.snapshot", web, "old", []), call("VM.checkpoint", web, "warm")]
+    call("VM.hard_shutdown", web)
+    call("VM.destroy", web)
+
+    call("host.evacuate", local.hosts[0], NULL, "0", False, "all")
+
+    assert not call("SR.preview_forget", local.srs[0])
+    for snapshot in snapshots:
+        vm = call("VM.clone", snapshot, "new")
+        call("VM.set_is_a_template", vm, False)
+        call("VM.start_on", vm, local.hosts[1], False, False)
+
+
+def test_concurrent_installations_from_a_template_on_another_host_wait_for_each_other(
+    local: LocalPool,
+) -> None:
+    call, template = local.call, local.new_vm("base")
+    call("VM.set_is_a_template", template, True)
+    values: Any = (template, {"name_label": "new"}, [], [], [], {"SR": local.srs[1]}, {})
+    tasks = [call("Async.VM.install", *values) for _ in range(3)]
+    local.pool.wait(SETTLE_S)
+    assert [call("task.get_status", task) for task in tasks] == ["success"] * 3

@@ -7,7 +7,9 @@ import { computePlan } from "./plan";
 import type { Plan } from "./shown-plan";
 
 export function LocalDiskPlan({ host, plan }: { host: HostView; plan: Plan }) {
-  const { parameter, copies, losses, hasOthers, obstacle } = plan.disks;
+  const { parameter, losses, hasOthers, obstacle } = plan.disks;
+  const copies = plan.disks.copies.filter(({ action }) => action === "copy");
+  const ejected = plan.disks.copies.filter(({ action }) => action === "eject");
   const total = copies.reduce((sum, { size }) => sum + Number(size), 0);
   const movesAll = parameter[0] === "all";
   return (
@@ -32,6 +34,12 @@ export function LocalDiskPlan({ host, plan }: { host: HostView; plan: Plan }) {
               ({ text, size, host }) => `${text}: ${formatBytes(Number(size))} to ${nameOf(host)}`,
             )}
           />
+        </div>
+      )}
+      {ejected.length > 0 && (
+        <div>
+          <p>These CDs will be ejected:</p>
+          <ObjectList texts={ejected.map(({ text }) => text)} />
         </div>
       )}
       <Losses losses={losses} />

@@ -4,11 +4,13 @@ import type { ComponentChildren } from "preact";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Task } from "../api/records";
 import { reportFailure, isInProgress, methodOf, callAndReport, runTask } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { RequirePermission } from "../require-permission";
 import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
 import { navigate, type HostView } from "../model/view";
-import { plan, type LocalDisks, type Plan } from "./shown-plan";
+import { Losses } from "../storage/losses";
+import { plan, type LocalDisks, type Loss, type Plan } from "./shown-plan";
 
 /**
  * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button
@@ -123,6 +125,14 @@ async function showCleanupNotice(name: string): Promise<void> {
 async function removeHost(host: HostView, disks: LocalDisks): Promise<void> {
   if (host.live) await runTask("host.shutdown", host.ref, "migrate", false, ...disks.parameter);
   else if (!(await confirmDeclareDead(host, `Declare ${host.name_label} permanently dead`))) return;
+  // A guest may have stopped before it was copied, or a disk may have been created since the preview.
+  const shown = new Set(disks.losses.map(({ text }) => text));
+  const current = await call<Loss[]>("host.preview_removal", host.ref, "none");
+  const losses = current.filter(({ text }) => !shown.has(text));
+  const title = `Remove ${host.name_label} with further losses`;
+  const detail = <Losses losses={losses} />;
+  const dialog = { title, detail, confirmLabel: "Remove", isDestructive: true };
+  if (losses.length > 0 && !(await showDialog(dialog))) return;
   await retryUntilLeaseExpires(() => runTask("host.destroy", host.ref));
   navigate({});
 }

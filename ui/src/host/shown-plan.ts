@@ -16,8 +16,9 @@ export interface Loss {
   text: string;
 }
 
-/** An entry of host.preview_evacuation. `size` is in bytes. */
+/** An entry of host.preview_evacuation. Only a copy has a `host`, and a `size` in bytes. */
 export interface Copy {
+  action: "copy" | "eject";
   text: string;
   host: Ref;
   size: string;

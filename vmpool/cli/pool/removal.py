@@ -53,7 +53,8 @@ def remove(
         uuid, name = find_machine(machines, {x["uuid"]: x["name_label"] for _, x in found}, host)
         is_master = name in client.call("pool.get_masters")
         ref = next((ref for ref, record in found if record["uuid"] == uuid), "")
-        move_disks = "none" if dead else "running" if abandon_disks else "all"
+        is_down = bool(dead or not ref or not _is_live(client, ref))
+        move_disks = "none" if is_down else "running" if abandon_disks else "all"
         arguments = _confirm_removal(client, ref, move_disks, is_confirmed=yes) if ref else ()
         if ref and dead:
             _declare_dead(client, ref, name, dead)
@@ -68,6 +69,10 @@ def remove(
         )
     terminal.print_text("To finish, run `apt-get purge vmpool` on that machine.")
     terminal.print_json({"uuid": uuid, "name": name, "was_master": is_master})
+
+
+def _is_live(client: PoolClient, host: str) -> bool:
+    return bool(client.call("host_metrics.get_live", client.call("host.get_metrics", host)))
 
 
 def _confirm_removal(

@@ -22,7 +22,11 @@ ADVICE: Final[dict[str, str]] = {
     "BOOTLOADER_FAILED": (
         "{1} cannot boot ({2}): check --kernel and --ramdisk, which are paths on the host."
     ),
-    "CANNOT_EVACUATE_HOST": "not all VMs can be migrated off the host: {1}.",
+    "CANNOT_EVACUATE_HOST": (
+        "not all VMs can be migrated off the host: {1}. `vmpool host evacuate HOST --check` explains "
+        "why. An update leaves VMs with local disks on their host with `--in-place`, or copies them "
+        "after `vmpool pool set evacuation-moves-disks=on`."
+    ),
     "CANNOT_CONTACT_HOST": (
         "{1} does not respond: check the machine and its agent (`vmpool host list`)."
     ),

@@ -24,7 +24,7 @@ def choose_srs(
         OperationNotAllowed: the host has no SR for disks.
         SrFull: no SR has space for one of the disks.
     """
-    candidates = _srs_for_disks(pool, host) if disks else []
+    candidates = srs_for_disks(pool, host) if disks else []
     if disks and not candidates:
         name = pool.hosts[host].name_label
         raise OperationNotAllowed(
@@ -48,7 +48,7 @@ def choose_srs(
     return {vdi.ref: chosen[vdi.ref] for vdi in disks}
 
 
-def _srs_for_disks(pool: Pool, host: HostRef) -> list[Sr]:
+def srs_for_disks(pool: Pool, host: HostRef) -> list[Sr]:
     """Return the SRs for disks that the host has plugged."""
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("host.PBDs", host))
     srs = (pool.srs[pbd.SR] for pbd in pbds if pbd.currently_attached)

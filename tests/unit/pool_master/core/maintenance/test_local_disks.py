@@ -3,21 +3,25 @@
 from typing import Final
 
 import pytest
+from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.maintenance.evacuation_steps import COPIES_MAX
+from pool_master.core.maintenance import local_disks
+from pool_master.core.maintenance.evacuation_steps import COPIES_MAX, EJECTIONS_MAX
 from pool_master.core.maintenance.reboot import decide_system_shutdown
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.evacuation import Evacuation
-from shared.xenapi.enums import TaskStatus
+from shared.xenapi.enums import TaskStatus, VdiType
 from shared.xenapi.errors import OperationNotAllowed
-from shared.xenapi.refs import NULL, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
+from shared.xenapi.refs import NULL, NULL_VDI, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
+from tests.support.call_counts import count_calls
 from tests.support.facts import GIB, HOST, HOST_2, HOST_3, POOL, a_pool, host_uuid, task
 from tests.support.spec import Example, given
-from tests.support.storage import an_sr, vbd_created, vdi_created
+from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.maintenance.evacuations import guest, look, vm_ref
+from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY
 
 LOCAL: Final = {number: SrRef(derive_ref(f"local{number}", "SR")) for number in (1, 2, 3)}
 MACHINES: Final = {host_uuid(1): {"name": "n1", "needed": ""}}
@@ -52,7 +56,7 @@ def copies(example: Example) -> dict[str, HostRef]:
     return {copy.ref: copy.destination for copy in evacuation.copies.values()}
 
 
-def filled(number: int, gib: int) -> ev.Event:
+def filled(number: int, gib: int) -> sev.SrMeasured:
     return sev.SrMeasured(sr=LOCAL[number], physical_size=100 * GIB, physical_utilisation=gib * GIB)
 
 
@@ -162,3 +166,95 @@ def test_a_removal_keeps_the_keys_of_a_host_that_has_got_a_new_disk() -> None:
 
     example.when_called("host.evacuate", HOST, NULL, 0).then_apply()  # As the removal's job does.
     assert [*copies(example)] == [derive_ref("late", "VDI")]
+
+
+def test_a_removal_keeps_the_keys_if_a_guest_stops_before_it_has_moved() -> None:
+    example = local_pool(*local_vm("web"), *local_vm("old", is_running=False))
+    example.when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    example.when_called("pool.eject", HOST, "running").then_apply()
+    example.and_given(ev.VmHalted(vm=vm_ref("web"), reason="poweroff"))
+    report = (task(2), KEY_REVOCATION_PROGRESS, "revoking its keys")
+    refusal = example.when_called("pool.report_ejection", *report).refusal
+    assert "still has disks of the VM web; remove" in str(refusal)
+
+
+def test_a_host_that_has_died_since_the_preview_is_not_removed_with_its_disks() -> None:
+    example = local_pool(*local_vm("old", is_running=False))
+    example.when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    assert not example.answer("host.preview_removal", HOST, "all")
+    example.when_lost().then_apply()
+    assert "cannot move" in str(example.when_called("pool.eject", HOST, "all").refusal)
+    example.when_called("pool.eject", HOST, "none").then_apply()
+
+
+def test_memory_in_a_suspend_directory_is_named_or_refuses_the_removal() -> None:
+    saved = [ev.VmSuspended(vm=vm_ref(x), image=f"{x}.1") for x in ("web", "diskless")]
+    example = local_pool(*local_vm("web"), *guest("diskless", name_label="diskless"), *saved)
+    assert [x["text"] for x in example.answer("host.preview_removal", HOST, "all")] == [
+        "the memory image of the VM diskless, if this host has it"
+    ]
+    evacuate = ("host.evacuate", HOST, NULL, 0, False, "all")
+    assert "`vmpool vm resume`" in str(example.when_called(*evacuate).refusal)
+    example.and_given(ev.VmHalted(vm=vm_ref("web"), reason="test"), guest("web")[1])
+    assert copies(example.when_called(*evacuate).then_apply()).keys() == {vm_ref("web")}
+
+
+def test_an_emptied_host_ejects_its_isos_last_and_names_them_first() -> None:
+    names = [f"vm{number}" for number in range(EJECTIONS_MAX + 1)]
+    drives = [vbd_created(VbdRef(derive_ref(x, "VBD")), vm=vm_ref(x), vdi=VDI, **CD) for x in names]
+    example = local_pool(
+        *an_sr(1, sr=LIBRARY, type="iso", device_config={"location": "/isos"}),
+        *(vdi_created(sr=LIBRARY, name_label="a.iso"), *disk("spare")),
+        *(*(guest(x, name_label=x)[0] for x in names), *drives),
+    )
+    assert not example.answer("host.preview_evacuation", HOST, "running")
+    preview = example.answer("host.preview_evacuation", HOST, "all")
+    assert [x["text"] for x in preview[1:]] == [f"a.iso from the VM {x}" for x in names]
+
+    example.when_called("host.evacuate", HOST, NULL, 0, False, "all").then_apply()
+    assert {x.config.VDI for x in example.pool.vbds.values()} == {VDI}
+    (subtask,) = example.pool.linked_refs("task.subtasks", task(1))
+    example.record([ev.TaskFailed(task=TaskRef(subtask), error_info=("SR_FULL", "1", "0"))])
+    example.record([sev.VdiDestroyed(vdi=VdiRef(derive_ref("spare", "VDI")))])
+    for status in (TaskStatus.PENDING, TaskStatus.SUCCESS):
+        look(example)
+        assert example.pool.tasks[task(1)].status is status
+    assert {x.config.VDI for x in example.pool.vbds.values()} == {NULL_VDI}
+
+
+def test_a_disk_without_data_is_named_as_lost_and_does_not_stall_the_evacuation() -> None:
+    example = local_pool(vdi_created(sr=LOCAL[1], name_label="cbt", type=VdiType.CBT_METADATA))
+    assert [x["ref"] for x in example.answer("host.preview_removal", HOST, "all")] == [VDI]
+    example.when_called("host.evacuate", HOST, NULL, 0, False, "all").then_apply()
+    assert example.pool.tasks[task(1)].status is TaskStatus.SUCCESS
+
+
+def test_an_unattached_disk_that_cannot_be_sent_refuses_the_evacuation() -> None:
+    example = local_pool(vdi_created(sr=LOCAL[1], virtual_size=4096 * GIB))
+    refusal = example.when_called("host.evacuate", HOST, NULL, 0, False, "all").refusal
+    assert "update that host" in str(refusal)
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_a_plan_does_not_try_each_object_on_each_host(
+    monkeypatch: pytest.MonkeyPatch, *, is_full: bool
+) -> None:
+    srs = {n: SrRef(derive_ref(f"local{n}", "SR")) for n in range(1, 11)}
+    example = given(
+        *a_pool(len(srs), capabilities=("hvm", STORAGE_MIGRATION_CAPABILITY)),
+        *(x for n, sr in srs.items() for x in an_sr(n, sr=sr, type="file")),
+        *(x for name in "abcd" for x in local_vm(name, is_running=name < "c")),
+    )
+    example.when_called("host.evacuate", HOST, NULL, 1, False, "all").then_apply()
+    (subtask,) = example.pool.linked_refs("task.subtasks", task(1))
+    example.record([ev.TaskFailed(task=TaskRef(subtask), error_info=("SR_FULL", "1", "0"))])
+    tried, ranked = (
+        count_calls(monkeypatch, local_disks, x) for x in ("plan_migration", "host_error")
+    )
+    if is_full:
+        example.record([replace(filled(1, 100), sr=sr) for sr in srs.values()])
+        look(example)
+        assert example.pool.tasks[task(1)].name_description.count("SR_FULL") == 4
+    else:
+        assert len(example.answer("host.preview_evacuation", HOST, "all")) == 4
+    assert (len(tried), len(ranked)) == (4, 2)

@@ -24,6 +24,7 @@ from tests.support.facts import (
     running,
     task,
     vm_created,
+    vm_started,
 )
 from tests.support.named_commands import commands_in, unknown_word
 from tests.support.spec import Example, given
@@ -267,6 +268,17 @@ CASES = (
         code="MEMORY_CONSTRAINT_VIOLATION_MAXPIN",
         named="vmpool vm set NAME --memory SIZE",
         cure=("VM.resize", VM, 256 << 20, 0),
+    ),
+    Case(
+        facts=(
+            *a_pool(2, capabilities=("hvm", "storage-migration")),
+            *(*an_sr(1), *an_sr(2, sr=THERE), vdi_created()),
+            *(vm_created(), vbd_created(), vm_started()),
+        ),
+        refused=("host.assert_can_evacuate", HOST),
+        code="CANNOT_EVACUATE_HOST",
+        named="vmpool pool set evacuation-moves-disks=on",
+        cure=("pool.add_to_other_config", POOL, "evacuation-moves-disks", "on"),
     ),
 )
 # Each has a test of its own below.
