@@ -18,8 +18,6 @@ from tests.e2e.operation_matrix.table import (
 
 def operation_parts() -> list[str]:
     """Return the paragraphs, headings and tables of the page."""
-    every = all_cells()
-    missing = sum(any(cell in x.cells for x in MISSING) for cell in every)
     commands = [(x.value[0], ", ".join(f"`vmpool {c}`" for c in x.value[1:])) for x in Operation]
     refusals = [(*_columns(x.cells), x.reason, _advice(x.advice)) for x in REFUSALS]
     return [
@@ -33,15 +31,23 @@ def operation_parts() -> list[str]:
         "The error message gives the advice in the last column. If you follow it, the operation "
         "succeeds.",
         _table(("Operation", "VM", "Reason", "Advice"), refusals),
-        "## Missing",
-        f"These {missing} of the {len(every)} combinations do not work yet.",
-        _table(("Operation", "VM", "Problem"), [(*_columns(x.cells), x.problem) for x in MISSING]),
+        *(_missing_parts() if MISSING else ()),
         "## Tests",
         "The tests and this page come from [one table](../../tests/e2e/operation_matrix/table.py). "
         "Each test compares the content of every disk, snapshot and TPM, and then starts the VM "
         "and each of its snapshots. CI runs each pair of values on simulated hosts. The "
         "[release check](../how-to/run-the-release-check.md) runs every combination there, and "
         "each pair with real QEMU on local and shared directories, except for USB devices.",
+    ]
+
+
+def _missing_parts() -> list[str]:
+    every = all_cells()
+    missing = sum(any(cell in x.cells for x in MISSING) for cell in every)
+    return [
+        "## Missing",
+        f"These {missing} of the {len(every)} combinations do not work yet.",
+        _table(("Operation", "VM", "Problem"), [(*_columns(x.cells), x.problem) for x in MISSING]),
     ]
 
 
