@@ -1,1 +1,1 @@
-import"./chunk-XDCXSE5O.js";
+import"./chunk-OGX33DI6.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-BQ7MBJPN.js";import"./chunk-OVDIH4HO.js";import"./chunk-L7PXSZPH.js";import"./chunk-HHMPSZKQ.js";import"./chunk-BSPJ6N6S.js";import"./chunk-QQLVLGZR.js";import"./chunk-XDCXSE5O.js";export{o as CreateVm,m as images,r as isos};

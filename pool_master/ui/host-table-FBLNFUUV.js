@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-D7FWUKAX.js";import"./chunk-OCRP6IAT.js";import"./chunk-HZ6XR2J2.js";import"./chunk-GLD2M2EA.js";import"./chunk-CHB7LI2G.js";import"./chunk-HGGETEO3.js";import"./chunk-XDCXSE5O.js";export{o as HostTable};

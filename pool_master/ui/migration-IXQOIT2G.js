@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-STW22I6H.js";import"./chunk-2DBLDK3F.js";import"./chunk-QQLVLGZR.js";import"./chunk-XDCXSE5O.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
