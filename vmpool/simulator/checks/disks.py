@@ -27,7 +27,7 @@ from pool_master.core.rules.storage.merges import merges_in_flight
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, Vdi
 from shared.protocol.codec import decode
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VbdMode
 from shared.xenapi.errors import VdiMissing
 from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef
 from vmpool.simulator.checks.contracts import is_executing
@@ -210,12 +210,12 @@ class DiskChecks:
     def _count_users(self, disk: Vdi) -> int:
         """Count the VBDs that connect the disk to running or paused VMs.
 
-        An unplugged VBD counts twice, because it is enough to postpone a merge.
+        An unplugged or read-only VBD counts twice, because it is enough to postpone a merge.
         """
         pool = self._checks.pool
         vbds = vbds_of_vdi(pool, disk.ref)
         alive = [vbd for vbd in vbds if pool.vms[vbd.config.VM].power_state in ALIVE]
-        return sum(1 if vbd.currently_attached else 2 for vbd in alive)
+        return sum(1 if x.currently_attached and x.config.mode is VbdMode.RW else 2 for x in alive)
 
     def _check_not_merging(self, domain: SimulatedDomain) -> None:
         """Report a violation if a guest starts with a disk that is being merged offline."""

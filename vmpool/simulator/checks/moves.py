@@ -17,12 +17,11 @@ from typing import Final
 
 from host_agent.shell.simulated.storage import disk_key, read_content
 from pool_master.core.log import events as ev
-from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.domains import CREATES_DOMAIN
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.state import arguments as args
 from pool_master.core.state.move import Move
-from pool_master.core.state.storage import Vdi
+from pool_master.core.state.storage import StorageOperationRecord, Vdi
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import DomainState
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
@@ -89,6 +88,10 @@ class MoveChecks:
     def _poll(self) -> None:
         """Check all images that must not change, and let each running guest write once."""
         pool, vms = self._checks.pool, self.vms
+        for operation in pool.in_flight(StorageOperationRecord).values():
+            if isinstance(operation.arguments, args.Revert) and operation.vm in self:
+                states = self._tpm_states.setdefault(pool.vms[operation.vm].uuid, {b""})
+                states.add(self._tpm_state_of(operation.arguments.snapshot))
         for vm in vms:
             for vbd in disks_of(pool, vm):
                 if vm.is_a_snapshot or vbd.config.mode is VbdMode.RO:
@@ -161,11 +164,6 @@ class MoveChecks:
                     self._written[pool.vms[vm].uuid] = self._read(self._key(vdi_in(pool, vbd)))
                 if state := self._tpm_state_of(snapshot):
                     self._tpm_states[pool.vms[vm].uuid] = {state}
-            case sev.StorageOperationAccepted(vm=vm, arguments=args.Revert() as revert) if (
-                vm in self
-            ):
-                states = self._tpm_states.setdefault(pool.vms[vm].uuid, {b""})
-                states.add(self._tpm_state_of(revert.snapshot))
             case ev.OperationAccepted(vm=vm, operation=kind) if kind in CREATES_DOMAIN:
                 for move in pool.in_flight(Move).values():
                     if move.vm == vm and move.power_state is not PowerState.RUNNING:
