@@ -1,6 +1,7 @@
 """Runs a cell: creates its VM, performs the operation with `vmpool`, and checks the result."""
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -55,6 +56,9 @@ def _srs(subject: Subject, *vms: str) -> set[str]:
 def _move_host(subject: Subject) -> None:
     subject.enter(subject.cell.state)
     subject.run("vm", "migrate", subject.name, "--to", "host2")
+    if subject.cell.kind not in {Kind.LINKED, Kind.PROTECTED}:  # Their original or replica stays.
+        source = partial(subject.api.SR.get_VDIs, subject.pool.local_srs["host1"])
+        until(lambda: not source(), what="the source's images are deleted", timeout_s=TIMEOUT_S)
     _finish(subject, "host2")
 
 

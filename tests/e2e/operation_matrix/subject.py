@@ -98,6 +98,8 @@ class Subject:
             self.api.VM.set_is_a_template(self.vm, True)
         self.content = self.read(self.vm)
         assert self.content.tpm != b""
+        for device, vdi in self.disks(writable_only=True).items():
+            assert writes[vdi].items() <= self.content.disks[device].items(), "a write is missing"
 
     def take_snapshot(self, *options: str) -> str:
         """Take a snapshot, expect it to keep the current content, and return its name."""
