@@ -61,6 +61,7 @@ from shared.protocol.requests.found_domains import (
     FoundDisk,
     FoundDomain,
     FoundNic,
+    is_halted_with_uefi,
 )
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.enums import (
@@ -270,6 +271,8 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
             obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
     if found.has_tpm and not {VTPM, LOCAL_VTPM}.intersection(pool.hosts[host].capabilities):
         obstacles.append("it has a TPM: install swtpm-tools on the host, and restart vmpool-agent")
+    if is_halted_with_uefi(found) and EXACT_HARDWARE not in pool.hosts[host].capabilities:
+        obstacles.append("it would lose its UEFI variables: start it, or update vmpool on the host")
     if len(found.nics) > len(DEVICES):
         obstacles.append(f"it has more than {len(DEVICES)} interfaces")
     obstacles += [

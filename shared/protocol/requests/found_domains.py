@@ -97,6 +97,11 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     cloud_identity: str = ""
 
 
+def is_halted_with_uefi(found: FoundDomain) -> bool:
+    """Return whether a leader or a host of release 0.2.0 would lose the domain's UEFI variables."""
+    return found.has_uefi and found.state is DomainState.SHUTOFF
+
+
 class FindDomains(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Request one page of unmanaged domains, starting after the UUID `after`.
 

@@ -168,13 +168,16 @@ def change_nvram(xml: str) -> str:
 async def test_a_renamed_domain_keeps_its_uefi_variables_and_takes_a_read_only_disk(
     tmp_path: Path,
 ) -> None:
-    async with foreign(tmp_path, virt_install.WINDOWS_11._replace(devices="")) as (host, domain):
+    hardware = virt_install.Hardware("q35", ("vda:virtio",), "sdb:sata", "", "efi")
+    async with foreign(tmp_path, hardware) as (host, domain):
         xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_MIGRATABLE)
         domain.destroy()
         open_libvirt(uri()).defineXML(xml).rename("renamed")  # The file keeps the old name.
         variables = change_nvram(xml)
         (found,) = (await host.find_domains(FindDomains())).domains
         wanted = adoption(found)
+        with pytest.raises(OperationNotAllowed, match="the leader cannot"):  # Release 0.2.0.
+            await host.start(replace(wanted, platform={HARDWARE: found.hardware}), paused=True)
 
         await host.start(wanted, paused=True)
 

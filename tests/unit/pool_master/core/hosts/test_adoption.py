@@ -313,3 +313,14 @@ def test_a_forgotten_guest_of_the_pool_boots_as_before() -> None:
     config = domain_config(example.pool, example.vm(ADOPTED), example.operation())
     assert (config.bootloader, config.bootloader_args) == ("pygrub", "--entry=1")
     assert config.platform["cloud-init"] == "i=1"
+
+
+def test_an_outdated_host_may_not_adopt_a_halted_domain_whose_uefi_variables_it_would_lose() -> (
+    None
+):
+    halted = found(state=DomainState.SHUTOFF, has_uefi=True)
+    outdated = host_described(1, capabilities=("uefi",))
+    assert "update vmpool on the host" in str(asked(a_host(outdated), halted).refusal)
+    assert asked(a_host(outdated), found(has_uefi=True)).refusal is None
+    updated = host_described(1, capabilities=("uefi", "exact-hardware"))
+    assert asked(a_host(updated), halted).refusal is None
