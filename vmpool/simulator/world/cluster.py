@@ -272,7 +272,7 @@ class Cluster:
         self.broker = WorldBroker(random.Random(f"links/{seed}"))
         self.broker.ensure_streams(self.topics)
         self.links = Links(self.broker)
-        self.store = WatchedStore()
+        self.store, self.vtpms = WatchedStore(), MemoryVtpms()
         self.storage: dict[str, bytes] = {}
         self.fabric = SimulatedFabric(self.store, disks=self.storage)
         self.fabric.locks.reaches_storage = self._reaches_storage
@@ -289,7 +289,6 @@ class Cluster:
         is_used = random.Random(f"direct links/{seed}").random() < DIRECT_SHARE
         self.direct_links = DirectLinks(self._peers_reach, is_used=is_used)
         self.heartbeats = SharedHeartbeats(random.Random(f"notes/{seed}"))
-        self.vtpms = MemoryVtpms()
         self.beginning, self.hosts_skew = START_TIME, timedelta()
         self.internal_errors: list[str] = []
         self.disruptions: list[Disruption] = []
