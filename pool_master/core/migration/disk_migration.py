@@ -32,6 +32,7 @@ from pool_master.core.rules.hardware.vtpms import (
     choose_vtpm_target,
     has_local_vtpm,
     has_shared_vtpm_state,
+    local_host_of,
     vtpm_error,
     vtpm_sr_of,
 )
@@ -612,7 +613,8 @@ def _offline_vtpm_target(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef
     """Return the UUID of the SR to which `host` moves the VM's TPM state, or "" if it stays.
 
     Raises:
-        OperationNotAllowed: the state is local, and cannot move to a shared SR.
+        OperationNotAllowed: the state is local, and can neither move to a shared SR nor keep a disk
+            on its host.
     """
     if not vm.VTPMs:
         return ""
@@ -622,10 +624,10 @@ def _offline_vtpm_target(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef
         srs = _disk_srs(pool, vm, {})
         has_state = any(can_access_sr(pool, host, x) and not pool.srs[x].shared for x in srs)
     is_idle = vm.power_state is PowerState.HALTED and not vm.current_operations
-    target = ""
-    if has_state and is_idle:
-        target = choose_vtpm_target(pool, vm, _disk_srs(pool, vm, targets), [host])
-    if not target and not has_shared_vtpm_state(pool, vm):
+    after, own = _disk_srs(pool, vm, targets), local_host_of(pool, vm)
+    target = choose_vtpm_target(pool, vm, after, [host]) if has_state and is_idle else ""
+    keeps_disk = any(can_access_sr(pool, own, x) and not pool.srs[x].shared for x in after)
+    if not (target or keeps_disk or has_shared_vtpm_state(pool, vm)):
         raise OperationNotAllowed(
             "the VM's TPM state would stay on its current host; move its local disk to a shared "
             "SR, or migrate the VM while it is running"

@@ -168,6 +168,16 @@ def test_tpm_state_moves_with_the_disk_of_a_halted_vm() -> None:
     assert (example.pool.vtpms[VTPM].sr_uuid, discarded_copies(example)) == (NAS_UUID, [(HOST, "")])
 
 
+def test_local_tpm_state_stays_while_a_disk_moves_to_another_sr_of_its_host() -> None:
+    second = SrRef(derive_ref("second", "SR"))
+    example = with_vtpm(1).and_given(*an_sr(1, sr=second, device_config={"location": "/srv/ssd"}))
+    example.when_called("VDI.pool_migrate", VDI, second, {}).then_apply()
+    assert next_action(example).vtpm is None
+    (disk,) = example.pool.in_flight(StorageOperationRecord)[task(1)].new_disks
+    host_succeeded(example, 1, disk_observation(f"{disk.uuid}.qcow2")).then_apply()
+    assert (example.pool.vtpms[VTPM].sr_uuid, discarded_copies(example)) == ("", [])
+
+
 def test_a_vm_is_not_agile_if_a_host_lacks_the_sr_of_its_tpm() -> None:
     example = with_vtpm(1, 2, sr_uuid=NAS_UUID, nas_hosts=(1,))
     error = agile_error(example.pool, example.vm())
