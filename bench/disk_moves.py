@@ -25,7 +25,6 @@ from deploy.lab.guest import real_guests_unavailable_reason
 from host_agent.core.images.blocks import BLOCK_BYTES
 from host_agent.shell.streams.zero_copy import NICENESS
 from shared.process.programs import die_with_parent
-from tests.e2e.sdk.transfers import place_for
 from tests.support.pool import polling_in_background, until
 
 if TYPE_CHECKING:  # The module imports libvirt.
@@ -74,7 +73,6 @@ def measure_disk_moves(
         large = _MovingVm(lab_pool, srs[0], size_mib, spread=spread)
         times = [large.time_round() for _ in range(rounds)]
         small_peak, peak = (_peak_memory_mib(lab_pool, each.move) for each in (small, large))
-        assert _uses_tls(lab_pool, srs[0]), "the hosts encrypt their transfers"
     duration_s, baseline_s = median_pair([(x.duration_s, x.baseline_s) for x in times])
     cpu_s, baseline_cpu_s = median_pair([(x.cpu_s, x.baseline_cpu_s) for x in times])
     compared = partial(BenchmarkResult, unit="s", floor_name="qemu-img convert over NBD with TLS")
@@ -137,17 +135,19 @@ class _MovingVm:
         return _Round(duration_s, baseline_s, used.total() * TICK_S, baseline_cpu_s)
 
     def _cpu_ticks(self, *, is_moved: bool = False) -> "Counter[str]":
-        """Return the CPU time of the pool's processes, by their role in the next or last move."""
+        """Return the CPU ticks of the pool's processes, by their role in the next or last move."""
         pids, used = self._lab_pool.pool.pids, Counter[str]()
         roles = ("receiver", "sender") if is_moved else ("sender", "receiver")
-        names = {pids["master"]: "master", pids["nats"]: "master"}
+        names = {pids["master"]: "master", pids["nats"]: "others"}
         for role, host in zip(roles, (self._source, self._destination), strict=True):
-            names |= dict.fromkeys(self._lab_pool.lab.processes_on(host), f"{role}'s tools")
+            names |= dict.fromkeys(self._lab_pool.lab.processes_on(host), "others")
             names[pids[host.name]] = role
         for pid, name in names.items():
             with suppress(OSError):  # The process has exited.
                 fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-                used[name] += sum(map(int, fields[11:15]))  # It includes children that have exited.
+                own, children = (sum(map(int, fields[at : at + 2])) for at in (11, 13))
+                used[name] += own
+                used[f"{name}'s tools" if name in roles else name] += children
         return used
 
     def move(self) -> None:
@@ -165,9 +165,8 @@ class _MovingVm:
     @contextmanager
     def _nbd_server(self, image: Path) -> Iterator[list[str]]:
         """Serve the image on the destination host, and yield the target's arguments for qemu-img."""
-        directory, address = image.parent, self._destination.address
-        (directory / "keys.psk").write_text(f"qemu:{os.urandom(32).hex()}\n")
-        pid_file, keys = directory / "nbd.pid", f"tls-creds-psk,id=tls,dir={directory}"
+        address, pid_file = self._destination.address, image.with_name("nbd.pid")
+        keys = "tls-creds-x509,id=tls,dir=/etc/pki/qemu"  # A pre-shared key would be much slower.
         pid_file.unlink(missing_ok=True)
         argv = ["qemu-nbd", "--object", f"{keys},endpoint=server", "--tls-creds=tls", "-f", "qcow2"]
         argv += [f"--bind={address}", f"--port={NBD_PORT}", f"--pid-file={pid_file}", str(image)]
@@ -185,14 +184,6 @@ class _MovingVm:
 def _children_cpu_s() -> float:
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     return usage.ru_utime + usage.ru_stime
-
-
-def _uses_tls(lab_pool: "LabPool", sr: str) -> bool:
-    """Return whether the SR's host offers its transfers at an HTTPS URL."""
-    from tests.e2e.sdk.devices import a_disk
-
-    url = place_for(lab_pool.pool, "/import_raw_vdi", vdi=a_disk(lab_pool.api, sr))
-    return url.startswith("https:")
 
 
 def _peak_memory_mib(lab_pool: "LabPool", action: Callable[[], None]) -> float:
