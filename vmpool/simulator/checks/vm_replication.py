@@ -3,7 +3,7 @@
 Each guest repeatedly writes an increasing number to all its disks at the same instant, so the
 content of a disk shows its age. After a failover, the numbers on the disks are compared with the
 numbers that were written. A disk is exempt from I27 once a user has started a storage operation on
-it.
+it. A guest with a TPM writes the number there too, and must find it at every start.
 """
 
 import re
@@ -137,6 +137,9 @@ class ReplicationChecks:
             for key in self._disks(guest.host, domain):
                 write_content(self._cluster.storage, key, uniform_content(f"n{number}"))
             self.written[guest.vm_uuid].append((now, number))
+            if domain.config.has_vtpm:
+                self._cluster.vtpms.in_guests[guest.vm_uuid] = f"{guest.vm_uuid} {number}".encode()
+                self._cluster.vtpms.save(guest.host, guest.vm_uuid, domain.config.incarnation)
 
     def _disks(self, host: str, domain: SimulatedDomain) -> list[str]:
         """Return the storage keys of the guest's writable disks and their migration mirrors."""
@@ -153,6 +156,20 @@ class ReplicationChecks:
                     NEWEST_COMPLETE_REPLICA,
                     f"{domain.config.vm_uuid} starts with inconsistent disks: {found}",
                 )
+            if domain.config.has_vtpm:
+                self._check_tpm(host, domain.config.vm_uuid, max(map(number_in, found), default=0))
+
+    def _check_tpm(self, host: str, vm_uuid: str, number: int) -> None:
+        """Check that a starting guest has its own TPM state, which is not older than its disks.
+
+        The state may be newer, because a snapshot copies it after the disks.
+        """
+        _, state = self._cluster.vtpms.stores[host].latest(vm_uuid)
+        owner, written = state.decode().split() if state else (vm_uuid, "0")
+        if owner != vm_uuid or int(written) < number:
+            problem = f"{vm_uuid} starts on {host} with write {number}, but its TPM has {state!r}"
+            self._checks.fail(NEWEST_COMPLETE_REPLICA, problem)
+        self._cluster.vtpms.in_guests[vm_uuid] = state
 
     # --- the log
 

@@ -45,7 +45,8 @@ class ReplicationClient(Client):
         super().__init__(cluster, checks, CLIENT_NAME, vms_max=VMS_MAX)
         self._replication_checks = replication_checks
         self.priority = RESTART
-        self.moves_disks = False  # Whether the VMs also move to hosts without their replica.
+        # Whether the VMs have a local TPM, and also move to hosts without their replica.
+        self.moves_disks = False
 
     async def use_replication(self, *, lasts: float) -> None:
         """Use replicated VMs for `lasts` seconds, and then wait for their final replicas.
@@ -120,6 +121,8 @@ class ReplicationClient(Client):
         vm = await self.create(**MINIMAL_MEMORY)
         for number in range(DISKS_PER_VM):
             await self._add_disk(vm, sr, number)
+        if self.moves_disks:
+            await self.session.call("VTPM.create", vm, False)
         await self._replicate(vm)
         self._replication_checks.written[await self.session.call("VM.get_uuid", vm)] = []
         await self.operate("VM.start", vm, False, False)
