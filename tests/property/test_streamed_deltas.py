@@ -3,6 +3,7 @@
 import uuid
 from typing import Final
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -12,6 +13,7 @@ from host_agent.core.images.qcow2 import Qcow2Layout
 from host_agent.core.images.qcow2_delta import DeltaDecoder
 
 OWN, PARENT = (str(uuid.UUID(int=number)) for number in (1, 2))
+L1_OFFSET_FIELD: Final = slice(40, 48)
 # The number of blocks that one L2 table maps, and that one cluster of the L1 table maps.
 L2_BLOCKS: Final = BLOCK_BYTES // 8
 L1_BLOCKS: Final = L2_BLOCKS * L2_BLOCKS
@@ -46,3 +48,13 @@ def test_each_change_arrives_at_its_offset(changes: dict[int, str], piece_blocks
     assert written == {x: block[: size - x] for x, block in blocks.items() if any(block)}
     zeroed = {x for run in decoder.zeros.runs() for x in range(*run)}
     assert zeroed == {x for x, kind in changes.items() if kind != "data"}
+
+
+def test_a_sender_cannot_prolong_a_delta_with_a_distant_l1_table() -> None:
+    layout = Qcow2Layout(Blocks(BLOCK_BYTES), own=OWN)
+    (part,) = layout.parts(0, BLOCK_BYTES)
+    assert not isinstance(part, DiskRange)
+    header = bytearray(part)
+    header[L1_OFFSET_FIELD] = (1 << 60).to_bytes(8)
+    with pytest.raises(ValueError, match="L1 table"):
+        DeltaDecoder(lambda _header: None).feed(0, memoryview(header))

@@ -220,6 +220,9 @@ class DeltaDecoder:
         self._check_header(delta)
         if delta.l1_offset % _CLUSTER or not delta.l1_offset:
             raise ValueError("one of its clusters overlaps other content")
+        # Only reference counts precede the table. They need two bytes for each cluster.
+        if delta.l1_offset > 2 * delta.size // _CLUSTER + _EXCESS_BYTES_MAX:
+            raise ValueError("its L1 table is too far from its header")
         self.own, self._data = delta.own, Blocks(delta.size)
         self.zeros = Blocks(0 if delta.is_whole else delta.size)
         self._end = delta.l1_offset + _CLUSTER * max(1, -(-_table_count(delta.size) // _ENTRIES))
