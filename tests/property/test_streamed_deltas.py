@@ -1,5 +1,6 @@
 """A delta that is decoded while it arrives makes the changes that its sender has described."""
 
+import asyncio
 import uuid
 from typing import Final
 
@@ -11,6 +12,10 @@ from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
 from host_agent.core.images.parts import DiskRange
 from host_agent.core.images.qcow2 import Qcow2Layout
 from host_agent.core.images.qcow2_delta import DeltaDecoder
+from host_agent.shell.transfers.streamed_deltas import StreamedDelta
+from shared.protocol.storage import ImportDisk, StorageConfig
+from vmpool.simulator.memory.images import MemoryImage
+from vmpool.simulator.memory.stall import StorageStall
 
 OWN, PARENT = (str(uuid.UUID(int=number)) for number in (1, 2))
 L1_OFFSET_FIELD: Final = slice(40, 48)
@@ -58,3 +63,22 @@ def test_a_sender_cannot_prolong_a_delta_with_a_distant_l1_table() -> None:
     header[L1_OFFSET_FIELD] = (1 << 60).to_bytes(8)
     with pytest.raises(ValueError, match="L1 table"):
         DeltaDecoder(lambda _header: None).feed(0, memoryview(header))
+
+
+async def test_other_tasks_run_while_a_long_run_of_skipped_zeros_is_decoded() -> None:
+    data = Blocks(size := 256 << 20)
+    data.add(0, size)
+    layout = Qcow2Layout(data, own=OWN)
+    tables = (x for x in layout.parts(0, layout.size) if not isinstance(x, DiskRange))
+    storage = StorageConfig(sr_uuid=PARENT, type="file")
+    action = ImportDisk(storage=storage, location="disk.qcow2", format="qcow2", size=size)
+    delta = StreamedDelta(action, MemoryImage({}, "", lambda _: None, stall=StorageStall()), None)
+    await delta.write(0, b"".join(map(bytes, tables)))
+
+    last, turns = asyncio.create_task(delta.write(layout.size - BLOCK_BYTES, bytes(BLOCK_BYTES))), 0
+    while not last.done():
+        await asyncio.sleep(0)
+        turns += 1
+
+    last.result()
+    assert turns >= 4

@@ -139,6 +139,7 @@ class DeltaDecoder:
 
     Attributes:
         own: The content ID of the disk after the import.
+        position: The offset in the image of the next cluster to decode.
         zeros: The blocks that the caller must zero after `finish`. A whole disk has none, because it
             is written to an empty disk.
     """
@@ -151,8 +152,9 @@ class DeltaDecoder:
         # The disk offsets of the L2 tables and of the data clusters that have not arrived yet.
         self._tables = deque[int]()
         self._starts = self._data_starts()
-        # Offsets in the image: of the next cluster, and of the end of all clusters known so far.
-        self._position, self._end = 0, _CLUSTER
+        self.position = 0
+        # The offset in the image at which all clusters known so far end.
+        self._end = _CLUSTER
 
     def feed(self, offset: int, data: memoryview) -> list[tuple[int, memoryview]]:
         """Decode whole clusters at `offset` in the image, and return (disk offset, data) to write.
@@ -164,9 +166,9 @@ class DeltaDecoder:
         """
         if offset % _CLUSTER or len(data) % _CLUSTER:
             raise ValueError("it is incomplete")
-        while self._position < offset:
+        while self.position < offset:
             self._decode(memoryview(_ZERO_CLUSTER))
-        places = range(self._position - offset, len(data), _CLUSTER)
+        places = range(self.position - offset, len(data), _CLUSTER)
         found = [(at, self._decode(data[at : at + _CLUSTER])) for at in places]
         runs = _runs((at, start) for at, start in found if start is not None)
         size = self._data.size
@@ -179,12 +181,12 @@ class DeltaDecoder:
             struct.error, ValueError: As for `feed`, or the image is incomplete.
         """
         self.feed(length, memoryview(b""))
-        if self._position < self._end:
+        if self.position < self._end:
             raise ValueError("it is incomplete")
 
     def _decode(self, cluster: memoryview) -> int | None:
         """Decode the next cluster, and return its disk offset if it has data other than zeros."""
-        at, self._position = self._position, self._position + _CLUSTER
+        at, self.position = self.position, self.position + _CLUSTER
         if at >= self._end:
             raise ValueError("it continues after its last cluster")
 

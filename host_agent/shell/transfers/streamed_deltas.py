@@ -4,6 +4,7 @@ A transfer that breaks leaves the disk partly written. The pool therefore reques
 disk that it deletes after a failure (`ImportDisk.is_disposable`).
 """
 
+import asyncio
 import socket
 from collections.abc import Callable
 from typing import Final
@@ -23,6 +24,7 @@ from shared.protocol.storage import ImportDisk
 from shared.storage.disk_images import QCOW2_DELTA
 
 _CLEAR_BYTES_MAX: Final = 512 << 20
+_SKIP_BYTES_MAX: Final = 64 << 20
 
 
 class StreamedDelta:
@@ -49,10 +51,18 @@ class StreamedDelta:
 
     async def write(self, offset: int, data: bytes) -> None:
         """Apply the part of the delta that starts at `offset`."""
+        await self._approach(offset)
         with delta_errors():
             writes = self._decoder.feed(offset, memoryview(data))
         for start, piece in writes:
             await self._image.write(start, bytes(piece))
+
+    async def _approach(self, offset: int) -> None:
+        """Decode a long run of skipped zeros before `offset` in parts, so that the lease is renewed."""
+        for part in range(self._decoder.position, offset, _SKIP_BYTES_MAX)[1:]:
+            with delta_errors():
+                self._decoder.feed(part, memoryview(b""))
+            await asyncio.sleep(0)
 
     async def finish(self, length: int, control: CommandControl, check: Callable[[], int]) -> str:
         """Apply the zeros of a delta of `length` bytes, flush the disk, and return its content ID.
@@ -62,6 +72,7 @@ class StreamedDelta:
         Raises:
             VdiIoError: The delta is incomplete.
         """
+        await self._approach(length)
         with delta_errors():
             self._decoder.finish(length)
         zeros = self._decoder.zeros
