@@ -8,7 +8,7 @@ from typing import Final
 from tests.e2e.operation_matrix.kinds import BUILDERS
 from tests.e2e.operation_matrix.pools import DISK_BYTES, MEMORY_BYTES, TIMEOUT_S, MatrixPool
 from tests.e2e.operation_matrix.subject import Subject
-from tests.e2e.operation_matrix.table import Cell, Kind, Operation, State
+from tests.e2e.operation_matrix.table import Cell, Kind, Operation, State, Storage
 from tests.support.pool import until
 
 
@@ -77,7 +77,9 @@ def _move_sr(subject: Subject) -> None:
 def _evacuate(subject: Subject) -> None:
     subject.enter(subject.cell.state)
     subject.run("host", "evacuate", "host1", "--all", "--yes")
-    subject.api.host.enable(subject.pool.hosts_by_name["host1"])
+    # A restore needs the default SR. Guests on shared storage would return to an enabled host.
+    if subject.cell.storage is Storage.LOCAL:
+        subject.api.host.enable(subject.pool.hosts_by_name["host1"])
     _finish(subject, "host2")
 
 
