@@ -2,6 +2,7 @@
 
 import asyncio
 import uuid
+import weakref
 from typing import Final
 
 import pytest
@@ -65,8 +66,9 @@ def test_a_sender_cannot_prolong_a_delta_with_a_distant_l1_table() -> None:
         DeltaDecoder(lambda _header: None).feed(0, memoryview(header))
 
 
-async def test_other_tasks_run_while_a_long_run_of_skipped_zeros_is_decoded() -> None:
-    data = Blocks(size := 256 << 20)
+async def receive_tables(size: int) -> tuple[StreamedDelta, Qcow2Layout]:
+    """Begin to receive a disk of `size` bytes, all of whose clusters are allocated."""
+    data = Blocks(size)
     data.add(0, size)
     layout = Qcow2Layout(data, own=OWN)
     tables = (x for x in layout.parts(0, layout.size) if not isinstance(x, DiskRange))
@@ -74,6 +76,19 @@ async def test_other_tasks_run_while_a_long_run_of_skipped_zeros_is_decoded() ->
     action = ImportDisk(storage=storage, location="disk.qcow2", format="qcow2", size=size)
     delta = StreamedDelta(action, MemoryImage({}, "", lambda _: None, stall=StorageStall()), None)
     await delta.write(0, b"".join(map(bytes, tables)))
+    return delta, layout
+
+
+async def test_the_memory_of_a_delta_is_freed_without_the_garbage_collector() -> None:
+    """A disk of 4 TiB needs 128 MiB, and a full collection can be hours away."""
+    delta, _ = await receive_tables(BLOCK_BYTES)
+    zeros = weakref.ref(delta._decoder.zeros)
+    del delta
+    assert zeros() is None
+
+
+async def test_other_tasks_run_while_a_long_run_of_skipped_zeros_is_decoded() -> None:
+    delta, layout = await receive_tables(256 << 20)
 
     last, turns = asyncio.create_task(delta.write(layout.size - BLOCK_BYTES, bytes(BLOCK_BYTES))), 0
     while not last.done():

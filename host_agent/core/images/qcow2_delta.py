@@ -151,7 +151,7 @@ class DeltaDecoder:
         self._data = Blocks(0)
         # The disk offsets of the L2 tables and of the data clusters that have not arrived yet.
         self._tables = deque[int]()
-        self._starts = self._data_starts()
+        self._starts = _starts_of(self._data)
         self.position = 0
         # The offset in the image at which all clusters known so far end.
         self._end = _CLUSTER
@@ -226,6 +226,7 @@ class DeltaDecoder:
         if delta.l1_offset > 2 * delta.size // _CLUSTER + _EXCESS_BYTES_MAX:
             raise ValueError("its L1 table is too far from its header")
         self.own, self._data = delta.own, Blocks(delta.size)
+        self._starts = _starts_of(self._data)  # This is first read after the last table.
         self.zeros = Blocks(0 if delta.is_whole else delta.size)
         self._end = delta.l1_offset + _CLUSTER * max(1, -(-_table_count(delta.size) // _ENTRIES))
 
@@ -235,10 +236,11 @@ class DeltaDecoder:
             raise ValueError("its clusters are not in the order of the disk")
         self._end += _CLUSTER
 
-    def _data_starts(self) -> Iterator[int]:
-        """Yield the disk offset of each data cluster. The iteration starts after the last table."""
-        for first, end in self._data.runs():
-            yield from range(first * _CLUSTER, end * _CLUSTER, _CLUSTER)
+
+def _starts_of(blocks: Blocks) -> Iterator[int]:
+    """Yield the disk offset of each block."""
+    for first, end in blocks.runs():
+        yield from range(first * _CLUSTER, end * _CLUSTER, _CLUSTER)
 
 
 def _table_count(size: int) -> int:

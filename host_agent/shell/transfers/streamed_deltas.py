@@ -7,6 +7,7 @@ disk that it deletes after a failure (`ImportDisk.is_disposable`).
 import asyncio
 import socket
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from host_agent.core.images.blocks import BLOCK_BYTES
@@ -35,15 +36,9 @@ class StreamedDelta:
     """
 
     def __init__(self, action: ImportDisk, image: OpenImage, space: Space | None) -> None:
-        self._action, self._image = action, image
-        self._decoder = DeltaDecoder(self._check_header)
+        self._image = image
+        self._decoder = DeltaDecoder(partial(_check_header, action))
         self.stream = _DeltaStream(self._decoder, image.path, space)
-
-    def _check_header(self, delta: Qcow2Delta) -> None:
-        if delta.size > self._action.size:
-            raise too_large_error(delta.size, self._action.size)
-        if delta.parent not in (self._action.holds or ("",)):
-            raise base_mismatch_error(delta.parent, self._action)
 
     async def read(self, offset: int, length: int) -> bytes:
         """Read `length` bytes of the disk at `offset`."""
@@ -84,6 +79,13 @@ class StreamedDelta:
                 await self._image.clear(start, min(_CLEAR_BYTES_MAX, end - start))
         await self._image.flush()
         return self._decoder.own
+
+
+def _check_header(action: ImportDisk, delta: Qcow2Delta) -> None:
+    if delta.size > action.size:
+        raise too_large_error(delta.size, action.size)
+    if delta.parent not in (action.holds or ("",)):
+        raise base_mismatch_error(delta.parent, action)
 
 
 class _DeltaStream(ImportStream):
