@@ -83,6 +83,7 @@ LONG_FILES: Final = {
     "tests/contract/storage/test_other_kernel.py": 37,
     "tests/contract/storage/test_other_kernel_lvm.py": 60,
     "tests/e2e/cluster/test_load_balancing.py": 25,
+    "tests/e2e/lab/test_confined_moves.py": 60,
     "tests/e2e/lab/test_debian_upgrade.py": 40,
     "tests/e2e/lab/test_fault_matrix.py": 45,
     "tests/e2e/lab/test_load_balancing.py": 38,

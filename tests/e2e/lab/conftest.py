@@ -54,6 +54,26 @@ def stage() -> Iterator[LabPool]:
                 Lab.open(pool.data / "lab").down()
 
 
+@pytest.fixture(scope="module")
+def without_shared_directory() -> Iterator[None]:
+    """Give each agent of `stage` a VTPM directory of its own, as `vmpool pool init` does."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("VMPOOL_AGENT_STORAGE_SHARED", "false")
+        patch.setenv("VMPOOL_AGENT_STORAGE_DIRECTORY", "")
+        patch.setenv("VMPOOL_AGENT_ISO_DIRECTORY", "")
+        yield
+
+
+@pytest.fixture(scope="module")
+def local_stage(without_shared_directory: None, stage: LabPool) -> LabPool:
+    """`stage` as a default installation, whose hosts keep TPM state and memory images locally."""
+    stage.api.pool.set_suspend_image_SR(stage.api.pool.get_all()[0], "OpaqueRef:NULL")
+    for pbd in stage.api.SR.get_PBDs(stage.sr):
+        stage.api.PBD.unplug(pbd)
+    stage.api.SR.forget(stage.sr)
+    return stage
+
+
 def _built_once(factory: pytest.TempPathFactory, name: str, build: Callable[[Path], Path]) -> Path:
     """Return the file that `build` creates in a new directory. All workers of a run share it."""
     own = factory.getbasetemp()

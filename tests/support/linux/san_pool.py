@@ -64,6 +64,16 @@ mkdir -p /var/lib/vmpool/storage /var/lib/vmpool/iso
 libvirtd --daemon --listen
 setsid sh -c 'while :; do {agent}; sleep 1; done' >>{log} 2>&1 &
 """
+# Gives a host the distribution's settings for QEMU, which then runs as its own user under AppArmor.
+# Labs run swtpm as root, and leave its CA behind.
+_CONFINEMENT: Final = """\
+: >/etc/libvirt/qemu.conf
+chgrp -R libvirt-qemu /etc/pki/qemu; chmod -R g+rX /etc/pki/qemu; chmod o+x {parents}
+rm -f /var/lib/swtpm-localca/.lock*; chown -R tss /var/lib/swtpm-localca
+mount -t securityfs securityfs /sys/kernel/security
+apparmor_parser --skip-cache /etc/apparmor.d/usr.*libvirt*
+virtlogd --daemon
+"""
 
 
 def wait_until(condition: Callable[[], T], what: str) -> T:
@@ -116,6 +126,7 @@ class SanPool:
     san: San
     files: PoolOnOneMachine
     shared: Path
+    is_confined: bool = False
     _services: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
     _session: str = ""
 
@@ -275,6 +286,8 @@ class SanPool:
         wait_until(lambda: self.is_live(host), f"{host.name} is live")
 
     def _start_host_services(self, host: LinuxMachine) -> None:
+        if self.is_confined:
+            host.check(_CONFINEMENT.format(parents=join(map(str, self.shared.parents))))
         agent = join(self.files.command_lines(host.name)[AGENT_SERVICE])
         host.check(_HOST_SERVICES.format(agent=agent, log=self.shared / f"{host.name}.log"))
 
@@ -320,14 +333,18 @@ def _write_files(directory: Path, san: San) -> PoolOnOneMachine:
 
 @contextmanager
 def running_san_pool(
-    directory: Path, *, hosts: int = 2, packages: tuple[str, ...] = ()
+    directory: Path, *, hosts: int = 2, packages: tuple[str, ...] = (), is_confined: bool = False
 ) -> Iterator[SanPool]:
-    """Yield a pool whose hosts are live, and a SAN with two empty LUNs that no host uses yet."""
+    """Yield a pool whose hosts are live, and a SAN with two empty LUNs that no host uses yet.
+
+    With `is_confined`, the hosts enforce libvirt's AppArmor profiles.
+    """
+    packages += ("apparmor",) if is_confined else ()
     with running_san(
         directory, hosts=hosts, lun_sizes=(4 << 30, 1 << 30), packages=packages
     ) as san:
         files = _write_files(directory / "pool", san)
-        pool = SanPool(san=san, files=files, shared=san.target.shared)
+        pool = SanPool(san=san, files=files, shared=san.target.shared, is_confined=is_confined)
         with ExitStack() as stack:
             for name in (NATS_SERVER, MASTER_SERVICE):
                 pool.start_service(name)
