@@ -162,7 +162,7 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
         raise HostOffline(host.ref)
     if obstacles := _obstacles(pool, host.ref, found):
         raise OperationNotAllowed("; ".join(obstacles))
-    vm = Vm(ref=ref, uuid=found.uuid, config=_vm_config(found, host, context))
+    vm = Vm(ref=ref, uuid=found.uuid, config=_vm_config(pool, found, host, context))
     no_firmware = firmware_error(vm, host)
     no_memory = _memory_error(pool, host.ref, vm, is_running=found.state in ALIVE)
     if refusal := config_error(vm) or no_firmware or no_memory:
@@ -296,7 +296,7 @@ def _memory_error(pool: Pool, host: HostRef, vm: Vm, *, is_running: bool) -> Xen
     return None if fits else HostNotEnoughFreeMemory(needed=needed, available=available)
 
 
-def _vm_config(found: FoundDomain, host: Host, context: Context) -> VmConfig:
+def _vm_config(pool: Pool, found: FoundDomain, host: Host, context: Context) -> VmConfig:
     other_config = {"mac_seed": derive(context.command_id, "mac_seed")}
     if found.is_autostarted:
         other_config["auto_poweron"] = "true"
@@ -326,16 +326,23 @@ def _vm_config(found: FoundDomain, host: Host, context: Context) -> VmConfig:
             "order": found.boot_order,
             "firmware": "uefi" if found.has_uefi else "bios",
         },
-        platform={
-            HARDWARE: found.hardware,
-            **({EXACT_HARDWARE: "true"} if EXACT_HARDWARE in host.capabilities else {}),
-            **({CLOUD_INIT: found.cloud_identity} if found.cloud_identity else {}),
-            # The guest may lack virtio drivers, so disks that are added later use SATA too.
-            **({"disk_type": "sata"} if found.has_sata_disks else {}),
-            **({"secureboot": str(found.has_secure_boot).lower()} if found.has_uefi else {}),
-        },
+        platform=_platform(pool, found, host),
         other_config=other_config,
     )
+
+
+def _platform(pool: Pool, found: FoundDomain, host: Host) -> dict[str, str]:
+    # libvirt starts a domain with more vCPUs than its host has CPUs, so the pool must do so too.
+    is_oversized = found.vcpus_max > pool.host_metrics[host.metrics].cpu_count
+    return {
+        HARDWARE: found.hardware,
+        **({EXACT_HARDWARE: "true"} if EXACT_HARDWARE in host.capabilities else {}),
+        **({CLOUD_INIT: found.cloud_identity} if found.cloud_identity else {}),
+        # The guest may lack virtio drivers, so disks that are added later use SATA too.
+        **({"disk_type": "sata"} if found.has_sata_disks else {}),
+        **({"secureboot": str(found.has_secure_boot).lower()} if found.has_uefi else {}),
+        **({"vcpu-unrestricted": "true"} if is_oversized else {}),
+    }
 
 
 # --- disks

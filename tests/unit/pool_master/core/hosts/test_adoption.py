@@ -120,6 +120,13 @@ def test_the_host_is_told_to_take_over_what_is_there_and_never_to_start_it() -> 
     assert command.action.config.adopts is False  # type: ignore[union-attr]
 
 
+def test_a_domain_with_more_vcpus_than_its_host_has_cpus_can_still_start() -> None:
+    example = adopting(found(vcpus_max=64))
+    incarnation = example.operation().incarnation
+    example.when_done(1, domain_observation(incarnation=incarnation)).then_apply()
+    assert example.answer("VM.get_possible_hosts", ADOPTED) == [HOST]
+
+
 def test_a_domain_that_its_host_does_not_hand_over_leaves_no_vm_behind() -> None:
     example = adopting()
     example.when_failed(1, "OPERATION_NOT_ALLOWED", "it has changed").then_apply()
