@@ -461,9 +461,8 @@ def _delete_unused(
         if disks := _deletable_disks(pool, ref):
             yield from destroy_vdi(pool, context, disks[0])
             if snapshot is not None:
-                yield from destroy_vtpms(
-                    pool, snapshot
-                )  # Only its disks identify the state's host.
+                # The TPM state is deleted first, because only the disks identify its host.
+                yield from destroy_vtpms(pool, snapshot)
             yield replication_advanced(vm, replication.step_started(context.task))
             return
         if snapshot is not None:
