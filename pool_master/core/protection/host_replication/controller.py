@@ -359,13 +359,16 @@ def _reverse_if_moved(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
     ]
     if replication.sr not in vm_srs or last is None or base is None or not former_srs:
         return []
+    # Until a newer replica exists, the VM fails over to the base if its new host dies. After a
+    # failover, there is no replica whose place the base could take.
+    moment = replication.snapshot_time
+    promotion = (
+        set_state(base.ref, "replicates", base.uuid),
+        ev.FieldSet(object_class="VM", ref=base.ref, field="snapshot_time", value=moment),
+    )
     return [
         set_state(last.ref, "replicates", ""),
-        # Until a newer replica exists, the VM fails over to this snapshot if its new host dies.
-        set_state(base.ref, "replicates", base.uuid),
-        ev.FieldSet(
-            object_class="VM", ref=base.ref, field="snapshot_time", value=replication.snapshot_time
-        ),
+        *(promotion if moment != EPOCH else ()),
         replication_advanced(vm, replication.swapped(former_srs[0], now)),
     ]
 

@@ -21,6 +21,7 @@ from pool_master.core.state.protection.host_replication import (
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.shell.leader.task_expiry import decide_task_expiry
+from shared.protocol.codec import EPOCH
 from shared.protocol.messages import CommandFailed
 from shared.protocol.storage import (
     DeleteDisk,
@@ -590,6 +591,27 @@ def test_reverse_replication_is_incremental_and_keeps_the_newer_data() -> None:
     assert kept.config.name_label.startswith("vm until ")
     (vbd,) = example.pool.linked_refs("VM.VBDs", kept.ref)
     assert example.pool.vdis[example.pool.vbds[VbdRef(vbd)].config.VDI].config.SR == SR
+
+
+def test_a_vm_that_moves_back_right_after_a_failover_gets_no_replica_without_a_date() -> None:
+    example = ordered()
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example = example.and_given(
+        ev.VmHalted(vm=VM, reason="lost"), ev.HostDeclaredDead(host=HOST, evidence="no lease")
+    )
+    go_on(example.when_called("VM.fail_over", replica.ref).then_apply())
+    back = VdiRef(derive_ref("moved", "VDI"))
+    example.and_given(vdi_created(back), sev.VdiMoved(vdi=VDI, to=back, left_by=VM))
+
+    go_on(example.after(EVERY))
+
+    order = example.vm().replication
+    assert isinstance(order, ActiveReplication)
+    assert order.sr == THERE
+    assert [
+        x for x in example.pool.vms.values() if x.is_a_snapshot and x.snapshot_time == EPOCH
+    ] == []
 
 
 def test_a_failover_whose_snapshot_is_refused_leaves_no_working_snapshot_behind() -> None:
