@@ -203,7 +203,7 @@ async def test_a_damaged_delta_or_one_for_other_content_fails_on_a_disposable_di
         (patched(24, ">Q", 1 << 40), "too short"),
         (patched(24, ">Q", DISK_BYTES + 512), "larger than the disk"),
         (patched(40, ">Q", 0), "overlaps"),
-        (patched(40, ">Q", 1 << 63), "incomplete"),
+        (patched(40, ">Q", 1 << 63), "too far"),
         (patched(L1, ">Q", L1), "order"),
         (patched(L2 + 120, ">Q", DATA), "order"),
         (patched(L2 + 120, ">Q", 1 << 62 | DATA), "compressed"),
