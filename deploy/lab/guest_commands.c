@@ -16,18 +16,24 @@
      read DISK SECTOR COUNT OWNER         the number of each record, as read_record returns it
      ping SOURCE DESTINATION SIZE         1 if a frame with SIZE bytes of payload has returned, else
                                           0. Each MAC address is two numbers of 24 bits
+     probe SOURCE DESTINATION TYPE        the same for a small frame with the EtherType of ARP, IPv4
+                                          or IPv6
 
    A disk's number is the number at the end of its serial number, which is its VBD's userdevice.
 
-   The guest is harmless on a production network. It has no IP stack. It sends only unicast frames
-   from its own MAC address, with the EtherType that IEEE 802 reserves for local experiments. A ping
-   sends nine frames per second, and at most ten. The guest returns a ping that is addressed to it,
-   at most once per timer interrupt and NIC, and ignores all other frames. */
+   The guest is harmless on a production network. It has no IP stack, and sends only from its own
+   MAC address. A ping is a unicast frame with the EtherType that IEEE 802 reserves for local
+   experiments. A probe claims no address that another machine could have (see send_probe). One
+   command sends at most ten frames. The guest returns a ping or a probe that is addressed to it, at
+   most once per timer interrupt and NIC, and ignores all other frames. */
 
 enum { LINE_MAX = 128, NUMBERS_MAX = 5, RECORDS_MAX = 64 };
 enum { ETHER_TYPE = 0x88b5, PING = 0x3f706d76, PONG = 0x21706d76 }; /* "vmp?" and "vmp!" */
 enum { DATA = 0x2e706d76 }; /* "vmp." */
-enum { PAYLOAD_MIN = 46, PAYLOAD_MAX = 16000, PINGS_MAX = 10, PING_INTERRUPTS = 2 };
+enum { PAYLOAD_MIN = 46, PAYLOAD_MAX = 16000, TIMEOUT_INTERRUPTS = 20, PING_INTERRUPTS = 2 };
+enum { ARP = 0x0806, IPV4 = 0x0800, IPV6 = 0x86dd };
+/* Three frames per second. A switch with ARP inspection may disable a port that sends over 15. */
+enum { ARP_INTERRUPTS = 6 };
 /* The receive buffers of each PCI slot. They end at 40 MiB. */
 enum { BUFFERS = 8 * MIB, BUFFER_COUNT = 64, BUFFER_SIZE = 4 * PAGE };
 
@@ -115,37 +121,123 @@ static void scan_devices(uint32_t memory_kib) {
 /* --- Ethernet frames */
 
 static struct {
-    uint32_t token, size;
+    uint32_t type, token, size, mac_high, mac_low;
     bool has_returned;
 } awaited;
 static uint32_t data_frames;
 
+static struct packet outgoing;
+
+/* Store a number of at most 4 bytes in network byte order, and return the position after it. */
+static uint8_t *put(uint8_t *next, int bytes, uint32_t value) {
+    while (bytes--)
+        *next++ = value >> 8 * bytes;
+    return next;
+}
+
+static uint8_t *put_mac(uint8_t *next, uint32_t high, uint32_t low) { return put(put(next, 3, high), 3, low); }
+
+static void send_outgoing(int slot, uint32_t high, uint32_t low, uint32_t type, uint32_t size) {
+    put_mac(outgoing.destination, high, low);
+    put_mac(outgoing.source, slots[slot].mac_high, slots[slot].mac_low);
+    put(outgoing.type, 2, type);
+    senders[slot].descriptors[0] = (struct descriptor){(uint32_t)&outgoing, 0, HEADERS + size, 0, 0};
+    execute_request(&senders[slot]);
+}
+
 /* Send a frame with `size` bytes of payload, whose content follows from the token. */
 static void send_frame(int slot, uint32_t high, uint32_t low, uint32_t kind, uint32_t token, uint32_t size) {
-    static struct packet packet;
-    for (int i = 0, shift = 16; i < 3; i++, shift -= 8) {
-        packet.destination[i] = high >> shift;
-        packet.destination[i + 3] = low >> shift;
-        packet.source[i] = slots[slot].mac_high >> shift;
-        packet.source[i + 3] = slots[slot].mac_low >> shift;
-    }
-    packet.type[0] = ETHER_TYPE >> 8;
-    packet.type[1] = ETHER_TYPE & 0xff;
-    packet.kind = kind;
-    packet.token = token;
+    outgoing.kind = kind;
+    outgoing.token = token;
     for (uint32_t i = 0; i < size - 8; i++)
-        packet.pattern[i] = token + i;
-    senders[slot].descriptors[0] = (struct descriptor){(uint32_t)&packet, 0, HEADERS + size, 0, 0};
-    execute_request(&senders[slot]);
+        outgoing.pattern[i] = token + i;
+    send_outgoing(slot, high, low, ETHER_TYPE, size);
+}
+
+/* A probe ends with a marker: the addressee's MAC address, and 192.0.2.0 for a request or
+   192.0.2.255 for a response. In ARP, these are the two target fields. */
+enum { MARKER_SIZE = 10, MARKER_PREFIX = 0xc00002, PROBE_REQUEST = 0, PROBE_RESPONSE = 255 };
+enum { UDP = 17, UDP_SIZE = 8 + MARKER_SIZE, SOURCE_PORT = 61000, DISCARD_PORT = 9, HOP_LIMIT = 64 };
+
+/* Return the marker's offset in the payload, or 0 if no probe has this EtherType. */
+static uint32_t marker_offset(uint32_t type) { return type == ARP ? 18 : type == IPV4 ? 28 : type == IPV6 ? 48 : 0; }
+
+/* Return the Internet checksum (RFC 1071) of `sum` and an even number of bytes. */
+static uint16_t internet_checksum(const uint8_t *bytes, int count, uint32_t sum) {
+    for (int i = 0; i < count; i += 2)
+        sum += bytes[i] << 8 | bytes[i + 1];
+    return 0xffff - sum % 0xffff;
+}
+
+/* Store the IPv6 link-local address that belongs to a MAC address (RFC 4291, appendix A). */
+static void put_link_local(uint8_t *address, uint32_t high, uint32_t low) {
+    put(address, 2, 0xfe80);
+    put(put(put(address + 8, 3, high ^ 0x020000), 2, 0xfffe), 3, low);
+}
+
+/* Send a well-formed frame, because bridges and switches drop any other.
+
+   ARP and IPv4 have the sender 0.0.0.0, like an address probe (RFC 5227) and a DHCP client. IPv6 has
+   the link-local address of the NIC's own MAC address. An ARP request is broadcast and an IPv6
+   request is multicast, because guests need both to find each other. All other frames are unicast. */
+static void send_probe(int slot, uint32_t high, uint32_t low, uint32_t type, uint32_t kind) {
+    uint8_t *header = (uint8_t *)&outgoing + HEADERS, *marker = header + marker_offset(type), *udp = marker - 8;
+    uint32_t size = type == IPV6 ? 40 + UDP_SIZE : PAYLOAD_MIN;
+    for (uint32_t i = 0; i < size; i++)
+        header[i] = 0;
+    put(put(put_mac(marker, high, low), 3, MARKER_PREFIX), 1, kind);
+    if (type != ARP)
+        put(put(put(udp, 2, SOURCE_PORT), 2, DISCARD_PORT), 2, UDP_SIZE);
+    if (type == ARP) {
+        put(put(header, 4, 1 << 16 | IPV4), 4, 0x06040001); /* Ethernet, the address sizes, "request" */
+        put_mac(header + 8, slots[slot].mac_high, slots[slot].mac_low);
+        if (kind == PROBE_REQUEST)
+            high = low = 0xffffff;
+    } else if (type == IPV4) {
+        put(header, 4, 0x45 << 24 | (20 + UDP_SIZE));
+        put(header + 8, 2, HOP_LIMIT << 8 | UDP);
+        put(header + 16, 4, 0xffffffff);
+        put(header + 10, 2, internet_checksum(header, 20, 0));
+    } else {
+        put(put(header, 4, 6 << 28), 4, UDP_SIZE << 16 | UDP << 8 | HOP_LIMIT);
+        put_link_local(header + 8, slots[slot].mac_high, slots[slot].mac_low);
+        if (kind == PROBE_REQUEST) {
+            put(header + 24, 2, 0xff02); /* ff02::1, all nodes */
+            header[39] = 1;
+            high = 0x333300, low = 1;
+        } else {
+            put_link_local(header + 24, high, low);
+        }
+        put(udp + 6, 2, internet_checksum(header + 8, 32 + UDP_SIZE, UDP + UDP_SIZE));
+    }
+    send_outgoing(slot, high, low, type, size);
 }
 
 static bool is_unicast(uint32_t mac_high) { return !(mac_high & 1 << 16); }
 
+static bool is_own_mac(int slot, const uint8_t *mac) {
+    return mac_half(mac) == slots[slot].mac_high && mac_half(mac + 3) == slots[slot].mac_low;
+}
+
+static void handle_probe(int slot, uint32_t high, uint32_t low, uint32_t type, const uint8_t *marker) {
+    if (!is_own_mac(slot, marker) || mac_half(marker + 6) != MARKER_PREFIX)
+        return;
+    if (marker[9] == PROBE_RESPONSE && type == awaited.type && high == awaited.mac_high && low == awaited.mac_low)
+        awaited.has_returned = true;
+    if (marker[9] == PROBE_REQUEST && slots[slot].answered_at != interrupts) {
+        slots[slot].answered_at = interrupts;
+        send_probe(slot, high, low, type, PROBE_RESPONSE);
+    }
+}
+
 static void handle_frame(int slot, const struct packet *packet, uint32_t size) {
     uint32_t high = mac_half(packet->source), low = mac_half(packet->source + 3);
-    if (size < PAYLOAD_MIN || size > PAYLOAD_MAX || (packet->type[0] << 8 | packet->type[1]) != ETHER_TYPE ||
-        mac_half(packet->destination) != slots[slot].mac_high ||
-        mac_half(packet->destination + 3) != slots[slot].mac_low || !is_unicast(high))
+    uint32_t type = packet->type[0] << 8 | packet->type[1], offset = marker_offset(type);
+    if (size > PAYLOAD_MAX || !is_unicast(high))
+        return;
+    if (offset && size >= offset + MARKER_SIZE)
+        handle_probe(slot, high, low, type, (const uint8_t *)packet + HEADERS + offset);
+    if (size < PAYLOAD_MIN || type != ETHER_TYPE || !is_own_mac(slot, packet->destination))
         return;
     for (uint32_t i = 0; i < size - 8; i++)
         if (packet->pattern[i] != (uint8_t)(packet->token + i))
@@ -250,19 +342,22 @@ static const char *run_records(bool is_write, const uint32_t *numbers) {
     return 0;
 }
 
-static const char *run_ping(uint32_t tag, const uint32_t *numbers) {
+static const char *run_ping(uint32_t tag, const uint32_t *numbers, uint32_t type, uint32_t size) {
     int slot = 0;
     while (slots[slot].kind != NIC || slots[slot].mac_high != numbers[0] || slots[slot].mac_low != numbers[1])
         if (++slot == SLOTS)
             return "the NIC is missing";
-    if (numbers[4] < PAYLOAD_MIN || numbers[4] > PAYLOAD_MAX || !is_unicast(numbers[2]))
-        return "the size or the destination of the frame is invalid";
-    awaited.token = tag;
-    awaited.size = numbers[4];
-    awaited.has_returned = false;
-    for (int count = 0; count < PINGS_MAX && !awaited.has_returned; count++) {
-        send_frame(slot, numbers[2], numbers[3], PING, tag, numbers[4]);
-        for (uint32_t sent_at = interrupts; interrupts - sent_at < PING_INTERRUPTS;) {
+    if (size < PAYLOAD_MIN || size > PAYLOAD_MAX || !is_unicast(numbers[2]) || (type != ETHER_TYPE && !marker_offset(type)))
+        return "the size, the type or the destination of the frame is invalid";
+    awaited = (typeof(awaited)){type, tag, size, numbers[2], numbers[3], false};
+    uint32_t interval = type == ARP ? ARP_INTERRUPTS : PING_INTERRUPTS;
+    for (uint32_t waited = 0; waited < TIMEOUT_INTERRUPTS && !awaited.has_returned; waited += interval) {
+        if (type == ETHER_TYPE)
+            send_frame(slot, numbers[2], numbers[3], PING, tag, size);
+        else
+            send_probe(slot, numbers[2], numbers[3], type, PROBE_REQUEST);
+        /* The wait continues after the response, which limits the rate of consecutive commands. */
+        for (uint32_t sent_at = interrupts; interrupts - sent_at < interval;) {
             wait_for_events();
             receive_frames();
         }
@@ -313,7 +408,9 @@ static void handle_request(const char *line, uint32_t memory_kib) {
     if (starts_with(verb, " write") || starts_with(verb, " read"))
         error = run_records(starts_with(verb, " write"), numbers);
     if (starts_with(verb, " ping"))
-        error = run_ping(tag, numbers);
+        error = run_ping(tag, numbers, ETHER_TYPE, numbers[4]);
+    if (starts_with(verb, " probe"))
+        error = run_ping(tag, numbers, numbers[4], PAYLOAD_MIN);
     if (error) {
         respond(" error ");
         respond(error);

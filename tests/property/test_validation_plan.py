@@ -1,6 +1,7 @@
 """The plan of a validation covers what was selected, avoids broken hosts, and grows linearly."""
 
 from collections import Counter
+from dataclasses import replace
 from itertools import permutations
 from typing import NamedTuple
 
@@ -48,7 +49,8 @@ class Planned(NamedTuple):
     @property
     def later_places(self) -> list[Place]:
         ends = (x for each in self.second.migrations for x in (each.source, each.destination))
-        return [*self.second.srs, *ends, *(self.second.network_places or ())]
+        sharing = (x for each in self.second.sharing for x in each)
+        return [*self.second.srs, *sharing, *ends, *(self.second.network_places or ())]
 
 
 def plan(inventory: Inventory, selection: Selection, faults: Faults) -> Planned:
@@ -154,6 +156,9 @@ def test_guests_migrate_into_and_out_of_each_host_and_between_all_kinds(planned:
             vendors = {host.vendor} if other.vendor == host.vendor else {"a", "b"}
             assert any(a == host and b.vendor in vendors for a, b in pairs)
             assert any(b == host and a.vendor in vendors for a, b in pairs)
+            assert host.vendor != other.vendor or (
+                (host, other) in pairs and (other, host) in pairs
+            )
             both = {(host.kind, other.kind), (other.kind, host.kind)}
             assert host.kind == other.kind or both <= {(a.kind, b.kind) for a, b in pairs}
     unexplained = {x.ref for x in planned.inventory.hosts if planned.is_selected(x.ref)}
@@ -171,10 +176,30 @@ def test_a_disk_moves_only_if_the_hosts_share_no_sr_with_room(planned: Planned) 
 
 
 @given(plans())
-def test_a_heartbeat_is_read_by_another_host_that_works_if_there_is_one(planned: Planned) -> None:
-    for host, reader in planned.second.ha:
-        assert reader != host
-        assert reader in planned.working or planned.working in ([], [host])
+def test_a_heartbeat_is_read_by_all_other_hosts_that_work(planned: Planned) -> None:
+    for host, readers in planned.second.ha:
+        others = {x.ref for x in planned.working} - {host.ref}
+        assert host not in readers
+        assert not others or {x.ref for x in readers} == others
+
+
+def test_all_pairs_of_16_hosts_are_tested_and_a_sample_of_more_is_reported() -> None:
+    def second_stage(count: int, *selected: str) -> SecondStage:
+        hosts = tuple(map(a_host, range(count)))
+        sr = replace(local_sr(hosts[0]), is_shared=True, plugged=frozenset(x.ref for x in hosts))
+        inventory = Inventory(hosts=hosts, srs=(sr,), is_ha_active=True)
+        return plan_second_stage(inventory, Selection(hosts=selected), Faults())
+
+    complete, sampled = second_stage(16), second_stage(17)
+    assert len(complete.migrations) == sum(len(readers) for _, readers in complete.ha) == 240
+    assert ([*map(len, complete.sharing)], complete.gaps) == ([16], ())
+    assert len({x.host for each in sampled.sharing for x in each}) == 17
+    assert {x.area: x.reason.partition("a sample of ")[2] for x in sampled.gaps} == {
+        Area.STORAGE: "242 of the 272 ordered pairs of hosts",
+        Area.MIGRATION: "17 of the 272 ordered pairs of hosts",
+        Area.HA: "17 of the 272 ordered pairs of hosts",
+    }
+    assert second_stage(100, "h50").gaps == (), "the remedy of those rows"
 
 
 def test_the_work_is_linear_for_100_hosts_with_local_srs_even_if_all_differ() -> None:
@@ -184,4 +209,4 @@ def test_the_work_is_linear_for_100_hosts_with_local_srs_even_if_all_differ() ->
         *_, first, second = plan(inventory, Selection(), Faults())
         assert (len(first.hosts), len(second.srs), len(second.migrations)) == (100, 100, migrations)
         assert all(x.source.sr != x.destination.sr for x in second.migrations)
-        assert [x.outcome for x in second.gaps] == [Outcome.SKIPPED] * (kinds > 1)
+        assert [x.outcome for x in second.gaps] == [Outcome.SKIPPED] * (1 + (kinds > 1))

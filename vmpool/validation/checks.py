@@ -6,10 +6,11 @@ fails by raising `CheckFailed`, any other `ClientError` or an `OSError`, and is 
 """
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
+from pool_master.core.rules.formatting import join_truncated
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area
 from vmpool.client.api import Api, api, task_api
@@ -22,6 +23,7 @@ T = TypeVar("T")
 # Enough for a few operations on a server that needs 80 s to start a VM, and 125 s to migrate it.
 CHECK_TIMEOUT_S: Final = 600.0
 POLL_INTERVAL_S: Final = 0.25
+HOSTS_LISTED_MAX: Final = 5
 
 
 class CheckFailed(ClientError):
@@ -136,3 +138,8 @@ def poll(probe: Callable[[], T | None], timeout_s: float) -> T | None:
 def sentence(clause: str) -> str:
     """Return a clause of advice as a sentence, for a remedy."""
     return f"{clause[:1].upper()}{clause[1:]}."
+
+
+def list_hosts(items: Sequence[str]) -> str:
+    """Join the names of hosts, or phrases about them, to a text of limited length."""
+    return join_truncated(items, HOSTS_LISTED_MAX)

@@ -42,6 +42,8 @@ RECORDS_MAX: Final = 64
 # The range of an Ethernet frame's payload that the guest can send, in bytes.
 PAYLOAD_BYTES_MIN: Final = 46
 PAYLOAD_BYTES_MAX: Final = 16_000
+# The EtherType of each protocol that the guest can probe.
+PROTOCOLS: Final = {"ARP": 0x0806, "IPv4": 0x0800, "IPv6": 0x86DD}
 
 BOOT_TIMEOUT_S: Final = 120.0
 RESPONSE_TIMEOUT_S: Final = 60.0
@@ -277,6 +279,11 @@ class GuestConsole:
         """
         halves = [*_mac_halves(source), *_mac_halves(destination)]
         return self._request("ping", *halves, payload_bytes) == ["1"]
+
+    def probe(self, source: str, destination: str, protocol: str) -> bool:
+        """Return whether a small frame of one of the PROTOCOLS returns, like `ping`."""
+        halves = [*_mac_halves(source), *_mac_halves(destination)]
+        return self._request("probe", *halves, PROTOCOLS[protocol]) == ["1"]
 
     def _status(self, timeout_s: float) -> GuestStatus:
         words = self._request("status", resend_delay_s=0.5, timeout_s=timeout_s)

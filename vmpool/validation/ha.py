@@ -1,5 +1,6 @@
 """The checks of high availability. They only read, and never fence or reboot a host."""
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
@@ -13,6 +14,7 @@ from vmpool.validation.checks import (
     CheckSkipped,
     Context,
     Series,
+    list_hosts,
     poll,
     sentence,
 )
@@ -28,8 +30,8 @@ _FENCE_FAULTS: Final = {
 }
 
 
-def ha_series(host: HostInfo, reader: HostInfo | None, *, is_ha_active: bool) -> Series:
-    """Return the HA checks of a host. `reader` is the host that reads its storage heartbeat."""
+def ha_series(host: HostInfo, readers: Sequence[HostInfo], *, is_ha_active: bool) -> Series:
+    """Return the HA checks of a host. `readers` are the hosts that read its storage heartbeat."""
     check = partial(Check, area=Area.HA, subject=host.name)
     checks = (
         check(
@@ -39,7 +41,7 @@ def ha_series(host: HostInfo, reader: HostInfo | None, *, is_ha_active: bool) ->
         ),
         check(
             name="storage heartbeat",
-            action=partial(_check_heartbeat, host, reader) if is_ha_active else _skip_without_ha,
+            action=partial(_check_heartbeat, host, readers) if is_ha_active else _skip_without_ha,
             remedy="Check that both hosts have the same shared storage, and can write to it.",
         ),
         check(
@@ -70,8 +72,8 @@ def _check_watchdog(host: HostInfo, _context: Context) -> str:
     raise CheckSkipped(summary, remedy)
 
 
-def _check_heartbeat(host: HostInfo, reader: HostInfo | None, context: Context) -> str:
-    if reader is None:
+def _check_heartbeat(host: HostInfo, readers: Sequence[HostInfo], context: Context) -> str:
+    if not readers:
         raise CheckSkipped("no other host can read the heartbeat", "Add a host to the pool.")
 
     def read(by: HostInfo) -> str:
@@ -87,13 +89,29 @@ def _check_heartbeat(host: HostInfo, reader: HostInfo | None, context: Context) 
 
     read(host)
     # The first heartbeat may be old, so only a change proves anything.
-    first = poll(partial(read, reader), HEARTBEAT_TIMEOUT_S)
-    if not first or not poll(lambda: read(reader) not in {"", first}, HEARTBEAT_TIMEOUT_S):
+    first, waiting, skips = dict[str, str](), [*readers], list[CheckSkipped]()
+
+    def is_finished(reader: HostInfo) -> bool:
+        try:
+            found = read(reader)
+        except CheckSkipped as skip:
+            skips.append(skip)  # The other readers can still find a fault.
+            return True
+        return bool(found) and first.setdefault(reader.ref, found) != found
+
+    def have_all_read() -> bool:
+        waiting[:] = [reader for reader in waiting if not is_finished(reader)]
+        return not waiting
+
+    if not (have_all_read() or poll(have_all_read, HEARTBEAT_TIMEOUT_S)):
         raise CheckFailed(
-            f"{reader.name} has read no new heartbeat of {host.name} from the shared storage "
-            f"within {HEARTBEAT_TIMEOUT_S:.0f} s"
+            f"no new heartbeat of {host.name} was read from the shared storage within "
+            f"{HEARTBEAT_TIMEOUT_S:.0f} s on {list_hosts([x.name for x in waiting])}"
         )
-    return f"{reader.name} reads its heartbeats from the shared storage"
+    if skips:
+        raise skips[0]
+    names = list_hosts([reader.name for reader in readers])
+    return f"its heartbeats are read from the shared storage on {names}"
 
 
 def _check_fence_device(host: HostInfo, context: Context) -> str:

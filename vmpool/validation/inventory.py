@@ -20,7 +20,7 @@ _FIELDS: Final = {
     "host": (
         *("uuid", "name_label", "enabled", "is_unresponsive", "metrics", "capabilities"),
         *("software_version", "cpu_info", "bios_strings"),
-        *("virtualization", "has_watchdog", "kernel_watchdog"),
+        *("virtualization", "has_watchdog", "kernel_watchdog", "conditions"),
     ),
     "host_metrics": ("live", "memory_total"),
     "sr": (
@@ -55,6 +55,7 @@ class HostInfo:
 
     Attributes:
         kind: Equal for hosts with the same CPU and the same QEMU release.
+        impairments: The descriptions of the host's conditions that are more than warnings.
         facts: The versions and the hardware, for the report.
     """
 
@@ -68,6 +69,7 @@ class HostInfo:
     has_watchdog_process: bool = True
     watchdog: KernelWatchdog = field(default_factory=KernelWatchdog)
     virtualization: Virtualization = field(default_factory=Virtualization)
+    impairments: tuple[str, ...] = ()
     facts: dict[str, str] = field(default_factory=dict)
 
 
@@ -153,6 +155,9 @@ def _host_info(ref: str, host: Mapping[str, Any], metrics: Mapping[str, Any]) ->
         has_watchdog_process=host["has_watchdog"],
         watchdog=KernelWatchdog.from_map(host["kernel_watchdog"]),
         virtualization=virtualization,
+        impairments=tuple(
+            x["text"] for x in host["conditions"].values() if x["effect"] != "warning"
+        ),
         facts=_facts(host, int(metrics["memory_total"])),
     )
 

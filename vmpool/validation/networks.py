@@ -1,8 +1,8 @@
-"""Checks that frames of the full MTU pass between guests on different hosts.
+"""Checks that frames of the full MTU, ARP, IPv4 and IPv6 pass between guests on different hosts.
 
 Each host runs one guest for all networks. For each network, the guests get a hot-plugged NIC and
-exchange raw Ethernet frames, without an IP address. connectivity.py chooses the pairs of hosts. A
-host that cannot run its guest is left out, and the network's check then does not count as passed.
+exchange frames, without an address of that network. connectivity.py attributes the faults. A host
+that cannot run its guest is left out, and the network's check then does not count as passed.
 """
 
 import time
@@ -12,7 +12,6 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
-from pool_master.core.rules.formatting import join_truncated
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area
 from vmpool.client.alerts import describe_error
@@ -26,6 +25,7 @@ from vmpool.validation.checks import (
     CheckSkipped,
     Context,
     Series,
+    list_hosts,
     poll,
     skipped,
 )
@@ -34,11 +34,13 @@ from vmpool.validation.guest import (
     BOOT_TIMEOUT_S,
     PAYLOAD_BYTES_MAX,
     PAYLOAD_BYTES_MIN,
+    PROTOCOLS,
     GuestConsole,
     GuestError,
     create_guest,
     vif_record,
 )
+from vmpool.validation.pairs import ALL_PAIRS_HOSTS_MAX, all_pairs, choose_pairs, describe_coverage
 from vmpool.validation.plan import Place
 from vmpool.validation.probe import destroy_vm
 
@@ -50,9 +52,6 @@ OPERATION_TIMEOUT_S: Final = 240.0
 TIMEOUT_S_PER_HOST: Final = 60.0
 # Each creation uploads a disk, and the pool limits the concurrent transfers of a user.
 CONCURRENT_CREATIONS_MAX: Final = 8
-# Each selected host needs two partners, so that a fault can be attributed.
-PARTNERS: Final = 2
-HOSTS_LISTED_MAX: Final = 5
 
 _Record = Mapping[str, Any]
 _HOST_REMEDY: Final = "Run `vmpool validate --host` for that host, and then validate again."
@@ -63,6 +62,14 @@ _MTU_REMEDY: Final = (
     "Set the same MTU on the bridge and its uplink on every host, and allow frames of that size "
     "on the switch ports."
 )
+_PAIR_REMEDY: Final = "Check the switches between these hosts for port isolation and a smaller MTU."
+_PROTOCOL_REMEDY: Final = (
+    "Let the host's firewall forward packets within the bridge (see `nft list ruleset`), and "
+    "exempt its switch port from ARP inspection, IP source guard, and broadcast and multicast "
+    "filters."
+)
+# Stands for the raw frames of the full MTU, among the names of the PROTOCOLS.
+_RAW: Final = ""
 
 
 def plan_networks(
@@ -82,18 +89,17 @@ def plan_networks(
         networks: The selected networks, or none for all. A selected network that does not span
             hosts is reported as skipped.
     """
-    guests, checks, others = _Guests(places), list[Check](), list[Series]()
+    guests, checks, others = _Guests(places, hosts), list[Check](), list[Series]()
     pifs, used = client.call("PIF.get_all_records"), set[str]()
     records = client.call("network.get_all_records").items()
     for network, record in sorted(records, key=lambda item: item[1]["name_label"]):
         if networks and network not in networks:
             continue
         own = [pifs[ref] for ref in record["PIFs"] if ref in pifs]
-        attached = _attached_pifs(own)
-        partners = attached.keys() & guests.places.keys()
+        partners = _attached_pifs(own).keys() & guests.places.keys()
         members = _choose_members([*dict.fromkeys(pif["host"] for pif in own)], hosts, partners)
         subject = record["name_label"] or record["bridge"]
-        if len(members) > 1 and any(map(_has_uplink, attached.values())):
+        if len(members) > 1 and any(map(_has_uplink, own)):
             used.update(members)
             checks.append(
                 Check(
@@ -130,8 +136,7 @@ def _choose_members(
     if not selected:
         return hosts
     chosen = [host for host in hosts if host in selected]
-    partners = [host for host in hosts if host not in selected and host in usable]
-    return chosen and chosen + partners[:PARTNERS]
+    return chosen and [host for host in hosts if host in selected or host in usable]
 
 
 def _check_network(guests: "_Guests", network: str, members: list[str], context: Context) -> str:
@@ -146,50 +151,88 @@ def _check_network(guests: "_Guests", network: str, members: list[str], context:
     members = sorted({*members}.difference(unplugged), key=lambda host: (names[host], host))
     with guests.connected(context, network, members) as (macs, plug_errors):
         found = _probe_hosts(guests, client, macs, mtu)
-    faults = _describe_faults(found, names, len(macs), mtu=mtu, pifs=pifs)
+    faults = _describe_faults(found.pop(_RAW), names, len(macs), mtu=mtu, pifs=pifs)
+    faults += _describe_protocols(found, names)
     faults += _describe_mtus(mtus, names, int(record["MTU"]))
     if unplugged:
-        reason = f"its PIF is not plugged on {_list([names[host] for host in unplugged])}"
+        reason = f"its PIF is not plugged on {list_hosts([names[host] for host in unplugged])}"
         faults.append((reason, _UNPLUGGED_REMEDY))
     if plug_errors:
         reason = f"a guest cannot be connected to it on {_list_errors(plug_errors, names)}"
         faults.append((reason, "Check the network's bridge on that host with `vmpool doctor`."))
-    passed = f"frames of {mtu} bytes pass between {_list([names[host] for host in macs])}"
+    listed = list_hosts([names[host] for host in macs])
+    passed = f"frames of {mtu} bytes, ARP, IPv4 and IPv6 pass between {listed}"
     if faults:
         reasons, remedies = zip(*faults, strict=True)
         raise CheckFailed("; ".join(reasons), " ".join(dict.fromkeys(remedies)))
     if missing := {host: guests.unusable[host] for host in members if host not in macs}:
         reason = f"it was not tested on {_list_errors(missing, names)}"
         raise CheckSkipped(f"{passed}, but {reason}" if len(macs) > 1 else reason, _HOST_REMEDY)
-    return passed
+    counts = (len(pairs([*macs], guests.selected)) for pairs in (choose_pairs, all_pairs))
+    passed += f" ({describe_coverage(*counts)})"
+    absent = [x.host_name for x in guests.places.values() if x.host not in pifs]
+    return f"{passed}; the network is not available on {list_hosts(absent)}" if absent else passed
 
 
 def _probe_hosts(
     guests: "_Guests", client: PoolClient, macs: dict[str, str], mtu: int
-) -> Connectivity:
-    """Survey the hosts in `macs`. A host whose guest stops responding is removed from `macs`."""
+) -> dict[str, Connectivity]:
+    """Survey the hosts in `macs`, and return the results for _RAW and for each tested protocol.
+
+    A host whose guest stops responding is removed from `macs`.
+    """
     forwarding_at = time.monotonic() + FORWARDING_TIMEOUT_S
 
-    def probe(host: str, partner: str, size: int) -> bool:
+    def send(protocol: str, host: str, partner: str, size: int) -> bool:
         with guests.console(client, host) as console:
-            ping = partial(console.ping, macs[host], macs[partner])
-            if ping(size):
-                return True
-            # A second attempt follows as soon as small frames pass, or will never pass.
-            remaining_s = forwarding_at - time.monotonic()
-            if poll(partial(ping, PAYLOAD_BYTES_MIN), remaining_s) and ping(size):
+            ends = macs[host], macs[partner]
+            if console.ping(*ends, size) if protocol == _RAW else console.probe(*ends, protocol):
                 return True
         with guests.console(client, partner) as console:
-            console.status()  # The network is not at fault if the partner has stopped.
+            console.status()  # The network is not at fault if the partner is slow or has stopped.
         return False
+
+    def probe(protocol: str, host: str, partner: str, size: int) -> bool:
+        if send(protocol, host, partner, size):
+            return True
+        # A second attempt follows as soon as small frames pass, or will never pass.
+        send_small = partial(send, _RAW, host, partner, PAYLOAD_BYTES_MIN)
+        is_forwarding = bool(poll(send_small, forwarding_at - time.monotonic()))
+        return is_forwarding and send(protocol, host, partner, size)
+
+    def survey_of(protocol: str, hosts: list[str], size: int) -> Connectivity:
+        return survey(hosts, partial(probe, protocol), size, choose_pairs(hosts, guests.selected))
 
     while len(macs) > 1:
         try:
-            return survey([*macs], probe, mtu)
+            raw = survey_of(_RAW, [*macs], mtu)
+            if raw.pairs or (raw.faults and not raw.blamed):
+                return {_RAW: raw}  # Each protocol would repeat the same fault.
+            others = [host for host in macs if host not in raw.blamed]
+            return {_RAW: raw} | {x: survey_of(x, others, PAYLOAD_BYTES_MIN) for x in PROTOCOLS}
         except GuestError:
             for host in guests.unusable:
                 macs.pop(host, None)
-    return Connectivity()
+    return {_RAW: Connectivity()}
+
+
+def _describe_protocols(
+    results: Mapping[str, Connectivity], names: Mapping[str, str]
+) -> list[tuple[str, str]]:
+    """Return the reason and the remedy for the hosts between which only some protocols fail."""
+    protocols: dict[str, list[str]] = {}
+    for protocol, found in results.items():
+        ends = [f"{names[a]} and {names[b]}" for a, b in found.pairs]
+        if found.blamed:
+            ends.append(f"{list_hosts([names[host] for host in found.blamed])} and the other hosts")
+        else:
+            ends += [f"{names[x.partner]} and {names[x.host]}" for x in found.faults]
+        for between in ends:
+            protocols.setdefault(between, []).append(protocol)
+    return [
+        (f"no {' or '.join(failed)} frames pass between {between}", _PROTOCOL_REMEDY)
+        for between, failed in protocols.items()
+    ]
 
 
 def _describe_faults(
@@ -220,7 +263,9 @@ def _describe_faults(
         described.append((reason, remedy))
     if more := [names[host] for host in found.blamed[len(found.faults) :]]:
         remedy = "Also check the links between the switches."
-        described.append((f"frames of {mtu} bytes do not reach {_list(more)} either", remedy))
+        described.append((f"frames of {mtu} bytes do not reach {list_hosts(more)} either", remedy))
+    if pairs := ", or ".join(f"{names[a]} and {names[b]}" for a, b in found.pairs):
+        described.append((f"frames of {mtu} bytes do not pass between {pairs}", _PAIR_REMEDY))
     return described
 
 
@@ -241,28 +286,29 @@ def _describe_mtus(
     """Return a reason and a remedy if the bridge of a host in `mtus` limits the network's MTU."""
     largest = max([network_mtu, *mtus.values()])
     smaller = sorted(f"{mtu} on {names[host]}" for host, mtu in mtus.items() if mtu < largest)
-    return [(f"the MTU is {_list(smaller)} instead of {largest}", _MTU_REMEDY)] if smaller else []
-
-
-def _list(items: Sequence[str]) -> str:
-    return join_truncated(items, HOSTS_LISTED_MAX)
+    return (
+        [(f"the MTU is {list_hosts(smaller)} instead of {largest}", _MTU_REMEDY)] if smaller else []
+    )
 
 
 def _list_errors(errors: Mapping[str, str], names: Mapping[str, str]) -> str:
-    return _list([f"{names[host]} ({error})" for host, error in errors.items()])
+    return list_hosts([f"{names[host]} ({error})" for host, error in errors.items()])
 
 
 class _Guests:
     """The guests of the network checks: one for each host, which is started when it is needed.
 
     Attributes:
+        selected: The selected hosts, or none for all.
         unusable: The reason why a host has no working guest, by host.
     """
 
-    def __init__(self, places: Sequence[Place]) -> None:
+    def __init__(self, places: Sequence[Place], selected: Collection[str]) -> None:
+        self.selected = selected
         self.places = {place.host: place for place in places}
         self.unusable: dict[str, str] = {}
         self._vms: dict[str, str] = {}
+        self._consoles: dict[str, GuestConsole] = {}
 
     @contextmanager
     def connected(
@@ -274,6 +320,7 @@ class _Guests:
             The MAC address of each connected guest, and the error of each failed plug, by host.
         """
         client, errors, vifs = context.client, dict[str, str](), dict[str, str]()
+        context.defer(lambda _client: self._close_consoles())
         self._start(context, hosts)
         for host in self._usable(hosts):
             with _recording(client, errors, host):
@@ -291,18 +338,23 @@ class _Guests:
 
     @contextmanager
     def console(self, client: PoolClient, host: str) -> Iterator[GuestConsole]:
-        """Yield the console of a host's guest.
+        """Yield the console of a host's guest. It stays open, because opening it takes seconds.
 
         Raises:
             GuestError: The console or the guest has failed. The host is now unusable.
         """
-        with (
-            _recording(client, self.unusable, host),
-            GuestConsole.of(client, self._vms[host]) as console,
-        ):
-            yield console
+        with _recording(client, self.unusable, host):
+            if host not in self._consoles:
+                if len(self._consoles) >= ALL_PAIRS_HOSTS_MAX:
+                    self._close_consoles()
+                self._consoles[host] = GuestConsole.of(client, self._vms[host])
+            yield self._consoles[host]
         if host in self.unusable:
             raise GuestError(self.unusable[host])
+
+    def _close_consoles(self) -> None:
+        while self._consoles:
+            self._consoles.popitem()[1].close()
 
     def _usable(self, hosts: Sequence[str]) -> list[str]:
         return [host for host in hosts if host not in self.unusable]

@@ -1,15 +1,16 @@
 """Decides which checks of a validation run on which hosts. The functions are pure.
 
 A validation has two stages. The first one starts guests on each host, and writes to each shared SR
-from each of its hosts. The second one needs working hosts: it tests each SR in full, migrations and
-networks. It avoids the hosts and SRs on which a guest did not work in the first stage, so that one
-fault causes one failure and does not hide the state of everything else.
+from each of its hosts. The second one needs working hosts: it tests each SR in full, that hosts
+share their shared SRs, migrations and networks. It avoids the hosts and SRs on which a guest did not
+work in the first stage, so that one fault causes one failure and does not hide the state of
+everything else.
 
 The selection has this meaning:
-- `hosts` restricts where checks run. Other hosts are only partners for migrations and networks.
+- `hosts` restricts where checks run. Other hosts are only partners in checks that need two.
 - `srs` and `networks` restrict what is checked. If either is given, only those objects are tested.
 
-The number of guests is linear in the hosts and PBDs.
+Apart from PAIRS_MAX migrations, the number of guests is linear in the hosts and PBDs.
 """
 
 from collections import defaultdict
@@ -18,15 +19,20 @@ from dataclasses import dataclass
 from itertools import permutations
 from typing import Final
 
+from msgspec.structs import replace
+
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area, CheckResult, Outcome, Selection
 from vmpool.validation.inventory import HostInfo, HostState, Inventory, SrInfo
+from vmpool.validation.pairs import ALL_PAIRS_HOSTS_MAX, PAIRS_MAX, all_pairs, describe_coverage
 
 # Enough for both directions between eight kinds of host.
 KIND_MIGRATIONS_MAX: Final = 56
 ALL_CHECKS: Final = "all checks"
+SHARED_ACCESS: Final = "shared access"
 
 _AGAIN: Final = "Correct the failure or the reason in that row, and validate again."
+_TWO_HOSTS: Final = "Validate again when two hosts are in service."
 _HOST_OBSTACLES: Final = {
     HostState.DISABLED: (
         Outcome.SKIPPED,
@@ -76,10 +82,15 @@ class Migration:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Faults:
-    """The hosts, and the pairs (host, SR), on which no guest has worked in the first stage."""
+    """The hosts, and the pairs (host, SR), on which no guest has worked in the first stage.
+
+    Attributes:
+        untested: The pairs (host, SR) whose check was skipped, for example for lack of memory.
+    """
 
     hosts: frozenset[str] = frozenset()
     attachments: frozenset[tuple[str, str]] = frozenset()
+    untested: frozenset[tuple[str, str]] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,15 +113,17 @@ class SecondStage:
 
     Attributes:
         srs: The place of the full test of each SR.
+        sharing: The groups of places on one SR that must read each other's writes.
         network_places: All hosts that can run a guest; None if no network is selected.
-        ha: Each host whose HA is checked, with the host that reads its storage heartbeat, if any.
+        ha: Each host whose HA is checked, with the hosts that read its storage heartbeat.
         gaps: The rows for the selected objects that cannot be tested.
     """
 
     srs: tuple[Place, ...]
+    sharing: tuple[tuple[Place, ...], ...]
     migrations: tuple[Migration, ...]
     network_places: tuple[Place, ...] | None
-    ha: tuple[tuple[HostInfo, HostInfo | None], ...]
+    ha: tuple[tuple[HostInfo, tuple[HostInfo, ...]], ...]
     gaps: tuple[CheckResult, ...]
 
 
@@ -131,7 +144,7 @@ def plan_first_stage(inventory: Inventory, selection: Selection) -> FirstStage:
             gaps.append(_gap(Area.HOST, host.name, Outcome.SKIPPED, reason, remedy))
         if shared := [_place(host, sr) for sr in srs if sr.is_shared and sr.ref in scope.srs]:
             writes.append(tuple(shared))
-        gaps += [_unplugged(host, sr) for sr in scope.srs.values() if host.ref in sr.unplugged]
+        gaps += _known_faults(scope, host)
     return FirstStage(hosts=tuple(hosts), writes=tuple(writes), gaps=tuple(gaps))
 
 
@@ -141,14 +154,17 @@ def plan_second_stage(inventory: Inventory, selection: Selection, faults: Faults
     gaps = list[CheckResult]()
     srs = tuple(_plan_srs(scope, gaps))
     migrations = tuple(_plan_migrations(scope, gaps)) if scope.is_complete else ()
+    sharing = tuple(_plan_sharing(scope, faults, gaps))
+    ha = tuple(_plan_ha(scope, gaps)) if scope.is_complete else ()
     has_networks = scope.is_complete or bool(selection.networks)
     return SecondStage(
         srs=srs,
+        sharing=sharing,
         migrations=migrations,
         network_places=tuple(_place(x, scope.usable_srs[x.ref][0]) for x in scope.working)
         if has_networks
         else None,
-        ha=tuple(_plan_ha(scope)) if scope.is_complete else (),
+        ha=ha,
         gaps=tuple(gaps),
     )
 
@@ -209,13 +225,49 @@ def _plan_srs(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Place]:
         gaps.append(_gap(Area.STORAGE, sr.name, Outcome.SKIPPED, *why))
 
 
+def _plan_sharing(
+    scope: _Scope, faults: Faults, gaps: list[CheckResult]
+) -> Iterator[tuple[Place, ...]]:
+    """Yield the hosts of each shared SR in groups, which all begin with the same selected host."""
+    selected_first = sorted(scope.working, key=lambda host: host.ref not in scope.selected)
+    size = ALL_PAIRS_HOSTS_MAX - 1
+    for sr in (x for x in scope.srs.values() if len(x.plugged) > 1):
+        places = [
+            _place(host, sr)
+            for host in selected_first
+            if sr in scope.usable_srs[host.ref] and (host.ref, sr.ref) not in faults.untested
+        ]
+        if not places or places[0].host not in scope.selected:
+            continue  # The rows of the SR or of its hosts have the reason.
+        if len(places) == 1:
+            why = "no other host can run a guest on the SR", _TWO_HOSTS
+            gap = _gap(Area.STORAGE, f"{sr.name} on {places[0].host_name}", Outcome.SKIPPED, *why)
+            gaps.append(replace(gap, check=SHARED_ACCESS))
+        groups = [(places[0], *places[i : i + size]) for i in range(1, len(places), size)]
+        total, *tested = (
+            len(all_pairs([x.host for x in each], scope.selected)) for each in (places, *groups)
+        )
+        gaps += _sample_rows(Area.STORAGE, f"{SHARED_ACCESS} to {sr.name}", sum(tested), total)
+        yield from groups
+
+
 def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migration]:
-    """Yield migrations into and out of each selected host, and between each two kinds of host.
+    """Yield migrations between all hosts of one CPU vendor, and between each two kinds of host.
+
+    In a large pool, one guest migrates into and one out of each selected host instead.
 
     Each migration has a new guest, because a guest's CPU and machine type come from the host on
-    which it has booted. The way back to that host would prove nothing.
+    which it has booted. The way back to that host would prove less.
     """
+    hosts = {host.ref: host for host in scope.working}
+    possible = {
+        (a, b): (hosts[a], hosts[b])
+        for a, b in all_pairs([*hosts], scope.selected)
+        if hosts[a].vendor == hosts[b].vendor
+    }
     pairs = {(a.ref, b.ref): (a, b) for a, b in _ring_pairs(scope)}
+    if len(possible) <= PAIRS_MAX:
+        pairs |= possible
     covered = {(a.kind, b.kind) for a, b in pairs.values()}
     examples: dict[tuple[str, ...], HostInfo] = {}
     for host in sorted(scope.working, key=lambda host: host.ref not in scope.selected):
@@ -232,11 +284,14 @@ def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migrati
     migrating = {ref for pair in pairs for ref in pair}
     for host in (x for x in scope.hosts if x.ref not in migrating):
         if scope.usable_srs[host.ref]:
-            why = "no other host can run a guest", "Validate again when two hosts are in service."
+            why = "no other host can run a guest", _TWO_HOSTS
         else:
             why = "the host cannot run a guest: see its other rows", _AGAIN
         gaps.append(_gap(Area.MIGRATION, host.name, Outcome.SKIPPED, *why))
-    for source, destination in (*pairs.values(), *between_kinds[:KIND_MIGRATIONS_MAX]):
+    pairs |= {(a.ref, b.ref): (a, b) for a, b in between_kinds[:KIND_MIGRATIONS_MAX]}
+    tested = len(pairs.keys() & possible.keys())
+    gaps += _sample_rows(Area.MIGRATION, "live migration", tested, len(possible))
+    for source, destination in pairs.values():
         here, there = scope.usable_srs[source.ref], scope.usable_srs[destination.ref]
         common = next((sr for sr in here if sr in there), None)
         yield Migration(_place(source, common or here[0]), _place(destination, common or there[0]))
@@ -259,15 +314,22 @@ def _ring_pairs(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo]]:
             yield ring[position - 1], host
 
 
-def _plan_ha(scope: _Scope) -> Iterator[tuple[HostInfo, HostInfo | None]]:
-    """Yield each selected live host with a reader, which is the next working host if possible."""
+def _plan_ha(
+    scope: _Scope, gaps: list[CheckResult]
+) -> Iterator[tuple[HostInfo, tuple[HostInfo, ...]]]:
+    """Yield each selected live host with its readers, which are working hosts if possible."""
     states = (HostState.READY, HostState.DISABLED)
     live = [host for host in scope.inventory.hosts if host.state in states]
+    readers: dict[str, list[HostInfo]] = {}
     for index, host in enumerate(live):
         if host.ref in scope.selected:
             others = [*live[index + 1 :], *live[:index]]
-            readers = [x for x in others if scope.usable_srs[x.ref]] or others
-            yield host, readers[0] if readers else None
+            readers[host.ref] = [x for x in others if scope.usable_srs[x.ref]] or others
+    if (total := sum(map(len, readers.values()))) > PAIRS_MAX:
+        readers = {ref: others[:1] for ref, others in readers.items()}
+        if scope.inventory.is_ha_active:
+            gaps += _sample_rows(Area.HA, "storage heartbeat", len(readers), total)
+    yield from ((host, tuple(readers[host.ref])) for host in live if host.ref in readers)
 
 
 def _place(host: HostInfo, sr: SrInfo) -> Place:
@@ -276,10 +338,29 @@ def _place(host: HostInfo, sr: SrInfo) -> Place:
     )
 
 
-def _unplugged(host: HostInfo, sr: SrInfo) -> CheckResult:
-    reason = "the SR's PBD is not plugged, so the host cannot run VMs with disks there"
-    remedy = "Plug it with `vmpool pbd-plug`, which shows the cause if that fails."
-    return _gap(Area.STORAGE, f"{sr.name} on {host.name}", Outcome.FAILED, reason, remedy)
+def _known_faults(scope: _Scope, host: HostInfo) -> Iterator[CheckResult]:
+    """Yield the rows for a host's conditions, and for the SRs that it cannot use."""
+    if scope.is_complete and host.impairments:
+        why = "; ".join(host.impairments), "Follow docs/how-to/runbook/host-degraded.md."
+        yield replace(_gap(Area.HOST, host.name, Outcome.FAILED, *why), check="health")
+    # An ISO library gets no guest, but a VM with one of its ISOs needs its PBD too.
+    for sr in scope.inventory.srs if scope.is_complete else scope.srs.values():
+        if host.ref in sr.unplugged:
+            reason = "the SR's PBD is not plugged, so the host cannot run VMs with disks there"
+            remedy = "Plug it with `vmpool pbd-plug`, which shows the cause if that fails."
+            yield _gap(Area.STORAGE, f"{sr.name} on {host.name}", Outcome.FAILED, reason, remedy)
+        elif sr.is_shared and host.ref not in sr.plugged:
+            reason = "the host has no PBD for this shared SR"
+            remedy = "If the host should use the SR, run `vmpool pbd-create` and `vmpool pbd-plug`."
+            yield _gap(Area.STORAGE, f"{sr.name} on {host.name}", Outcome.SKIPPED, reason, remedy)
+
+
+def _sample_rows(area: Area, check: str, tested: int, total: int) -> list[CheckResult]:
+    """Return the row for the pairs of hosts that a check leaves out, if there are any."""
+    reason = f"the pool is large, so the check covers {describe_coverage(tested, total)}"
+    remedy = "Validate one host with --host to test more of its pairs."
+    gap = _gap(area, "other pairs of hosts", Outcome.SKIPPED, reason, remedy)
+    return [replace(gap, check=check)] if tested < total else []
 
 
 def _gap(area: Area, subject: str, outcome: Outcome, reason: str, remedy: str) -> CheckResult:

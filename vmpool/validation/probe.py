@@ -28,11 +28,12 @@ class Probe:
     """A VM with the validation guest. It is destroyed after its series, if not before.
 
     Attributes:
+        host: The host on which it starts.
         written: The records that its boot disk must contain, by their offset.
     """
 
     def __init__(self, context: Context, vm: str, host: str) -> None:
-        self._context, self.vm, self._host = context, vm, host
+        self._context, self.vm, self.host = context, vm, host
         self.console = GuestConsole.of(context.client, vm)
         self.written: dict[int, Records] = {}
         self._owner, self._writes = secrets.randbelow(2**32), 0
@@ -55,13 +56,13 @@ class Probe:
 
     def copy_in(self, vm: str) -> "Probe":
         """Return the probe for a halted copy of this VM, which must have the same records."""
-        copy = Probe(self._context, vm, self._host)
+        copy = Probe(self._context, vm, self.host)
         copy.written = dict(self.written)
         return copy
 
     def start(self) -> None:
         """Start the VM on its host, without waiting for the guest."""
-        self._context.tasks.VM.start_on(self.vm, self._host, False, False)
+        self._context.tasks.VM.start_on(self.vm, self.host, False, False)
 
     def wait_for_boot(self) -> GuestStatus:
         """Wait for the guest. If it does not respond, the error says what it has printed last."""

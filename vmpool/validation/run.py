@@ -24,6 +24,7 @@ from vmpool.validation.plan import (
     plan_second_stage,
 )
 from vmpool.validation.runner import RevocableClient, Runner, printable
+from vmpool.validation.sharing import sharing_series
 from vmpool.validation.storage import sr_series, write_series
 
 # The share of the first stage in the overall progress.
@@ -32,6 +33,14 @@ QUERY_TIMEOUT_S: Final = 120.0
 _NO_NETWORK: Final = CheckSkipped(
     "no network has an uplink on two of the hosts",
     "Connect the hosts to a network for guests, and validate again.",
+)
+_NO_GUEST: Final = CheckResult(
+    area=Area.HOST,
+    subject="all hosts",
+    check="test VMs",
+    outcome=Outcome.FAILED,
+    reason="no check has run a test VM, so hosts, storage and networks were not tested",
+    remedy="Follow the remedies of the skipped checks, and validate again.",
 )
 
 
@@ -59,6 +68,9 @@ def validate(target: Target, progress: Progress, selection: Selection, job: Owni
             lambda share, step: meter(FIRST_STAGE_SHARE + (1 - FIRST_STAGE_SHARE) * share, step),
         )
     rows += [*stage.gaps, *(row for each in results for row in each)]
+    # Only the HA checks can pass without a guest.
+    if {row.area for row in rows if row.outcome is not Outcome.SKIPPED} == {Area.HA}:
+        rows.append(_NO_GUEST)
     return Report(
         version=installed_version(),
         hosts=tuple(
@@ -81,13 +93,12 @@ def _run_first_stage(
     )
     of_hosts = zip(stage.hosts, results, strict=False)
     write_rows = (row for each in results[len(stage.hosts) :] for row in each)
-    of_writes = zip((x for each in stage.writes for x in each), write_rows, strict=True)
+    written = ((x.host, x.sr) for each in stage.writes for x in each)
+    outcomes = [(pair, row.outcome) for pair, row in zip(written, write_rows, strict=True)]
     faults = Faults(
         hosts=frozenset(place.host for place, rows in of_hosts if not _runs_guests(rows)),
-        # A write that was skipped, for example after another SR has hung, says nothing.
-        attachments=frozenset(
-            (place.host, place.sr) for place, row in of_writes if row.outcome is Outcome.FAILED
-        ),
+        attachments=frozenset(pair for pair, outcome in outcomes if outcome is Outcome.FAILED),
+        untested=frozenset(pair for pair, outcome in outcomes if outcome is Outcome.SKIPPED),
     )
     return [*stage.gaps, *(row for each in results for row in each)], faults
 
@@ -110,6 +121,7 @@ def _second_stage_series(
     return [
         *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
         *(sr_series(place, types[place.sr]) for place in stage.srs),
+        *map(sharing_series, stage.sharing),
         *networks,
         *map(migration_series, stage.migrations),
     ]

@@ -31,9 +31,22 @@ def read_only(lab: Lab, host: LabHost, path: Path) -> Iterator[None]:
 
 
 @contextmanager
-def blocked_migration_ports(lab: Lab, host: LabHost) -> Iterator[None]:
-    """Let a host's firewall reject connections to the ports of incoming migrations."""
-    chain = "chain input { type filter hook input priority 0; tcp dport 49152-49215 ct state new reject; }"
+def separate_copy(lab: Lab, host: LabHost, directory: Path) -> Iterator[None]:
+    """Let one host mount a copy of a shared directory, such as the old NAS after a move."""
+    copy = lab.shared / "copy"
+    _run_on(lab, host, "cp", "--archive", directory, copy)
+    _run_on(lab, host, "mount", "--bind", copy, directory)
+    try:
+        yield
+    finally:
+        _run_on(lab, host, "umount", "--lazy", directory)
+
+
+@contextmanager
+def blocked_migration_ports(lab: Lab, host: LabHost, source: LabHost) -> Iterator[None]:
+    """Let a host's firewall reject connections from `source` to the ports of incoming migrations."""
+    rule = f"ip saddr {source.address} tcp dport 49152-49215 ct state new reject"
+    chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
     _run_on(lab, host, "nft", f"table inet planted {{ {chain}; }}")
     try:
         yield

@@ -159,6 +159,15 @@ def test_an_sr_that_is_read_only_on_one_host_fails_there_only(site: ValidatedPoo
 
 
 @pytest.mark.nightly
+def test_an_sr_that_is_a_separate_copy_on_one_host_fails_there_only(site: ValidatedPool) -> None:
+    with planted_faults.separate_copy(site.lab, site.lab.hosts[2], site.disks):
+        report = site.validate("--sr", site.sr, code=1)
+    (failure,) = rows(report, Outcome.FAILED).values()
+    assert (failure.subject, failure.check) == (f"{site.sr} on host3", "shared access")
+    assert "cannot read what was written on host1, host2" in failure.reason
+
+
+@pytest.mark.nightly
 def test_a_live_merge_that_may_not_write_its_backing_image_fails(site: ValidatedPool) -> None:
     host = site.lab.hosts[0]
     with planted_faults.unwritable_backing_images(site.lab, host, site.api, site.disks):
@@ -170,11 +179,11 @@ def test_a_live_merge_that_may_not_write_its_backing_image_fails(site: Validated
 
 
 @pytest.mark.nightly
-def test_a_blocked_migration_port_fails_the_migration_to_that_host(site: ValidatedPool) -> None:
-    with planted_faults.blocked_migration_ports(site.lab, site.lab.hosts[2]):
+def test_a_blocked_migration_port_fails_only_that_direction(site: ValidatedPool) -> None:
+    with planted_faults.blocked_migration_ports(site.lab, site.lab.hosts[2], site.lab.hosts[0]):
         report = site.validate("--host", "host3", code=1)
     (failure,) = rows(report, Outcome.FAILED).values()
-    assert failure.subject == "host2 to host3"
+    assert failure.subject == "host1 to host3"
     assert "Connection refused" in failure.reason
     assert "49152" in failure.remedy
     assert ("host3 to host1", "live migration") in rows(report, Outcome.PASSED)

@@ -30,7 +30,8 @@ from vmpool.validation.runner import RevocableClient, Runner
 
 pytestmark = NIGHTLY_WITH_REAL_GUESTS
 
-HEALTHY, NO_VLAN, SMALL_PORT, SMALL_BRIDGE = NETWORKS = ("xenbr0", "br1", "br2", "br3")
+NETWORKS: Final = ("xenbr0", "br1", "br2", "br3", "br4", "br5")
+HEALTHY, NO_VLAN, SMALL_PORT, SMALL_BRIDGE, FILTERED, ISOLATED = NETWORKS
 MTU: Final = 9_000
 
 
@@ -57,6 +58,20 @@ def connect_hosts(lab: Lab, switch: str) -> None:
             )
             ip(switch, f"link set {port} mtu {MTU} master vlan{number} up")
     ip(switch, "link set port21 nomaster", "link set port12 mtu 1400")
+    ip(switch, *(f"link set port{index}5 type bridge_slave isolated on" for index in (1, 3)))
+    drop_forwarded(switch, "bridge", 'iifname "port34" ether type arp')
+    # With br_netfilter, host2 also drops malformed packets in all other networks.
+    netns = lab.hosts[1].netns
+    calls = (f"net.bridge.bridge-nf-call-{tool}=1" for tool in ("iptables", "ip6tables"))
+    subprocess.run(["ip", "netns", "exec", netns, "sysctl", *calls], check=True)
+    drop_forwarded(netns, "inet", f'iifname "{FILTERED}"')
+    drop_forwarded(netns, "inet", "ct state invalid")
+
+
+def drop_forwarded(netns: str, family: str, match: str) -> None:
+    chain = f"chain forward {{ type filter hook forward priority 0; {match} drop; }}"
+    table = f"table {family} planted {{ {chain}; }}"
+    subprocess.run(["ip", "netns", "exec", netns, "nft", table], check=True)
 
 
 @contextmanager
@@ -87,7 +102,7 @@ def pool_with_faults() -> Iterator[LabPool]:
                 pifs = api.PIF.get_all_records().values()
                 return sum(pif["physical"] and int(pif["MTU"]) == MTU for pif in pifs)
 
-            until(lambda: count_jumbo_uplinks() == 11, what="the hosts report their uplinks")
+            until(lambda: count_jumbo_uplinks() == 17, what="the hosts report their uplinks")
             yield stage
     finally:
         subprocess.run(["ip", "netns", "delete", switch], check=True)
@@ -124,7 +139,11 @@ def test_each_fault_is_attributed_to_its_host_and_an_untested_host_is_no_success
 
         others = "and the other hosts"
         assert {bridge: (row.outcome, row.reason) for bridge, row in rows.items()} == {
-            HEALTHY: (Outcome.PASSED, "frames of 9000 bytes pass between host1, host2, host3"),
+            HEALTHY: (
+                Outcome.PASSED,
+                "frames of 9000 bytes, ARP, IPv4 and IPv6 pass between host1, host2, host3 "
+                "(all 6 ordered pairs of hosts)",
+            ),
             NO_VLAN: (Outcome.FAILED, f"no frames pass between host2 {others}"),
             # Linux leaves room for a VLAN tag.
             SMALL_PORT: (
@@ -132,6 +151,12 @@ def test_each_fault_is_attributed_to_its_host_and_an_untested_host_is_no_success
                 f"only frames of up to 1404 of 9000 bytes pass between host1 {others}",
             ),
             SMALL_BRIDGE: (Outcome.FAILED, "the MTU is 1500 on host3 instead of 9000"),
+            FILTERED: (
+                Outcome.FAILED,
+                f"no ARP frames pass between host3 {others}; "
+                f"no IPv4 or IPv6 frames pass between host2 {others}",
+            ),
+            ISOLATED: (Outcome.FAILED, "frames of 9000 bytes do not pass between host1 and host3"),
         }
         assert "VLAN" in rows[NO_VLAN].remedy
         assert "MTU" in rows[SMALL_PORT].remedy

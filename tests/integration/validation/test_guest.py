@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from vmpool.validation.guest import (
     DISK_BYTES,
     PAYLOAD_BYTES_MAX,
     PAYLOAD_BYTES_MIN,
+    PROTOCOLS,
     RECORD_BYTES,
     GuestConsole,
     GuestError,
@@ -163,13 +165,39 @@ def test_a_pause_is_measured_and_a_damaged_request_is_ignored(guest: Machine) ->
     assert guest.disk.read_bytes() == content
 
 
-def test_frames_of_every_size_return_only_from_their_addressee(
+def test_frames_of_every_size_and_protocol_return_only_from_their_addressee(
     guest: Machine, cable: tuple[socket.socket, socket.socket], tmp_path: Path
 ) -> None:
     with running(tmp_path / "peer", PEER_MAC, cable[1]):
         for size in (PAYLOAD_BYTES_MIN, 1_500, 9_000, PAYLOAD_BYTES_MAX):
             until(partial(guest.console.ping, MAC, PEER_MAC, size), what=f"{size} bytes return")
         assert not guest.console.ping(MAC, "02:00:00:00:00:0c", 100)
+        for protocol in PROTOCOLS:
+            until(partial(guest.console.probe, MAC, PEER_MAC, protocol), what=f"{protocol} returns")
+        assert not guest.console.probe(MAC, "02:00:00:00:00:0c", "ARP")
+
+
+def test_probes_are_well_formed_and_claim_no_address_of_the_network(
+    guest: Machine, cable: tuple[socket.socket, socket.socket]
+) -> None:
+    def capture(protocol: str, destination: str, count: int) -> bytes:
+        assert not guest.console.probe(MAC, PEER_MAC, protocol)
+        sent = cable[1].recv(65_536)
+        frame = sent[: 4 + int.from_bytes(sent[:4])]
+        assert sent == count * frame
+        assert frame[4:16].hex(":") == f"{destination}:{MAC}"
+        assert int.from_bytes(frame[16:18]) == PROTOCOLS[protocol]
+        return frame[18:]
+
+    arp = capture("ARP", "ff:ff:ff:ff:ff:ff", 4)
+    assert arp[:18].hex(":") == f"00:01:08:00:06:04:00:01:{MAC}:00:00:00:00"
+    ipv4 = capture("IPv4", PEER_MAC, 10)
+    assert ip_address(ipv4[12:16]).is_unspecified
+    ipv6 = capture("IPv6", "33:33:00:00:00:01", 10)
+    assert ip_address(ipv6[8:24]) == ip_address("fe80::ff:fe00:a")
+    # Data with a correct Internet checksum is a multiple of 0xFFFF.
+    assert int.from_bytes(ipv4[:20]) % 0xFFFF == 0
+    assert (int.from_bytes(ipv6[8:]) + len(ipv6[40:]) + socket.IPPROTO_UDP) % 0xFFFF == 0
 
 
 def test_the_guest_sends_only_a_few_unicast_frames_and_only_on_request(

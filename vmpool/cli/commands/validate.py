@@ -46,7 +46,7 @@ def validate(
     Without --host, --sr and --network, the whole pool is tested. Your own VMs are not touched, and
     no host is fenced or rebooted. Ctrl-C cancels the validation.
 
-    The exit status is 1 if a check has failed, or if no check has passed.
+    The exit status is 1 if a check has failed, or if no test VM has run.
     """
     import msgspec
 

@@ -5,7 +5,14 @@ from typing import Final
 
 import pytest
 
-from vmpool.validation.connectivity import MEASURED_FAULTS_MAX, Connectivity, Fault, survey
+from vmpool.validation.connectivity import (
+    FAILED_PAIRS_MAX,
+    MEASURED_FAULTS_MAX,
+    Connectivity,
+    Fault,
+    survey,
+)
+from vmpool.validation.pairs import choose_pairs
 
 MTU: Final = 9_000
 # The search for the largest frame: the smallest one, and then a bisection.
@@ -59,3 +66,21 @@ def test_no_host_is_blamed_without_a_largest_group(limits: list[int], switches: 
 @pytest.mark.parametrize("limits", [100 * [1_500], 25 * [MTU, MTU, 1_500, 0]])
 def test_the_work_is_linear_however_many_hosts_are_faulty(limits: list[int]) -> None:
     assert survey_of(limits)[1] <= 3 * len(limits) + MEASURED_FAULTS_MAX * SEARCH_PROBES
+
+
+@pytest.mark.parametrize(("count", "expected"), [(16, 16 * 15), (17, 17)])
+def test_all_ordered_pairs_of_up_to_16_hosts_are_probed_once(count: int, expected: int) -> None:
+    hosts, probes = [*map(str, range(count))], []
+
+    def probe(*frame: object) -> bool:
+        probes.append(frame)
+        return True
+
+    assert survey(hosts, probe, MTU, choose_pairs(hosts)) == Connectivity()
+    assert len(probes) == len({*probes}) == expected
+
+
+def test_only_the_first_isolated_pairs_are_reported() -> None:
+    hosts = [*map(str, range(16))]
+    found = survey(hosts, lambda *frame: "0" in frame, MTU, choose_pairs(hosts))
+    assert (found.blamed, len(found.pairs)) == ((), FAILED_PAIRS_MAX)

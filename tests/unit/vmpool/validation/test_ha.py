@@ -18,12 +18,12 @@ from vmpool.validation.checks import CheckFailed, CheckSkipped, Context
 from vmpool.validation.inventory import HostInfo
 
 HOST: Final = HostInfo(ref="h1", name="host1")
-READER: Final = HostInfo(ref="h2", name="host2")
+READERS: Final = (HostInfo(ref="h2", name="host2"), HostInfo(ref="h3", name="host3"))
 
 
 def outcome_of(name: str, answer: Callable[..., str], host: HostInfo = HOST) -> Outcome:
     """Run one HA check in a pool whose API is `answer(method, *parameters)`."""
-    (check,) = (x for x in ha.ha_series(host, READER, is_ha_active=True).checks if x.name == name)
+    (check,) = (x for x in ha.ha_series(host, READERS, is_ha_active=True).checks if x.name == name)
     client: Any = SimpleNamespace(call=answer)
     job = OwningJob(JobPurpose.VALIDATION, "job")
     try:
@@ -58,6 +58,9 @@ def test_a_storage_heartbeat_must_change_as_another_host_reads_it(
     def only_local(_method: str, reader: str, _peer: str) -> str:
         return next(ids) if reader == HOST.ref else ""
 
+    def stale_on_host3(_method: str, reader: str, _peer: str) -> str:
+        return "old" if reader == "h3" else next(ids)
+
     def without_storage(*_: str) -> str:
         raise ApiError(["FEATURE_RESTRICTED", "storage heartbeat"])
 
@@ -65,3 +68,4 @@ def test_a_storage_heartbeat_must_change_as_another_host_reads_it(
     assert outcome_of("storage heartbeat", lambda *_: "old") is Outcome.FAILED
     assert outcome_of("storage heartbeat", only_local) is Outcome.FAILED
     assert outcome_of("storage heartbeat", without_storage) is Outcome.SKIPPED
+    assert outcome_of("storage heartbeat", stale_on_host3) is Outcome.FAILED

@@ -1,7 +1,7 @@
 """A broken host affects only its own part of the network checks, and is named."""
 
-from collections.abc import Iterable, Iterator
-from contextlib import nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from itertools import permutations
 from threading import Event
 from types import SimpleNamespace
 from typing import Any, Final
@@ -31,10 +31,12 @@ class MemoryPool:
     def __init__(self) -> None:
         self.hanging = self.without_console = self.unplugged = ""
         self.released, self.vms = Event(), set[str]()
+        # Whether the network drops a frame, by its source, destination, and size or protocol.
+        self.drops: Callable[..., bool] = lambda *_: False
 
     def answer(self, method: str, first: Any = "") -> object:
         pifs = {
-            f"{network} {host}": {"host": host, "currently_attached": host != self.unplugged}
+            f"{network} {host}": {"host": host, "currently_attached": host not in self.unplugged}
             | {"physical": True, "VLAN": -1, "MTU": 1_500}
             for network in NETWORKS
             for host in HOSTS
@@ -65,7 +67,10 @@ class MemoryPool:
     def console(self, _client: PoolClient, vm: str) -> object:
         if vm == self.without_console:
             raise NoResponse("the console has timed out")
-        return nullcontext(SimpleNamespace(wait_until=lambda *_: None, ping=lambda *_: True))
+        return SimpleNamespace(
+            **dict.fromkeys(("wait_until", "status", "close"), lambda *_: None),
+            **dict.fromkeys(("ping", "probe"), lambda *frame: not self.drops(*frame)),
+        )
 
     def check(self, *selected: str) -> list[CheckResult]:
         pool = self
@@ -95,6 +100,7 @@ def pool(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryPool]:
     pool = MemoryPool()
     monkeypatch.setattr(networks, "create_guest", create_guest)
     monkeypatch.setattr("vmpool.validation.networks.GuestConsole.of", pool.console)
+    monkeypatch.setattr(networks, "FORWARDING_TIMEOUT_S", 0.0)
     yield pool
     pool.released.set()
     assert not pool.vms
@@ -102,7 +108,11 @@ def pool(monkeypatch: pytest.MonkeyPatch) -> Iterator[MemoryPool]:
 
 def test_healthy_networks_pass(pool: MemoryPool) -> None:
     assert {(x.outcome, x.reason) for x in pool.check()} == {
-        (Outcome.PASSED, "frames of 1500 bytes pass between h1, h2, h3")
+        (
+            Outcome.PASSED,
+            "frames of 1500 bytes, ARP, IPv4 and IPv6 pass between h1, h2, h3 "
+            "(all 6 ordered pairs of hosts)",
+        )
     }
 
 
@@ -124,3 +134,26 @@ def test_a_host_that_has_lost_its_bridge_fails_unless_it_is_not_selected(pool: M
     for row in (*pool.check(), *pool.check("h2")):
         assert (row.outcome, row.reason) == (Outcome.FAILED, "its PIF is not plugged on h2")
     assert {x.outcome for x in pool.check("h1")} == {Outcome.PASSED}
+
+
+def test_a_network_that_all_hosts_have_lost_fails(pool: MemoryPool) -> None:
+    pool.unplugged = "h1, h2, h3"
+    assert {x.reason for x in pool.check()} == {"its PIF is not plugged on h1, h2, h3"}
+
+
+@pytest.mark.parametrize("protocols", [["ARP"], ["IPv4"], ["IPv6"], ["IPv4", "IPv6"]])
+def test_a_host_that_drops_a_protocol_is_named(pool: MemoryPool, protocols: list[str]) -> None:
+    pool.drops = lambda a, b, kind: "h2" in {a, b} and kind in protocols
+    reason = f"no {' or '.join(protocols)} frames pass between h2 and the other hosts"
+    assert {(x.outcome, x.reason) for x in pool.check()} == {(Outcome.FAILED, reason)}
+
+
+@pytest.mark.parametrize("kind", [1_500, "ARP"])
+@pytest.mark.parametrize(("a", "b"), [*permutations(HOSTS, 2)])
+def test_a_fault_of_one_ordered_pair_is_found(
+    pool: MemoryPool, a: str, b: str, kind: object
+) -> None:
+    pool.drops = lambda *frame: frame == (a, b, kind)
+    for row in pool.check():
+        assert row.outcome is Outcome.FAILED
+        assert row.reason.endswith(f"pass between {a} and {b}")
