@@ -16,6 +16,10 @@ readonly INSTALL_DIRECTORY=/opt/vmpool
 # The backup of the machine's own certificates, which the pool's certificates replace. They are
 # restored when the package is purged.
 readonly PKI_BACKUP=/etc/pki/before-vmpool
+# Marks the lines of libvirt's configuration that this script has added or disabled. A purge of the
+# package reverts them.
+readonly MARK='#vmpool#'
+readonly LIBVIRT_TIMEOUT_S=30
 
 die() {
     echo "install: $*" >&2
@@ -92,16 +96,56 @@ set_libvirt_locale() {
     done
 }
 
+# libvirt refuses to migrate between hosts with the same UUID. By default it uses the firmware's,
+# which all boards of a model may share. An existing setting may have been cloned with the system.
+write_libvirt_uuid() {
+    local file line="host_uuid = \"$1\" $MARK"
+    for file in /etc/libvirt/{libvirtd,virtqemud}.conf; do
+        [[ -f $file && $(grep -E '^\s*host_uuid\s*=' "$file") != "$line" ]] || continue
+        file=$(realpath "$file")
+        cp --archive "$file" "${file%/*}/.draft"
+        {
+            echo "$line"
+            sed -E "/ $MARK\$/d; s/^\s*host_uuid\s*=/$MARK &/" "$file"
+        } >"${file%/*}/.draft"
+        sync "${file%/*}/.draft"
+        mv "${file%/*}/.draft" "$file"
+        sync "${file%/*}"
+    done
+}
+
+# libvirt reads its UUID when it starts. A restart spares running guests, but would interrupt the
+# migrations, starts and saves that libvirt records as jobs in the domains' status files.
+activate_libvirt_uuid() {
+    local daemon capabilities waited_s
+    for daemon in libvirtd virtqemud; do
+        systemctl is-active --quiet "$daemon.service" || continue
+        capabilities=$(timeout "$LIBVIRT_TIMEOUT_S" virsh --connect qemu:///system capabilities) || return 1
+        [[ $capabilities != *"<uuid>$1</uuid>"* ]] || return 0
+        for ((waited_s = 0; ; waited_s++)); do
+            grep -qs '<job ' /run/libvirt/qemu/*.xml || break
+            ((waited_s < LIBVIRT_TIMEOUT_S)) || return 1
+            sleep 1
+        done
+        systemctl restart "$daemon.service" || return 1
+    done
+}
+
 # `vmpool pool init` and `vmpool pool join` show these notices to the user.
 notice() {
     echo "$*" >&2
 }
 
 set_up_libvirt() {
+    local uuid
+    uuid=$(grep -soP '^\s*host_uuid\s*=\s*.\K[0-9a-f-]{36}' /etc/vmpool/agent.toml) || true
+    [[ -z $uuid ]] || write_libvirt_uuid "$uuid"
     # Disable the socket first. libvirt would not start with a TLS socket whose certificates were
     # moved.
     disable_libvirt_tls_socket
     set_libvirt_locale
+    [[ -z $uuid ]] || activate_libvirt_uuid "$uuid" ||
+        notice "libvirt still has its previous host UUID, because it is busy or does not respond: run \`bash $INSTALL_DIRECTORY/deploy/install.sh --libvirt\` later"
 }
 
 [[ $EUID == 0 ]] || die "this script must be run as root"
