@@ -3,6 +3,8 @@
 commands/migration.py describes the hand-over (ADR 22). The conventions of actions.py apply.
 """
 
+import os
+import stat
 import time
 from contextlib import suppress
 from typing import Any, Final
@@ -22,7 +24,7 @@ from host_agent.core.domains.migration_xml import (
     with_console,
     xml_for_migration,
 )
-from host_agent.core.domains.xml import domain_name
+from host_agent.core.domains.xml import domain_name, read_disks
 from host_agent.shell.libvirt.image_chains import backing_indexes
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges
@@ -45,6 +47,8 @@ _FLAGS: Final = (
 _UNLIMITED_MIB: Final = (2**63 - 1) >> 20
 # QEMU mirrors at least this many bytes for each write of the guest.
 _MIRROR_GRANULARITY_BYTES: Final = 65_536
+# The extended attribute in which libvirt records the owner that an image had before its guest.
+_REMEMBERED_OWNER: Final = "trusted.libvirt.security.dac"
 
 
 def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
@@ -65,6 +69,7 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
     flags |= _disk_copy_flag(domain.XMLDesc(0), target)
     live_xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_SECURE | libvirt.VIR_DOMAIN_XML_MIGRATABLE)
     parameters = migration_parameters(live_xml, domain.name(), vm_uuid, target)
+    keep_image_owners(live_xml)
     try:
         domain.migrateToURI3(target.destination_uri, parameters, flags)
     except libvirt.libvirtError:
@@ -73,6 +78,22 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
             with suppress(libvirt.libvirtError):
                 domain.migrateSetMaxSpeed(_UNLIMITED_MIB)
         raise
+
+
+def keep_image_owners(xml: str) -> None:
+    """Keep libvirt from returning a domain's shared images to root after its migration.
+
+    libvirt does that on every file system that it considers local. If this host exports the
+    directory, its NFS server would then refuse the writes of the destination's QEMU. The images
+    on an NFS client have no such attribute, and libvirt leaves them alone.
+    """
+    shared = {disk.device for disk in pool_disks(xml) if disk.is_shared}
+    for disk in read_disks(xml):
+        if disk.device in shared:
+            with suppress(OSError):
+                if stat.S_ISREG((status := os.stat(disk.source)).st_mode):
+                    owner = f"+{status.st_uid}:+{status.st_gid}".encode()
+                    os.setxattr(disk.source, _REMEMBERED_OWNER, owner, os.XATTR_REPLACE)
 
 
 def shares_bandwidth(target: MigrationTarget) -> bool:

@@ -1,21 +1,31 @@
 """The migration parameters for libvirt match what the destination host admits."""
 
+import os
 from pathlib import Path
 from typing import Final
 
 import libvirt
 import pytest
 from defusedxml.ElementTree import fromstring
+from msgspec.structs import replace
 
 from host_agent.core.domains.images_xml import with_backing_chains
 from host_agent.core.domains.migration_xml import with_console
-from host_agent.core.domains.xml import domain_name
+from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.core.incoming_migration.calls import Procedure, read_call
 from host_agent.core.incoming_migration.definitions import assert_expected, with_local_consoles
-from host_agent.shell.libvirt.migration import migration_parameters
+from host_agent.shell.libvirt.migration import keep_image_owners, migration_parameters
 from host_agent.shell.libvirt.settings import MigrationTarget
+from shared.protocol.storage import DiskConfig
 from tests.support.lab.libvirt_calls import migration_call
-from tests.unit.host_agent.core.incoming_migration.arrivals import ARRIVAL, CONSOLE, DRIVER, VM, XML
+from tests.unit.host_agent.core.incoming_migration.arrivals import (
+    ARRIVAL,
+    CONFIG,
+    CONSOLE,
+    DRIVER,
+    VM,
+    XML,
+)
 
 TARGET: Final = MigrationTarget(
     destination_uri="qemu+tls://10.0.0.2/system", migrate_uri="tcp://10.0.0.2"
@@ -53,3 +63,20 @@ def test_only_one_device_of_an_adopted_guest_gets_the_console_log() -> None:
     domain = fromstring(with_console(f"<domain><devices>{devices}</devices></domain>", CONSOLE))
     logs = [[log.attrib for log in device] for device in domain.iterfind("devices/*")]
     assert logs == [[{"file": CONSOLE, "append": "on"}], [], []]
+
+
+@pytest.mark.parametrize(("is_shared", "owner"), [(True, b"+7:+8"), (False, b"+0:+0")])
+def test_libvirt_does_not_return_an_exported_image_to_root(
+    tmp_path: Path, owner: bytes, *, is_shared: bool
+) -> None:
+    image, attribute = tmp_path / "a.qcow2", "trusted.libvirt.security.dac"
+    image.touch()
+    try:
+        os.chown(image, 7, 8)
+        os.setxattr(image, attribute, b"+0:+0")
+    except OSError:
+        pytest.skip("requires root and extended attributes")
+    disk = DiskConfig(device="vda", source=str(image), format="qcow2", is_shared=is_shared)
+    emulation = DomainEmulation(driver="qemu", accelerator="kvm")
+    keep_image_owners(domain_xml(replace(CONFIG, disks=(disk,)), emulation))
+    assert os.getxattr(image, attribute) == owner
