@@ -1,6 +1,7 @@
 """Reads a process's mount table, as proc_pid_mountinfo(5) describes it."""
 
 import re
+from collections.abc import Collection
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -27,6 +28,17 @@ def read_mounts(table: Path = _OWN_TABLE) -> list[Mount]:
     # does not check its encoding.
     lines = table.read_bytes().decode(errors="replace").split("\n")
     return [_parse(line) for line in lines if line]
+
+
+def mount_devices() -> dict[str, str]:
+    """Return the device number of each mounted file system, by mount point."""
+    return {mount.mount_point: mount.device for mount in read_mounts()}
+
+
+def mount_of(file: str, mounts: Collection[str]) -> str:
+    """Return the innermost of the mount points that contains `file`, or "/" if none does."""
+    path = Path(file)
+    return next((str(x) for x in (path, *path.parents) if str(x) in mounts), "/")
 
 
 def _parse(line: str) -> Mount:

@@ -26,6 +26,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
+from shared.process.mounts import mount_devices, mount_of
 from shared.storage.space_reserve import Space, reserve_bytes
 from shared.xenapi.errors import SrFull
 
@@ -251,12 +252,13 @@ class SpaceClaim:
 
 
 def _is_on_system_disk(directory: Path) -> bool:
-    device = directory.stat().st_dev
-    for system in _SYSTEM_DIRECTORIES:
-        with suppress(OSError):
-            if Path(system).stat().st_dev == device:
-                return True
-    return False
+    # Each Btrfs subvolume has its own st_dev, but the mount table shows their common device.
+    devices = mount_devices()
+    own, *system = (
+        devices.get(mount_of(os.path.realpath(path), devices))
+        for path in (str(directory), *_SYSTEM_DIRECTORIES)
+    )
+    return own in system
 
 
 def _claimed_bytes(path: Path) -> int:

@@ -21,7 +21,7 @@ from host_agent.shell.lease.watchdog_guests import (
     is_frozen,
 )
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
-from shared.process.mounts import read_mounts
+from shared.process.mounts import mount_of, read_mounts
 from shared.protocol.fencing_exemptions import UnboundGuests
 
 _GUEST: Final = re.compile(rb"\0-name\0guest=([^,\0]+).*\0-uuid\0([0-9a-f-]{36})\0", re.DOTALL)
@@ -135,11 +135,6 @@ def _file_system_types() -> dict[str, str]:
     return {mount.mount_point: mount.type for mount in read_mounts()}
 
 
-def mount_devices() -> dict[str, str]:
-    """Return the device number of each mounted file system, by mount point."""
-    return {mount.mount_point: mount.device for mount in read_mounts()}
-
-
 def guest_images() -> list[Path]:
     """Return the paths of the qcow2 and raw images that guests have open."""
     files = (Path(file) for files in _open_files().values() for file in files)
@@ -156,12 +151,6 @@ def _open_files() -> dict[str, list[str]]:
                     links.append(os.readlink(link))
             found[vm_uuid] = [x for x in links if x.startswith("/") and not _IGNORED_PATHS.match(x)]
     return found
-
-
-def mount_of(file: str, mounts: Collection[str]) -> str:
-    """Return the innermost of the mount points that contains `file`, or "/" if none does."""
-    path = Path(file)
-    return next((str(x) for x in (path, *path.parents) if str(x) in mounts), "/")
 
 
 def kill_guests(uri: str, unbound: UnboundGuests) -> tuple[str, ...]:

@@ -303,6 +303,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
 
         Raises:
             VdiMissing: Neither the source nor the base image exists.
+            SrBackendFailure: Hard links cannot be recognized, as on some SMB and FUSE mounts.
         """
         directory = _sr_directory(spec.storage)
         source, base = (_image_path(spec.storage, name) for name in (spec.source, spec.base))
@@ -312,6 +313,14 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
                 if not source.exists():
                     raise vdi_missing_error(spec.storage, spec.source)
                 os.link(source, base)
+                # Otherwise the source would not be replaced, and its guest would write to the base.
+                if not source.samefile(base):
+                    base.unlink()
+                    why = (
+                        f"the file system of {directory} gives hard links different inode numbers, "
+                        "so its disks cannot be cloned; move the disk to a local or NFS SR"
+                    )
+                    raise SrBackendFailure("", "", why)
                 fsync_path(directory)
 
         await in_sr_thread(directory, link)

@@ -18,6 +18,7 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.storage.drivers.directory import LOCATION
+from shared.storage.system_entries import APPLE_DOUBLE_PREFIX
 from shared.xenapi.errors import SrBackendFailure
 
 ISOS_MAX: Final = 1_000
@@ -71,11 +72,13 @@ def observe_directory(directory: Path, *disks: DiskObservation) -> StorageObserv
 def list_isos(directory: Path) -> tuple[DiskObservation, ...]:
     """Return the ISO images in a directory, sorted by name and limited to ISOS_MAX.
 
-    Symlinks and files whose metadata cannot be read are skipped.
+    Symlinks, macOS's attribute files, and files whose metadata cannot be read are skipped.
     """
     sizes: dict[str, int] = {}
     with os.scandir(directory) as entries:
         for entry in entries:
+            if entry.name.startswith(APPLE_DOUBLE_PREFIX):
+                continue
             with suppress(OSError):
                 if is_iso_name(entry.name) and entry.is_file(follow_symlinks=False):
                     sizes[entry.name] = entry.stat(follow_symlinks=False).st_size

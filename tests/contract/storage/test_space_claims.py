@@ -8,7 +8,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.images import qemu_img
+from host_agent.shell.images import qemu_img, space_claims
 from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
 from host_agent.shell.images.space_estimates import estimate_merge_bytes
 from host_agent.shell.images.space_guard import guard_space
@@ -158,3 +158,21 @@ def test_a_download_from_s3_is_stopped_at_the_reserve(
     monkeypatch.setenv("RESTIC_PASSWORD", "secret")
     with pytest.raises(NoSpace), claim_directory(small, small / "image", needed=MIB) as claim:
         run_restic("repository", "restore", check=claim.check)
+
+
+@pytest.mark.skipif(shutil.which("mkfs.btrfs") is None, reason="requires btrfs-progs")
+def test_a_btrfs_subvolume_of_the_system_disk_leaves_the_larger_reserve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (root := tmp_path / "root").mkdir()
+    script = "truncate -s 1G disk; mkfs.btrfs -q disk; mount disk root"
+    if subprocess.run(("sh", "-ec", script), cwd=tmp_path, check=False).returncode:
+        pytest.skip("Btrfs cannot be mounted")
+    try:
+        subprocess.run(("btrfs", "subvolume", "create", root / "sr"), check=True)
+        monkeypatch.setattr(space_claims, "_SYSTEM_DIRECTORIES", (str(root),))
+        request = request_for(root / "sr", "a", shutil.disk_usage(root).free - 90 * MIB)
+        with pytest.raises(SrFull), claim_space(request):
+            pass
+    finally:
+        subprocess.run(("umount", root), check=True)

@@ -414,3 +414,16 @@ async def test_an_uncommitted_image_is_deleted_with_its_disk(tmp_path: Path) -> 
         place.write_bytes(b"x")
         await storage.delete(sr, name)
         assert not place.exists()
+
+
+@needs_qemu
+async def test_a_clone_is_refused_if_hard_links_have_different_inode_numbers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SMB with noserverino behaves so. The source's guest would write to the clone's base."""
+    monkeypatch.setattr(os.path, "samestat", lambda _one, _other: False)
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        source = await empty_disk(storage, sr)
+        with pytest.raises(SrBackendFailure, match="inode numbers"):
+            await storage.create_disks((clone_order(sr, source),), calm())
+        assert await names_in(storage, sr) == [source]

@@ -303,3 +303,51 @@ def test_qemu_opens_only_the_checked_images_even_if_a_header_changes(store: Stor
         "backing.file.filename": str(first),
         "backing.backing": "",
     }
+
+
+NAS_DIRECTORIES = (
+    *("#recycle", "@eaDir", "@Recently-Snapshot", ".snapshot", ".zfs", "$RECYCLE.BIN"),
+    *("System Volume Information", "trashbox"),
+)
+
+
+@pytest.mark.parametrize("name", NAS_DIRECTORIES)
+def test_a_new_share_with_a_directory_of_the_nas_is_accepted(tmp_path: Path, name: str) -> None:
+    (tmp_path / name).mkdir()
+    Store(tmp_path).assert_usable(must_exist=False, allow_read_only=False)
+    Store(tmp_path).initialize()
+
+
+def test_the_directory_of_an_empty_sr_does_not_become_a_store(tmp_path: Path) -> None:
+    (tmp_path / ".vmpool-sr").touch()
+    with pytest.raises(BackupError, match="vmpool-sr"):
+        Store(tmp_path).initialize()
+
+
+def test_the_entries_of_a_nas_are_neither_read_nor_deleted(store: Store) -> None:
+    first, second = add(store, 0), add(store, 1)
+    for path in [*store.directory.rglob("*")]:
+        (path.parent / "@eaDir" / path.name).mkdir(parents=True)
+        path.with_name(f"._{path.name}").touch()
+    shutil.copytree(store.directory / VM, store.directory / "trashbox")
+    (recycled := store.directory / "#recycle/video.part").mkdir(parents=True)
+
+    third = add(store, 2)
+    store.remove([first])
+
+    assert recycled.exists()
+    assert store.backups() == [second, third]
+    assert not store.listing().problems
+    assert not store.damage(VM)
+    assert content(store, third) == CONTENTS[2]
+
+
+def test_a_reader_recognizes_the_lock_conflict_of_smb(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def conflict(_descriptor: int, _kind: int) -> None:
+        raise PermissionError
+
+    monkeypatch.setattr("fcntl.flock", conflict)
+    with pytest.raises(OperationError, match="in use"), store.read_lock():
+        pass

@@ -34,7 +34,7 @@ from vmpool.backup.store.checksums import (
 )
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name
 from vmpool.backup.store.file_io import read_file
-from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX, is_deleted
+from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX, IMAGE_PATTERN, is_deleted
 from vmpool.backup.store.qcow2_tables import open_tables
 from vmpool.client.alerts import create_alert
 from vmpool.client.pool_client import PoolClient
@@ -165,7 +165,7 @@ def take_inventory(directory: Path) -> Inventory:
                 "the backup's directory is a symbolic link or a file"
             )
             continue
-        images = sorted(backup.glob("*.qcow2"))
+        images = sorted(backup.glob(IMAGE_PATTERN))
         if is_deleted(backup):
             with suppress(DamagedFile):
                 disks = manifest.disks if (manifest := read_manifest(backup)) else {}

@@ -58,11 +58,12 @@ from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX, restore_points_of
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.limits.names import is_uuid
-from shared.process.files import fsync_path, rename_durably, temporary_path, write_atomically
+from shared.process.files import fsync_path, rename_durably, write_atomically
 from shared.schedules.time_zones import UTC_NAME, utc_offset_s
 from shared.settings.definitions import BACKUP_RATE
 from shared.storage.disk_images import QCOW2
 from shared.storage.sr_types import type_or_default
+from shared.storage.system_entries import is_system_entry
 from shared.xenapi.enums import BackupCompression, SnapshotPurpose
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, BackupNotFound
@@ -120,12 +121,6 @@ IDENTITY_BYTES_MAX: Final = 4_096
 SCRATCH_PREFIX: Final = ".scratch-"
 SCRUB_LOCK_PREFIX: Final = ".scrubbing"
 README_FILE: Final = "README.txt"
-# Entries that a directory may contain before it becomes a store: the file system's own directory,
-# and the leftovers of an interrupted initialization.
-ALLOWED_IN_NEW_STORE: Final = (
-    *("lost+found", README_FILE),
-    *(temporary_path(Path(name)).name for name in (README_FILE, IDENTITY_FILE)),
-)
 NAME_RETRY_DELAY_S: Final = 0.1
 HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
 LOCK_POLL_INTERVAL_S: Final = 0.1
@@ -223,7 +218,7 @@ class Store:
     def exists(self) -> bool:
         """Whether the directory is a backup store: it has an identity file or a backup."""
         files = (self.directory / IDENTITY_FILE, self.directory / IDENTITY_COPY_FILE)
-        return any(map(os.path.lexists, files)) or any(self.directory.glob(f"*/*Z/{DESCRIPTION}"))
+        return any(map(os.path.lexists, files)) or any(self._glob_in_vms(f"*Z/{DESCRIPTION}"))
 
     def assert_available(self) -> None:
         """Check that the store appears to be mounted, which means that `home` exists.
@@ -254,14 +249,19 @@ class Store:
             raise BackupError(f"cannot write to {self.directory}: {error.strerror}") from error
 
     def _assert_no_other_files(self) -> None:
-        if any(
-            path.name not in ALLOWED_IN_NEW_STORE and not Store(path).exists
-            for path in self.directory.iterdir()
-        ):
-            raise BackupError(
-                f"{self.directory} contains other files and is not a backup store. Choose an "
-                "empty directory"
-            )
+        for path in self.directory.iterdir():
+            # An interrupted initialization leaves the README and hidden files.
+            if not (path.name == README_FILE or is_system_entry(path.name) or Store(path).exists):
+                raise BackupError(
+                    f"{self.directory} contains other files, such as {path.name!r}, and is not a "
+                    "backup store. Choose an empty directory"
+                )
+
+    def _glob_in_vms(self, pattern: str) -> Iterator[Path]:
+        """Yield the matches in the VMs' directories, but not in a NAS's recycle bin or index."""
+        for directory in self.directory.glob("*"):
+            if not is_system_entry(directory.name):
+                yield from directory.glob(pattern)
 
     def assert_usable(self, *, must_exist: bool, allow_read_only: bool) -> None:
         """Check that backups can be written to the directory, and leave it unchanged.
@@ -300,7 +300,7 @@ class Store:
             TargetBusy: Another process is adding or deleting backups.
         """
         with self._lock(".adding", fcntl.LOCK_EX), self.read_lock():
-            for draft in self.directory.glob(f"*/*{DRAFT_SUFFIX}"):
+            for draft in self._glob_in_vms(f"*{DRAFT_SUFFIX}"):
                 shutil.rmtree(draft, ignore_errors=True)
             self._repair_identity()
             yield
@@ -422,7 +422,7 @@ class Store:
                 mode = os.O_RDWR if kind == fcntl.LOCK_EX else os.O_RDONLY
                 lock = os.open(path, mode | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
                 stack.callback(os.close, lock)
-                fcntl.flock(lock, kind | fcntl.LOCK_NB)
+                _lock_or_fail(lock, kind)
             except BlockingIOError:
                 raise TargetBusy(
                     f"{self.directory} is in use by another vmpool process. Try again later"
@@ -574,7 +574,8 @@ class Store:
         if backup.sequence:
             (draft / SEQUENCE.format(backup.sequence)).touch()
         for file in draft.iterdir():
-            fsync_path(file)
+            if not is_system_entry(file.name):
+                fsync_path(file)
         rename_durably(draft, self.path(backup))
 
     def write_description(self, backup: Backup) -> None:
@@ -635,9 +636,7 @@ class Store:
                 problems.append(Problem(text=text, vm=vm))
 
         with self._lock(".reading", fcntl.LOCK_EX):
-            interrupted = {
-                path.parent.parent.name for path in self.directory.glob(f"*/*Z/{DELETED}")
-            }
+            interrupted = {path.parent.parent.name for path in self._glob_in_vms(f"*Z/{DELETED}")}
             prunings = {}
             for vm in sorted(interrupted | {backup.vm for backup in backups}):
                 if self.is_being_scrubbed(vm):
@@ -818,6 +817,14 @@ def _read_identity(path: Path) -> str:
     except (OSError, ValueError, RecursionError, msgspec.DecodeError):
         return ""
     return found if is_uuid(found) else ""
+
+
+def _lock_or_fail(descriptor: int, kind: int) -> None:
+    """Lock a file without waiting, and raise BlockingIOError for a conflict."""
+    try:
+        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
+    except PermissionError as error:  # SMB reports a conflict as EACCES.
+        raise BlockingIOError from error
 
 
 def _remove_unless_regular(path: Path) -> None:

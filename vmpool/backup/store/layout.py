@@ -15,6 +15,7 @@ The store's own directory has a marker file for each takeover (ownership.py):
 import os
 import re
 from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
@@ -22,6 +23,7 @@ import msgspec
 
 from shared.backup.restore_points import SEQUENCE_MAX
 from shared.limits.names import is_uuid
+from shared.storage.system_entries import is_system_entry
 from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name, is_safe_name
 from vmpool.backup.store.file_io import read_file
@@ -30,6 +32,8 @@ from vmpool.backup.store.ownership import Owner, Takeover, current_owner, last_t
 from vmpool.client.errors import wrap_os_error
 
 DRAFT_SUFFIX: Final = ".part"
+# Hidden files, such as the ._NAME that macOS adds on a share, are not images.
+IMAGE_PATTERN: Final = "[!.]*.qcow2"
 SEQUENCE: Final = "sequence-{}"
 PINNED: Final = "pinned"
 DELETED: Final = "deleted.json"
@@ -50,7 +54,11 @@ def read_listing(store: Path, vm: str = "*") -> Listing:
     entries = _list_store(store)
     takeover = _parse_takeover(entries)
     names = sorted(name for name in entries if vm in {"*", name} and is_safe_name(name))
-    found = [each for name in names for each in _read_vm(store / name, takeover)]
+    found = [
+        each
+        for name in filterfalse(is_system_entry, names)
+        for each in _read_vm(store / name, takeover)
+    ]
     items = (each for each in found if isinstance(each, Item))
     return build_listing(items, (each for each in found if isinstance(each, Problem)))
 
@@ -97,7 +105,7 @@ def _read_vm(directory: Path, takeover: Takeover) -> Iterator[Item | Problem]:
         if is_uuid(vm):
             yield Problem(text=f"{directory} cannot be read: {_reason(error)}", vm=vm)
         return
-    for name in names:
+    for name in filterfalse(is_system_entry, names):
         path = directory / name
         if is_backup_name(name):
             if not is_deleted(path):

@@ -43,7 +43,7 @@ from vmpool.backup.store.damage import (
 )
 from vmpool.backup.store.description import DESCRIPTION, is_backup_name
 from vmpool.backup.store.images import commit_to_backing, free_leaked_clusters
-from vmpool.backup.store.layout import DELETED, DRAFT_SUFFIX, is_deleted
+from vmpool.backup.store.layout import DELETED, DRAFT_SUFFIX, IMAGE_PATTERN, is_deleted
 from vmpool.backup.store.scrub import Verifier, store_results
 from vmpool.client.errors import OperationError
 
@@ -87,7 +87,7 @@ class Pruning:
             _mark_deleted(self._inventory.directory / made)
         needed = self._protected | self._used_images()
         for directory in self._deleted_directories():
-            for image in set(directory.glob("*.qcow2")) - needed:
+            for image in set(directory.glob(IMAGE_PATTERN)) - needed:
                 image.unlink()
         self._remove_empty_directories()
 
@@ -275,7 +275,7 @@ class Pruning:
     def _remove_empty_directories(self) -> None:
         """Remove the directories of deleted backups that no longer contain an image."""
         for directory in self._deleted_directories():
-            if not any(directory.glob("*.qcow2")):
+            if not any(directory.glob(IMAGE_PATTERN)):
                 # Without its marker, the rest of the directory would look like a damaged backup.
                 shutil.rmtree(
                     directory.rename(directory.with_name(f"{uuid.uuid4()}{DRAFT_SUFFIX}"))

@@ -7,10 +7,10 @@ import anyio
 import anyio.lowlevel
 import pytest
 
-from host_agent.shell.qemu.processes import mount_of
 from host_agent.shell.reports import storage_watch
 from host_agent.shell.reports.storage_watch import STALL_THRESHOLD_S, StorageWatch
 from host_agent.shell.reports.usage_watch import measure_usage
+from shared.process.mounts import mount_of
 from shared.protocol.messages import StorageStalled
 from tests.support.thread_shortage import thread_shortage
 

@@ -134,3 +134,9 @@ async def test_a_library_that_does_not_respond_hides_no_other_one(
         assert [each.location for each in seen] == [str(tmp_path / "good")]
     finally:
         responds.set()
+
+
+def test_the_attribute_file_of_macos_is_not_an_iso(tmp_path: Path) -> None:
+    for name in ("debian.iso", "._debian.iso"):
+        (tmp_path / name).touch()
+    assert [iso.location for iso in isos.list_isos(tmp_path)] == ["debian.iso"]
