@@ -26,6 +26,7 @@ from host_agent.core.incoming_migration.calls import REFUSAL
 from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.ports.storage import TLS_DIRECTORY
+from host_agent.shell.qemu.processes import guest_images
 from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.join_tokens import PORT
 from shared.messaging.bus import BusUnavailable
@@ -39,6 +40,7 @@ from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.config.plan import DeployError, parse_plan
 from vmpool.machine.doctor.consoles import check_consoles
 from vmpool.machine.doctor.disks import check_disks
+from vmpool.machine.doctor.file_systems import check_file_systems
 from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.firewall import forwards_guest_frames
 from vmpool.machine.doctor.frame_filter import check_frame_filter
@@ -59,6 +61,7 @@ from vmpool.machine.doctor.pool_state import check_pool
 from vmpool.machine.doctor.qemu import (
     check_grub,
     check_guest_confinement,
+    check_host_uuid,
     check_qemu_access,
     check_secure_boot_certificates,
 )
@@ -117,12 +120,13 @@ def examine(directory: Path = CONFIG_DIRECTORY) -> list[Finding]:
             lambda: check_api_port(
                 master_config.listen_address[1], MASTER_UNIT, has_tls=master_config.uses_tls
             ),
-            lambda: check_pool(directory),
+            lambda: check_pool(directory, agent.host_uuid if agent else ""),
             lambda: check_passwords(master_config.user, master_config.password_file),
         ]
     with ThreadPoolExecutor(len(checks)) as pool:
         found += chain.from_iterable(pool.map(lambda check: list(check()), checks))
-    return found
+    # Both the host and the pool may name an SR's directory.
+    return [*dict.fromkeys(found)]
 
 
 def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterable[Finding]]]:
@@ -132,6 +136,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
         lambda: check_networks(host_bridges()),
         lambda: check_agent_encryption(host),
         lambda: _check_libvirt(host.hypervisor_uri),
+        lambda: check_host_uuid(host.hypervisor_uri, host.host_uuid),
         lambda: check_migration_endpoint(host.migrate_uri, _virsh),
         _check_migration_firewall,
         lambda: check_consoles(host.hypervisor_uri),
@@ -147,6 +152,9 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
             host.hypervisor_uri, [*filter(None, [host.iso_directory]), TLS_DIRECTORY]
         ),
         lambda: _check_shared_directories(host),
+        lambda: check_file_systems(
+            filter(None, [host.storage_directory, *(str(x.parent) for x in guest_images())])
+        ),
     ]
 
 

@@ -11,21 +11,24 @@ from pool_master.core.rules.storage.pull_crash import (
     has_pull_bug,
 )
 from shared.settings.definitions import LIVE_PULL
+from shared.storage.sr_types import type_or_default
 from vmpool.client.errors import ClientError
 from vmpool.client.output import views as view
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import CONFIG_FILE, options_from_directory, resolve_target
+from vmpool.machine.doctor.file_systems import check_file_systems
 from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.luns import check_luns
 
 _NAMES_MAX: Final = 5
 
 
-def check_pool(directory: Path) -> Iterator[Finding]:
+def check_pool(directory: Path, host_uuid: str = "") -> Iterator[Finding]:
     """Report degraded, disconnected or crash-prone hosts, and subjects assumed to be groups.
 
     The pool is the one in the client configuration in `directory`. Nothing is reported if that
-    configuration is missing, or if an API call fails.
+    configuration is missing, or if an API call fails. The file systems of the backup stores, and of
+    the SRs of this machine's host `host_uuid`, are checked too.
     """
     if not (directory / CONFIG_FILE).exists():
         return
@@ -50,6 +53,41 @@ def check_pool(directory: Path) -> Iterator[Finding]:
     for pool in records["pool"].values():
         yield from check_live_pulls(hosts, pool["other_config"])
     yield from check_assumed_groups(subjects)
+    yield from check_mac_addresses(hosts, records["PIF"])
+    yield from check_file_systems(*storage_directories(records, host_uuid))
+
+
+def storage_directories(records: Mapping[str, Any], host_uuid: str) -> tuple[list[str], list[str]]:
+    """Return the directories of a host's SRs for disks, and those of the pool's backup stores."""
+    srs = []
+    for pbd in records["PBD"].values():
+        host, sr = records["host"].get(pbd["host"]), records["SR"].get(pbd["SR"])
+        if host and sr and host["uuid"] == host_uuid and type_or_default(sr["type"]).has_files:
+            srs.append(type_or_default(sr["type"]).parse(pbd["device_config"]).location)
+    schedules = (x for pool in records["pool"].values() for x in pool["backup_schedules"].values())
+    return srs, [x["target"] for x in schedules if x.get("target", "").startswith("/")]
+
+
+def check_mac_addresses(
+    hosts: Mapping[str, Mapping[str, Any]], pifs: Mapping[str, Mapping[str, Any]]
+) -> Iterator[Finding]:
+    """Report the hosts whose bridges share a MAC address on one network.
+
+    systemd derives the addresses of new bridges and bonds from /etc/machine-id. A switch takes two
+    LACP bonds with the same address for one system.
+    """
+    users: dict[tuple[str, str], set[str]] = {}
+    for pif in pifs.values():
+        if pif["MAC"].strip("0:") and pif["host"] in hosts:
+            users.setdefault((pif["network"], pif["MAC"]), set()).add(pif["host"])
+    groups = {frozenset(refs): mac for (_, mac), refs in users.items() if len(refs) > 1}
+    for refs, mac in groups.items():
+        names = join_truncated(sorted(hosts[ref]["name_label"] for ref in refs), _NAMES_MAX)
+        yield Finding(
+            "warning",
+            f"the hosts {names} have the same MAC address {mac}, which can disrupt their traffic",
+            "see docs/how-to/deploy.md#install-on-identical-machines",
+        )
 
 
 def check_conditions(hosts: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:

@@ -107,6 +107,18 @@ def assess_confinement(
         yield Finding("ok", f"guests are confined by {model[1]}")
 
 
+def check_host_uuid(uri: str, host_uuid: str) -> Iterator[Finding]:
+    """Report if libvirt does not use the host's UUID, for example after a new libvirtd.conf."""
+    found = re.search(r"<host>\s*<uuid>([^<]+)<", _capabilities(uri))
+    if found and host_uuid and found[1] != host_uuid:
+        yield Finding(
+            "warning",
+            f"libvirt has the UUID {found[1]} instead of this host's: migrations fail if another "
+            "host's libvirt has the same one",
+            "run `bash /opt/vmpool/deploy/install.sh --libvirt`; guests keep running",
+        )
+
+
 def check_grub(uri: str) -> Iterator[Finding]:
     """Report if a QEMU host cannot build the GRUB image for paravirtual guests."""
     if uri.startswith("qemu") and not has_grub_package():

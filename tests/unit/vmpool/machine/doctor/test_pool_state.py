@@ -1,6 +1,11 @@
 """`vmpool doctor` reports the risks that the pool's records show."""
 
-from vmpool.machine.doctor.pool_state import check_assumed_groups, check_live_pulls
+from vmpool.machine.doctor.pool_state import (
+    check_assumed_groups,
+    check_live_pulls,
+    check_mac_addresses,
+    storage_directories,
+)
 
 
 def test_a_subject_from_before_users_and_groups_were_told_apart_is_named() -> None:
@@ -28,3 +33,32 @@ def test_the_hosts_whose_qemu_can_crash_in_a_pull_are_named_unless_pulls_are_off
     assert " on a, b: " in finding.text
     assert "Debian 13" in finding.advice
     assert not [*check_live_pulls(hosts, {"live-pull": "off"})]
+
+
+def test_hosts_with_the_same_mac_address_on_a_network_are_named_once() -> None:
+    pifs = {
+        host + network: {"host": host, "network": network, "MAC": mac}
+        for host, mac in {"a": "02:01", "b": "02:01", "c": "02:02", "d": "", "e": ""}.items()
+        for network in ("bond", "vlan")
+    }
+    (finding,) = check_mac_addresses({name: {"name_label": name} for name in "abcde"}, pifs)
+    assert "hosts a, b have" in finding.text
+
+
+def test_only_this_hosts_disk_directories_and_directory_stores_are_examined() -> None:
+    kinds, targets = ("file", "iso", "lvm"), ("/backups", "nas:/backups", "s3://a/b")
+    records = {
+        "host": {name: {"uuid": name} for name in "ab"},
+        "SR": {kind: {"type": kind} for kind in kinds},
+        "PBD": {
+            host + kind: {
+                "host": host,
+                "SR": kind,
+                "device_config": {"location": f"/{host}/{kind}"},
+            }
+            for host in "ab"
+            for kind in kinds
+        },
+        "pool": {"": {"backup_schedules": {x: {"target": x} for x in targets}}},
+    }
+    assert storage_directories(records, "a") == (["/a/file"], ["/backups"])
