@@ -69,6 +69,7 @@ readonly TEST_PACKAGES=(
     "restic command -v restic"
     "fuse3 command -v fusermount3"
     "bindfs command -v bindfs"
+    "btrfs-progs command -v mkfs.btrfs"
     "bzip2 command -v bzip2"
     "python3-guestfs $SYSTEM_PYTHON -c 'import guestfs'"
     "bubblewrap command -v bwrap"

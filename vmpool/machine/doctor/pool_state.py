@@ -78,7 +78,8 @@ def check_mac_addresses(
     """
     users: dict[tuple[str, str], set[str]] = {}
     for pif in pifs.values():
-        if pif["MAC"].strip("0:") and pif["host"] in hosts:
+        has_uplink = pif["currently_attached"] and (pif["physical"] or int(pif["VLAN"]) >= 0)
+        if has_uplink and pif["MAC"] and pif["host"] in hosts:
             users.setdefault((pif["network"], pif["MAC"]), set()).add(pif["host"])
     groups = {frozenset(refs): mac for (_, mac), refs in users.items() if len(refs) > 1}
     for refs, mac in groups.items():

@@ -38,10 +38,18 @@ def test_the_hosts_whose_qemu_can_crash_in_a_pull_are_named_unless_pulls_are_off
 def test_hosts_with_the_same_mac_address_on_a_network_are_named_once() -> None:
     pifs = {
         host + network: {"host": host, "network": network, "MAC": mac}
-        for host, mac in {"a": "02:01", "b": "02:01", "c": "02:02", "d": "", "e": ""}.items()
+        | {"currently_attached": True, "physical": host != "f", "VLAN": "-1"}
+        for host, mac in {
+            "a": "02:01",
+            "b": "02:01",
+            "c": "02:02",
+            "d": "",
+            "e": "",
+            "f": "02:01",
+        }.items()
         for network in ("bond", "vlan")
     }
-    (finding,) = check_mac_addresses({name: {"name_label": name} for name in "abcde"}, pifs)
+    (finding,) = check_mac_addresses({name: {"name_label": name} for name in "abcdef"}, pifs)
     assert "hosts a, b have" in finding.text
 
 
