@@ -67,7 +67,6 @@ from pool_master.shell.log.stream import JetStreamLog
 from pool_master.shell.metrics.http import metrics_routes
 from pool_master.shell.metrics.logs import log_routes
 from pool_master.shell.metrics.prometheus import LatestMetrics
-from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.tls import read_certificate_info, server_context
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.authority import authority_route
@@ -78,6 +77,7 @@ from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
 from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
+from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.sessions.storage_passwords import StoragePasswords
 from pool_master.shell.transfers.access import TransferAccess
@@ -225,16 +225,15 @@ async def _open_event_log(
 
 async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     """Construct the master and its HTTP server, and run them until the master stops."""
-    topics, metrics = Topics(config.pool), Metrics()
-    event_log, wait_for_log = await _open_event_log(config, bus, topics)
+    event_log, wait_for_log = await _open_event_log(config, bus, topics := Topics(config.pool))
     tls_files, host_queries = _api_certificate(config), HostQueries(bus, topics)
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(replica.close)
-        sessions, signer = _sessions(config, bus, topics), _checkpoint_loop(config, replica, bus)
+        signer = _checkpoint_loop(config, replica, bus, (secrets := _secrets(bus, topics)).proxy)
         audit = AuditLog(replica, signer.tree, Path(config.data_dir) / INDEX_FILE)
-        calls = _shell_calls(config, bus, sessions, audit, host_queries)
-        stored = _stored_secrets(config, bus, topics, api := Api(sessions, calls, metrics=metrics))
+        api, calls = _api(config, bus, audit, host_queries, proxy=secrets.proxy)
+        stored = _stored_secrets(config, bus, secrets, api)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
         incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
         transfers = _transfer_access(config, api, bus, topics)
@@ -259,7 +258,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 lease_times=config.lease_times,
                 api=api,
                 wall_clock_us=lambda: time.time_ns() // 1_000,
-                metrics=metrics,
+                metrics=api.metrics,
                 fencing=_fencing(config, bus, topics),
                 alerts=stored.channels,
                 secrets=stored.secrets,
@@ -271,6 +270,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 host_ca=partial(_host_ca, config),
                 flooding=hosts.flooding,
                 leader_jobs=(*calls.jobs, incoming.abandon_stalled, stored.report),
+                worker_heartbeats=calls.worker_heartbeats,
                 wait_for_complete_log=wait_for_log,
             )
             await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
@@ -289,15 +289,17 @@ def _join_tokens(config: MasterConfig) -> JoinTokens:
     return JoinTokens(seed_file=config.nats_nkey_seed_file, tls_context=_client_tls_context(config))
 
 
-def _shell_calls(
-    config: MasterConfig, bus: NatsBus, sessions: Sessions, audit: AuditLog, hosts: HostQueries
-) -> ShellCalls:
-    """Return the handlers of the shell's methods, with what join tokens and consumers need."""
+def _api(
+    config: MasterConfig, bus: NatsBus, audit: AuditLog, hosts: HostQueries, *, proxy: PoolProxy
+) -> tuple[Api, ShellCalls]:
+    """Return the API, and the handlers of its shell methods."""
+    sessions = _sessions(config, bus, Topics(config.pool), proxy)
     calls = ShellCalls(sessions, audit, hosts, _join_tokens(config))
+    calls.proxy = proxy
     calls.describe_stream = partial(_describe_stream, config, bus)
     if seed := config.nats_nkey_seed_file:
         calls.consumer_secret_file = Path(seed).with_name(CONSUMER_SECRET_FILE)
-    return calls
+    return Api(sessions, calls), calls
 
 
 def _describe_stream(config: MasterConfig, bus: NatsBus, masters: list[str]) -> dict[str, str]:
@@ -374,7 +376,9 @@ def _background_tasks(
     return partial(checkpoints.run_in_background, period_s=config.checkpoint_s), periodic_jobs
 
 
-def _checkpoint_loop(config: MasterConfig, replica: LogReplica, bus: NatsBus) -> CheckpointLoop:
+def _checkpoint_loop(
+    config: MasterConfig, replica: LogReplica, bus: NatsBus, proxy: PoolProxy
+) -> CheckpointLoop:
     directory = Path(config.data_dir)
     if config.checkpoint_authority and importlib.util.find_spec("rfc3161_client") is None:
         raise ConfigError(
@@ -392,6 +396,7 @@ def _checkpoint_loop(config: MasterConfig, replica: LogReplica, bus: NatsBus) ->
             file=config.checkpoint_file,
             url=config.checkpoint_url,
             authority=config.checkpoint_authority,
+            proxy=proxy.current,
         ),
     )
 
@@ -459,8 +464,8 @@ def _election_components(
     return leadership, master_registry
 
 
-def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics) -> Sessions:
-    directory, provider = _ldap_directory(config), _oidc_provider(config)
+def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics, proxy: PoolProxy) -> Sessions:
+    directory, provider = _ldap_directory(config), _oidc_provider(config, proxy)
     secrets = LoginSecrets(
         totp=_bucket_key(bus, topics, "totp"), directory=_bucket_key(bus, topics, "directory")
     )
@@ -493,7 +498,7 @@ def _ldap_directory(config: MasterConfig) -> LdapDirectory | None:
     )
 
 
-def _oidc_provider(config: MasterConfig) -> OidcProvider | None:
+def _oidc_provider(config: MasterConfig, proxy: PoolProxy) -> OidcProvider | None:
     if not config.oidc_issuer:
         return None
     try:
@@ -507,6 +512,7 @@ def _oidc_provider(config: MasterConfig) -> OidcProvider | None:
         secret=secret,
         user_claim=config.oidc_user_claim,
         groups_claim=config.oidc_groups_claim,
+        proxy=proxy.current,
     )
 
 
@@ -527,14 +533,17 @@ def _secrets(bus: NatsBus, topics: Topics) -> PoolSecrets:
         backups=CredentialStore(BACKUPS, _bucket_key(bus, topics, "backups")),
         sites=CredentialStore(SITES, _bucket_key(bus, topics, "sites")),
         storage=StoragePasswords(_bucket_key(bus, topics, "chap")),
+        proxy=PoolProxy(_bucket_key(bus, topics, "proxy")),
     )
 
 
-def _stored_secrets(config: MasterConfig, bus: NatsBus, topics: Topics, api: Api) -> StoredSecrets:
+def _stored_secrets(
+    config: MasterConfig, bus: NatsBus, secrets: PoolSecrets, api: Api
+) -> StoredSecrets:
     return StoredSecrets(
         lambda: api.leader.services.writer if api.leader.services else None,
-        _secrets(bus, topics),
-        _alert_settings(config, bus, topics),
+        secrets,
+        _alert_settings(config, bus, Topics(config.pool)),
         api.sessions.accounts,
     )
 

@@ -1,1 +1,1 @@
-import"./chunk-OGX33DI6.js";
+import"./chunk-U4QEMWHS.js";

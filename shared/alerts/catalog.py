@@ -261,6 +261,22 @@ SECRET_MISSING: Final = _MASTERS.condition(
     "describes.",
     until="the secret is stored again, or is no longer needed",
 )
+JOB_CANNOT_START: Final = _MASTERS.condition(
+    "JOB_CANNOT_START",
+    WARNING,
+    "A backup, replication, update or other queued job does not start. If `about` is `worker`, it "
+    "has had no process for a minute, for example because the machine service is stopped or cannot "
+    "log in. If it is `queue`, the preceding jobs have made no progress for 30 minutes.",
+    remedy="Check `vmpool task queue`, and `journalctl -u vmpool-machine` on the leader's machine.",
+    until="the jobs have started or have left the queue",
+)
+JOB_WORKER_FAILED: Final = _MASTERS.notice(
+    "JOB_WORKER_FAILED",
+    WARNING,
+    "An update, removal, validation or site replication has failed, because its process could not "
+    "start or has crashed repeatedly. Backups, failovers and forecasts have their own alerts.",
+    remedy="Check `journalctl -u vmpool-machine` on the leader's machine, and repeat the request.",
+)
 LOG_DAMAGED: Final = _MASTERS.condition(
     "LOG_DAMAGED",
     CRITICAL,

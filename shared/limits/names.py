@@ -59,6 +59,7 @@ _ISO_NAME: Final = re.compile(r"[^/]+\.iso", re.IGNORECASE)
 # Linux's limit for names of files.
 _FILE_NAME_BYTES_MAX: Final = 255
 _SERVER: Final = re.compile(rf"{_HOST}(:[0-9]{{1,5}})?|[0-9A-Fa-f:.]+")
+_DNS_NAME: Final = re.compile(r"(?=.{1,253}$)([a-z0-9_-]+\.)*[a-z][a-z0-9_-]*")
 _SHARE: Final = re.compile(rf"{_HOST}:(?P<path>/.*)")
 _STORE_NAME: Final = re.compile(r"[A-Za-z0-9_+][A-Za-z0-9_+.-]*")
 _DEVICE: Final = re.compile(r"/dev/[A-Za-z0-9_+./:-]+")
@@ -143,6 +144,11 @@ def is_server(text: str) -> TypeGuard[Server]:
     An IPv6 address with a port must be in brackets.
     """
     return _SERVER.fullmatch(text) is not None
+
+
+def is_dns_name(text: str) -> bool:
+    """Return whether `text` is a lowercase host name that no program can read as an IP address."""
+    return _DNS_NAME.fullmatch(text) is not None
 
 
 def host_and_port(host: str) -> tuple[str, str]:

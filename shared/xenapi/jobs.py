@@ -25,6 +25,8 @@ FAILOVER_WAIT_S_MAX: Final = 900
 SAME_ORDER_WAIT_S_MAX: Final = 120
 # The number of concurrent failovers in a scope after that time.
 CONCURRENT_FAILOVERS_MAX: Final = 16
+# The dispatcher tells the leader at this interval that a job's worker is still running.
+WORKER_HEARTBEAT_INTERVAL_S: Final = 20.0
 # The action that lists the backups in a target for the pool.
 SCAN: Final = "scan"
 # The action of VM_backup.check_target.

@@ -44,6 +44,7 @@ METHOD_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "VDI.get_nbd_info": (aev.DataRead, "VDI"),
     "VTPM.get_contents": (aev.SecretRead, "VTPM"),
     "pool.get_backup_secrets": (aev.SecretRead, ""),
+    "pool.get_proxy_credentials": (aev.SecretRead, ""),
     "pool.get_site_account": (aev.SecretRead, ""),
     "pool.create_join_token": (aev.SecretRead, ""),
     "host.migrate_receive": (aev.SecretRead, "host"),

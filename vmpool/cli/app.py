@@ -153,6 +153,7 @@ SUBCOMMANDS: Final = {
         "backup": "pool.backup:backup",
         "restore": "pool.backup:restore",
         "restore-report": "pool.restore_report:restore_report",
+        "proxy": "pool.proxy:proxy",
         "confirm-time": "pool.clock:confirm_time",
         "set": "commands.settings:set_pool",
     },

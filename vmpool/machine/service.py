@@ -81,6 +81,7 @@ from vmpool.machine.jobs.installation import (
     install,
     is_installer_running,
     pending_installation,
+    request_proxy,
 )
 from vmpool.machine.jobs.new_versions import check_for_new_versions
 from vmpool.machine.jobs.shutdown import (
@@ -412,8 +413,10 @@ class Member:
         # A master that was off may still serve the request that this one has replaced.
         self._handled_requests = request.number - 1, request.number
         async with self._installation_lock:
-            is_active = request.is_active(time.time())
-            problem = await install(plan, request) if is_active else NOT_INSTALLED
+            problem, machine = NOT_INSTALLED, self.machine(plan)
+            if request.is_active(time.time()):
+                proxy = await asyncio.to_thread(request_proxy, plan, self._identity, machine)
+                problem = await install(plan, request, proxy=proxy)
         if problem:
             log.warning("machine.installation_failed", version=request.version, why=problem)
             uuid = self.machine(plan).uuid

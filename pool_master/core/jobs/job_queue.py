@@ -99,8 +99,11 @@ QueueEntries = Iterator[tuple[AnyJob, int]]
 class GetJobs:
     """vmpool extension: return the running and pending jobs of the leader's machine.
 
-    Each job has an id, kind, name, status and further keys that depend on its kind.
+    Each job has an id, kind, name, status and further keys that depend on its kind. The machine
+    service lists the jobs whose workers are running in `workers`, which is ignored for others.
     """
+
+    workers: tuple[str, ...] = ()
 
 
 def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:

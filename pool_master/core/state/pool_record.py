@@ -170,6 +170,13 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     time_zone: Annotated[str, runtime("vmpool extension: the IANA time zone of new schedules")] = (
         UTC_NAME
     )
+    http_proxy: Annotated[
+        StringMap,
+        runtime(
+            "vmpool extension: the url, user and exceptions of the proxy for requests that leave "
+            "the pool, and the ID of its password; empty if there is none"
+        ),
+    ] = field(default_factory=dict)
     totp_required: Annotated[
         bool,
         runtime(

@@ -67,6 +67,7 @@ from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.sessions.storage_passwords import DEVICE_CONFIG_POSITIONS
 from shared.limits.quotas import CALLS, EVENT_WAITS, SlotPool
+from shared.network.http_proxy import ProxySource, no_proxy
 from shared.process.background import shield
 from shared.process.backoff import Backoff
 from shared.protocol.version import PROTOCOL_VERSION, PROTOCOL_VERSION_METHOD
@@ -126,6 +127,7 @@ class Api:
         # Descriptions of the transfers whose data passes through this master. Another leader could
         # not complete them.
         self.transfers: dict[int, str] = {}
+        self.proxy: ProxySource = no_proxy
         self.installations: InstallHandler | None = None
         self.call_slots = SlotPool(CALLS)
         self.reads = LargeReads()

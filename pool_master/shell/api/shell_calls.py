@@ -18,6 +18,7 @@ from pool_master.core.api.accounts.session import (
     LoginWithPassword,
     SessionGetByUuid,
     SessionGetter,
+    actor_of,
 )
 from pool_master.core.api.accounts.subject import CreateConsumer
 from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
@@ -26,6 +27,7 @@ from pool_master.core.api.event_from import (
     sequence_of,
     token_fingerprint,
 )
+from pool_master.core.api.http_proxy import GetProxyCredentials, SetHttpProxy
 from pool_master.core.api.pool import CreateJoinToken, IsJoinTokenRevoked
 from pool_master.core.api.tables import tables_of
 from pool_master.core.apply.backup import server_of, settings_of, target_of
@@ -43,8 +45,9 @@ from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionReq
 from pool_master.core.hosts.membership import GetServerCertificate
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
-from pool_master.core.jobs.job_queue import current_jobs
+from pool_master.core.jobs.job_queue import GetJobs, current_jobs
 from pool_master.core.log.access_events import LoggedOut
+from pool_master.core.log.events import ActorKind
 from pool_master.core.protection.backup.credentials import GetBackupSecrets, SetBackupSecrets
 from pool_master.core.protection.site_replication.accounts import (
     GetAuthority,
@@ -54,7 +57,7 @@ from pool_master.core.protection.site_replication.accounts import (
 from pool_master.core.reconciler.host_death import DeclareDead
 from pool_master.core.recovery.clock import ConfirmTime, decide_time_confirmation
 from pool_master.core.rules.access.managed_copies import assert_vtpm_writable
-from pool_master.core.rules.lookup import vm_of
+from pool_master.core.rules.lookup import lookup_record, vm_of
 from pool_master.core.schema.marshal import field_value, record_builder
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
@@ -81,7 +84,9 @@ from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
+from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.sessions import Sessions
+from shared.process.event_loop import loop_time
 from shared.protocol.version import EARLIER_BUILD_ORIGINATOR, earlier_build_error
 from shared.xenapi.errors import (
     HandleInvalid,
@@ -130,6 +135,7 @@ class ShellCalls:
         self.nbd = NbdExports(hosts, sessions)
         # The periodic jobs that the leader runs for sessions.
         self.jobs = (self.nbd.renew, sessions.end_expired)
+        self.proxy = PoolProxy()
         self.tickets = Tickets()
         sessions.revocation_listeners.append(self.tickets.revoke)
         self._join_tokens = join_tokens
@@ -139,6 +145,8 @@ class ShellCalls:
         self._recommendations = SlowResult[list[dict[str, str]]](
             lambda: asyncio.get_running_loop().time()
         )
+        # The loop time of the last login or heartbeat of each job worker, by job ID.
+        self.worker_heartbeats: dict[str, float] = {}
         self._token_creators = JoinTokenCreators()
         sessions.revocation_listeners.append(self._token_creators.revoke)
 
@@ -147,13 +155,16 @@ class ShellCalls:
         request: LoginWithPassword = parse_request("session.login_with_password", LOGIN, values)
         if request.originator == EARLIER_BUILD_ORIGINATOR:
             raise OperationNotAllowed(earlier_build_error("the client"))
-        return await self._sessions.login(
+        ref = await self._sessions.login(
             request.uname,
             request.pwd,
             request.originator,
             peer=peer,
             writer=services.writer,
         )
+        if (session := self._sessions.get(ref)) and (job := actor_of(session).job):
+            self.worker_heartbeats[job] = loop_time()
+        return ref
 
     async def execute(self, caller: Caller, services: LeaderServices) -> Any:  # noqa: PLR0911 - one per class
         """Parse an authorized call's parameters, run its handler, and return the result."""
@@ -182,7 +193,7 @@ class ShellCalls:
             case "host":
                 return await self._handle_host_call(caller, request, services)
             case "task":
-                return list(map(encode_job, current_jobs(services.writer.pool, services.now)))
+                return self._get_jobs(caller, request, services)
             case "event":
                 return await self._events.execute(caller, request, services)
             case _:
@@ -228,6 +239,15 @@ class ShellCalls:
         pool, passwords = services.writer.pool, services.storage_passwords
         await assert_erased_lun_unused(self._hosts, pool, caller.values, passwords)
 
+    def _get_jobs(
+        self, caller: Caller, request: GetJobs, services: LeaderServices
+    ) -> list[dict[str, str]]:
+        """Return the job queue, and record the heartbeats of the workers that have logged in."""
+        if caller.actor.kind is ActorKind.MACHINE:
+            started = self.worker_heartbeats.keys() & request.workers
+            self.worker_heartbeats.update(dict.fromkeys(started, loop_time()))
+        return list(map(encode_job, current_jobs(services.writer.pool, services.now)))
+
     async def _handle_host_query(
         self, caller: Caller, request: object, services: LeaderServices
     ) -> Any:
@@ -259,7 +279,7 @@ class ShellCalls:
         await writer.submit(caller.proposal(lambda pool: decide_console_log_read(pool, ref)))
         return await fetch_console_log(self._hosts, writer.pool, vm_of(writer.pool, ref))
 
-    async def _handle_pool_call(
+    async def _handle_pool_call(  # noqa: PLR0911 - one per subject
         self, caller: Caller, request: Any, services: LeaderServices
     ) -> Any:
         """Execute a SHELL method of the class `pool`, and return its result.
@@ -274,6 +294,8 @@ class ShellCalls:
                 return await services.alerts.update_secrets(value, caller.actor, caller.command_id)
             case SetBackupSecrets() | GetBackupSecrets() | SetSiteAccount() | GetSiteAccount():
                 return await self._handle_secrets_call(caller, request, services)
+            case SetHttpProxy() | GetProxyCredentials():
+                return await self._handle_proxy_call(caller, request, services)
             case CreateJoinToken() | IsJoinTokenRevoked() | GetAuthority():
                 return await self._handle_trust_call(caller, request, services)
             case ComputeQuorumLoss():
@@ -283,6 +305,17 @@ class ShellCalls:
                 return await services.alerts.test()
             case _:
                 return await services.leadership_transfer.handle_call(caller.method, request, pool)
+
+    async def _handle_proxy_call(
+        self, caller: Caller, request: SetHttpProxy | GetProxyCredentials, services: LeaderServices
+    ) -> dict[str, str] | None:
+        """Change the pool's HTTP proxy, or return it with its password."""
+        if isinstance(request, GetProxyCredentials):
+            proxy = await self.proxy.read()
+            return proxy.to_map() if proxy else {}
+        lookup_record(services.writer.pool.pools, "pool", request.self)
+        await self.proxy.change(request.value, services.writer, propose=caller.proposal)
+        return None
 
     async def _handle_trust_call(
         self,

@@ -25,6 +25,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
+from shared.network.http_proxy import without_proxy_variables
 from shared.process.config import ConfigError
 
 log = structlog.get_logger(__name__)
@@ -102,6 +103,8 @@ class FenceAgent:
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.STDOUT,
             start_new_session=True,
+            # Fencing must not depend on a proxy, which may be a guest of the failed host.
+            env=without_proxy_variables(os.environ),
         )
         try:
             output, _ = await process.communicate(options.encode())

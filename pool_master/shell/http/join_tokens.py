@@ -49,13 +49,14 @@ class JoinTokens:
         if self.seed_file:
             seed = await asyncio.to_thread(Path(self.seed_file).read_text)
             key = Nkey.from_seed(seed.strip())
+            tls = self.tls_context or await asyncio.to_thread(ssl.create_default_context)
             for address in masters:
                 host = _API_PORT.sub("", address)
                 body = f"{host}\n{creator}".encode()
                 headers = {SIGNATURE_HEADER: key.sign(body).decode()}
                 url = f"https://{host}:{PORT}{JOINING_PATH}"
                 with suppress(OSError):
-                    token = await asyncio.to_thread(post, url, body, headers, self.tls_context)
+                    token = await asyncio.to_thread(post, url, body, headers, pool_tls=tls)
                     return token.decode()
         raise OperationNotAllowed(
             "no master's machine issued a join token: this requires vmpool-machine, which "

@@ -6,6 +6,9 @@ addresses, where clouds serve secrets.
 
 A name is resolved once, and the connection goes to an address that was checked. This defeats DNS
 rebinding. The target of a redirect is checked like the original URL.
+
+With an HTTP proxy, addresses and locally resolvable names are checked in the same way. The proxy
+then resolves the name again, and also receives the names that this machine cannot resolve.
 """
 
 import asyncio
@@ -13,15 +16,18 @@ import http.client
 import io
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Final
+from typing import Final, cast
 from urllib.parse import SplitResult, urljoin, urlsplit
 
 from pool_master.config import is_loopback
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
-from shared.limits.names import is_url
+from shared.limits.names import is_dns_name, is_url
+from shared.network.http_proxy import (
+    HttpProxy,
+)
 from shared.network.outbound import is_permitted, resolve
 from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time
@@ -32,6 +38,8 @@ from shared.xenapi.errors import ImportFailed
 REDIRECTS_MAX: Final = 5
 _RESPONSE_TIMEOUT_S: Final = 30.0
 _CONNECT_TIMEOUT_S: Final = 10.0
+# Behind a proxy, DNS queries for external names may get no response. This allows for one retry.
+_PROXIED_RESOLVE_TIMEOUT_S: Final = 6.0
 _STALL_TIMEOUT_S: Final = 60.0
 _READ_BYTES: Final = 1 << 20
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
@@ -83,13 +91,21 @@ async def address_policy(pool: Pool, masters: Iterable[str], role: Role) -> Addr
 
 async def _resolve_all(machines: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted IP addresses of the machines, ignoring names that do not resolve."""
-    names = {urlsplit(f"//{netloc_of(each, None)}").hostname or "" for each in machines if each}
-    return tuple(sorted({each for name in names for each in await resolve(name)}))
+    return tuple(sorted({each for name in host_names(machines) for each in await resolve(name)}))
+
+
+def host_names(machines: Iterable[str]) -> list[str]:
+    """Return the distinct names or addresses of machines, without ports and brackets."""
+    names = set[str]()
+    for machine in filter(None, machines):
+        with suppress(ValueError):  # A host can report any address.
+            names.add(urlsplit(f"//{netloc_of(machine, None)}").hostname or "")
+    return sorted(names)
 
 
 @asynccontextmanager
 async def open_download(
-    url: str, is_allowed: AddressFilter
+    url: str, is_allowed: AddressFilter, *, proxy: HttpProxy | None = None
 ) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]]:
     """Start a download, following redirects, and yield its size in bytes and its chunks.
 
@@ -97,11 +113,12 @@ async def open_download(
         ImportFailed: the address is not permitted, the file is unavailable or empty, or its size is
             unknown. Reading the chunks raises it too, if the server stalls or disconnects.
     """
+    lookups_s = REDIRECTS_MAX * _PROXIED_RESOLVE_TIMEOUT_S if proxy else 0
     try:
-        async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
-            length, (reader, writer) = await _follow_redirects(url, is_allowed)
+        async with asyncio.timeout(_RESPONSE_TIMEOUT_S + lookups_s):
+            length, (reader, writer) = await _follow_redirects(url, is_allowed, proxy)
     except TimeoutError as error:
-        raise ImportFailed(f"{urlsplit(url).hostname} does not respond") from error
+        raise ImportFailed(f"{_describe(urlsplit(url), proxy)} does not respond") from error
     try:
         yield length, _read_content(reader, length, urlsplit(url).hostname or "")
     finally:
@@ -116,6 +133,7 @@ async def post_external(
     *,
     tls_context: ssl.SSLContext | None = None,
     response_bytes_max: int = 0,
+    proxy: HttpProxy | None = None,
 ) -> bytes:
     """POST a body to a user-supplied URL, and return the body of the successful response.
 
@@ -134,23 +152,25 @@ async def post_external(
         raise ImportFailed(f"the URL for {url_parts.hostname} is invalid")
     try:
         async with asyncio.timeout(_RESPONSE_TIMEOUT_S):
-            reader, writer = await _connect(url_parts, is_allowed, tls_context)
+            reader, writer = await _connect(url_parts, is_allowed, proxy, tls_context)
             try:
                 status, response_headers = await _send_request(
-                    url_parts, reader, writer, headers, body
+                    url_parts, (reader, writer), proxy, headers, body
                 )
                 length = min(int(response_headers.get("Content-Length", "0")), response_bytes_max)
                 response = await reader.readexactly(length)
             finally:
                 writer.transport.abort()
     except (OSError, EOFError, ValueError, http.client.HTTPException) as error:
-        raise ImportFailed(f"{url_parts.hostname} does not respond: {error!r}") from error
+        raise ImportFailed(f"{_describe(url_parts, proxy)} does not respond: {error!r}") from error
     if status not in _SUCCESS_STATUSES:
-        raise ImportFailed(f"{url_parts.hostname} responded with HTTP status {status}")
+        raise ImportFailed(f"{_describe(url_parts, proxy)} responded with HTTP status {status}")
     return response
 
 
-async def _follow_redirects(url: str, is_allowed: AddressFilter) -> tuple[int, Connection]:
+async def _follow_redirects(
+    url: str, is_allowed: AddressFilter, proxy: HttpProxy | None
+) -> tuple[int, Connection]:
     """Request a file, and return its size and the connection, positioned at the body.
 
     Raises:
@@ -160,12 +180,16 @@ async def _follow_redirects(url: str, is_allowed: AddressFilter) -> tuple[int, C
     for _ in range(REDIRECTS_MAX + 1):
         if not is_url(url) or not (url_parts := urlsplit(url)).hostname:
             raise ImportFailed(f"not a valid HTTP or HTTPS URL: {url}")
-        reader, writer = await _connect(url_parts, is_allowed)
+        reader, writer = await _connect(url_parts, is_allowed, proxy)
+        server = _describe(url_parts, proxy)
         try:
-            status, headers = await _send_request(url_parts, reader, writer, {})
+            status, headers = await _send_request(url_parts, (reader, writer), proxy, {})
         except (OSError, EOFError, ValueError, http.client.HTTPException) as error:
             writer.transport.abort()
-            raise ImportFailed(f"{url_parts.hostname} does not respond: {error}") from error
+            raise ImportFailed(f"{server} does not respond: {error}") from error
+        except BaseException:
+            writer.transport.abort()
+            raise
         length = headers.get("Content-Length", "")
         if status == http.client.OK and length.isdecimal() and int(length):
             return int(length), (reader, writer)
@@ -176,7 +200,7 @@ async def _follow_redirects(url: str, is_allowed: AddressFilter) -> tuple[int, C
                 if status != http.client.OK
                 else "did not report the file's size"
             )
-            raise ImportFailed(f"{url_parts.hostname} {reason}: {url}")
+            raise ImportFailed(f"{server} {reason}: {url}")
         url = urljoin(url, headers.get("Location", ""))
     raise ImportFailed(f"{url} redirects too often")
 
@@ -187,7 +211,10 @@ async def resolve_permitted(name: str, is_allowed: AddressFilter) -> list[str]:
     Raises:
         ImportFailed: the name does not resolve, or one of its addresses is not permitted.
     """
-    addresses = await resolve(name)
+    return _assert_permitted(name, await resolve(name), is_allowed)
+
+
+def _assert_permitted(name: str, addresses: list[str], is_allowed: AddressFilter) -> list[str]:
     if not addresses:
         raise ImportFailed(f"cannot resolve the host name {name}")
     if not all(map(is_allowed, addresses)):
@@ -199,9 +226,12 @@ async def resolve_permitted(name: str, is_allowed: AddressFilter) -> list[str]:
 
 
 async def _connect(
-    url_parts: SplitResult, is_allowed: AddressFilter, tls_context: ssl.SSLContext | None = None
+    url_parts: SplitResult,
+    is_allowed: AddressFilter,
+    proxy: HttpProxy | None,
+    tls_context: ssl.SSLContext | None = None,
 ) -> Connection:
-    """Connect to the first reachable address of a URL's host, if the filter permits that.
+    """Connect to a URL's host at its first reachable address or by proxy, if that is permitted.
 
     HTTPS is verified with `tls_context`, by default with the system's certificates.
 
@@ -210,6 +240,9 @@ async def _connect(
             `allow_any_address`, this machine itself is never permitted.
     """
     name = url_parts.hostname or ""
+    if proxy and proxy.applies_to(name):
+        await _check_proxied_host(name.rstrip("."), is_allowed)
+        return await _connect_to_proxy(url_parts, proxy, tls_context)
     addresses = await resolve_permitted(name, is_allowed)
     is_secure = url_parts.scheme == "https"
     last_error: Exception = OSError()
@@ -236,10 +269,67 @@ async def _connect(
     raise ImportFailed(f"{name} cannot be reached: {last_error}")
 
 
+async def _check_proxied_host(name: str, is_allowed: AddressFilter) -> None:
+    """Raise ImportFailed unless a host is permitted, or is a name that does not resolve here."""
+    addresses: list[str] = []
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_PROXIED_RESOLVE_TIMEOUT_S):
+            addresses = await resolve(name)
+    # A proxy might decode anything else, such as %31%32%37.0.0.1, to a forbidden address.
+    if addresses or not is_dns_name(name):
+        _assert_permitted(name, addresses, is_allowed)
+
+
+async def _connect_to_proxy(
+    url_parts: SplitResult, proxy: HttpProxy, tls_context: ssl.SSLContext | None
+) -> Connection:
+    """Connect to the proxy. For HTTPS, also open a tunnel, and verify the server at its end."""
+    address, server = urlsplit(proxy.url), _describe(url_parts, proxy)
+    try:
+        authority = _authority(url_parts, _DEFAULT_PORTS[url_parts.scheme])
+        async with asyncio.timeout(_CONNECT_TIMEOUT_S):
+            connection = await asyncio.open_connection(
+                address.hostname, address.port, limit=_READ_BYTES
+            )
+        with ExitStack() as on_failure:
+            on_failure.callback(connection[1].transport.abort)
+            if url_parts.scheme == "https":
+                await _open_tunnel(connection, authority, proxy)
+                context = tls_context or ssl.create_default_context()
+                await connection[1].start_tls(context, server_hostname=url_parts.hostname)
+            on_failure.pop_all()
+    except (OSError, EOFError, ValueError, http.client.HTTPException) as error:
+        raise ImportFailed(f"{server} cannot be reached: {str(error) or 'timeout'}") from error
+    return connection
+
+
+async def _open_tunnel(connection: Connection, authority: str, proxy: HttpProxy) -> None:
+    headers = {"Host": authority, **proxy.headers}
+    status, _ = await _exchange(connection, f"CONNECT {authority}", headers)
+    if status not in _SUCCESS_STATUSES:
+        raise ConnectionError(f"the proxy responded with HTTP status {status}")
+    # Bytes that arrive before the TLS handshake would be read as if the server had sent them.
+    cast("asyncio.Transport", connection[1].transport).pause_reading()
+    if connection[0]._buffer:  # type: ignore[attr-defined]
+        raise ConnectionError("the proxy sent data before the TLS handshake")
+
+
+def _authority(url_parts: SplitResult, default_port: int | None = None) -> str:
+    """Return HOST:PORT with exactly the host that was checked. A bad port raises ValueError."""
+    host, port = url_parts.hostname or "", url_parts.port or default_port
+    return (f"[{host}]" if ":" in host else host) + (f":{port}" if port else "")
+
+
+def _describe(url_parts: SplitResult, proxy: HttpProxy | None) -> str:
+    """Return a URL's host for an error message, with the proxy that may have caused the error."""
+    name = url_parts.hostname or ""
+    return f"{name} (through the proxy {proxy.url})" if proxy and proxy.applies_to(name) else name
+
+
 async def _send_request(
     url_parts: SplitResult,
-    reader: asyncio.StreamReader,
-    writer: asyncio.StreamWriter,
+    connection: Connection,
+    proxy: HttpProxy | None,
     headers: Mapping[str, str],
     body: bytes = b"",
 ) -> tuple[int, http.client.HTTPMessage]:
@@ -247,23 +337,34 @@ async def _send_request(
     target = (
         f"{url_parts.path or '/'}?{url_parts.query}" if url_parts.query else url_parts.path or "/"
     )
-    all_headers = {
-        "Host": url_parts.netloc.rpartition("@")[2],
-        "User-Agent": "vmpool",
-        "Accept": "*/*",
-    }
+    all_headers = {"Host": _authority(url_parts), "User-Agent": "vmpool", "Accept": "*/*"}
     all_headers |= {"Accept-Encoding": "identity", "Connection": "close", **headers}
     if body:
         all_headers["Content-Length"] = str(len(body))
-    lines = [f"{'POST' if body else 'GET'} {target} HTTP/1.1"]
-    lines += [f"{name}: {value}" for name, value in all_headers.items()]
+    if proxy and url_parts.scheme == "http" and proxy.applies_to(url_parts.hostname or ""):
+        target = f"http://{_authority(url_parts)}{target}"
+        all_headers |= proxy.headers
+    return await _exchange(connection, f"{'POST' if body else 'GET'} {target}", all_headers, body)
+
+
+async def _exchange(
+    connection: Connection, request: str, headers: Mapping[str, str], body: bytes = b""
+) -> tuple[int, http.client.HTTPMessage]:
+    """Send `request`, which is a method and a target; return the response's status and headers."""
+    reader, writer = connection
+    lines = [f"{request} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     writer.write("\r\n".join((*lines, "", "")).encode() + body)
     try:
         line, _, rest = (await reader.readuntil(b"\r\n\r\n")).partition(b"\r\n")
     except asyncio.LimitOverrunError as error:
         raise ValueError("the response header is too large") from error
-    status = line.partition(b" ")[2].partition(b" ")[0]
-    return int(status), http.client.parse_headers(io.BytesIO(rest))
+    status = int(line.partition(b" ")[2].partition(b" ")[0])
+    if status == http.client.PROXY_AUTHENTICATION_REQUIRED:
+        raise ImportFailed(
+            "the HTTP proxy requires a valid user name and password (HTTP status 407): set them "
+            "with `vmpool pool proxy --as NAME`"
+        )
+    return status, http.client.parse_headers(io.BytesIO(rest))
 
 
 async def _read_content(

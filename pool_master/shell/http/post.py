@@ -7,6 +7,8 @@ from http.client import HTTPException
 from typing import Final
 from urllib.error import HTTPError
 
+from shared.network.http_proxy import HttpProxy, url_opener
+
 RESPONSE_TIMEOUT_S: Final = 20.0
 RESPONSE_BYTES_MAX: Final = 1 << 20
 SCHEMES: Final = ("https://", "http://")
@@ -24,12 +26,17 @@ def post(
     url: str,
     body: bytes,
     headers: Mapping[str, str] = JSON_HEADERS,
-    context: ssl.SSLContext | None = None,
+    *,
+    proxy: HttpProxy | None = None,
+    pool_tls: ssl.SSLContext | None = None,
 ) -> bytes:
     """Send a blocking HTTP POST, and return up to RESPONSE_BYTES_MAX of the response body.
 
-    `context` determines the trusted certificates, by default those of the system. Redirects are not
-    followed.
+    Redirects are not followed.
+
+    Args:
+        proxy: the pool's HTTP proxy. Without one, the process's proxy variables apply.
+        pool_tls: verifies a machine of the pool, which is never contacted through a proxy.
 
     Raises:
         OSError: the request has failed or was rejected. The message omits the URL, which may
@@ -38,8 +45,12 @@ def post(
     assert url.startswith(SCHEMES), "urllib would also open files"
     request = urllib.request.Request(url, body, dict(headers))  # noqa: S310
     try:
-        secure = urllib.request.HTTPSHandler(context=context)
-        opener = urllib.request.build_opener(_NoRedirectHandler, secure)
+        if pool_tls is None:
+            opener = url_opener(proxy, None, _NoRedirectHandler())
+        else:
+            secure = urllib.request.HTTPSHandler(context=pool_tls)
+            direct = urllib.request.ProxyHandler({})
+            opener = urllib.request.build_opener(_NoRedirectHandler, secure, direct)
         with opener.open(request, None, RESPONSE_TIMEOUT_S) as response:
             content: bytes = response.read(RESPONSE_BYTES_MAX)
     except HTTPError as rejection:

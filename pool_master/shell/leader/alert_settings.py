@@ -8,15 +8,24 @@ Each secret is bound to the server for which it was set, and the mail password a
 security. A user who may change the server therefore cannot obtain the secret by doing so.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import msgspec
 
+from pool_master.core.api.alerts.notifications import Notification
 from pool_master.core.state.pool import Pool
-from pool_master.shell.leader.channels import Channel, Mail, RestrictedMail, RestrictedWebhook
+from pool_master.shell.leader.channels import (
+    Channel,
+    Mail,
+    RestrictedMail,
+    RestrictedWebhook,
+    Webhook,
+)
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
+from shared.network.http_proxy import ProxySource, no_proxy
 from shared.settings.definitions import (
     ALERT_SECRETS,
     MAIL_MIN_PRIORITY,
@@ -56,6 +65,7 @@ class AlertSettings:
     file_channels: Mapping[str, Channel] = field(default_factory=dict)
     key: KeyValue | None = None
     masters: Callable[[], Sequence[str]] = tuple
+    proxy: ProxySource = no_proxy
     _secrets: dict[str, str] = field(default_factory=dict)
     _hosts: tuple[str, ...] = ()
 
@@ -129,6 +139,13 @@ class AlertSettings:
         if WEBHOOK_URL in self._secrets:
             found["webhook"] = self._webhook(self._secrets)
         return found
+
+    async def send(self, channel: Channel, notice: Notification, now_s: int) -> None:
+        """Run `Channel.send` in a thread, for a webhook with the pool's current HTTP proxy."""
+        if isinstance(channel, Webhook):
+            await asyncio.to_thread(channel.send, notice, now_s, proxy=await self.proxy())
+        else:
+            await asyncio.to_thread(channel.send, notice, now_s)
 
     def _mail(self, config: Mapping[str, str]) -> Mail:
         """Return the mail channel for the pool's other_config.

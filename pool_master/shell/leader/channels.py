@@ -33,6 +33,7 @@ from pool_master.shell.http.outbound import (
 )
 from pool_master.shell.http.post import JSON_HEADERS, post
 from shared.limits.names import MailAddress, Server, is_mail_address, is_server
+from shared.network.http_proxy import HttpProxy
 from shared.process.config import ConfigError
 from shared.process.control_characters import sanitize_line, sanitize_text
 from shared.schedules.recurrence import Recurrence
@@ -228,7 +229,7 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         except binascii.Error:
             return b""
 
-    def send(self, notice: Notification, now_s: int) -> None:
+    def send(self, notice: Notification, now_s: int, *, proxy: HttpProxy | None = None) -> None:
         """POST the notification as JSON, signed if there is a secret.
 
         Receivers can detect a retry by its webhook-id header.
@@ -250,11 +251,11 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
             signed = f"{notice.identity}.{now_s}.".encode() + body
             digest = hmac.new(self._key, signed, hashlib.sha256).digest()
             headers["webhook-signature"] = f"v1,{base64.b64encode(digest).decode()}"
-        self._post(body, headers)
+        self._post(body, headers, proxy)
 
-    def _post(self, body: bytes, headers: Mapping[str, str]) -> None:
+    def _post(self, body: bytes, headers: Mapping[str, str], proxy: HttpProxy | None) -> None:
         try:
-            post(self.url, body, headers)
+            post(self.url, body, headers, proxy=proxy)
         except OSError as error:
             raise DeliveryFailed(f"{urlsplit(self.url).hostname}: {error}") from error
 
@@ -268,10 +269,10 @@ class RestrictedWebhook(Webhook, frozen=True, kw_only=True):
 
     machines: Callable[[], Sequence[str]]
 
-    def _post(self, body: bytes, headers: Mapping[str, str]) -> None:
+    def _post(self, body: bytes, headers: Mapping[str, str], proxy: HttpProxy | None) -> None:
         async def post_restricted() -> None:
             await post_external(
-                self.url, body, headers, await external_address_filter(self.machines())
+                self.url, body, headers, await external_address_filter(self.machines()), proxy=proxy
             )
 
         try:

@@ -25,6 +25,7 @@ from pool_master.shell.leader.alert_settings import (
     put_secrets,
 )
 from pool_master.shell.log.writer import Proposal, Writer
+from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.storage_passwords import StoragePasswords
 from shared.messaging.bus import BusUnavailable, KeyValue
 from shared.settings.definitions import BACKUPS_WITH_SECRETS
@@ -180,8 +181,9 @@ def _validate_ca_certificates(authority: str) -> None:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PoolSecrets:
-    """The credentials for backup targets, for recovery sites and for iSCSI targets."""
+    """The credentials for backup targets, recovery sites, iSCSI targets and the HTTP proxy."""
 
     backups: CredentialStore = field(default_factory=lambda: CredentialStore(BACKUPS))
     sites: CredentialStore = field(default_factory=lambda: CredentialStore(SITES))
     storage: StoragePasswords = field(default_factory=StoragePasswords)
+    proxy: PoolProxy = field(default_factory=PoolProxy)

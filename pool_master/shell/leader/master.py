@@ -72,6 +72,7 @@ from pool_master.shell.leader.publishing import PublisherMonitor
 from pool_master.shell.leader.readiness import probe_readiness
 from pool_master.shell.leader.reconcile_loop import ReconcileLoop, warm_cache
 from pool_master.shell.leader.replica_transfers import ReplicaTransfers
+from pool_master.shell.leader.stalled_jobs import StalledJobs
 from pool_master.shell.leader.standbys import report_masters, unregister_removed_masters
 from pool_master.shell.leader.task_expiry import expire_tasks
 from pool_master.shell.leader.vtpm_transfers import VtpmTransfers
@@ -146,6 +147,8 @@ class MasterParts:
     leader_tasks: tuple[Callable[[], Awaitable[None]], ...] = ()
     # Additional periodic jobs that run only while this master leads.
     leader_jobs: tuple[Callable[[], Awaitable[float | None]], ...] = ()
+    # `ShellCalls.worker_heartbeats`; None in simulations, which run no queued jobs.
+    worker_heartbeats: dict[str, float] | None = None
     host_ca: Callable[[], HostCa] = HostCa
     # The UUIDs of the hosts that have exceeded the rate limit, until an alert is raised for them.
     flooding: set[str] = field(default_factory=set)
@@ -174,6 +177,9 @@ class Master:
         parts.api.leader.address = self._leader_address
         parts.api.master_addresses = parts.alerts.masters = parts.master_registry.addresses
         parts.api.leader.followed_pool = lambda: self._follower.pool
+        proxy = parts.secrets.proxy
+        proxy.pool, proxy.masters = parts.api.leader.followed_pool, parts.master_registry.addresses
+        parts.api.proxy = parts.alerts.proxy = proxy.current
         parts.leadership.configured_grace_s = lambda: configured_grace_s(
             self._follower.pool, parts.lease_times, now_us=parts.wall_clock_us()
         )
@@ -493,8 +499,10 @@ class Master:
         hosts = HostQueries(parts.bus, parts.topics)
         jobs = self.jobs
         parts.flooding.clear()  # The previous leader has reported these.
-        lag = LoopLag(writer, parts.metrics)
+        lag, heartbeats = LoopLag(writer, parts.metrics), parts.worker_heartbeats
+        stalled = None if heartbeats is None else StalledJobs(parts.name, heartbeats)
         return [
+            *([jobs.runner(stalled.report, writer)] if stalled else ()),
             *((lag.measure, jobs.runner(lag.report)) if parts.has_own_process else ()),
             jobs.runner(expire_tasks, writer),
             jobs.runner(parts.secrets.storage.delete_unused, writer),

@@ -79,7 +79,7 @@ class StoredSecrets:
             return RECHECK_INTERVAL_S
         missing: _Missing = {}
         finders = (self._backups, self._sites, self._channels, self._storage, self._directory)
-        for find in (*finders, self._second_factors):
+        for find in (*finders, self._proxy, self._second_factors):
             missing |= await find(writer.pool)
         await resolve_alerts(writer, catalog.SECRET_MISSING, lambda x: x.about not in missing)
         self._reported &= missing.keys()
@@ -127,6 +127,12 @@ class StoredSecrets:
             f"Run `vmpool sr set-password {sr.uuid}`."
             for sr in (pool.srs[pbd.SR] for pbd in lost if pbd.SR in pool.srs)
         }
+
+    async def _proxy(self, pool: Pool) -> _Missing:
+        if not await self.secrets.proxy.is_password_lost(pool):
+            return {}
+        command = f"vmpool pool proxy --as {shlex.quote(pool.record.http_proxy.get('user', ''))}"
+        return {"proxy": f"The password of the HTTP proxy is missing. Run `{command}`."}
 
     async def _directory(self, pool: Pool) -> _Missing:
         config = pool.record.directory

@@ -157,7 +157,7 @@ class Notifier:
 
         async def try_send(channel: Channel) -> str:
             try:
-                await asyncio.to_thread(channel.send, notice, now_s)
+                await self._settings.send(channel, notice, now_s)
             except DeliveryFailed as error:
                 return str(error)
             return ""
@@ -177,7 +177,7 @@ class Notifier:
             if not notice.is_recorded:
                 await self._record(AlertNotificationStarted(channel=name, sequence=notice.sequence))
             try:
-                await asyncio.to_thread(channel.send, notice, self._wall_clock_us() // 1_000_000)
+                await self._settings.send(channel, notice, self._wall_clock_us() // 1_000_000)
             except DeliveryFailed as error:
                 delay_s = backoff.next_delay_s()
                 log.warning("notifier.not_sent", channel=name, why=str(error), again_s=delay_s)

@@ -13,13 +13,16 @@ import secrets
 import time
 import urllib.parse
 import urllib.request
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from http.client import HTTPException
+from typing import Any, Final, TypeVar
 from urllib.error import HTTPError
 
 import msgspec
 import structlog
+
+from shared.network.http_proxy import HttpProxy, ProxySource, no_proxy, url_opener
 
 log = structlog.get_logger(__name__)
 
@@ -44,6 +47,8 @@ ALGORITHMS: Final = (
 )
 CLOCK_SKEW_MAX_S: Final = 60
 _TOKEN: Final = re.compile(r"[\w-]+\.[\w-]+\.[\w-]+", re.ASCII)
+
+Result = TypeVar("Result")
 
 
 class ProviderUnavailable(Exception):
@@ -86,6 +91,7 @@ class OidcProvider:
         secret: str = "",
         user_claim: str = "preferred_username",
         groups_claim: str = "groups",
+        proxy: ProxySource = no_proxy,
     ) -> None:
         self._issuer = issuer
         self._client_id = client_id
@@ -95,6 +101,8 @@ class OidcProvider:
         self._metadata: dict[str, Any] = {}
         self._keys: Any = None
         self._keys_fetched_at = 0.0
+        self._current_proxy = proxy
+        self._proxy: HttpProxy | None = None
 
     async def verify_token(self, token: str, *, nonce: str = "") -> TokenUser | None:
         """Verify an ID token, and return its user, or None if the token is invalid.
@@ -106,7 +114,7 @@ class OidcProvider:
         """
         if not is_signed_token(token):
             return None
-        return await asyncio.to_thread(self._verify_token, token, nonce)
+        return await self._in_thread(self._verify_token, token, nonce)
 
     async def authorization_url(self, attempt: LoginAttempt, redirect_uri: str) -> str:
         """Return the provider's URL at which a browser starts the login.
@@ -114,7 +122,7 @@ class OidcProvider:
         Raises:
             ProviderUnavailable: the provider's metadata cannot be fetched.
         """
-        metadata = await asyncio.to_thread(self._discovery_document)
+        metadata = await self._in_thread(self._discovery_document)
         digest = hashlib.sha256(attempt.verifier.encode()).digest()
         query = {
             "response_type": "code",
@@ -136,7 +144,12 @@ class OidcProvider:
         Raises:
             ProviderUnavailable: the provider does not respond, or rejects the code.
         """
-        return await asyncio.to_thread(self._exchange_code, code, attempt, redirect_uri)
+        return await self._in_thread(self._exchange_code, code, attempt, redirect_uri)
+
+    async def _in_thread(self, request: Callable[..., Result], *arguments: object) -> Result:
+        """Run a method that may contact the provider, with the pool's current HTTP proxy."""
+        self._proxy = await self._current_proxy()
+        return await asyncio.to_thread(request, *arguments)
 
     def _exchange_code(self, code: str, attempt: LoginAttempt, redirect_uri: str) -> str:
         form = {
@@ -152,7 +165,9 @@ class OidcProvider:
             headers["Authorization"] = (
                 f"Basic {base64.b64encode(':'.join(credentials).encode()).decode()}"
             )
-        response = _fetch_json(self._discovery_document()["token_endpoint"], form, headers)
+        response = _fetch_json(
+            self._discovery_document()["token_endpoint"], self._proxy, form, headers
+        )
         return str(response.get("id_token", ""))
 
     def _verify_token(self, token: str, nonce: str) -> TokenUser | None:
@@ -208,7 +223,9 @@ class OidcProvider:
         from joserfc.jwk import KeySet  # noqa: PLC0415
 
         if self._keys is None:
-            self._keys = KeySet.import_key_set(_fetch_json(self._discovery_document()["jwks_uri"]))
+            self._keys = KeySet.import_key_set(
+                _fetch_json(self._discovery_document()["jwks_uri"], self._proxy)
+            )
             self._keys_fetched_at = time.monotonic()
         return self._keys
 
@@ -219,7 +236,9 @@ class OidcProvider:
             ProviderUnavailable: it cannot be fetched, names another issuer, or lacks an endpoint.
         """
         if not self._metadata:
-            document = _fetch_json(f"{self._issuer.rstrip('/')}/.well-known/openid-configuration")
+            document = _fetch_json(
+                f"{self._issuer.rstrip('/')}/.well-known/openid-configuration", self._proxy
+            )
             required_keys = ("authorization_endpoint", "token_endpoint", "jwks_uri")
             if document.get("issuer") != self._issuer or not all(map(document.get, required_keys)):
                 raise ProviderUnavailable(
@@ -246,7 +265,10 @@ def _is_name(name: object) -> bool:
 
 
 def _fetch_json(
-    url: str, form: Mapping[str, str] | None = None, headers: Mapping[str, str] | None = None
+    url: str,
+    proxy: HttpProxy | None,
+    form: Mapping[str, str] | None = None,
+    headers: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
     """GET a URL, or POST `form` to it, and return the JSON object; {} for other JSON values.
 
@@ -258,9 +280,9 @@ def _fetch_json(
     body = urllib.parse.urlencode(form).encode() if form else None
     try:
         request = urllib.request.Request(url, body, dict(headers or {}))  # noqa: S310 - checked above
-        with urllib.request.urlopen(request, timeout=RESPONSE_TIMEOUT_S) as response:  # noqa: S310
+        with url_opener(proxy).open(request, timeout=RESPONSE_TIMEOUT_S) as response:
             found = msgspec.json.decode(response.read(RESPONSE_BYTES_MAX))
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, HTTPException) as error:
         if isinstance(error, HTTPError):
             error.close()
         log.warning("oidc.unavailable", url=url, why=str(error))

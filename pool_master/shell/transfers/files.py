@@ -77,7 +77,8 @@ async def _open_source(caller: TransferCaller, request: Request) -> AsyncIterato
         address_filter = await external_address_filter(
             machines_of(caller.pool, caller.access.api.master_addresses())
         )
-        async with open_download(url, address_filter) as (length, content):
+        proxy = await caller.access.api.proxy()
+        async with open_download(url, address_filter, proxy=proxy) as (length, content):
             yield StreamedFile(name, length, content)
         return
     length = int(request.headers.get("content-length", "0"))

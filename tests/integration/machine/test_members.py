@@ -14,6 +14,7 @@ from pool_master.shell.http import join_tokens
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import TcpListener, serve_http
+from shared.network.http_proxy import HttpProxy
 from shared.untrusted.package_signature import assert_signed
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
@@ -35,6 +36,7 @@ from vmpool.machine.config.plan import (
     admit,
     new_plan,
     revoke,
+    with_installation,
 )
 from vmpool.machine.jobs import installation
 from vmpool.machine.jobs.installation import install
@@ -46,6 +48,7 @@ from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import make_app
 
 LOOPBACK = "127.0.0.1"
+PROXY = HttpProxy(url="http://proxy:3128", user="pool", password="hush")
 
 
 def a_master(root: Path) -> tuple[Identity, Machine, Plan, ssl.SSLContext]:
@@ -149,8 +152,10 @@ async def test_a_machine_installs_only_what_is_signed_and_has_the_digest_that_it
         told = f"{PRODUCT['system']}={digest}"
         return Installation(machines=(master.uuid,), version="99.0", packages=told)
 
+    monkeypatch.setattr(installation, "PROXY_FILE", tmp_path / "cache/proxy")
     monkeypatch.setattr(installation, "CACHE", tmp_path / "cache")
-    monkeypatch.setattr(installation, "INSTALL_COMMAND", ("sh", "-c", f'cp "$0" {installed}'))
+    script = f'grep -q https_proxy=http://pool:hush@ {tmp_path}/cache/proxy && cp "$0" {installed}'
+    monkeypatch.setattr(installation, "INSTALL_COMMAND", ("sh", "-c", script))
     monkeypatch.setattr(
         installation, "assert_signed", partial(assert_signed, keys_directory=tmp_path)
     )
@@ -159,7 +164,7 @@ async def test_a_machine_installs_only_what_is_signed_and_has_the_digest_that_it
     app = make_app(PlanStore(tmp_path), packages)
     async with serve_http(app, [listener], HttpLimits()) as server:
         monkeypatch.setattr(client, "PORT", server.port)
-        assert await install(plan, wanted(signed)) == ""
+        assert await install(plan, wanted(signed), proxy=PROXY) == ""
         assert installed.read_bytes() == signed
         installed.unlink()
         assert "not a complete, signed package" in await install(plan, wanted(unsigned))
@@ -223,3 +228,19 @@ async def test_the_token_of_a_user_is_redeemed_only_if_the_leader_confirms_it(
         with pytest.raises(DeployError, match="revoked"):
             await join(bert, "of-bert")
     assert [each.name for each in store.read().members] == ["n1", "of-root", "of-anna"]
+
+
+async def test_a_machine_gets_the_password_of_the_proxy_only_during_its_update(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (identity, master, plan, tls), store = a_master(tmp_path), PlanStore(tmp_path)
+    monkeypatch.setattr(joining_server, "open_client", lambda *_, **__: nullcontext())
+    monkeypatch.setattr(joining_server, "fetch_proxy", lambda _: PROXY)
+    request = partial(installation.request_proxy, plan, identity, master)
+    listener = TcpListener(host=LOOPBACK, tls=tls)
+    async with serve_http(make_app(store, tmp_path), [listener], HttpLimits()) as server:
+        monkeypatch.setattr(client, "PORT", server.port)
+        assert await asyncio.to_thread(request) is None
+        wanted = Installation(machines=(master.uuid,), version="9", until_s=1e12)
+        store.change(lambda plan: with_installation(plan, wanted))
+        assert await asyncio.to_thread(request) == PROXY

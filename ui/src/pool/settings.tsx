@@ -15,6 +15,7 @@ import { EditTimeZone, TimeZone } from "./time-zone";
 import { removeMasterOnlyMachine } from "../host/removal";
 import { rename } from "../rename";
 import { HighAvailability } from "./high-availability";
+import { EditHttpProxy } from "./http-proxy";
 import { Shutdown } from "./shutdown";
 import { Software } from "./software";
 import { hosts, pool } from "../model/view";
@@ -72,6 +73,7 @@ function General() {
         properties={{
           Name: pool.value?.name_label || <span class="detail">Not set</span>,
           "Time zone": <TimeZone />,
+          "HTTP proxy": pool.value?.http_proxy?.url,
           UUID: pool.value?.uuid,
         }}
       />
@@ -86,6 +88,7 @@ function General() {
           </button>
         </RequirePermission>
         <EditTimeZone />
+        <EditHttpProxy />
         <Shutdown />
       </div>
     </Card>

@@ -62,6 +62,7 @@ from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.exit_codes import EXIT_UNREACHABLE
+from vmpool.client.http_proxy import fetch_proxy
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Progress
 from vmpool.client.settings import Target
@@ -77,13 +78,16 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
 
     The result is the new VM's reference as an XML-RPC value for a restore, and otherwise "". If the
     target is an NFS share, the caller must have mounted it. For an S3 target, the credentials are
-    added to this process's environment.
+    added to this process's environment. So is the pool's HTTP proxy, if the job may run restic.
 
     Raises:
         ClientError: The job has failed or was interrupted.
     """
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
+        uses_restic = location.startswith("s3:") or os.environ.get(COPY_REPOSITORY_VARIABLE)
+        if uses_restic and (proxy := fetch_proxy(client)):
+            os.environ.update(proxy.variables)
         if location.startswith("s3:"):
             worker = BackupWorker(pool, client, resolve_target(location), job.schedule)
             return _execute_on_s3(worker, job)

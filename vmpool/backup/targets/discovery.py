@@ -76,7 +76,9 @@ def _list_objects(repository: str) -> str:
     """Return the server's XML listing of the objects and subdirectories at a repository's path."""
     import ssl
     from urllib.error import HTTPError
-    from urllib.request import Request, urlopen
+    from urllib.request import Request
+
+    from shared.network.http_proxy import url_opener
 
     address = repository.removeprefix("s3:")
     parts = urlsplit(address if re.match("https?://", address) else f"https://{address}")
@@ -89,7 +91,7 @@ def _list_objects(repository: str) -> str:
         request = Request(url)  # noqa: S310 - the scheme is http or https
         for name, value in signed_headers(url, region, datetime.now(UTC)).items():
             request.add_unredirected_header(name, value)
-        with urlopen(request, timeout=REQUEST_TIMEOUT_S, context=context) as response:  # noqa: S310
+        with url_opener(None, context).open(request, timeout=REQUEST_TIMEOUT_S) as response:
             return str(response.read(RESPONSE_BYTES_MAX).decode(errors="replace"))
 
     try:

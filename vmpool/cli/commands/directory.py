@@ -1,7 +1,5 @@
 """`vmpool directory`: configures authentication through LDAP or Active Directory."""
 
-import getpass
-import sys
 from pathlib import Path
 from typing import Annotated
 
@@ -9,7 +7,7 @@ import typer
 
 from vmpool.client.errors import wrap_os_error
 from vmpool.client.options import JsonFlag, pool_session
-from vmpool.client.output.render import Terminal, is_interactive
+from vmpool.client.output.render import Terminal, read_secret
 
 app = typer.Typer(
     no_args_is_help=True, help="Configure authentication through LDAP or Active Directory."
@@ -90,7 +88,7 @@ def enable(
         "group-attribute": group_attribute,
     }
     with pool_session(context) as client:
-        config["pass"] = _bind_password(bind_user) if bind_user else ""
+        config["pass"] = read_secret(f"Directory password of {bind_user}: ") if bind_user else ""
         pool = client.call("pool.get_all")[0]
         client.call("pool.enable_external_auth", pool, config, domain, "AD" if domain else "LDAP")
     terminal = Terminal(is_json=as_json)
@@ -98,12 +96,6 @@ def enable(
     terminal.print_text(
         "The LDAP directory is enabled. Assign roles to its groups with `vmpool user add-group`."
     )
-
-
-def _bind_password(user: str) -> str:
-    if is_interactive():
-        return getpass.getpass(f"Directory password of {user}: ", stream=sys.stderr)
-    return sys.stdin.readline().rstrip("\n")
 
 
 @app.command()

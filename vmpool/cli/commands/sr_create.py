@@ -1,7 +1,5 @@
 """`vmpool sr create` and `set-password`: add a SAN, an NFS server or a Ceph cluster to the pool."""
 
-import getpass
-import sys
 import time
 from dataclasses import dataclass, replace
 from typing import Annotated, Any, Final
@@ -28,7 +26,7 @@ from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.advice import explain
-from vmpool.client.output.render import Terminal, is_interactive, table
+from vmpool.client.output.render import Terminal, read_secret, table
 from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
@@ -150,16 +148,10 @@ def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = Fals
 def _read_secrets(config: dict[str, str]) -> dict[str, str]:
     """Return the entry with the password or key of the user in `config`, if it has one."""
     if CHAP_USER in config:
-        return {CHAP_PASSWORD: _read_secret(f"CHAP password of {config[CHAP_USER]}: ")}
+        return {CHAP_PASSWORD: read_secret(f"CHAP password of {config[CHAP_USER]}: ")}
     if USER in config:
-        return {KEY: _read_secret(f"Ceph key of client.{config[USER]}: ").strip()}
+        return {KEY: read_secret(f"Ceph key of client.{config[USER]}: ").strip()}
     return {}
-
-
-def _read_secret(prompt: str) -> str:
-    if is_interactive():
-        return getpass.getpass(prompt, stream=sys.stderr)
-    return sys.stdin.readline().rstrip("\n")
 
 
 def _live_hosts(client: PoolClient) -> dict[str, Record]:

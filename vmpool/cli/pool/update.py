@@ -106,6 +106,7 @@ def _update_from_repository(
     newer version, only a message is printed. `settings` has the options `in_place`,
     `allow_overcommit` and `parallel`.
     """
+    from vmpool.client.http_proxy import fetch_proxy
     from vmpool.machine.jobs.repository import (
         newer_version,
         open_repository,
@@ -114,8 +115,8 @@ def _update_from_repository(
     )
 
     with open_client(target) as client:
-        machines = fetch_machines(client)
-    with open_repository() as offered:
+        machines, proxy = fetch_machines(client), fetch_proxy(client)
+    with open_repository(proxy=proxy) as offered:
         newest, oldest = newer_version(offered, machines), oldest_version(machines)
         if not newest:
             terminal.print_json({"versions": [oldest], "updated": False})

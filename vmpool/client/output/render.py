@@ -6,6 +6,7 @@ with very long lines, so that pipes see whole lines. Results and JSON go to stan
 progress and diagnostics go to standard error.
 """
 
+import getpass
 import json
 import sys
 from collections.abc import Iterable, Iterator, Sequence
@@ -322,6 +323,13 @@ def details_table(pairs: Iterable[tuple[str, Any]]) -> Table:
         if text := value if isinstance(value, Text) else Text(str(value)):
             listing.add_row(name, text)
     return listing
+
+
+def read_secret(prompt: str) -> str:
+    """Prompt for a password without echo, or read a line if standard input is not a terminal."""
+    if is_interactive():
+        return getpass.getpass(prompt, stream=sys.stderr)
+    return sys.stdin.readline().rstrip("\n")
 
 
 def is_interactive() -> bool:

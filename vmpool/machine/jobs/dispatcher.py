@@ -24,6 +24,7 @@ from typing import Final
 import structlog
 
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, mount
+from shared.alerts import catalog
 from shared.process.own_python import PYTHON_COMMAND
 from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.process.programs import die_with_parent
@@ -32,11 +33,20 @@ from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
-from shared.xenapi.jobs import CHECK, BackupTargetJob, JobStatus, QueuedJob, ValidationJob
+from shared.xenapi.jobs import (
+    CHECK,
+    WORKER_HEARTBEAT_INTERVAL_S,
+    BackupTargetJob,
+    FailoverJob,
+    ForecastJob,
+    JobStatus,
+    QueuedJob,
+    ValidationJob,
+)
 from shared.xenapi.product import PRODUCT
 from vmpool.backup.file_restore.helper_vms import HELPER_VMS_VARIABLE, stop_helper_vms
 from vmpool.backup.targets.shares import share_and_location
-from vmpool.client.alerts import alert_schedule_failure
+from vmpool.client.alerts import alert_schedule_failure, create_alert
 from vmpool.client.errors import ClientError
 from vmpool.client.job_queue import list_jobs
 from vmpool.client.pool_client import PoolClient, open_client
@@ -77,6 +87,10 @@ class JobDispatcher:
     _queued: dict[str, QueuedJob] = field(default_factory=dict)
     _running: dict[str, str] = field(default_factory=dict)
     _attempts: dict[str, int] = field(default_factory=dict)
+    # The IDs of the jobs for whose workers a heartbeat is due.
+    _heartbeats: set[str] = field(default_factory=set)
+    # The kinds of job with an alert since their last successful worker. Retries add no alerts.
+    _alerted: set[type[QueuedJob]] = field(default_factory=set)
     # Helper VMs outlive the process that starts them, but not their sockets in this directory.
     _helper_vms: Path | None = None
 
@@ -140,6 +154,10 @@ class JobDispatcher:
                 free_slots[job.lane] -= has_slot
                 self._running[job.id] = job.lane
                 group.create_task(self._dispatch(job))
+        if self._heartbeats:
+            workers, self._heartbeats = sorted(self._heartbeats), set()
+            with suppress(ClientError):  # A master with 0.2.0 refuses the parameter.
+                await asyncio.to_thread(client.call, "task.get_jobs", workers)
         is_any_waiting = any(job.status is JobStatus.WAITING for job in self._queued.values())
         return BUSY_POLL_INTERVAL_S if is_any_waiting else None
 
@@ -162,12 +180,16 @@ class JobDispatcher:
         """End a job through `task.end_job`, on behalf of a worker that cannot report the result.
 
         `problem` is the error message, and `error_info` is a XenAPI error such as TASK_CANCELLED;
-        either may be empty. For a backup job other than a check, a `problem` also raises an alert.
+        either may be empty. A `problem` also raises an alert, except for the check of a target.
         """
         self._attempts.pop(job.id, None)
         with open_client(self._local_master, response_timeout_s=RESPONSE_TIMEOUT_S) as client:
             if problem and isinstance(job, BackupTargetJob) and job.action != CHECK:
                 alert_schedule_failure(client, job.schedule, problem)
+            has_own_alert = isinstance(job, BackupTargetJob | FailoverJob | ForecastJob)
+            if problem and not has_own_alert and type(job) not in self._alerted:
+                create_alert(client, catalog.JOB_WORKER_FAILED, f"{job.name}: {problem}")
+                self._alerted.add(type(job))
             client.call("task.end_job", job.id, problem, error_info)
 
     async def _attempt(self, job: QueuedJob) -> str:
@@ -220,6 +242,7 @@ class JobDispatcher:
         finally:
             await stop_worker(process)
         if not code:
+            self._alerted.discard(type(job))
             self._attempts.pop(job.id, None)
             return ""
         if _is_package_replaced():
@@ -248,11 +271,14 @@ class JobDispatcher:
         job cleans up, and is not stopped for the cancellation.
         """
         clock = asyncio.get_running_loop().time
-        queued_at = clock()
+        queued_at = heartbeat_at = clock()
         while clock() - queued_at < GRACE_PERIOD_S:
             with suppress(TimeoutError):
                 async with asyncio.timeout(BUSY_POLL_INTERVAL_S):
                     return await process.wait()
+            if clock() - heartbeat_at >= WORKER_HEARTBEAT_INTERVAL_S:
+                heartbeat_at = clock()
+                self._heartbeats.add(job.id)
             if queued := self._queued.get(job.id):
                 queued_at = clock()
                 if queued.status is JobStatus.CANCELLING and job.status is not queued.status:

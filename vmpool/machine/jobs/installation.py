@@ -17,6 +17,7 @@ import asyncio
 import hashlib
 import ssl
 import subprocess
+from contextlib import closing
 from http.client import HTTPException
 from pathlib import Path
 from typing import Final
@@ -24,22 +25,27 @@ from typing import Final
 import structlog
 
 from pool_master.core.hosts.update_order import missing_package_advice
+from shared.network.http_proxy import HttpProxy
 from shared.process.supervision import exits_within
 from shared.tls.revocation_check import reject_revoked
 from shared.untrusted.package_signature import SignatureError, assert_signed
 from shared.xenapi.product import PRODUCT
-from vmpool.machine.config.machine_files import CA_FILE, ROOT
+from vmpool.machine.config.machine_files import CA_FILE, ROOT, Identity, write_private
 from vmpool.machine.config.plan import DeployError, Installation, Machine, Plan
-from vmpool.machine.joining.client import OK, connection_to
-from vmpool.machine.joining.messages import PACKAGE_PATH
+from vmpool.machine.jobs.repository import SOURCES, apt_variables
+from vmpool.machine.joining.client import OK, ConnectionCache, connection_to, fetch_plan
+from vmpool.machine.joining.messages import PACKAGE_PATH, MemberRequest
 
 CACHE: Final = ROOT / "var/cache/vmpool"
 UNIT: Final = "vmpool-update"
 # systemd deletes this file when the unit has ended.
 UNIT_FILE: Final = ROOT / f"run/systemd/transient/{UNIT}.service"
+# The proxy's password must not be on a command line or in a unit's properties, which are public.
+PROXY_FILE: Final = ROOT / f"run/{UNIT}.env"
 INSTALL_COMMAND: Final = (
     *("systemd-run", "--wait", "--collect", "--quiet", f"--unit={UNIT}"),
     "--setenv=DEBIAN_FRONTEND=noninteractive",
+    f"--property=EnvironmentFile=-{PROXY_FILE}",
     # Unattended upgrades may be running. apt-get waits for their dpkg lock, but would fail while
     # they download into the default cache directory.
     *("apt-get", "install", "-o", "DPkg::Lock::Timeout=600", "-o", f"Dir::Cache::Archives={CACHE}"),
@@ -70,8 +76,25 @@ def is_installer_running() -> bool:
     return UNIT_FILE.exists()
 
 
-async def install(plan: Plan, request: Installation) -> str:
-    """Download, verify and install the requested package.
+def request_proxy(plan: Plan, identity: Identity, machine: Machine) -> HttpProxy | None:
+    """Return the pool's HTTP proxy from the first master that knows it, or None.
+
+    A failure does not stop the installation, because most updates need no new dependencies.
+    """
+    request = MemberRequest(uuid=machine.uuid, needs_proxy=True)
+    with closing(ConnectionCache()) as cache:
+        for master in plan.master_machines:
+            try:
+                found = fetch_plan(cache, master.address, plan, machine, identity, request=request)
+            except (DeployError, OSError) as error:
+                log.info("machine.proxy_unknown", master=master.name, why=str(error))
+            else:
+                return HttpProxy.from_map(found.proxy)
+    return None
+
+
+async def install(plan: Plan, request: Installation, *, proxy: HttpProxy | None = None) -> str:
+    """Download, verify and install the requested package. apt uses `proxy` for its dependencies.
 
     On success, the package restarts the machine service. This process must then exit promptly,
     because the installation waits for it.
@@ -88,6 +111,7 @@ async def install(plan: Plan, request: Installation) -> str:
     try:
         await asyncio.to_thread(_fetch, plan, digest, file)
         await asyncio.to_thread(assert_signed, file)
+        await asyncio.to_thread(_write_proxy_file, proxy)
         process = await asyncio.create_subprocess_exec(*INSTALL_COMMAND, str(file))
         if not await exits_within(process, INSTALL_TIMEOUT_S):
             log.warning("machine.installation_slow", version=request.version)
@@ -100,6 +124,15 @@ async def install(plan: Plan, request: Installation) -> str:
         return str(error) or type(error).__name__
     finally:
         file.unlink(missing_ok=True)
+        PROXY_FILE.unlink(missing_ok=True)
+
+
+def _write_proxy_file(proxy: HttpProxy | None) -> None:
+    PROXY_FILE.unlink(missing_ok=True)
+    sources = [SOURCES.parent.with_suffix(""), *SOURCES.parent.glob("*")]
+    if variables := apt_variables(proxy, sources):
+        lines = (f"{name}={value}\n" for name, value in variables.items())
+        write_private(PROXY_FILE, "".join(lines).encode())
 
 
 def _fetch(plan: Plan, digest: str, file: Path) -> None:

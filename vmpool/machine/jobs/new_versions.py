@@ -9,6 +9,7 @@ from shared.alerts import catalog
 from shared.process.periodic_jobs import periodic
 from vmpool.client.alerts import create_alert
 from vmpool.client.errors import ApiError, ClientError, Unreachable
+from vmpool.client.http_proxy import fetch_proxy
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import Target
 from vmpool.machine.jobs.repository import (
@@ -43,11 +44,11 @@ async def check_for_new_versions(master: Target) -> None:
 def _alert_if_new_version(master: Target) -> None:
     try:
         with open_client(master) as client:
-            machines = fetch_machines(client)
+            machines, proxy = fetch_machines(client), fetch_proxy(client)
             alerts = client.call("message.get_all_records").values()
     except (ApiError, Unreachable):  # The leader's machine performs the check.
         return
-    with open_repository() as repository:
+    with open_repository(proxy=proxy) as repository:
         systems = systems_of(machines)
         version = newer_version(repository, machines)
         if not version or any(

@@ -10,12 +10,14 @@ import re
 import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from pool_master.core.hosts.update_order import Machine, oldest_version
 from shared.limits.names import SystemName, is_system_name
+from shared.network.http_proxy import HttpProxy
 from shared.protocol.package_versions import from_debian_version, is_prerelease, version_key
 from vmpool.client.errors import OperationError
 
@@ -37,6 +39,7 @@ APT_ERRORS: Final = {
     "unexpected size": "it serves a file that was changed after the index had been signed",
 }
 _SUITES: Final = re.compile(r"^Suites:.*$", re.MULTILINE | re.IGNORECASE)
+_SERVER: Final = re.compile(r"https?://(?:[^/\s]*@)?(\[[\w:.]+\]|[\w.-]+)")
 _VERSION: Final = re.compile(r"^Version: (\S+)", re.MULTILINE)
 _HEADING: Final = re.compile(r"^## \[?([0-9][\w.]*|Unreleased)", re.MULTILINE)
 _LINK: Final = re.compile(r"\[([^\]]+)\]\([^)]+\)")
@@ -45,7 +48,8 @@ _LINK: Final = re.compile(r"\[([^\]]+)\]\([^)]+\)")
 class Repository:
     """An apt repository, defined by the file `sources`. Downloads go into `directory`."""
 
-    def __init__(self, sources: Path, directory: Path) -> None:
+    def __init__(self, sources: Path, directory: Path, proxy: HttpProxy | None) -> None:
+        self._proxy_variables = apt_variables(proxy, [sources])
         self._sources = sources
         self._directory = directory
 
@@ -104,7 +108,7 @@ class Repository:
                 argv,
                 cwd=directory,
                 # On Debian 12, LANGUAGE selects a translation even in the locale C.UTF-8.
-                env={**os.environ, "LC_ALL": "C.UTF-8", "LANGUAGE": "C"},
+                env={**os.environ, **self._proxy_variables, "LC_ALL": "C.UTF-8", "LANGUAGE": "C"},
                 capture_output=True,
                 text=True,
                 check=True,
@@ -119,7 +123,9 @@ class Repository:
 
 
 @contextmanager
-def open_repository(sources: Path = SOURCES) -> Iterator[Repository]:
+def open_repository(
+    sources: Path = SOURCES, *, proxy: HttpProxy | None = None
+) -> Iterator[Repository]:
     """Yield the repository that an apt sources file defines, with a temporary directory.
 
     Raises:
@@ -130,7 +136,22 @@ def open_repository(sources: Path = SOURCES) -> Iterator[Repository]:
             f"this machine has no {sources}: specify the package files, or add a repository"
         )
     with tempfile.TemporaryDirectory(prefix="vmpool-") as directory:
-        yield Repository(sources, Path(directory))
+        yield Repository(sources, Path(directory), proxy)
+
+
+def apt_variables(proxy: HttpProxy | None, sources: Sequence[Path]) -> dict[str, str]:
+    """Return the environment variables with which apt uses a proxy for these sources files.
+
+    apt does not understand networks as exceptions, so the servers in them are listed too.
+    """
+    if proxy is None:
+        return {}
+    servers: list[str] = []
+    for file in sources:
+        with suppress(OSError):
+            servers += (x.strip("[]") for x in _SERVER.findall(file.read_text(errors="replace")))
+    direct = (each for each in servers if not proxy.applies_to(each))
+    return replace(proxy, exceptions=(*proxy.exceptions, *direct)).variables
 
 
 def _explain_apt_error(output: str) -> str:

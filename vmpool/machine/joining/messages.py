@@ -85,20 +85,24 @@ class MemberRequest(Struct, kw_only=True):
         address: the member's current address.
         failed: the installation that has failed on the member, if any.
         service_keys: the keys to be signed, as in `JoinRequest`.
+        needs_proxy: the member is about to install an update, and apt may download dependencies.
     """
 
     uuid: str
     address: str = ""
     failed: Installation | None = None
     service_keys: dict[str, str] = {}
+    needs_proxy: bool = False
 
 
 class MemberResponse(Struct, kw_only=True):
     """The part of the plan that a machine may read, and its new certificates.
 
-    The certificates are for the request's `service_keys`, by service name.
+    The certificates are for the request's `service_keys`, by service name. `proxy` is the pool's
+    HTTP proxy with its password, for a member that has requested it during its update.
     """
 
     uuid: str
     plan: Plan
     service_certificates: dict[str, str] = {}
+    proxy: dict[str, str] = {}

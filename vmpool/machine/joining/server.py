@@ -34,6 +34,7 @@ from shared.messaging.nkeys import is_signed
 from shared.protocol.version import earlier_build_error
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.errors import ClientError
+from vmpool.client.http_proxy import fetch_proxy
 from vmpool.client.pool_client import open_client
 from vmpool.machine.config.plan import (
     DeployError,
@@ -278,7 +279,28 @@ def handle_member_request(
         log.info("machine.address_reported", name=machine.name, address=peer_address)
     if failed := request.failed:
         store.change(lambda plan: with_installation_failure(plan, failed, request.uuid))
-    return _build_response(store, request.uuid, request, view_of if is_master else public_view)
+    response = _build_response(store, request.uuid, request, view_of if is_master else public_view)
+    if request.needs_proxy:
+        response.proxy = _proxy_for_update(plan, machine)
+    return response
+
+
+def _proxy_for_update(plan: Plan, machine: Machine) -> dict[str, str]:
+    """Return the pool's HTTP proxy with its password, or {} if the pool has none.
+
+    Raises:
+        DeployError: the machine is not being updated, or the leader does not respond.
+    """
+    if machine.uuid not in plan.installation.machines or not plan.installation.is_active(
+        time.time()
+    ):
+        raise DeployError("no installation is requested of this machine")
+    try:
+        with open_client(api_target(plan), response_timeout_s=LEADER_TIMEOUT_S) as client:
+            proxy = fetch_proxy(client)
+    except ClientError as error:
+        raise DeployError(f"the pool's HTTP proxy is unknown: {error}") from error
+    return proxy.to_map() if proxy else {}
 
 
 def _has_signed(body: bytes, signature: str, key: str) -> bool:

@@ -37,6 +37,7 @@ from shared.messaging.bus import Bus, BusUnavailable, serve_until_cancelled
 from shared.messaging.nats_bus import NatsBus
 from shared.messaging.nkeys import Nkey
 from shared.messaging.topics import Topics
+from shared.network.http_proxy import ProxySource, no_proxy
 from shared.process.background import in_background
 from shared.process.files import write_atomically
 from shared.process.periodic_jobs import PeriodicJobs, periodic
@@ -66,6 +67,7 @@ class CheckpointDestinations:
     file: str = ""
     url: str = ""
     authority: str = ""
+    proxy: ProxySource = no_proxy
 
 
 class CheckpointLoop:
@@ -169,9 +171,10 @@ class CheckpointLoop:
         """Return the checkpoint with a time stamp, or unchanged if none is configured or available."""
         if not self._destinations.authority:
             return checkpoint
+        proxy = await self._destinations.proxy()
         try:
             time_stamp = await asyncio.to_thread(
-                request_time_stamp, self._destinations.authority, checkpoint
+                request_time_stamp, self._destinations.authority, checkpoint, proxy=proxy
             )
         except OSError as error:
             log.warning("checkpoints.time_stamp_failed", why=str(error))
@@ -182,9 +185,10 @@ class CheckpointLoop:
         """Send a checkpoint to the other masters and to the external destinations. Best effort."""
         with contextlib.suppress(BusUnavailable):  # this may be the only master
             await self._bus.request(self._topics.checkpoints, line, timeout_s=REQUEST_TIMEOUT_S)
+        proxy = await self._destinations.proxy()
         for destination, deliver in (
             (self._destinations.file, append_line),
-            (self._destinations.url, post),
+            (self._destinations.url, partial(post, proxy=proxy)),
         ):
             if not destination:
                 continue

@@ -15,6 +15,7 @@ from cryptography import x509
 
 from pool_master.shell.http.post import post
 from pool_master.shell.log.integrity.checkpoints import Checkpoint, ParsedCheckpoints
+from shared.network.http_proxy import HttpProxy
 
 # The tolerance between a checkpoint's time and its time stamp, for clock skew and the request's
 # duration.
@@ -25,7 +26,7 @@ class TimeStampError(OSError):
     """The authority's response is invalid, or rejects the request."""
 
 
-def request_time_stamp(url: str, checkpoint: Checkpoint) -> str:
+def request_time_stamp(url: str, checkpoint: Checkpoint, *, proxy: HttpProxy | None = None) -> str:
     """Request a time stamp for a checkpoint's signature, and return it in base64. This blocks.
 
     Raises:
@@ -34,7 +35,9 @@ def request_time_stamp(url: str, checkpoint: Checkpoint) -> str:
     import rfc3161_client as tsp  # noqa: PLC0415 - an optional package
 
     request = tsp.TimestampRequestBuilder().data(checkpoint.signature.encode()).build()
-    body = post(url, request.as_bytes(), {"Content-Type": "application/timestamp-query"})
+    body = post(
+        url, request.as_bytes(), {"Content-Type": "application/timestamp-query"}, proxy=proxy
+    )
     try:
         response = tsp.decode_timestamp_response(body)
     except ValueError as error:

@@ -63,6 +63,7 @@ from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
 from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.publishing import FAILED_CHECKS_MIN, PublisherMonitor
+from pool_master.shell.leader.stalled_jobs import StalledJobs
 from pool_master.shell.leader.standbys import report_masters
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.metrics import Metrics
@@ -470,6 +471,19 @@ def a_lost_second_factor_is_reset() -> Steps:
     example = given(*a_pool(1), PasswordFileTotpEnrolled(user="root", enrolment="lost"))
     yield run_job(example, check)
     run_job(example.and_given(PasswordFileTotpReset(user="root")), check)
+
+
+@scenario(catalog.JOB_CANNOT_START)
+def a_job_without_a_worker_leaves_the_queue() -> Steps:
+    async def check(writer: Writer) -> None:
+        monitor = StalledJobs("n1", {}, clock=[100.0, 0.0].pop)
+        for _ in range(2):
+            await monitor.report(writer)
+
+    example = given(*a_pool(1))
+    example.when_called("pool.set_backup_schedule", POOL, {"target": "/mnt/b"}).then_apply()
+    yield run_job(example, check)
+    run_job(example.when_called("pool.set_backup_schedule", POOL, {}).then_apply(), check)
 
 
 @scenario(catalog.LOG_DAMAGED)

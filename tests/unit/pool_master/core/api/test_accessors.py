@@ -85,6 +85,7 @@ SECRETS = {
     "subject.create_consumer",
     *("VDI.get_nbd_info", "host.migrate_receive", "pool.set_alert_secrets", "VM.get_console_log"),
     *("pool.set_backup_secrets", "pool.get_backup_secrets"),
+    *("pool.set_http_proxy", "pool.get_proxy_credentials"),
     *("pool.set_site_account", "pool.get_site_account", "pool.create_join_token"),
     *("pool.enable_external_auth", "pool.disable_external_auth"),
 }

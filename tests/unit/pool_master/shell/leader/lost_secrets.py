@@ -15,6 +15,7 @@ from pool_master.shell.leader.missing_secrets import StoredSecrets
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions.accounts import Accounts, LoginSecrets
+from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.storage_passwords import StoragePasswords
 from shared.xenapi.refs import SubjectRef, derive
 from tests.support.facts import POOL
@@ -26,6 +27,7 @@ from vmpool.simulator.memory.bus import MemoryBus, MemoryKeyValue
 
 USER: Final = SubjectRef("OpaqueRef:carol")
 CHAP: Final = {**ISCSI, "chapuser": "vmpool", "chappassword_secret": derive("lost", "chap")}
+_PROXY: Final = {"url": "http://proxy:80", "user": "pool", "exceptions": "", "password_id": "lost"}
 _POOL_KEYS: Final = {
     "backup-secrets": "- offsite removed",
     "site-accounts": "annex",
@@ -47,6 +49,7 @@ def a_pool_without_its_secrets() -> Example:
         ev.FieldSet(object_class="pool", ref=POOL, field="other_config", value=_POOL_KEYS),
         BackupScheduleSet(schedule=BackupSchedule(target="s3:https://s3/vms")),
         BackupScheduleSet(name="offsite", schedule=BackupSchedule(target="s3:s3/vms/offsite")),
+        ev.FieldSet(object_class="pool", ref=POOL, field="http_proxy", value=_PROXY),
         sev.DirectoryConfigured(config=directory),
         sev.SubjectCreated(subject=USER, uuid=derive("carol", "subject"), config=carol),
         sev.SubjectTotpEnrolled(subject=USER, enrolment="lost"),
@@ -64,6 +67,7 @@ def empty_store(writer: Writer) -> StoredSecrets:
         backups=CredentialStore(BACKUPS, key("backups")),
         sites=CredentialStore(SITES, key("sites")),
         storage=StoragePasswords(key("chap")),
+        proxy=PoolProxy(key("proxy")),
     )
     logins = LoginSecrets(totp=key("totp"), directory=key("directory"))
     accounts = Accounts({}, REAL_SOURCES, secrets=logins)

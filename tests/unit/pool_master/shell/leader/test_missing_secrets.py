@@ -28,7 +28,7 @@ from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 ALL = {
     *("backup/", "backup/offsite", "site/annex", f"sr/{SR_UUID}", "directory"),
     *("alerts/mail-password", "alerts/webhook-url", "alerts/webhook-secret"),
-    *("totp/root", "totp/carol"),
+    *("totp/root", "totp/carol", "proxy"),
 }
 
 
@@ -68,6 +68,9 @@ async def test_no_alert_remains_when_each_secret_is_entered_or_abandoned() -> No
         notifier = Notifier(writer, ChangeNotifier(), store.channels, writer.now_us)
         await notifier.update_secrets({"webhook-url": "", "mail-password": "x"}, ALICE, "mail")
         await store.accounts.bind_passwords.update(lambda entries: entries.update(lost="x"))
+        await store.secrets.proxy.change(
+            {"password": "x"}, writer, propose=lambda x: Proposal(x, ALICE, "proxy", "proxy")
+        )
         given = [pbd_ref(1), {**CHAP, "chappassword": "correct horse"}]
         _, config = await store.secrets.storage.hide("PBD.set_device_config", given, 0)
         pbd = writer.pool.pbds[pbd_ref(1)]

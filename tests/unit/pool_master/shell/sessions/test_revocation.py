@@ -191,5 +191,5 @@ def test_every_message_that_can_return_a_credential_has_been_reviewed() -> None:
     revoked |= {"host.migrate_receive", "pool.create_join_token"}
     revoked |= {"session.begin_totp_enrolment", "session.confirm_totp_enrolment"}
     independent = {"subject.create_token", "pool.get_backup_secrets", "pool.get_site_account"}
-    independent.add("subject.create_consumer")
+    independent |= {"subject.create_consumer", "pool.get_proxy_credentials"}
     assert found == {*revoked, *independent, "VTPM.get_contents", "VM.get_console_log"}

@@ -44,6 +44,7 @@ class Pool:
         self.folder, self.queue, self.is_away = folder, list[QueuedJob](), False
         self.ended: dict[str, tuple[str, list[str]]] = {}
         self.alerts: list[str] = []
+        self.heartbeats: list[str] = []
         self.leaders = JobDispatcher(TARGET, (sys.executable, "-c", STUBBORN, str(folder)))
         self._group = asyncio.TaskGroup()
 
@@ -54,6 +55,9 @@ class Pool:
         if method == "task.end_job":
             self.ended[told[0]] = told[1:]
             self.queue = [work for work in self.queue if work.id != told[0]]
+        if method == "task.get_jobs" and told:
+            self.heartbeats += told[0]
+            raise Unreachable("as in 0.2.0, the call fails")
         if method == "message.create":
             self.alerts.append(told[4])
         return [encode_job(work) for work in self.queue] if method == "task.get_jobs" else [""]
@@ -128,6 +132,24 @@ async def test_a_repeatedly_interrupted_job_fails_with_an_alert(pool: Pool) -> N
     assert (pool.folder / "first begun").read_text() == "x" * ATTEMPTS_MAX
     problem, _ = pool.ended["first"]
     assert pool.alerts == [f"Backups: {problem}"]
+
+
+async def test_other_jobs_whose_workers_cannot_start_raise_one_alert(pool: Pool) -> None:
+    pool.leaders.command = ("/nonexistent",)
+    async with pool.served():
+        for name in ("first", "second"):
+            pool.queue = [ValidationJob(id=name, name=name, lane="one")]
+            await pool.until(lambda: not pool.queue)
+    assert pool.alerts == [f"first: {pool.ended['first'][0]}"]
+
+
+async def test_a_running_worker_gets_heartbeats_even_if_they_fail(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "WORKER_HEARTBEAT_INTERVAL_S", 0)
+    async with pool.served(a_work("first"), a_work("second", JobStatus.WAITING)):
+        await pool.until(lambda: len(pool.heartbeats) > 1)
+    assert {*pool.heartbeats} == {"first"}
 
 
 async def test_a_job_does_not_fail_while_another_version_is_installed(

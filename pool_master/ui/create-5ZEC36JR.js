@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-5GJE7JYU.js";import"./chunk-55A6HNLM.js";import"./chunk-3A4KGOED.js";import"./chunk-B5XUWGHX.js";import"./chunk-3OHSIGKH.js";import"./chunk-QUN2TM6U.js";import"./chunk-OGX33DI6.js";export{o as CreateVm,m as images,r as isos};

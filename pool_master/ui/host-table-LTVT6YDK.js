@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-TFICIQUC.js";import"./chunk-N3PFDWXA.js";import"./chunk-CEJOBXQY.js";import"./chunk-RMIMWG6C.js";import"./chunk-WVASGRWC.js";import"./chunk-HGGETEO3.js";import"./chunk-OGX33DI6.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-J3AMGW25.js";import"./chunk-VCWRMFFH.js";import"./chunk-QUN2TM6U.js";import"./chunk-OGX33DI6.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
