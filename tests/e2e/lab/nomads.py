@@ -113,6 +113,14 @@ class Nomad:
         first, third = self.place, Place(second.host, other_sr)
         self.start_and_take_snapshots()
         self.move_to(second, third)
+        self.make_offline_moves(first, second)
+
+    def make_offline_moves(self, first: Place, second: Place) -> None:
+        """Make the moves of a suspended VM, a halted VM and a template, and delete the VM.
+
+        The guest must have its snapshots, and run in a further SR of the second host.
+        """
+        third = self.place
         self.api.VM.suspend(self.vm)
         self.move_to(second, first)
         self.resume()

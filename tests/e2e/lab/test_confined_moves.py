@@ -6,6 +6,7 @@ the distribution's unprivileged user.
 
 import os
 from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -69,15 +70,22 @@ def volume_groups(pool: SanPool) -> list[Place]:
     return [create_local_sr(pool, x, "lvm", device=x.check(NEW_DEVICE).strip()) for x in hosts]
 
 
+@pytest.fixture(scope="module")
+def lun(pool: SanPool, directories: list[Place]) -> Place:
+    """An iSCSI SR, as a place on the second host."""
+    return Place(directories[1].host, pool.create_sr())
+
+
 def create_local_sr(pool: SanPool, machine: LinuxMachine, kind: str, **config: str) -> Place:
     host = pool.host_ref(machine)
     return Place(host, pool.call("SR.create", host, config, "0", kind, "", kind, "user", False, {}))
 
 
-def make_each_move(pool: SanPool, site: Site, places: list[Place], other_sr: str) -> None:
-    """Make each move, and check that AppArmor has confined the guest on both hosts."""
-    nomad = Nomad.create(site, places[0], tick_ms=TICK_MS)
-    nomad.make_each_move(places[1], other_sr)
+@contextmanager
+def confined_nomad(pool: SanPool, site: Site, place: Place) -> Iterator[Nomad]:
+    """Yield a new VM, which must have run under AppArmor on both hosts and be deleted afterwards."""
+    nomad = Nomad.create(site, place, tick_ms=TICK_MS)
+    yield nomad
     for host in pool.san.hosts:
         assert f'name="libvirt-{nomad.guest.uuid}"' in host.check("dmesg | grep profile_load")
     wait_until(lambda: not site.api.VDI.get_all(), "all images are deleted")
@@ -85,14 +93,26 @@ def make_each_move(pool: SanPool, site: Site, places: list[Place], other_sr: str
 
 def test_each_move_in_directories(pool: SanPool, site: Site, directories: list[Place]) -> None:
     other = create_local_sr(pool, pool.san.hosts[1], "file", location="/srv/further")
-    make_each_move(pool, site, directories, other.sr)
+    with confined_nomad(pool, site, directories[0]) as nomad:
+        nomad.make_each_move(directories[1], other.sr)
 
 
-@pytest.mark.usefixtures("directories")
-def test_each_move_on_local_and_shared_lvm(
-    pool: SanPool, site: Site, volume_groups: list[Place]
+def test_live_moves_on_local_and_shared_lvm(
+    pool: SanPool, site: Site, volume_groups: list[Place], lun: Place
 ) -> None:
-    make_each_move(pool, site, volume_groups, pool.create_sr())
+    with confined_nomad(pool, site, volume_groups[0]) as nomad:
+        nomad.start_and_take_snapshots()
+        nomad.move_to(volume_groups[1], lun)
+        site.api.VM.hard_shutdown(nomad.vm)
+        nomad.delete(nomad.vm)
+
+
+def test_offline_moves_on_local_and_shared_lvm(
+    pool: SanPool, site: Site, volume_groups: list[Place], lun: Place
+) -> None:
+    with confined_nomad(pool, site, lun) as nomad:
+        nomad.start_and_take_snapshots()
+        nomad.make_offline_moves(*volume_groups)
 
 
 def test_a_moved_raw_disk_shows_nothing_of_the_former_content_of_its_extents(
