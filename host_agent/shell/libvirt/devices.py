@@ -28,6 +28,7 @@ from host_agent.core.domains.xml import (
 )
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.libvirt.apparmor import allow_new_nic, protect_new_disk
+from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.image_chains import record_disk_in_metadata, use_mirror, use_overlays
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import run_qmp
@@ -161,6 +162,7 @@ def _attach_disk(domain: Any, xml: str, change: AttachDisk, emulation: DomainEmu
         )
         abort_merges(domain)
         protect_new_disk(domain, definition)
+        reset_device_nodes(domain, [disk.source])
         try:
             domain.attachDeviceFlags(definition, _LIVE)
         except libvirt.libvirtError as error:

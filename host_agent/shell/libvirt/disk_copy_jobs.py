@@ -25,6 +25,7 @@ import libvirt
 from host_agent.core.domains.images_xml import source_kind
 from host_agent.core.domains.xml import DomainEmulation, disk_source, disk_xml, read_disks
 from host_agent.shell.libvirt.apparmor import allow_copy
+from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import ignoring
 from shared.protocol.storage import DiskConfig
@@ -65,6 +66,7 @@ def begin_copies(domain: Any, targets: tuple[DiskConfig, ...]) -> None:
         raise OperationNotAllowed(f"the guest has no disk {missing[0]}")
     flags = libvirt.VIR_DOMAIN_BACKUP_BEGIN_REUSE_EXTERNAL
     allow_copy(domain, (target.source for target in targets))
+    reset_device_nodes(domain, (target.source for target in targets))
     domain.backupBegin(backup_xml(targets, devices), None, flags)
 
 
@@ -143,6 +145,7 @@ def begin_mirror(domain: Any, disk: DiskConfig, *, flags: int = 0) -> None:
         driver.attrib = {"type": disk.format}
     flags |= libvirt.VIR_DOMAIN_BLOCK_COPY_REUSE_EXT | libvirt.VIR_DOMAIN_BLOCK_COPY_TRANSIENT_JOB
     allow_copy(domain, [disk.source])
+    reset_device_nodes(domain, [disk.source])
     domain.blockCopy(disk.device, tostring(target, encoding="unicode"), {}, flags)
 
 

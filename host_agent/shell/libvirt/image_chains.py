@@ -36,6 +36,7 @@ from host_agent.core.domains.xml import (
     read_disks,
 )
 from host_agent.shell.libvirt.apparmor import allow_commit, protect_backing_images
+from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.disk_copy_jobs import (
     abort_copies,
     abort_mirror,
@@ -115,6 +116,7 @@ def use_overlays(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path | N
     sources = {disk.device: disk.source for disk in read_disks(xml)}
     if missing := [disk.device for disk in overlays if disk.device not in sources]:
         raise OperationNotAllowed(f"the guest has no disk {missing[0]}")
+    reset_device_nodes(domain, (x.source for x in overlays if x.source != sources[x.device]))
     if memory is not None:
         _snapshot_with_memory(domain, overlays, memory)
     elif not _uses_all_overlays(xml, overlays):
