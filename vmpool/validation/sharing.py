@@ -21,6 +21,8 @@ from vmpool.validation.runner import REFUSALS
 
 FIRST_WRITE: Final = "write for other hosts"
 SECOND_ROUND: Final = f"{SHARED_ACCESS}, second round"
+# The client's usual text for VDI_MISSING blames a scan or a CD.
+_NO_IMAGE: Final = "the new disk does not exist on this host"
 
 
 def sharing_series(places: Sequence[Place]) -> Series:
@@ -74,9 +76,10 @@ class _SharingSteps:
         try:
             self._probe.boot()
         except (ApiError, GuestError) as error:
-            if isinstance(error, ApiError) and error.code in REFUSALS:
+            code = error.code if isinstance(error, ApiError) else ""
+            if code in REFUSALS:
                 raise
-            cause = describe_error(context.client, error)
+            cause = _NO_IMAGE if code == "VDI_MISSING" else describe_error(context.client, error)
             raise CheckFailed(
                 f"a guest cannot read what was written on {others}: {cause}"
             ) from error

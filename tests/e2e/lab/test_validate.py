@@ -164,7 +164,7 @@ def test_an_sr_that_is_a_separate_copy_on_one_host_fails_there_only(site: Valida
         report = site.validate("--sr", site.sr, code=1)
     (failure,) = rows(report, Outcome.FAILED).values()
     assert (failure.subject, failure.check) == (f"{site.sr} on host3", "shared access")
-    assert "cannot read what was written on host1, host2" in failure.reason
+    assert "written on host1, host2: the new disk does not exist" in failure.reason
 
 
 @pytest.mark.nightly
