@@ -19,6 +19,7 @@ import traceback
 
 import shared.process.lean_imports  # noqa: F401 - before all that logs
 from host_agent.shell.metrics.endpoint import serving_metrics
+from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
 from shared.protocol.version import PROTOCOL_VERSION
 
 # isort: split
@@ -66,11 +67,6 @@ from host_agent.shell.lease.kernel_watchdog import (
     owns_machine,
 )
 from host_agent.shell.lease.peers import TcpPeers
-from host_agent.shell.lease.storage_heartbeat import (
-    BlockingHeartbeatStore,
-    DirectoryHeartbeatStore,
-    VolumeHeartbeatStore,
-)
 from host_agent.shell.lease.watchdog_pipe import (
     NO_DEVICE,
     HardwareWatchdog,
@@ -183,15 +179,24 @@ def kernel_watchdog_of(config: AgentConfig) -> DeviceSelector | KernelWatchdog:
     return KernelWatchdog(state=WatchdogState.SHARED_MACHINE)
 
 
-def heartbeat_store_of(config: AgentConfig) -> BlockingHeartbeatStore | None:
-    """Return the store for the storage heartbeat: the shared directory, or else a shared LUN.
+def heartbeat_store_of(config: AgentConfig) -> HeartbeatLocation | None:
+    """Return the store for the storage heartbeat: the shared directory, or else a shared SR.
 
     The result is None for a simulated host without a shared directory.
     """
-    if config.storage_shared and config.storage_directory:
-        return DirectoryHeartbeatStore(Path(config.storage_directory) / "hosts", config.host_uuid)
-    is_real = config.hypervisor_uri.startswith(QEMU)
-    return VolumeHeartbeatStore(Path("/dev"), config.host_uuid) if is_real else None
+    shared = config.storage_directory if config.storage_shared else ""
+    if not shared and not config.hypervisor_uri.startswith(QEMU):
+        return None
+    file = Path(config.data_dir) / "heartbeat.json"
+    return HeartbeatLocation(config.host_uuid, file, shared_directory=shared)
+
+
+def _prepare_heartbeats(agent: Agent, location: HeartbeatLocation | None) -> list[Loop]:
+    """Let the agent follow the pool's heartbeat SR, and return the loop that stores that choice."""
+    if location is None:
+        return []
+    agent.use_heartbeat_location(location)
+    return [location.save_periodically]
 
 
 def watchdog_of(config: AgentConfig, targets: Callable[[UnboundGuests], Targets]) -> Watchdog:
@@ -245,20 +250,20 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             guest_files=GUEST_FILES if config.hypervisor_uri.startswith(QEMU) else None,
             power=backends.power,
             shares=backends.shares,
-            heartbeat_store=heartbeat_store_of(config),
+            heartbeat_store=(heartbeats := heartbeat_store_of(config)),
             machine=machine,
             foreign=_foreign_authorities(config),
         )
         peers.others = lambda: agent.lease.guard.others
         agent.conditions.add(*backends.machine_probes)
-        filter_loops = await _prepare_frame_filter(backends, agent)
+        more = _prepare_heartbeats(agent, heartbeats) + await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (
             agent,
             [
                 *loops,
                 partial(agent.shares.run, agent.repeat_first_inventory),
-                *(*backends.background_loops, *filter_loops),
+                *(*backends.background_loops, *more),
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
@@ -357,7 +362,7 @@ async def _serve_requests(
                 *(collector.query, exports.handle, backends.vtpms.handle_request),
                 *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
                 *(machine_requests.restart, agent.supervisor.restart, machine_requests.forward_log),
-                *([store.inspect] if (store := heartbeat_store_of(config)) else ()),
+                *([store.inspect] if (store := agent.heartbeat_location) else ()),
                 *([backends.luns.probe] if backends.luns else ()),
                 *([backends.migration_checks] if backends.migration_checks else ()),
                 *([backends.frame_filter.synchronize] if backends.frame_filter else ()),

@@ -64,6 +64,7 @@ from host_agent.shell.reports.storage_probes import StorageProbes
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
 from host_agent.shell.storage.guest_volumes import GuestVolumes
+from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
@@ -96,6 +97,7 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
+from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY, RELOCATION_CAPABILITY
 from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
@@ -111,6 +113,10 @@ FATAL_ERRORS: Final = (sqlite3.Error,)
 EXPECTED_ERRORS: Final = (HypervisorUnavailable,)
 
 log = structlog.get_logger(__name__)
+
+
+def _capabilities_of(config: AgentConfig) -> list[str]:
+    return [RELOCATION_CAPABILITY, *(["post-install"] if config.postinstall_directory else [])]
 
 
 class Agent:
@@ -138,6 +144,7 @@ class Agent:
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
     _vm_queues: VmQueues | None = None
+    heartbeat_location: HeartbeatLocation | None = None
 
     def __init__(
         self,
@@ -167,7 +174,7 @@ class Agent:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.capabilities = ["post-install"] if config.postinstall_directory else []
+        self.capabilities = _capabilities_of(config)
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files
@@ -280,6 +287,13 @@ class Agent:
     async def report_free_memory(self, changed: FreeMemoryChanged) -> None:
         """Queue a report of the host's free memory for delivery to the leader."""
         await self._reporter.report(changed)
+
+    def use_heartbeat_location(self, location: HeartbeatLocation) -> None:
+        """Pass the leader's choice of an SR to `location`, which is the `heartbeat_store`."""
+        self.heartbeat_location = location
+        self.lease.fencing.heartbeat_directory = location.directory
+        if not location.shared_directory:
+            self.capabilities.append(HEARTBEAT_SR_CAPABILITY)
 
     def repeat_first_inventory(self) -> None:
         """Request an inventory that is marked as the first one since the agent started.
@@ -485,6 +499,7 @@ class Agent:
             foreign_cas=self.foreign,
             departure_cleanups=self._departure_cleanups,
             incoming_disks=self._incoming_disks,
+            guest_images=self._guest_files.images if self._guest_files else None,
         )
         return CommandRunner(host, self._stuck_commands)
 
@@ -718,6 +733,9 @@ class Agent:
         if isinstance(reply, LeaseGranted) and reply.dependencies is not None:
             with self.internal_errors.isolate("the list of dependencies"):
                 self.conditions.set_dependencies(reply.dependencies)
+                if location := self.heartbeat_location:
+                    location.follow(reply.dependencies)
+                    self.lease.fencing.heartbeat_directory = location.directory
         if isinstance(reply, LeaseGranted) and reply.is_restored and self._vm_queues is not None:
             self._vm_queues.abandon_before(reply.term)
         now = loop_time()

@@ -1,1 +1,1 @@
-import"./chunk-U4QEMWHS.js";
+import"./chunk-TWUPAYQW.js";

@@ -642,9 +642,13 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The SRs and networks that a host must probe, and the conditions that the log has for it."""
+    """The SRs and networks that a host must probe, and the conditions that the log has for it.
+
+    `heartbeat_sr` is the UUID of `pool.heartbeat_SR`, or "".
+    """
 
     srs: tuple[StorageConfig, ...] = ()
+    heartbeat_sr: str = ""
     networks: tuple[HostNetwork, ...] = ()
     conditions: tuple[HostCondition, ...] = ()
 

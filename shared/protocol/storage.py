@@ -11,6 +11,11 @@ from shared.storage.drivers.device_config import DeviceConfig, NetworkAccess
 from shared.storage.sr_types import SrType, type_named, type_or_default
 from shared.xenapi.enums import Quiescence
 
+# The host executes ReleaseStorage and InspectStorage.
+RELOCATION_CAPABILITY: Final = "sr-relocation"
+# The host has no shared `storage_directory`, and puts its storage heartbeat on the pool's choice.
+HEARTBEAT_SR_CAPABILITY: Final = "heartbeat-sr"
+
 
 class StorageConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An SR as one host accesses it: XenAPI's SR.type and PBD.device_config.
@@ -218,6 +223,18 @@ class DetachStorage(Action, frozen=True, kw_only=True):
 
 class ScanStorage(Action, frozen=True, kw_only=True):
     """Report the SR's size and disks."""
+
+    storage: StorageConfig
+
+
+class ReleaseStorage(Action, frozen=True, kw_only=True):
+    """Detach an SR whose server may be gone. This fails while a guest has one of its files open."""
+
+    storage: StorageConfig
+
+
+class InspectStorage(Action, frozen=True, kw_only=True):
+    """Attach an existing SR, report its disks, and detach it again."""
 
     storage: StorageConfig
 
@@ -433,6 +450,8 @@ StorageAction = (
     AttachStorage
     | DetachStorage
     | ScanStorage
+    | ReleaseStorage
+    | InspectStorage
     | CreateDisks
     | CopyLiveDisks
     | SnapshotLiveDisks

@@ -101,6 +101,11 @@ class SrType:
         return self.driver is SrDriver.ISO_LIBRARY
 
     @property
+    def is_directory(self) -> bool:
+        """Return whether the SR is a directory or an NFS share, with disks or with ISO images."""
+        return self.has_files or self.has_isos
+
+    @property
     def has_block_devices(self) -> bool:
         """Return whether disks are block devices, whose previous content must be hidden."""
         return self.driver is SrDriver.LVM

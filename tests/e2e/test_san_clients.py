@@ -206,3 +206,30 @@ def test_the_web_ui_creates_an_sr_and_shows_its_paths(pool: PoolWithSan, browser
             san.failed_paths = {"host2": [PORTALS[1]]}
         table_row(page, "Storage san").get_by_role("link", name="1 failed path").click()
         page.get_by_role("list", name="Paths").get_by_text(f"{PORTALS[1]} failed").wait_for()
+
+
+@needs_browser
+@pytest.mark.nightly
+def test_both_clients_give_an_sr_another_portal(pool: PoolWithSan, browser: Any) -> None:
+    def plugged_at() -> set[str]:
+        with pool.session() as api:
+            pbds = map(api.PBD.get_record, api.SR.get_PBDs(*api.SR.get_by_name_label("san")))
+            return {x["device_config"]["target"] if x["currently_attached"] else "" for x in pbds}
+
+    create(pool, *ISCSI, "--lun", EMPTY.scsi_id)
+    done = vmpool(pool, "sr", "relocate", "san", PORTALS[1], "--yes", stdin=f"{PASSWORD}\n")
+    assert "stale copy" in done.stderr
+    assert plugged_at() == {PORTALS[1]}
+
+    with logged_in(browser, pool.server, pool.user, pool.password) as page:
+        open_view(page, "Storage")
+        table_row(page, "Storage san").get_by_role("link", name="san", exact=True).click()
+        page.get_by_role("button", name="More").last.click()
+        page.get_by_role("button", name="Change location").click()
+        dialog = page.get_by_role("dialog", name="Change the location")
+        dialog.get_by_text("stale copy").wait_for()
+        dialog.get_by_label("iSCSI portals").fill(PORTALS[0])
+        dialog.get_by_label("CHAP password").fill(PASSWORD)
+        dialog.get_by_role("button", name="Change location").click()
+        dialog.wait_for(state="detached")
+    until(lambda: plugged_at() == {PORTALS[0]}, what="all hosts connect")

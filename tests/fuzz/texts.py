@@ -94,6 +94,7 @@ EXAMPLES: Final[Mapping[str, tuple[Mapping[str, Any], ...]]] = {
         )
     ),
     "SR.introduce": ({**NEW_SR, "type": "nfs", "uuid": ""},),
+    "SR.relocate": ({"device_config": {"location": "nas:/srv/moved"}},),
     "pool.set_backup_schedule": ({"value": {"target": "/srv/backups", "keep_daily": "1"}},),
     "VDI.introduce": ({"type": "user", "uuid": ""},),
 }

@@ -22,7 +22,7 @@ from shared.xenapi.enums import (
     VmOperation,
     VmTrigger,
 )
-from shared.xenapi.refs import NetworkRef, SrRef, SubjectRef, VdiRef, VifRef
+from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, SrRef, SubjectRef, VdiRef, VifRef
 from tests.support.facts import HOST, OTHER_VM, task
 
 _VDI: Final = VdiRef("OpaqueRef:vdi")
@@ -107,6 +107,12 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         is_default=True,
     ),
     args.Introduce(location="a.raw"),
+    args.NewLocation(
+        device_configs={SrRef("OpaqueRef:sr"): {"location": "nas:/vms"}},
+        hosts=(HostRef("OpaqueRef:host"),),
+        plugged=(PbdRef("OpaqueRef:pbd"),),
+        allow_missing=True,
+    ),
     args.Resize(size=7),
     args.LiveResize(size=7, device_name="vdb", incarnation=3),
     args.Transfer(

@@ -131,6 +131,7 @@ SUBCOMMANDS: Final = {
     },
     "sr": {
         "create": "commands.sr_create:create",
+        "relocate": "commands.sr_relocate:relocate",
         "set-password": "commands.sr_create:set_password",
     },
     "network": {"bridge": "pool.bridge:bridge", "set": "commands.settings:set_network"},

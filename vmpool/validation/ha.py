@@ -83,8 +83,9 @@ def _check_heartbeat(host: HostInfo, readers: Sequence[HostInfo], context: Conte
             if error.code != "FEATURE_RESTRICTED":
                 raise
             raise CheckSkipped(
-                f"{by.name} has neither the pool's shared directory nor a shared LUN",
-                "Add shared storage, so that guests survive an outage of the management network.",
+                f"{by.name} has no storage heartbeat",
+                "Update all hosts, and connect them to an SR on NFS, a shared directory or a SAN, "
+                "so that guests survive an outage of the management network.",
             ) from error
 
     read(host)

@@ -35,9 +35,9 @@ def xml_for_resume(xml: str, incarnation: int, disks: tuple[DiskConfig, ...] = (
         OperationNotAllowed: the domain was saved without one of the `disks`.
     """
     before = {disk.device: disk.source for disk in read_disks(xml)}
-    xml = xml_for_migration(
-        xml, tuple(disk for disk in disks if before.get(disk.device) != disk.source)
-    )
+    # The servers of a network disk may have changed, although its name has not.
+    moved = (x for x in disks if x.network_access or before.get(x.device) != x.source)
+    xml = xml_for_migration(xml, tuple(moved))
     now = {disk.source for disk in read_disks(xml)}
     if missing := [disk.device for disk in disks if disk.source and disk.source not in now]:
         raise OperationNotAllowed(f"the guest was saved without the disk {missing[0]}")

@@ -10,6 +10,7 @@ the state that it observed afterwards, not the state that it tried to reach.
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
+from pathlib import Path
 from typing import Any, Final, TypeVar, get_args, get_type_hints
 
 import anyio
@@ -57,6 +58,7 @@ class Host:
             uses.
         volumes: deactivates idle volumes, and holds those of incoming guests.
         luns: the host's shared LUNs, or None if it cannot have any.
+        guest_images: lists the images that guests have open. None if the guests are simulated.
         foreign_cas: the CAs of other pools that are trusted during cross-pool migrations.
         creating_disks: the commands that are currently creating disks.
         departure_cleanups: by VM, for each guest whose hand-over was reported early, an event that
@@ -79,6 +81,7 @@ class Host:
     lease_left_s: Callable[[], float]
     volumes: GuestVolumes
     luns: Luns | None = None
+    guest_images: Callable[[], list[Path]] | None = None
     foreign_cas: ForeignAuthorities = NO_FOREIGN_CAS
     creating_disks: list[HostCommand] = field(default_factory=list)
     departure_cleanups: DepartureCleanups = field(default_factory=dict)

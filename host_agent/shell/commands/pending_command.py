@@ -34,6 +34,7 @@ class PendingCommand:
         lease_losses: how often the lease had been lost when the command was admitted.
         is_resumed: an earlier attempt has begun, so the command may have taken effect in part.
         is_cancelled: a `CancelCommand` has named this command.
+        is_superseded: the command's SR is being relocated.
         is_overtaken: a later command that stops the guest has preempted this one, and runs first.
         interrupted: notified when the command is cancelled or overtaken.
         run_overtaking: runs the overtaking commands, and returns whether there were any.
@@ -57,6 +58,7 @@ class PendingCommand:
     lease_losses: int = 0
     is_resumed: bool = False
     is_cancelled: bool = False
+    is_superseded: bool = False
     is_overtaken: bool = False
     interrupted: Notifier = field(default_factory=Notifier)
     run_overtaking: Callable[[], Awaitable[bool]] = skip_overtaking

@@ -140,7 +140,10 @@ class CommandRunner:
         try:
             if self._host.has_lost_lease(pending):
                 raise HostNotLive
-            return await self._call_handler(pending)
+            if not pending.is_superseded:
+                with anyio.CancelScope() as pending.scope:
+                    return await self._call_handler(pending)
+            return failure_report(command, TaskCancelled(command.task))
         except DiskUntouched as error:
             return replace(failure_report(command, error), was_started=False)
         except Cancelled:

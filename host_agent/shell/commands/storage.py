@@ -7,7 +7,10 @@ follow.
 
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, contextmanager
+from typing import Final
 
+import anyio
+import anyio.to_thread
 from msgspec.structs import replace
 
 from host_agent.shell.commands.handlers import Host, Result, command_handler
@@ -28,20 +31,27 @@ from shared.protocol.storage import (
     DiskSpec,
     ExportDisk,
     ImportDisk,
+    InspectStorage,
     PostInstall,
+    ReleaseStorage,
     ResizeDisk,
     ScanStorage,
     SnapshotLiveDisks,
+    StorageConfig,
     StorageObservation,
 )
 from shared.xenapi.enums import StorageOperation
 from shared.xenapi.errors import (
     HostNotLive,
     OtherOperationInProgress,
+    SrBackendFailure,
     VdiIoError,
     XenApiError,
 )
 from shared.xenapi.refs import TaskRef
+
+# The limit for each step of SR.relocate, which includes a scan.
+RELOCATION_TIMEOUT_S: Final = 600.0
 
 
 @command_handler
@@ -72,6 +82,54 @@ async def _(host: Host, pending: PendingCommand, scan: ScanStorage) -> Result:
         return await host.libraries.attach(scan.storage, is_new=False)
     _assert_no_abandoned_creation(host, pending.command, scan.storage.sr_uuid)
     return await host.storage.scan(scan.storage)
+
+
+@command_handler
+async def _(host: Host, _pending: PendingCommand, release: ReleaseStorage) -> Result:
+    images = await anyio.to_thread.run_sync(host.guest_images) if host.guest_images else []
+    if used := [x.name for x in images if str(x.parent) == release.storage.location]:
+        why = f"a guest still has the image {used[0]} open; stop that guest, or reboot its host"
+        raise SrBackendFailure("", "", why)
+    await _release(host, release.storage)
+    return None
+
+
+@command_handler
+async def _(host: Host, _pending: PendingCommand, inspect: InspectStorage) -> Result:
+    try:
+        with _relocation_timeout():
+            found = await _attach_and_scan(host, inspect.storage)
+    except (XenApiError, OSError):
+        await _release(host, inspect.storage)
+        raise
+    await _release(host, inspect.storage)
+    return found
+
+
+async def _attach_and_scan(host: Host, storage: StorageConfig) -> StorageObservation:
+    await host.shares.plug(storage)
+    if storage.kind.has_isos:
+        return await host.libraries.attach(storage, is_new=False)
+    await host.storage.attach(storage, is_new=False)
+    await host.storage.check(storage)
+    return await host.storage.scan(storage)
+
+
+async def _release(host: Host, storage: StorageConfig) -> None:
+    with _relocation_timeout():
+        await host.shares.release(storage)
+        if storage.kind.has_isos:
+            await host.libraries.detach(storage)
+        else:
+            await host.storage.detach(storage, is_final=False)
+
+
+@contextmanager
+def _relocation_timeout() -> Iterator[None]:
+    with anyio.move_on_after(RELOCATION_TIMEOUT_S) as scope:
+        yield
+    if scope.cancelled_caught:
+        raise SrBackendFailure("", "", "the storage has not responded in time; check its server")
 
 
 def _assert_no_abandoned_creation(host: Host, scan: HostCommand, sr_uuid: str) -> None:

@@ -57,6 +57,7 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
 from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.protocol.messages import CancelCommand, CommandFailed, DestroyDomain, HostCommand
+from shared.protocol.storage import AttachStorage, DetachStorage, ReleaseStorage, ScanStorage
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
 ABANDONED_TIMEOUT_S: Final = 120.0
@@ -194,6 +195,8 @@ class VmQueues:
             self._tasks.start_soon(self._run_queue, vm_uuid, queue)
         if isinstance(pending.command.action, DestroyDomain):
             self._announce_destroy(pending, queue)
+        if isinstance(pending.command.action, ReleaseStorage):
+            self._supersede(pending, queue)
         if not overtakes(pending.command.action, (ahead.command.action for ahead in queue.waiting)):
             queue.waiting.append(pending)
             return
@@ -208,6 +211,20 @@ class VmQueues:
             for ahead in (queue.running, *queue.waiting):
                 if ahead is not None and ahead.domain == destroy.domain:
                     ahead.has_destroy_queued = True
+
+    def _supersede(self, release: PendingCommand, queue: VmQueue) -> None:
+        """End the commands ahead of an SR's release, which may wait forever for its old server."""
+        if not isinstance(self._admit(release), Run | Resume):
+            return
+        for ahead in filter(None, (queue.running, *queue.waiting)):
+            action = ahead.command.action
+            if (
+                isinstance(action, AttachStorage | DetachStorage | ScanStorage)
+                and action.storage.kind.is_directory
+            ):
+                ahead.is_superseded = True
+                if ahead.scope is not None:
+                    ahead.scope.cancel()
 
     async def _run_queue(self, vm_uuid: str, queue: VmQueue) -> None:
         async def run_overtaking() -> bool:

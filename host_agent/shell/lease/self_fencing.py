@@ -58,6 +58,7 @@ class SelfFencing:
         may_have_frozen_guests: whether the agent or the watchdog may have frozen a guest.
         is_thaw_refused: whether the next `thaw` kills the frozen guests instead.
         is_freezing_enabled: False while the machine shuts down.
+        heartbeat_directory: the directory of the SR with the storage heartbeat.
         heartbeat_worked_at: when the storage heartbeat last worked.
         share_heartbeats: the heartbeats on the NFS shares of further SRs.
         no_peer_had_lease_at: when all peers last answered that they had no lease.
@@ -76,7 +77,7 @@ class SelfFencing:
     ) -> None:
         self._hypervisor = hypervisor
         self._responding_storage = responding_storage
-        self._heartbeat_directory = Path(heartbeat_directory)
+        self.heartbeat_directory = heartbeat_directory
         self.share_heartbeats = share_heartbeats or ShareHeartbeats(list)
         self._frozen: tuple[str, ...] = ()
         self._frozen_at = math.inf
@@ -199,9 +200,9 @@ class SelfFencing:
         """
 
         def unobserved_s(mount: str, responding_since: float) -> float:
-            has_heartbeat = self._heartbeat_directory.is_relative_to(mount)
+            has_heartbeat = Path(self.heartbeat_directory).is_relative_to(mount)
             on_share_at = self.share_heartbeats.worked_at.get(mount, -math.inf)
-            observed_at = self.heartbeat_worked_at if has_heartbeat else on_share_at
+            observed_at = max(on_share_at, self.heartbeat_worked_at if has_heartbeat else -math.inf)
             return now - max(responding_since, observed_at, self.no_peer_had_lease_at)
 
         return [

@@ -196,7 +196,8 @@ class DirectoryHeartbeatStore(BlockingHeartbeatStore):
         # Parents are not created, because no peer could read the file if the storage is not mounted.
         self._directory.mkdir(exist_ok=True)
         block = _frame(mine)
-        descriptor = os.open(self._directory / self._host, os.O_WRONLY | os.O_CREAT, 0o600)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW
+        descriptor = os.open(self._directory / self._host, flags, 0o600)
         try:
             os.pwrite(descriptor, block, 0)
             os.fsync(descriptor)
@@ -219,13 +220,17 @@ class DirectoryHeartbeatStore(BlockingHeartbeatStore):
 class VolumeHeartbeatStore(BlockingHeartbeatStore):
     """Stores each host's heartbeat in a slot of the heartbeat volume of a shared LUN (ADR 94).
 
-    `directory` is /dev. Of several active volumes, all hosts use the one whose SR has the lowest
-    UUID.
+    `directory` is /dev. The volume is that of the SR `sr_uuid`. Until the pool has chosen an SR,
+    all hosts use the active volume whose SR has the lowest UUID.
 
     Each record names its host, so the slots need no allocation. A host writes to the first slot
     with its name, or else to the first free slot. If two hosts take the same slot, one of them
     finds the other's name there in its next exchange, and takes another slot.
     """
+
+    def __init__(self, directory: Path, host: str, sr_uuid: str = "") -> None:
+        super().__init__(directory, host)
+        self._group = SHARED_GROUP_PREFIX + (sr_uuid or "*")
 
     def _exchange(self, mine: bytes, others: tuple[str, ...]) -> dict[str, bytes]:
         if (volume := self._volume()) is None:
@@ -246,7 +251,7 @@ class VolumeHeartbeatStore(BlockingHeartbeatStore):
         return {host: record for host, record in reversed(_read_slots(volume)) if host in others}
 
     def _volume(self) -> Path | None:
-        volumes = self._directory.glob(f"{SHARED_GROUP_PREFIX}*/{HEARTBEAT_VOLUME}")
+        volumes = self._directory.glob(f"{self._group}/{HEARTBEAT_VOLUME}")
         return min(volumes, default=None)
 
 

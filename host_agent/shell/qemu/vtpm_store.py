@@ -138,7 +138,7 @@ class VtpmStore:
             SR's directory or beside `location_file`, because another parent may be an unmounted
             mount point.
         location_file: records the directory in use. If the directory has changed, the copies in the
-            previous one are taken over.
+            previous one are taken over, unless both are in the same SR.
         is_simulated: guests store no state, so that a missing copy is no error.
 
     Attributes:
@@ -284,7 +284,11 @@ class VtpmStore:
             previous = (
                 Path(self._location_file.read_text()) if self._location_file.exists() else directory
             )
-            if previous != directory and previous.exists():
+            marker, last_sr = directory.with_name(SR_MARKER), self._location_file.with_suffix(".sr")
+            sr_uuid = read_small_file(marker) if marker.exists() else b""
+            # The former location of the same SR is outdated, and may never respond.
+            is_relocated = sr_uuid and last_sr.exists() and last_sr.read_bytes() == sr_uuid
+            if previous != directory and not is_relocated and previous.exists():
                 self._previous, self._previous_until = (
                     previous,
                     time.monotonic() + RELOCATION_GRACE_PERIOD_S,
@@ -296,6 +300,7 @@ class VtpmStore:
                     ):
                         write_private_file(directory / copy.name, copy.read_bytes())
             write_private_file(self._location_file, str(directory).encode())
+            write_private_file(last_sr, sr_uuid)
         self.is_ready = True
 
     def _volumes(self, storage: StorageConfig) -> VtpmVolumes:
@@ -314,6 +319,8 @@ class VtpmStore:
         self.prepare()
         found = {} if self._directory is None else _copies(self._directory, uuid)
         if self._previous is None or time.monotonic() > self._previous_until:
+            return found
+        if not self._previous.exists():  # Its share has been unmounted.
             return found
         # Another host may still write to the previous directory, so the newer file wins.
         for generation, copy in _copies(self._previous, uuid).items():

@@ -58,6 +58,7 @@ class NfsMounts:
         # The share of each plugged SR, by the SR's UUID.
         self._plugged = _read_shares(file) if file is not None else {}
         self._file_lock = anyio.Lock()
+        self._is_configured_released = False
 
     async def plug(self, storage: StorageConfig) -> None:
         """Mount and record the NFS share that contains the SR's disks, if there is one.
@@ -67,7 +68,26 @@ class NfsMounts:
         """
         if share := _disk_share(storage):
             await in_sr_thread(share, mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS)
-            await self._record(storage.sr_uuid, share)
+            self._is_configured_released &= share != self._configured
+        former = self._plugged.get(storage.sr_uuid)
+        await self._record(storage.sr_uuid, share)
+        # The SR was relocated while this host was offline.
+        if former and former not in self._known_shares:
+            await _unmount_lazily(mount_point_of(former))
+
+    async def release(self, storage: StorageConfig) -> None:
+        """Unplug a share without contacting its server, even if it is the configured share.
+
+        Raises:
+            SrBackendFailure: The share cannot be unmounted.
+        """
+        await self._record(storage.sr_uuid, None)
+        if share := _disk_share(storage):
+            self._is_configured_released |= share == self._configured
+            if share not in self._known_shares:
+                await _unmount_lazily(mount_point_of(share))
+        elif storage.parsed.share:
+            await _unmount_lazily(storage.location)
 
     async def unplug(self, storage: StorageConfig) -> str:
         """Forget the SR's share, and unmount it unless it is configured or another SR uses it.
@@ -101,7 +121,7 @@ class NfsMounts:
 
     @property
     def _known_shares(self) -> list[Share]:
-        found = [self._configured, *self._plugged.values()]
+        found = ["" if self._is_configured_released else self._configured, *self._plugged.values()]
         return [share for share in dict.fromkeys(found) if is_share(share)]
 
     async def _mount_all(self) -> bool:
@@ -122,6 +142,23 @@ class NfsMounts:
                 content = msgspec.json.encode(plugged)
                 await anyio.to_thread.run_sync(write_atomically, self._file, content)
             self._plugged = plugged
+
+
+async def _unmount_lazily(directory: str) -> None:
+    """Remove a mount from the mount table, even if threads are waiting for its server.
+
+    `--force` would also fail the I/O of guests on other shares of the same file system.
+    """
+
+    def detach() -> None:
+        if is_mounted(Path(directory)):
+            options = ("--lazy", "--no-canonicalize", "--internal-only")
+            reason = _run_for_stderr("umount", *options, directory)
+            if is_mounted(Path(directory)):
+                raise SrBackendFailure("", "", f"{directory} cannot be unmounted: {reason}")
+
+    # All of the SR's own threads may be blocked.
+    await in_sr_thread(f"umount {directory}", detach)
 
 
 async def _try_mount(share: Share) -> bool:

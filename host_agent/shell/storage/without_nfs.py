@@ -24,6 +24,9 @@ class NoNfsMounts(NfsMounts):
         """Do nothing. If the share is mounted, the mount belongs to another agent."""
         return ""
 
+    async def release(self, storage: StorageConfig) -> None:
+        """Do nothing, like `unplug`."""
+
 
 async def probe_without_nfs(request: ProbeStorage) -> StorageProbeResult:
     """Probe a directory as `probe_storage` does, but refuse a server or a share."""

@@ -39,6 +39,7 @@ from pool_master.core.storage import (
     nbd,
     probes,
     sr_introduction,
+    sr_relocation,
     usage,
     vdi_copies,
     vdi_introduction,
@@ -189,7 +190,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         "SR",
         "A storage repository",
         SR_FIELDS,
-        calls_in(sr_methods, sr_introduction, probes, sr_reach, usage),
+        calls_in(sr_methods, sr_introduction, sr_relocation, probes, sr_reach, usage),
     ),
     class_model("SM", "A type of SR that hosts can attach", SM_FIELDS),
     class_model(

@@ -32,7 +32,7 @@ from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
 PLUG_RETRY_DELAY_MIN_S: Final = 10.0
 # No event reports that the SAN is back, and the host's VMs cannot start until the next attempt.
 PLUG_RETRY_DELAY_MAX_S: Final = 60.0
-_POOL_SRS: Final = ("default_SR", "suspend_image_SR", "crash_dump_SR")
+_POOL_SRS: Final = ("default_SR", "suspend_image_SR", "crash_dump_SR", "heartbeat_SR")
 
 
 @applies

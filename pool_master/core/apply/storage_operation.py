@@ -38,6 +38,7 @@ Mark = TypeVar("Mark")
 SR_MARKS: Final = {
     StorageTask.ATTACH: StorageOperation.PLUG,
     StorageTask.DETACH: StorageOperation.UNPLUG,
+    StorageTask.RELOCATE: StorageOperation.UNPLUG,
     StorageTask.FORGET: StorageOperation.DESTROY,
     StorageTask.SCAN: StorageOperation.SCAN,
     StorageTask.INTRODUCE: StorageOperation.VDI_INTRODUCE,
@@ -76,6 +77,7 @@ COMPARISON_RETRY_DELAY_S: Final = 5.0
 _NO_SCAN_NEEDED: Final = (
     StorageTask.ATTACH,
     StorageTask.DETACH,
+    StorageTask.RELOCATE,
     StorageTask.FORGET,
     StorageTask.SCAN,
     StorageTask.INTRODUCE,
@@ -126,6 +128,8 @@ def _record_overlay_attempt(pool: Pool, ref: VdiRef) -> None:
 
 
 def _srs_of(operation: StorageOperationRecord) -> list[SrRef]:
+    if isinstance(operation.arguments, args.NewLocation):
+        return sorted(operation.arguments.device_configs)
     return list(
         dict.fromkeys((operation.sr, *(new_disk.config.SR for new_disk in operation.new_disks)))
     )

@@ -26,6 +26,7 @@ from pool_master.core.rules.hardware.vtpms import find_vtpm_sr
 from pool_master.core.rules.host_conditions import Effect, Usage, effect_of, storage_usage
 from pool_master.core.rules.networks.vifs import hosts_with_network
 from pool_master.core.rules.storage.disks import hosts_with_sr, persistent_disk_error
+from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.state.derived import cached
 from pool_master.core.state.host import HARDWARE_VERSIONS, RecordedCondition
 from pool_master.core.state.pool import Pool
@@ -180,6 +181,6 @@ def _with_vtpm(pool: Pool, storage: tuple[str, tuple[SrRef, ...]]) -> Providers:
     is_local = any(sr in pool.srs and not pool.srs[sr].shared for sr in srs)
     kinds = {VTPM, LOCAL_VTPM} if uuid or is_local else {VTPM}
     hosts = frozenset(host for host, x in _traits(pool).items() if x.capabilities & kinds)
-    return _providers(
-        pool, hosts & hosts_with_sr(pool, find_vtpm_sr(pool, uuid)) if uuid else hosts
-    )
+    if uuid:
+        return _providers(pool, hosts & hosts_with_sr(pool, find_vtpm_sr(pool, uuid)))
+    return _providers(pool, hosts - hosts_with_outdated_storage(pool))

@@ -71,7 +71,9 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     networks = {pif.network for pif in pifs.values() if pif.currently_attached}
     networks |= {x for x in pifs if pifs[x].has_vanished and pool.linked_refs("network.VIFs", x)}
     networks |= _guest_networks(pool, host)
+    heartbeat_sr = pool.srs.get(pool.record.heartbeat_SR)
     return HostDependencies(
+        heartbeat_sr=heartbeat_sr.uuid if heartbeat_sr else "",
         srs=tuple(filter(None, srs)),
         networks=tuple(_expected_link(pool.networks[x], pifs.get(x)) for x in sorted(networks)),
         conditions=tuple(

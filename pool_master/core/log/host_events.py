@@ -53,6 +53,7 @@ class HostPropertiesChanged(Event, frozen=True, kw_only=True):
     iscsi_iqn: str = ""
     virtualization: StringMap = field(default_factory=dict)
     kernel_watchdog: StringMap = field(default_factory=dict)
+    storage_directories: tuple[str, ...] = ()
 
 
 class HostAgentStarted(Event, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import decide_unsendable_command, stale_command_id
 from pool_master.core.rules.hardware.vtpms import awaited_vtpm_state
 from pool_master.core.rules.internal_errors import describe_exception
+from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
@@ -159,6 +160,7 @@ def plan_stale_removals(pool: Pool) -> list[tuple[HostRef, HostCommand]]:
         (stale.host, _removal_command(pool, stale))
         for stale in pool.stale_domains.values()
         if pool.may_run_guests(stale.host) and not (stale.is_retained or _is_in_flight(pool, stale))
+        if stale.incarnation != VTPM_STATE or stale.host not in hosts_with_outdated_storage(pool)
     ]
 
 

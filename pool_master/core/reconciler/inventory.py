@@ -32,6 +32,7 @@ from pool_master.core.networks.uplinks import decide_uplinks
 from pool_master.core.reconciler.guest_loads import decide_loads
 from pool_master.core.reconciler.guest_reports import decide_agent_silence, decide_sleep
 from pool_master.core.reconciler.storage.configured import (
+    configured_directories,
     decide_configured_storage,
     decide_isos,
     decide_known_storage,
@@ -376,6 +377,7 @@ def _update_description(pool: Pool, ref: HostRef, inventory: HostInventory) -> l
         inventory,
         host=ref,
         unknown_domains=(*inventory.unknown_domains, *orphans),
+        storage_directories=configured_directories(inventory.storages),
     )
     # Free memory changes constantly, so it is ignored here. `FreeMemoryChanged` reports significant
     # changes.

@@ -19,6 +19,7 @@ from shared.xenapi.refs import (
     NULL_VDI,
     HostRef,
     NetworkRef,
+    PbdRef,
     SrRef,
     SubjectRef,
     TaskRef,
@@ -298,6 +299,30 @@ class NewSr(Arguments, frozen=True):
     is_default: bool = False
 
 
+class NewLocation(Arguments, frozen=True):
+    """Arguments of SR.relocate.
+
+    Attributes:
+        device_configs: the new `device_config` of each SR that moves.
+        hosts: the hosts that release the old location, in this order.
+        plugged: the PBDs that are plugged again after a failure.
+    """
+
+    device_configs: dict[SrRef, StringMap]
+    hosts: tuple[HostRef, ...]
+    plugged: tuple[PbdRef, ...]
+    allow_missing: bool = False
+
+    @property
+    def release_steps(self) -> int:
+        """The number of steps that precede the inspection of the new location."""
+        return len(self.hosts) * len(self.device_configs)
+
+    def sr_at(self, step: int) -> SrRef:
+        """Return the SR on which a step acts."""
+        return sorted(self.device_configs)[step % len(self.device_configs)]
+
+
 class Introduce(Arguments, frozen=True):
     """Arguments for introducing an existing disk as a VDI: its location within the SR."""
 
@@ -452,6 +477,7 @@ class Merge(Arguments, frozen=True):
 
 StorageArguments = (
     NewSr
+    | NewLocation
     | Introduce
     | Resize
     | LiveResize

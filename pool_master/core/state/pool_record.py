@@ -81,6 +81,20 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     default_SR: Annotated[SrRef, rw("default SR for VDIs")] = NULL_SR
     suspend_image_SR: Annotated[SrRef, rw("the SR for suspend images")] = NULL_SR
     crash_dump_SR: Annotated[SrRef, rw("the SR for crash dumps")] = NULL_SR
+    heartbeat_SR: Annotated[
+        SrRef,
+        runtime(
+            "vmpool extension: the SR of the storage heartbeat, unless the hosts have a shared"
+            " storage_directory"
+        ),
+    ] = NULL_SR
+    relocated_directories: Annotated[
+        StringMap,
+        runtime(
+            "vmpool extension: the current path of each directory in the agents' configuration that"
+            " SR.relocate has changed or is changing"
+        ),
+    ] = NO_ENTRIES
     other_config: Annotated[StringMap, rw("additional configuration")] = NO_ENTRIES
     tags: Annotated[tuple[str, ...], rw("user-specified tags for categorization purposes")] = ()
     gui_config: Annotated[StringMap, rw("gui-specific configuration")] = NO_ENTRIES

@@ -130,7 +130,7 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             there; EPOCH if no scan is due.
         maybe_built_on: the images on which that operation may have created overlays that the log
             does not record.
-        plug_due: when the pool next plugs the PBD of a shared LUN; EPOCH if no plug is due.
+        plug_due: when the pool next plugs the PBD automatically; EPOCH if no plug is due.
         plug_failures: the number of failed attempts of that plug.
         plug_obstacle: the reason why that plug is not attempted, or "".
         access_since: the time since which the pool knows that the host has neither lost nor
@@ -351,6 +351,7 @@ class StorageTask(StrEnum):
     DESTROY = "destroy"
     IMPORT = "import"
     EXPORT = "export"
+    RELOCATE = "relocate"
 
 
 MERGES: Final = (StorageTask.MERGE, StorageTask.MERGE_AT_REST)

@@ -16,6 +16,7 @@ from pool_master.core.rules.storage.disks import (
     pbd_of,
     vbds_of_vm,
 )
+from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage, relocated_sr_uuid
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
@@ -64,11 +65,14 @@ def vtpm_sr_config(pool: Pool, sr_uuid: str, host: HostRef, vtpm_uuid: str) -> S
     """Return the configuration of an SR for the state of a VTPM, or None if `sr_uuid` is "".
 
     An SR that the host has not plugged has no type. The host then fails to read the state, instead
-    of looking in its VTPM directory and finding an empty TPM.
+    of looking in its VTPM directory and finding an empty TPM. The same happens if that directory is
+    at the former location of a relocated SR.
 
     Where guests' processes can read the state, the VTPM's UUID encrypts it. It must therefore never
     appear in a domain's definition or in an SR (ADR 110).
     """
+    if not sr_uuid and host in hosts_with_outdated_storage(pool):
+        return StorageConfig(sr_uuid=relocated_sr_uuid(pool, host), type="")
     if not sr_uuid:
         return None
     ref = find_vtpm_sr(pool, sr_uuid)

@@ -14,6 +14,7 @@ from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.lookup import host_of, sr_of
 from pool_master.core.rules.storage.disks import held_vdis_of, pbd_of, srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error, same_initiators
+from pool_master.core.rules.storage.relocated import outdated_configuration, reuse_directory
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
     StringMap,
@@ -38,6 +39,7 @@ from shared.protocol.codec import EPOCH
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, HostAction
 from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig, StorageObservation
+from shared.storage.drivers.directory import LOCATION
 from shared.storage.luns import CLEAR_KEYS, ERASE, LUN_ERRORS, SCSI_ID
 from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role, StorageOperation
@@ -141,6 +143,8 @@ def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
         raise HostOffline(self.host)
     if error := lun_access_error(pool, pool.hosts[self.host], type_of(pool.srs[self.SR])):
         raise error
+    if reason := outdated_configuration(pool, self):
+        raise OperationNotAllowed(reason)
     return [accept_storage(context, StorageTask.ATTACH, host=self.host, sr=self.SR)]
 
 
@@ -230,6 +234,7 @@ def _record_attachment(
             sev.PbdAttached(pbd=known.ref),
             *record_sr_size(pool, operation, observed),
             *_remove_one_time_keys(pool, operation.sr),
+            *reuse_directory(pool, known.device_config.get(LOCATION, "")),
         ]
     if operation.sr in pool.srs:
         return []  # Its PBD was destroyed meanwhile.
@@ -246,6 +251,7 @@ def _record_attachment(
         pbd,
         sev.PbdAttached(pbd=pbd.pbd),
         *_set_default_sr(pool, operation.sr, arguments),
+        *reuse_directory(pool, arguments.device_config.get(LOCATION, "")),
     ]
 
 

@@ -75,6 +75,7 @@ async def read_storage_heartbeat(
     """
     query = ReadHeartbeat(host_uuid=host_of(pool, request.peer).uuid)
     found = await hosts.query(host_of(pool, request.host), query, HeartbeatRead)
-    if not found.has_storage:
+    # A host learns of a new heartbeat SR only after some seconds.
+    if not found.has_storage and pool.record.heartbeat_SR not in pool.srs:
         raise FeatureRestricted("storage heartbeat")
     return found.heartbeat_id

@@ -393,6 +393,7 @@ _CAUSE_DESCRIPTIONS: Final = {
     "GuestChanged": "the host observed a change in the guest",
     "HostInventory": "the host reported its inventory",
     "SrRequest": "the host reported its use of an SR",
+    "connections to shared LUNs": "connections to storage",
 }
 _STYLES: Final = {
     "HostDeclaredDead": "bold red",

@@ -28,7 +28,7 @@ from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from pool_master.shell.sessions.secret_store import SecretMap, SecretStoreUnavailable
 from shared.messaging.bus import KeyValue
 from shared.process.periodic_jobs import periodic
-from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig
+from shared.protocol.storage import AttachStorage, DetachStorage, InspectStorage, StorageConfig
 from shared.storage.drivers import ceph
 from shared.storage.luns import (
     CHAP_PASSWORD,
@@ -50,6 +50,7 @@ UNUSED_AGE_MAX: Final = timedelta(hours=1)
 # parameter is a record with the field `device_config`.
 DEVICE_CONFIG_POSITIONS: Final = {
     "SR.create": 1,
+    "SR.relocate": 1,
     "SR.probe": 1,
     "SR.probe_ext": 1,
     "PBD.create": 0,
@@ -98,7 +99,7 @@ _LOGINS: Final = (
         id_key=ceph.KEY_SECRET,
         bound_to=(ceph.MONITORS, ceph.USER),
         validate=ceph.decode_key,
-        actions=(AttachStorage, DetachStorage),
+        actions=(AttachStorage, DetachStorage, InspectStorage),
     ),
 )
 

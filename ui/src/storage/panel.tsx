@@ -23,6 +23,7 @@ import { rename } from "../rename";
 import { hasDeletionProtection } from "../vm/protection";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
+import { canRelocate, relocate } from "./relocate";
 import { Losses } from "./losses";
 import type { Loss } from "../host/shown-plan";
 import { DiskTable } from "./disk-table";
@@ -93,6 +94,11 @@ export function srActions(sr: Sr): ObjectAction[] {
           callAndReport(`Set ${name} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref),
       },
     { label: "Rename", icon: "edit", run: () => rename("SR", sr) },
+    canRelocate(sr) && {
+      label: "Change location",
+      icon: "edit",
+      run: () => reportFailure(`Change the location of ${name}`, relocate(sr)),
+    },
     {
       label: "Disconnect",
       icon: "close",

@@ -251,6 +251,8 @@ def _frozen_guest_losses(client: PoolClient) -> list[str]:
 
     masters = query_leader_state(client, "pool.get_masters")
     srs, names = client.call("SR.get_all_records"), set[str]()
+    (pool,) = client.call("pool.get_all_records").values()
+    srs.pop(pool.get("heartbeat_SR"), None)
     for pbd in client.call("PBD.get_all_records").values():
         sr = srs.get(pbd["SR"], {})
         is_directory = sr.get("type") in {NFS, FILE} and sr["shared"]

@@ -1,8 +1,7 @@
 """`vmpool sr create` and `set-password`: add a SAN, an NFS server or a Ceph cluster to the pool."""
 
-import time
 from dataclasses import dataclass, replace
-from typing import Annotated, Any, Final
+from typing import Annotated, Any
 
 import typer
 from rich.table import Table
@@ -29,13 +28,8 @@ from vmpool.client.output.advice import explain
 from vmpool.client.output.render import Terminal, read_secret, table
 from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.output.views import lost_hosts
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.tasks import follow_task, start_task
-
-# The wait for the other hosts, which connect in the background after SR.create.
-CONNECT_TIMEOUT_S: Final = 120.0
-CONNECT_POLL_INTERVAL_S: Final = 0.2
+from vmpool.client.sr_connections import connect_hosts, live_hosts
 
 Record = dict[str, Any]
 
@@ -87,7 +81,7 @@ def create(
     with pool_session(context) as client:
         request = replace(
             request,
-            config=request.config | _read_secrets(request.config),
+            config=request.config | read_secrets(request.config),
             host=find(client, "host", host) if host else _any_host(client),
         )
         found: Record = {"configuration": request.config, "extra_info": {}}
@@ -95,7 +89,7 @@ def create(
             found = _probe(client, terminal, request, needs_lun=not nfs)
         request = replace(request, config=found["configuration"])
         sr = (_attach if attach else _create)(client, terminal, request, found)
-        failures = _connect_hosts(client, terminal, sr)
+        failures = connect_hosts(client, terminal, sr)
         uuid = client.call("SR.get_uuid", sr)
     terminal.print_json({"ref": sr, "uuid": uuid, "failed_hosts": failures})
     terminal.print_text(f"{'Attached' if attach else 'Created'} the SR {name}.", "green")
@@ -134,7 +128,7 @@ def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = Fals
         ref = find(client, "SR", sr)
         pbds = client.call("SR.get_PBDs", ref)
         configs = {pbd: client.call("PBD.get_device_config", pbd) for pbd in pbds}
-        secrets = _read_secrets(next(iter(configs.values()), {}))
+        secrets = read_secrets(next(iter(configs.values()), {}))
         if not secrets:
             raise UsageError(f"{sr} has neither a CHAP user nor a Ceph user, so it has no password")
         if not all(secrets.values()):
@@ -145,7 +139,7 @@ def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = Fals
     terminal.print_text(f"The password of {sr} is stored. `vmpool sr plug` connects missing hosts.")
 
 
-def _read_secrets(config: dict[str, str]) -> dict[str, str]:
+def read_secrets(config: dict[str, str]) -> dict[str, str]:
     """Return the entry with the password or key of the user in `config`, if it has one."""
     if CHAP_USER in config:
         return {CHAP_PASSWORD: read_secret(f"CHAP password of {config[CHAP_USER]}: ")}
@@ -154,15 +148,9 @@ def _read_secrets(config: dict[str, str]) -> dict[str, str]:
     return {}
 
 
-def _live_hosts(client: PoolClient) -> dict[str, Record]:
-    hosts = client.call("host.get_all_records")
-    lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
-    return {ref: host for ref, host in hosts.items() if ref not in lost}
-
-
 def _any_host(client: PoolClient) -> str:
     """Return a live host, preferably one that responds and supports shared LUNs."""
-    hosts = _live_hosts(client)
+    hosts = live_hosts(client)
     if not hosts:
         raise OperationError("the pool has no live host: check `vmpool status`")
     return min(hosts, key=lambda x: (bool(hosts[x]["conditions"]), not hosts[x]["multipathing"]))
@@ -263,25 +251,3 @@ def _attach(client: PoolClient, terminal: Terminal, request: _Request, found: Re
         raise
     run_command_task(client, terminal, "SR.scan", sr, label=f"Scanning {name}")
     return sr
-
-
-def _connect_hosts(client: PoolClient, terminal: Terminal, sr: str) -> dict[str, str]:
-    """Connect the live hosts to an SR, and return the errors by the names of the hosts."""
-    deadline = time.monotonic() + CONNECT_TIMEOUT_S
-    while "plug" in client.call("SR.get_current_operations", sr).values():
-        if time.monotonic() > deadline:
-            break
-        time.sleep(CONNECT_POLL_INTERVAL_S)
-    hosts, failures = _live_hosts(client), {}
-    pbds = client.call("PBD.get_all_records_where", f'field "SR" = "{sr}"')
-    tasks = {
-        hosts[pbd["host"]]["name_label"]: start_task(client, "PBD.plug", ref)
-        for ref, pbd in pbds.items()
-        if pbd["host"] in hosts and not pbd["currently_attached"]
-    }
-    for name, task in tasks.items():
-        try:
-            follow_task(client, terminal, "PBD.plug", task, label=f"Connecting {name}")
-        except ApiError as error:
-            failures[name] = explain(error)
-    return failures

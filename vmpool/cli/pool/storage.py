@@ -7,12 +7,14 @@ import typer
 from shared.storage.drivers.directory import LOCATION, share_config
 from shared.storage.sr_types import FILE, ISO, NFS
 from vmpool.cli.pool.options import AllowLocalDiskFlag
+from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.options import JsonFlag, pool_session
-from vmpool.client.output.render import Terminal
+from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.sr_connections import STALE_COPY_WARNING, relocate_sr
 from vmpool.machine.system.privileges import as_root
 
 if TYPE_CHECKING:
@@ -35,14 +37,19 @@ def storage(
 ) -> None:
     """Change the shared storage for the disks of new VMs. Run this on a master.
 
-    Existing disks are not moved.
+    Existing disks are not moved. If the location already holds one of the pool's SRs, that SR is
+    relocated as with `vmpool sr relocate`.
     """
     from vmpool.machine.joining.membership import change_storage, prepare_storage_change
+    from vmpool.machine.system.storage import read_sr_uuid
 
     with as_root():
         plan = prepare_storage_change(location, allow_local=allow_local_disk)
+        sr_uuid = read_sr_uuid(location)
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
+        if _relocate_if_moved(client, terminal, plan, sr_uuid):
+            return
         disks = _ensure_sr(client, terminal, plan, "storage", location)
         _ensure_sr(client, terminal, plan, "iso", f"ISOs in {location}")
         (pool,) = client.call("pool.get_all")
@@ -59,6 +66,21 @@ def storage(
         f"DISK --sr '{name}'`."
     )
     terminal.print_json({"ref": disks, "name_label": name})
+
+
+def _relocate_if_moved(client: PoolClient, terminal: Terminal, plan: "Plan", sr_uuid: str) -> bool:
+    """Relocate the SR with this UUID if the pool knows it elsewhere, and return whether it did."""
+    directory = f"{plan.shared_directory}/storage"
+    for ref, sr in client.call("SR.get_all_records").items():
+        if sr["uuid"] != sr_uuid or not sr["PBDs"]:
+            continue
+        if client.call("PBD.get_device_config", sr["PBDs"][0]).get(LOCATION) != directory:
+            warning = f"This storage holds {sr['name_label']}, which is relocated."
+            confirm(f"{warning} {STALE_COPY_WARNING}", is_confirmed=not is_interactive())
+            config = {LOCATION: plan.share or directory}
+            relocate_sr(client, terminal, ref, config=config, allow_missing=False)
+            return True
+    return False
 
 
 def _ensure_sr(

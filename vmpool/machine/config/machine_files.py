@@ -337,8 +337,11 @@ def with_storage(text: str, plan: Plan) -> str:
     """Return agent.toml with the plan's shared storage in place of earlier shared storage.
 
     A storage directory that the plan never named was chosen by an administrator, and is left
-    unchanged. The kernel directory is never changed, because VMs refer to files in it.
+    unchanged. VMs refer to files in the kernel directory, so only SR.relocate changes that.
     """
+    for directory in plan.relocated_directories:
+        if as_toml({"kernel_directory": f"{directory}/kernel"}) in text:
+            text = _with_settings(text, {"kernel_directory": f"{plan.shared_directory}/kernel"})
     for directory in plan.earlier_storage:
         before = with_shared_storage(replace(plan, shared_directory="", share=""), directory)
         if (

@@ -171,6 +171,7 @@ class Plan(Struct, kw_only=True):
         share: the NFS share (SERVER:/PATH) that each machine mounts at `shared_directory`; "" if
             the administrator mounts the directory.
         earlier_storage: the previously shared directories or shares, with "" for none.
+        relocated_directories: the earlier values of `shared_directory` whose content has moved.
         machines: all machines that have ever joined, including revoked ones.
         password: the password of the API user root.
         revocations: the certificate revocation list (CRL), as PEM.
@@ -190,6 +191,7 @@ class Plan(Struct, kw_only=True):
     shared_directory: str = ""
     share: str = ""
     earlier_storage: list[str] = []
+    relocated_directories: list[str] = []
     machines: list[Machine] = []
     password: str = ""
     nats_passwords: dict[str, str] = {}
@@ -374,6 +376,17 @@ def with_changed_storage(plan: Plan, location: str) -> Plan:
     return replace(
         with_shared_storage(plan, location), earlier_storage=[*plan.earlier_storage, before]
     )
+
+
+def with_relocated_storage(plan: Plan, directory: str, location: str) -> Plan:
+    """Return the plan after its shared `directory` has moved to `location` with all its content."""
+    if plan.shared_directory != directory:
+        return plan
+    changed = with_changed_storage(plan, location)
+    relocated = [
+        x for x in (*plan.relocated_directories, directory) if x != changed.shared_directory
+    ]
+    return replace(changed, relocated_directories=relocated)
 
 
 def admit(plan: Plan, machine: Machine) -> Plan:
@@ -621,6 +634,7 @@ def merge(mine: Plan, other: Plan) -> Plan:
         shared_directory=latest.shared_directory,
         share=latest.share,
         earlier_storage=latest.earlier_storage,
+        relocated_directories=latest.relocated_directories,
         machines=[*machines, *theirs.values()],
         leading=list(dict.fromkeys([*mine.leading, *other.leading])),
         arbiter=mine.arbiter and other.arbiter,
@@ -690,6 +704,7 @@ def public_view(plan: Plan, machine: Machine) -> Plan:
         shared_directory=plan.shared_directory,
         share=plan.share,
         earlier_storage=plan.earlier_storage,
+        relocated_directories=plan.relocated_directories,
         machines=[
             *(_public_entry(each) for each in plan.master_machines if each != machine),
             machine,

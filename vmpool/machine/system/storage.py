@@ -14,6 +14,7 @@ from tempfile import mkdtemp
 from typing import Final
 
 from host_agent.shell.images.chains import SR_MARKER
+from host_agent.shell.qemu.vtpm_store import read_small_file
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, mount, unmount
 from shared.limits.names import is_share
 from shared.process.files import fsync_directory
@@ -73,6 +74,13 @@ def write_marker(location: str, pool: str, *, allow_local: bool = False) -> None
             raise DeployError(
                 f"{location} cannot be written by root ({error.strerror}): an NFS server must export it with no_root_squash"
             ) from error
+
+
+def read_sr_uuid(location: str) -> str:
+    """Return the UUID of the SR for disks on this shared storage, or "" if it has none."""
+    with _mounted(location) as directory, suppress(OSError):
+        return read_small_file(directory / "storage" / SR_MARKER).decode(errors="replace").strip()
+    return ""
 
 
 def why_marker_missing(location: str, pool: str) -> str:

@@ -47,3 +47,6 @@ class MemoryMounts(NfsMounts):
 
     async def unplug(self, storage: StorageConfig) -> str:
         return ""
+
+    async def release(self, storage: StorageConfig) -> None:
+        pass

@@ -174,6 +174,8 @@ def lock_times_of(pool: Pool) -> dict[str, float]:
 
 def has_storage_heartbeats(pool: Pool) -> bool:
     """Return whether the hosts have a shared directory or LUN for their storage heartbeats."""
+    if pool.record.heartbeat_SR in pool.srs:
+        return True
     has_lun = any(type_of(pool.srs[pbd.SR]).needs_fencing for pbd in pool.pbds.values())
     return has_lun or any(
         location.endswith(HEARTBEAT_SR_SUFFIX) for location in _shared_directories(pool)

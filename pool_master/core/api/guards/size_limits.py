@@ -209,3 +209,5 @@ def _check_operation(pool: Pool, event: sev.StorageOperationAccepted) -> None:
         _check_object_count(pool, "VM")
     if isinstance(event.arguments, args.NewSr):
         _check_size("PBD", event.arguments.device_config)
+    if isinstance(event.arguments, args.NewLocation):
+        _check_size("PBD", event.arguments.device_configs[event.sr])

@@ -11,8 +11,10 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.reconciler.storage.luns import schedule_plug
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.storage.disks import can_access_sr, pbd_of
+from pool_master.core.rules.storage.relocated import former_directory
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -39,13 +41,15 @@ def decide_configured_storage(
 ) -> list[ev.Event]:
     """Return the events that create or plug the configured SRs that the host lacks.
 
-    An entry is skipped if it is invalid, if its SR is being created, or if its SR does not allow a
-    plug now.
+    An entry is skipped if it is invalid or was relocated, if its SR is being created, or if its SR
+    does not allow a plug now.
     """
     events: list[ev.Event] = []
     for storage in storages:
         if not _is_valid(storage):
             continue  # It comes from a newer agent, or from a compromised host.
+        if storage.location in pool.record.relocated_directories:
+            continue
         # Each SR gets a separate operation and task.
         sr_context = replace(context, command_id=f"{context.command_id}/{storage.type}")
         sr = _sr_at(pool, host, storage)
@@ -56,6 +60,11 @@ def decide_configured_storage(
         elif not _is_being_created(pool, host, storage):
             events.append(_create_sr(host, storage, replace(sr_context, label="SR.create")))
     return events
+
+
+def configured_directories(storages: tuple[ConfiguredStorage, ...]) -> tuple[str, ...]:
+    """Return the valid directories of a host's configuration: at most one of each type."""
+    return tuple({x.type: x.location for x in storages if _is_valid(x)}.values())
 
 
 def _is_valid(storage: ConfiguredStorage) -> bool:
@@ -113,7 +122,10 @@ def decide_known_storage(
             is_due = is_mounted or (type_of(sr).has_isos and not is_configured)
         else:
             is_due = sr.shared and bool(pbds) and not is_configured
-        if is_due:
+        if former_directory(pool, sorted(configured), device_config.get(LOCATION, "")):
+            # The plug waits for the host's new configuration.
+            events += schedule_plug(pool, host, sr, sr_context)
+        elif is_due:
             events += _plug_sr(pool, host, sr, device_config, sr_context)
     return events
 

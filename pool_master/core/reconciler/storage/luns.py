@@ -3,9 +3,11 @@
 A host must connect when it joins, when its agent starts, and when an SR is created. The SAN may be
 unavailable at that moment, for example after a power failure. The PBD therefore records that a
 plug is due, and the plug is retried with backoff until it succeeds or a user unplugs the PBD.
+SRs of all types are plugged in this way after SR.relocate.
 """
 
 from dataclasses import replace
+from datetime import timedelta
 from typing import Final
 
 from pool_master.core.log import events as ev
@@ -14,6 +16,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.storage.disks import pbd_of
 from pool_master.core.rules.storage.luns import attachments, lun_access_error, same_initiators
+from pool_master.core.rules.storage.relocated import outdated_configuration
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageTask
@@ -27,6 +30,8 @@ from shared.xenapi.refs import HostRef, PbdRef, derive
 # The limits on a host's report, which is untrusted.
 PATHS_MAX: Final = 32
 PATH_NAME_CHARACTERS_MAX: Final = 64
+# The time in which the machine service normally gives an agent the new location of its storage.
+RECONFIGURATION_GRACE_PERIOD: Final = timedelta(minutes=3)
 
 
 def decide_luns(
@@ -51,11 +56,11 @@ def decide_luns(
                 events.append(sev.PbdPathsChanged(pbd=pbd.ref, paths=paths))
         if inventory.is_first or (has_booted and pbd is not None and pbd.currently_attached):
             sr_context = replace(context, command_id=f"{context.command_id}/{sr.uuid}")
-            events += _schedule_plug(pool, host, sr, sr_context)
+            events += schedule_plug(pool, host, sr, sr_context)
     return events
 
 
-def _schedule_plug(pool: Pool, host: HostRef, sr: Sr, context: Context) -> list[ev.Event]:
+def schedule_plug(pool: Pool, host: HostRef, sr: Sr, context: Context) -> list[ev.Event]:
     """Return the events that schedule a plug, and create a PBD like another host's if necessary."""
     if (pbd := pbd_of(pool, sr.ref, host)) is not None:
         return [sev.PbdPlugScheduled(pbd=pbd.ref)]
@@ -84,6 +89,10 @@ def decide_plugs(pool: Pool, context: Context) -> list[ev.Event]:
         if error := lun_access_error(pool, host, type_of(sr)):
             if error.reason != pbd.plug_obstacle:
                 events.append(sev.PbdPlugScheduled(pbd=pbd.ref, obstacle=error.reason))
+        elif reason := outdated_configuration(pool, pbd):
+            is_overdue = context.now >= pbd.plug_due + RECONFIGURATION_GRACE_PERIOD
+            if is_overdue and reason != pbd.plug_obstacle:
+                events.append(sev.PbdPlugScheduled(pbd=pbd.ref, obstacle=reason))
         elif sr_operation_error(pool, sr, StorageOperation.PLUG) is None:
             plug = replace(context, command_id=f"{context.command_id}/{pbd.uuid}", label="PBD.plug")
             events.append(accept_storage(plug, StorageTask.ATTACH, host=host.ref, sr=sr.ref))

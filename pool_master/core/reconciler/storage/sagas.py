@@ -6,6 +6,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.storage.new_disks import COPY_LIVE, CREATE_DISKS, SNAPSHOT_LIVE
+from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.storage.deletion import DESTROY
@@ -13,6 +14,7 @@ from pool_master.core.storage.merges import MERGE
 from pool_master.core.storage.operations import StorageSaga
 from pool_master.core.storage.pbd import ATTACH, DETACH
 from pool_master.core.storage.sr import DESTROY_SR, SCAN
+from pool_master.core.storage.sr_relocation import RELOCATE
 from pool_master.core.storage.transfers import EXPORT, IMPORT
 from pool_master.core.storage.vdi import RESIZE
 from pool_master.core.storage.vdi_introduction import INTRODUCE
@@ -26,6 +28,7 @@ STORAGE_SAGAS: Final[Mapping[StorageTask, StorageSaga]] = {
     StorageTask.DETACH: DETACH,
     StorageTask.FORGET: DESTROY_SR,
     StorageTask.SCAN: SCAN,
+    StorageTask.RELOCATE: RELOCATE,
     StorageTask.CREATE: CREATE_DISKS,
     StorageTask.CLONE: CREATE_DISKS,
     StorageTask.SNAPSHOT: CREATE_DISKS,
@@ -52,6 +55,8 @@ def storage_target(pool: Pool, operation: StorageOperationRecord) -> tuple[str, 
         return vdi.uuid, NO_INCARNATION
     if operation.new_disks:
         return operation.new_disks[0].uuid, NO_INCARNATION
+    if isinstance(operation.arguments, args.NewLocation):
+        return pool.srs[operation.arguments.sr_at(operation.step)].uuid, NO_INCARNATION
     sr = pool.srs.get(operation.sr)
     return derive(operation.identity, "SR") if sr is None else sr.uuid, NO_INCARNATION
 

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from pool_master.core.rules.storage.disks import can_access_sr, disks_of, vdi_in
+from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool, StaleDomain
@@ -171,6 +172,9 @@ def vtpm_error(
         return VmIncompatibleWithThisHost(vm.ref, host, "the host does not support VTPMs")
     if not can_access_vtpm_sr(pool, host, sr_uuid):
         reason = f"the host has not plugged the SR {sr_uuid}, which holds the VM's TPM state"
+        return VmIncompatibleWithThisHost(vm.ref, host, reason)
+    if not sr_uuid and host in hosts_with_outdated_storage(pool):
+        reason = "the storage with the VM's TPM state is being relocated; try again in a minute"
         return VmIncompatibleWithThisHost(vm.ref, host, reason)
     if sr_uuid or VTPM in capabilities or _has_local_sr(pool, srs):
         return None

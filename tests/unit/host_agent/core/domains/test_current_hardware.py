@@ -22,6 +22,7 @@ from shared.protocol.messages import DomainConfig, GuestCpu, NicConfig
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.protocol.storage import DiskConfig
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.golden.domains import SAMPLES
 from tests.support.lab.libvirt_calls import migration_call
@@ -228,3 +229,12 @@ def test_definitions_for_kvm_match_the_schema_of_libvirt(
         assert violates_schema(xml.replace("<devices>", "<devices><tablet/>"))
     finally:
         connection.close()
+
+
+def test_a_resumed_guest_uses_the_current_ceph_monitors() -> None:
+    def disks(monitor: str) -> tuple[DiskConfig, ...]:
+        access = NetworkAccess(protocol=NetworkProtocol.RBD, hosts=(monitor,))
+        return (DiskConfig(device="vda", source="rbd:vms/a.raw", network_access=access),)
+
+    xml = xml_for_resume(domain_xml(config(disks=disks("old")), KVM), 5, disks("new"))
+    assert values(xml, "devices/disk/source/host", "name") == ["new"]

@@ -16,6 +16,7 @@ from host_agent.shell.storage.files import FileStorage
 from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.storage.sr_types import SrDriver
+from shared.xenapi.refs import derive
 from tests.support.cleanups import next_report
 from tests.support.facts import VM_UUID
 
@@ -439,3 +440,12 @@ def test_a_link_in_place_of_the_state_discloses_no_file_of_the_host(
     with pytest.raises(OSError, match="link"):
         host.vtpms.copy(VM_UUID)
     assert host.vtpms.store.latest(VM_UUID)[1] == b""
+
+
+def test_no_state_is_taken_from_the_former_location_of_the_same_sr(tmp_path: Path) -> None:
+    vm, location_file = derive("relocated", "VM"), str(tmp_path / "location")
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / SR_MARKER).write_text("sr")
+    VtpmStore(str(tmp_path / "old/vtpm"), location_file).write(vm, 1, b"deleted since")
+    assert VtpmStore(str(tmp_path / "new/vtpm"), location_file).latest(vm) == (0, b"")

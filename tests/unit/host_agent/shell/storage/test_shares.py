@@ -73,3 +73,30 @@ async def test_a_damaged_list_of_shares_is_ignored_and_rewritten(
     unmount(directory)
     directory.rmdir()  # noqa: ASYNC240
     assert file.read_text() == f'{{"sr":"nas:/{tmp_path.name}"}}'
+
+
+async def test_the_former_share_of_an_sr_is_unmounted_although_it_is_busy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fake_nfs_mount(tmp_path / "server", monkeypatch)
+    names = [f"/{tmp_path.name}/{number}" for number in range(3)]
+    srs = [
+        StorageConfig(sr_uuid="sr", type="nfs", device_config={"location": f"nas:{x}"})
+        for x in names
+    ]
+    shares, directories = NfsMounts(None, f"nas:{names[0]}"), [Path(x.location) for x in srs]
+    for name in names:
+        (tmp_path / f"server{name}").mkdir(parents=True)
+
+    await shares.plug(srs[0])
+    with (directories[0] / "heartbeat").open("w"):
+        await shares.release(srs[0])
+    await shares.plug(srs[1])
+    await shares.plug(srs[2])  # A host that was offline gets no release.
+    await shares.mount_after_boot()
+
+    mounted = [is_mounted(directory) for directory in directories]
+    for directory in directories:
+        unmount(directory)
+        directory.rmdir()
+    assert mounted == [False, False, True]

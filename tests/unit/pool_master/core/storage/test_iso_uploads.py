@@ -4,6 +4,7 @@ import pytest
 
 from pool_master.core.log.context import Context
 from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.transfers import DiskTransfer, decide_import
 from shared.protocol.storage import (
     ConfiguredStorage,
@@ -14,7 +15,7 @@ from shared.protocol.storage import (
 )
 from shared.xenapi.errors import SrOperationNotSupported, ValueNotSupported, XenApiError
 from shared.xenapi.refs import SrRef, VdiRef, derive_ref
-from tests.support.facts import VM, a_pool, inventory, vm_created
+from tests.support.facts import VM, a_pool, host_described, inventory, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
@@ -132,6 +133,7 @@ def test_neither_a_scan_nor_an_inventory_decides_about_an_upload() -> None:
     example, vdi = begun()
     found = ConfiguredStorage(type="iso", location=FOLDER, disks=(an_iso(),))
 
+    example.and_given(with_changes(host_described(1), storage_directories=(found.location,)))
     example.when_host_reports(inventory(1, storages=(found,)), sequence=9).then_nothing_new()
     example.when_called("SR.scan", SR).then_apply()
     host_succeeded(example, example._commands).then_apply()

@@ -16,6 +16,7 @@ from vmpool.machine.config.plan import (
     merge,
     new_plan,
     with_changed_storage,
+    with_relocated_storage,
     with_shared_storage,
 )
 from vmpool.machine.joining.messages import StorageRequest
@@ -92,6 +93,15 @@ def test_a_storage_change_reaches_all_machines_and_preserves_manual_settings() -
         assert settings["storage_shared"] is True
     own = files[AGENT].decode().replace("/var/lib/vmpool/storage", "/data")
     assert with_storage(own, changed) == own
+
+
+def test_no_setting_keeps_the_former_location_of_relocated_storage() -> None:
+    machine = Machine(name="n1", address="10.0.0.1")
+    plan = admit(with_shared_storage(new_plan("lab", 1), "nas1:/vms"), machine)
+    text = machine_files(plan, machine, Identity.new(), {})[AGENT].decode()
+    moved = merge(plan, with_relocated_storage(plan, plan.shared_directory, "nas2:/vms"))
+    expected = text.replace(plan.shared_directory, moved.shared_directory).replace("nas1", "nas2")
+    assert with_storage(text, moved) == expected != text
 
 
 def test_the_storage_location_requires_a_valid_token(tmp_path: Path) -> None:

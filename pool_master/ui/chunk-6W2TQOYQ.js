@@ -1,1 +1,0 @@
-import{Q as o,na as t}from"./chunk-U4QEMWHS.js";var m=10;function e({vms:r}){return r.length>0?o("p",{children:o("strong",{children:t(r,m)})}):null}export{e as a};

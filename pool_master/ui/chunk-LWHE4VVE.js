@@ -1,1 +1,0 @@
-import{I as o,K as d,L as i,c as t,nb as s}from"./chunk-U4QEMWHS.js";var r=new Set;function n(e){t(()=>{!o.value||r.has(e)||(r.add(e),i(e,[...d.keys()]).catch(f=>s("Load the devices of snapshots",f)).finally(()=>r.delete(e)))},[o.value])}export{n as a};

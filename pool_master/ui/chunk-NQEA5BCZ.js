@@ -1,1 +1,0 @@
-import{P as i,Q as r}from"./chunk-U4QEMWHS.js";function s({method:n,children:o}){let e=i(n);return r("fieldset",{class:"permission",disabled:e!=="",title:e||void 0,children:o})}export{s as a};

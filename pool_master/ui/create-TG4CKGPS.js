@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-5BL52DCA.js";import"./chunk-GJG7OPMQ.js";import"./chunk-GYBD2BWT.js";import"./chunk-TS2SVZTO.js";import"./chunk-HIQXQAXT.js";import"./chunk-GJRD7C5U.js";import"./chunk-U4QEMWHS.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-DUFBFXAA.js";import"./chunk-5JUYTIZT.js";import"./chunk-DXSX3SKM.js";import"./chunk-H3YTMPRH.js";import"./chunk-R3REZ7WO.js";import"./chunk-HGGETEO3.js";import"./chunk-U4QEMWHS.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-YXGNAGTF.js";import"./chunk-LIX66W3K.js";import"./chunk-GJRD7C5U.js";import"./chunk-U4QEMWHS.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
