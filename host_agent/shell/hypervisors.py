@@ -33,6 +33,7 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
+from host_agent.shell.qemu.host_memory import HostMemory
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.system_disk import state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
@@ -108,6 +109,7 @@ class Backends:
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
     machine_probes: Sequence[Probe] = ()
+    memory: HostMemory | None = None
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -153,6 +155,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         coordinator=coordinator,
         luns=luns,
         machine_probes=_machine_probes(config),
+        memory=hypervisor.memory,
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),

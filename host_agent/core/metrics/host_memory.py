@@ -9,9 +9,8 @@ Every change of the overhead is an event, and changes the failover plan. The mea
 therefore rounded up to a coarse step, and counts only after it has lasted.
 """
 
-import math
-from dataclasses import dataclass, replace
-from typing import Final
+from dataclasses import dataclass
+from typing import Final, NamedTuple
 
 from host_agent.core.metrics.shortages import shortage
 from shared.hardware.host_conditions import Failure
@@ -70,50 +69,53 @@ class MemoryReading:
     unmanaged_domains: int = 0
 
 
+class _Sample(NamedTuple):
+    """The usage at one time, rounded up to the step: as measured, and with half a step added."""
+
+    at_s: float
+    needed: int
+    with_margin: int
+
+
 @dataclass(frozen=True, slots=True)
 class SustainedUsage:
     """The lasting memory usage outside guests, beyond the half of the reserve that is meant for it.
 
     Attributes:
         amount: the usage in bytes, as a multiple of the step; None before the first reading.
-        candidate: the value closest to `amount` that all readings have reached since `since_s`.
+        samples: the readings that span the last RELEASE_DELAY_S, oldest first.
         is_short: whether memory was low or full at the last reading.
     """
 
     amount: int | None = None
-    candidate: int = 0
-    since_s: float = math.inf
+    samples: tuple[_Sample, ...] = ()
     is_short: bool = False
+
+    @property
+    def is_growing(self) -> bool:
+        """Whether the last reading exceeds the amount, but has not lasted yet."""
+        return self.amount is not None and self.samples[-1].needed > self.amount
 
     def with_reading(self, reading: MemoryReading, reserve: int, *, now: float) -> "SustainedUsage":
         """Return the state after a reading at the monotonic time `now`.
 
-        The amount rises after GROWTH_DELAY_S. It falls after RELEASE_DELAY_S, and only if the usage
-        is at least half a step below the lower value. It falls immediately when a shortage has
+        The amount rises to the lowest usage of the last GROWTH_DELAY_S. It falls to the highest
+        usage of the last RELEASE_DELAY_S, plus half a step. It falls immediately when a shortage has
         ended: the host would otherwise refuse all VMs long after a runaway process was killed.
         """
-        is_short = memory_shortage(reading.total, reading.available, previous=None) is not None
-        release_delay_s = 0.0 if self.is_short and not is_short else RELEASE_DELAY_S
-        return replace(self._advance(reading, reserve, now, release_delay_s), is_short=is_short)
-
-    def _advance(
-        self, reading: MemoryReading, reserve: int, now: float, release_delay_s: float
-    ) -> "SustainedUsage":
         step = step_of(reading.total)
         excess = reading.total - reading.available - reading.guests - reserve // 2
         needed, with_margin = (max(0, -(-x // step)) * step for x in (excess, excess + step // 2))
-        if self.amount is None:
-            return SustainedUsage(needed)
-        is_pending = self.since_s <= now
-        if needed > self.amount:
-            continues, delay_s = is_pending and self.candidate > self.amount, GROWTH_DELAY_S
-            candidate = min(needed, self.candidate) if continues else needed
-        elif with_margin < self.amount:
-            continues, delay_s = is_pending and self.candidate < self.amount, release_delay_s
-            candidate = max(with_margin, self.candidate) if continues else with_margin
-        else:
-            return SustainedUsage(self.amount)
-        since_s = self.since_s if continues else now
-        if now - since_s >= delay_s:
-            return SustainedUsage(candidate)
-        return replace(self, candidate=candidate, since_s=since_s)
+        is_short = memory_shortage(reading.total, reading.available, previous=None) is not None
+        samples = _spanning((*self.samples, _Sample(now, needed, with_margin)), RELEASE_DELAY_S)
+        if self.is_short and not is_short:
+            samples = samples[-1:]
+        floor = min(x.needed for x in _spanning(samples, GROWTH_DELAY_S))
+        ceiling = max(x.with_margin for x in samples)
+        return SustainedUsage(min(max(self.amount or 0, floor), ceiling), samples, is_short)
+
+
+def _spanning(samples: tuple[_Sample, ...], duration_s: float) -> tuple[_Sample, ...]:
+    """Return the fewest latest samples that span this duration, or all if they span less."""
+    older = sum(x.at_s <= samples[-1].at_s - duration_s for x in samples)
+    return samples[max(0, older - 1) :]

@@ -222,7 +222,7 @@ class LibvirtHypervisor:
         self._helpers = [HelperDaemon(name) for name in helpers]
         self._emulation = DomainEmulation(driver="")
         self.virtualization = Virtualization()
-        self._memory = HostMemory(
+        self.memory = HostMemory(
             settings.uri,
             reserve=settings.memory_reserve,
             state_directories=settings.state_directories,
@@ -338,7 +338,7 @@ class LibvirtHypervisor:
             networks=merge_libvirt_networks(bridges, networks),
         )
         if emulation.driver == "qemu":
-            overhead, unmanaged = await asyncio.to_thread(self._memory.measure, facts.memory_total)
+            overhead, unmanaged = await asyncio.to_thread(self.memory.measure, facts.memory_total)
             description = replace(description, memory_overhead=overhead, memory_unmanaged=unmanaged)
             description = replace(description, pci_devices=await self._pci.inventory())
         return replace(description, virtualization=virtualization.to_map())

@@ -1,21 +1,29 @@
 """Measures the machine's memory, and recognizes guests that the OOM killer has killed (ADR 114).
 
-All functions read /proc or /dev/kmsg, and must run in a thread.
+The synchronous functions read /proc or /dev/kmsg, and must run in a thread.
 """
 
+import asyncio
 import contextlib
 import os
 import re
+import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.metrics.host_memory import MemoryReading, SustainedUsage, default_reserve
+from host_agent.core.metrics.host_memory import (
+    MemoryReading,
+    SustainedUsage,
+    default_reserve,
+    step_of,
+)
 from host_agent.shell.lease.watchdog_guests import GONE_OR_HIDDEN
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
 from host_agent.shell.qemu.processes import find_qemu_processes
 
+POLL_INTERVAL_S: Final = 5.0
 KERNEL_LOG: Final = Path("/dev/kmsg")
 # A read of the kernel log returns one record, and fails if the buffer is smaller than that.
 _RECORD_BYTES_MAX: Final = 8192
@@ -46,6 +54,28 @@ class HostMemory:
     def __init__(self, uri: str, *, reserve: int, state_directories: Sequence[Path]) -> None:
         self._uri, self._reserve, self._state_directories = uri, reserve, state_directories
         self._usage = SustainedUsage()
+        self._lock = threading.Lock()
+        # The host's total memory and its available memory at the last reading.
+        self._total = self._available = 0
+
+    async def watch(self, on_change: Callable[[], None]) -> None:
+        """Call `on_change` whenever the lasting usage changes between inventories, until cancelled."""
+        while True:
+            await asyncio.sleep(POLL_INTERVAL_S)
+            # A host condition reports the lack of a thread or a file descriptor.
+            with contextlib.suppress(OSError, RuntimeError):
+                if await asyncio.to_thread(self.poll):
+                    on_change()
+
+    def poll(self) -> bool:
+        """Return whether the lasting usage has changed.
+
+        A reading inspects every guest, so it is taken only while the usage may be growing.
+        """
+        before, (total, available) = self._usage, read_available_memory()
+        if before.is_growing or self._available - available >= step_of(total) // 2:
+            self.measure(self._total)
+        return self._usage.amount != before.amount
 
     def measure(self, total: int) -> tuple[int, int]:
         """Take a reading, and return the overhead and its unmanaged part, at most `total` bytes."""
@@ -53,7 +83,9 @@ class HostMemory:
             total, has_master=self._has_service("master"), has_nats_server=self._has_service("nats")
         )
         reading = read_memory(self._uri)
-        self._usage = self._usage.with_reading(reading, reserve, now=time.monotonic())
+        with self._lock:
+            self._usage = self._usage.with_reading(reading, reserve, now=time.monotonic())
+            self._total, self._available = total, reading.available
         overhead = min(total, reserve + (self._usage.amount or 0) + reading.unmanaged_domains)
         return overhead, max(0, overhead - reserve)
 

@@ -52,6 +52,15 @@ def test_a_peak_is_ignored_and_lasting_usage_counts() -> None:
     assert amounts_mib([900, 9000, 900, 9000, 3000, 3000]) == [0, 0, 0, 0, 2048, 2048]
 
 
+def test_a_reading_during_a_change_does_not_delay_the_rest_of_it() -> None:
+    assert amounts_mib([900, 1100, 3000, 3000]) == [0, 0, 256, 2048]
+    assert amounts_mib([5000, 4500, *[500] * 13])[-2:] == [3840, 0]
+
+
+def test_growing_usage_is_followed_with_a_constant_delay() -> None:
+    assert amounts_mib(range(1024, 6000, 1024)) == [0, 0, 1024, 2048, 3072]
+
+
 def test_memory_is_offered_again_only_after_it_has_stayed_free() -> None:
     amounts = amounts_mib([5000, *[500] * 10, 5000, *[500] * 13])
     assert amounts == [4096] * 24 + [0]

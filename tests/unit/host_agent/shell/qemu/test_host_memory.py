@@ -3,9 +3,11 @@
 import subprocess
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from host_agent.shell.qemu import host_memory
 from host_agent.shell.qemu.host_memory import HostMemory, OomKills, read_memory
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
 from tests.support.facts import GIB, MIB, VM_UUID
@@ -63,3 +65,29 @@ def test_an_unmanaged_domain_counts_with_its_full_size(tmp_path: Path, size: str
         assert qemu.stdout is not None
         qemu.stdout.readline()
         assert read_memory(f"qemu:///embed?root={tmp_path}").unmanaged_domains == 96 * MIB
+
+
+def test_another_programs_memory_counts_before_the_next_inventory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now, available, scans = 0.0, 15 * GIB, list[str]()
+
+    def scan(uri: str) -> tuple[()]:
+        scans.append(uri)
+        return ()
+
+    monkeypatch.setattr(host_memory, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(host_memory, "read_available_memory", lambda: (16 * GIB, available))
+    monkeypatch.setattr(host_memory, "find_qemu_processes", scan)
+    memory = HostMemory(f"qemu:///embed?root={tmp_path}", reserve=2 * GIB, state_directories=())
+    assert memory.measure(16 * GIB) == (2 * GIB, 0)
+    assert not memory.poll()
+    assert len(scans) == 1, "an idle host must not scan its guests"
+
+    changed_at = []
+    for taken in (200 * MIB, *[2 * GIB] * 9):
+        now, available = now + host_memory.POLL_INTERVAL_S, 15 * GIB - taken
+        changed_at += [now] * memory.poll()
+
+    assert changed_at == [35.0, 40.0]
+    assert memory.measure(16 * GIB) == (4 * GIB, 2 * GIB)
