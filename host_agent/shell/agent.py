@@ -806,6 +806,7 @@ class Agent:
         identity = {"term": term, "host_epoch": epoch, "machine": self._machine}
         facts = {
             "guest_agents": self._guests.guest_agents(inventory.domains),
+            "monitor_waits_s": self._guests.monitor_waits_s(inventory.domains),
             "guest_loads": self._guests.guest_loads(),
             "kernel_watchdog": self.lease.kernel_watchdog().to_map(),
         }

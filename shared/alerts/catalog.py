@@ -609,6 +609,14 @@ VM_GUEST_AGENT_UNRESPONSIVE: Final = _VMS.condition(
     until="the VM is halted",
     link=Link.VM_CONSOLE,
 )
+VM_NOT_RESPONDING: Final = _VMS.condition(
+    "VM_NOT_RESPONDING",
+    CRITICAL,
+    "A VM's [QEMU process has not responded](../how-to/crashes-and-hangs.md#vm-is-not-responding) "
+    "for 30 s. The pool does not stop it, because stalled storage looks the same.",
+    remedy="Repair the VM's storage if it is stalled. Otherwise run `vmpool vm reboot VM --force`.",
+    until="QEMU responds again, or the VM is stopped or restarted",
+)
 VM_ASLEEP: Final = _VMS.condition(
     "VM_ASLEEP",
     WARNING,

@@ -23,6 +23,8 @@ _SYSTEM_KEYS_MAX: Final = 16
 _UNENCODABLE: Final = re.compile("[\ud800-\udfff\ufffe\uffff]")
 # UEFI variables can have 350 KB. Each multiple of this size counts as one action.
 _BYTES_PER_ACTION: Final = 32 * 1024
+# A VM is not responding once a request has waited this long for its QEMU.
+MONITOR_WAIT_S_MAX: Final = 30
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

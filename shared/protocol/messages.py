@@ -482,6 +482,8 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         machine: The identity of the reporting machine.
         guest_agents: By VM UUID, True if the guest agent has responded to the last query, and False
             if it has been silent for minutes. Guests in between are omitted.
+        monitor_waits_s: By VM UUID, how long a request has waited for the guest's QEMU. Guests
+            without an open request are omitted.
         guest_loads: The smoothed CPU load of each guest that has been measured.
         iscsi_iqn: The machine's iSCSI initiator name, or "".
         lun_paths: The paths of each connected LUN, by the UUID of its SR.
@@ -517,6 +519,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     host_epoch: int = -1
     machine: MachineIdentity = MachineIdentity()
     guest_agents: dict[str, bool] = field(default_factory=dict)
+    monitor_waits_s: dict[str, int] = field(default_factory=dict)
     guest_loads: tuple[GuestLoad, ...] = ()
     iscsi_iqn: str = ""
     lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)

@@ -103,6 +103,7 @@ class DomainStatus:
         state, reason: libvirt's state and reason numbers.
         is_leaving: a migration to another host is running.
         is_incoming: the domain is the incomplete copy of an incoming migration, and has never run.
+        wait_s: how long a call has waited for QEMU's monitor, or None if no call waits.
     """
 
     observation: DomainObservation
@@ -110,6 +111,7 @@ class DomainStatus:
     reason: int
     is_leaving: bool = False
     is_incoming: bool = False
+    wait_s: int | None = None
 
     def is_up(self, incarnation: int) -> bool:
         """Return whether the domain is this incarnation, running or paused, and not incoming."""

@@ -55,7 +55,7 @@ from host_agent.shell.libvirt.jobs import (
     SAVING,
     current_job,
     is_incoming,
-    is_monitor_occupied,
+    read_activity,
 )
 from host_agent.shell.libvirt.migration import migrate
 from host_agent.shell.libvirt.process import (
@@ -676,7 +676,7 @@ class LibvirtConnection:
             self._adopted.ensure_link(metadata.vm_uuid, domain.name())
             self._oom_kills.note_active(metadata.vm_uuid, domid)
         consoles = read_consoles(xml)
-        job = current_job(domain) if is_active and not is_monitor_occupied(domain) else {}
+        job, wait_s = read_activity(domain) if is_active else ({}, None)
         is_leaving = job.get(OPERATION) == MIGRATION_OUT
         observation = DomainObservation(
             vm_uuid=metadata.vm_uuid,
@@ -706,7 +706,11 @@ class LibvirtConnection:
         if observation.ended is DomainChange.CRASHED and self._oom_kills.was_killed(vm_uuid):
             observation = structs.replace(observation, is_oom_killed=True)
         status = DomainStatus(
-            observation=observation, state=state, reason=reason, is_leaving=is_leaving
+            observation=observation,
+            state=state,
+            reason=reason,
+            is_leaving=is_leaving,
+            wait_s=wait_s,
         )
         if observation.state is not DomainState.PAUSED:
             return status

@@ -187,7 +187,8 @@ class LibvirtHypervisor:
     """The libvirt hypervisor of one host. `Hypervisor` documents the contract of each method."""
 
     def __init__(self, settings: LibvirtSettings) -> None:
-        self._settings = settings
+        self._settings, self.uri = settings, settings.uri
+        self._monitor_waits_s: dict[tuple[str, int], int] = {}
         self.cleanups = Cleanups()
         self.quiescer = Quiescer(self._call, self.cleanups, self.srs_of)
         self._call_threads = PartitionedThreads(settings.calls_max, "libvirt-call")
@@ -374,6 +375,14 @@ class LibvirtHypervisor:
         """Return vmpool's domains, sorted by VM, except incoming copies and departed guests."""
         was_handed_over = dict(self._is_handed_over)
         managed, _ = await self._call(LibvirtConnection.domains)
+        # A frozen guest cannot respond, so its wait proves neither a hang nor a recovery.
+        self._monitor_waits_s = {
+            (x.observation.vm_uuid, x.observation.incarnation): 0
+            if self.has_frozen_guests
+            else x.wait_s
+            for x in managed
+            if x.wait_s is not None
+        }
         seen = [
             self._tracker.with_fencing(status.observation)
             for status in managed
@@ -385,6 +394,10 @@ class LibvirtHypervisor:
             if not (was_handed_over.get(x.vm_uuid) or self._is_handed_over.get(x.vm_uuid))
         ]
         return tuple(sorted(seen, key=lambda each: each.vm_uuid))
+
+    def monitor_waits_s(self) -> dict[tuple[str, int], int]:
+        """Return the waits that the last inventory has found. libvirtd measures them."""
+        return self._monitor_waits_s
 
     async def unknown_domains(self) -> tuple[str, ...]:
         """Return the sorted names of the domains that vmpool does not manage."""

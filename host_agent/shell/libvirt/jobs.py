@@ -8,6 +8,7 @@ from typing import Any, Final
 import libvirt
 
 from host_agent.core.domains.xml import read_metadata
+from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S
 
 OPERATION: Final = libvirt.VIR_DOMAIN_JOB_OPERATION
 MIGRATION_OUT: Final = libvirt.VIR_DOMAIN_JOB_OPERATION_MIGRATION_OUT
@@ -29,15 +30,25 @@ def is_incoming(domain: Any, incarnation: int, job: dict[str, Any]) -> bool:
     return defined is None or defined.incarnation != incarnation
 
 
-def is_monitor_occupied(domain: Any) -> bool:
-    """Return whether a call waits for the domain's QEMU, and no job such as a migration runs.
+def read_activity(domain: Any) -> tuple[dict[str, Any], int | None]:
+    """Return an active domain's `current_job`, and the seconds that a call has waited for its QEMU.
 
-    `current_job` would then wait for that call, for 30 s if the guest's storage has stalled.
+    The second value is None if no call waits. While one does, the job is not queried, because the
+    query would wait too. During a job such as a migration, only that query's timeout shows the wait.
     """
+    if (wait_s := monitor_wait_s(domain)) is not None:
+        return {}, wait_s
+    job = _query_job(domain)
+    return ({}, int(DOMAIN_LOCK_TIMEOUT_S)) if job is None else (job, None)
+
+
+def monitor_wait_s(domain: Any) -> int | None:
+    """Return how long a call has waited for the domain's QEMU; None if none does, or a job runs."""
     try:
-        return bool(domain.controlInfo()[0] == libvirt.VIR_DOMAIN_CONTROL_OCCUPIED)
+        state, _, duration_ms = domain.controlInfo()
     except libvirt.libvirtError:
-        return False
+        return None
+    return int(duration_ms) // 1000 if state == libvirt.VIR_DOMAIN_CONTROL_OCCUPIED else None
 
 
 def current_job(domain: Any) -> dict[str, Any]:
@@ -46,9 +57,16 @@ def current_job(domain: Any) -> dict[str, Any]:
     A failed query also yields {}. For an incoming migration, the result contains only the
     operation.
     """
+    return _query_job(domain) or {}
+
+
+def _query_job(domain: Any) -> dict[str, Any] | None:
+    """Return `current_job`, or None if the query has timed out behind another call."""
     try:
         job: dict[str, Any] = domain.jobStats()
     except libvirt.libvirtError as error:
+        if error.get_error_code() == libvirt.VIR_ERR_OPERATION_TIMEOUT:
+            return None
         # During an incoming migration, the call fails with "migration statistics are available only
         # on the source host".
         is_migrating_in = error.get_error_code() == libvirt.VIR_ERR_OPERATION_UNSUPPORTED

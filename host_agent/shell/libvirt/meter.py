@@ -1,12 +1,16 @@
 """Reads the statistics of the host and of its domains.
 
 A domain's statistics wait for its storage. There is therefore one thread for each set of SRs.
+
+These calls also reveal a QEMU that hangs (ADR 159). Such a call never returns, so a spare thread
+reads the other guests of those SRs.
 """
 
 import asyncio
 import time
 from collections import ChainMap, defaultdict
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import libvirt
@@ -16,7 +20,7 @@ from host_agent.core.metrics.domain_stats import DiskStats, guest_counts, guest_
 from host_agent.core.metrics.rates import Reading
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.merge_jobs import read_disk_stats
-from host_agent.shell.libvirt.process import free_memory, ignoring
+from host_agent.shell.libvirt.process import free_memory, ignoring, open_libvirt
 from host_agent.shell.machine import machine_counters, machine_gauges
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from shared.process.event_loop import loop_time
@@ -25,6 +29,8 @@ from shared.protocol.requests.metrics import HOST
 
 _KIB: Final = 1024
 _STATS_TIMEOUT_S: Final = 10.0
+# Each call that hangs occupies one of libvirtd's 20 workers, and stalled storage can hang all guests.
+SPARE_THREADS_MAX: Final = 3
 _ACTIVE: Final = libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE
 _STATS_GROUPS: Final = (
     libvirt.VIR_DOMAIN_STATS_BALLOON
@@ -53,6 +59,9 @@ class LibvirtMeter:
     def __init__(self, hypervisor: LibvirtHypervisor) -> None:
         self._hypervisor = hypervisor
         self._threads = PartitionedThreads(1, "libvirt-metrics")
+        self._spare_threads = PartitionedThreads(SPARE_THREADS_MAX, "libvirt-metrics")
+        # For each call that has not returned, the guests that it has yet to read, in order.
+        self._unread: dict[asyncio.Future[Any], list[str]] = {}
         # Why the last reading has omitted the guests of a set of SRs.
         self._problems: dict[frozenset[str], str] = {}
         self._without_disks: set[str] = set()  # The guests whose last disk query has failed.
@@ -106,10 +115,19 @@ class LibvirtMeter:
         A problem is logged unless the previous reading of these SRs had the same one.
         """
         problem = "libvirt has not returned the statistics in time"
-        if not self._threads.is_busy(srs):
+        threads, partition, read = self._threads, srs, partial(_read_domains, connection)
+        if threads.is_busy(srs):
+            threads, partition, read = self._spare_threads, frozenset(), self._read_separately
+        awaited = {vm_uuid for unread in self._unread.values() for vm_uuid in unread[:1]}
+        unread = [vm_uuid for vm_uuid in vm_uuids if vm_uuid not in awaited]
+        if unread and not threads.is_busy(partition):
             try:
                 async with asyncio.timeout(_STATS_TIMEOUT_S):
-                    found = await self._threads.run(srs, _read_domains, connection, vm_uuids)
+                    call = await threads.start(partition, read, unread)
+                    self._unread[call] = unread
+                    call.add_done_callback(self._unread.pop)
+                    await asyncio.wait((call,))
+                found = call.result()
             except libvirt.libvirtError as error:
                 problem = str(error)
             except TimeoutError:
@@ -122,15 +140,22 @@ class LibvirtMeter:
         self._problems[srs] = problem
         return {}
 
+    def _read_separately(self, unread: list[str]) -> dict[str, _GuestStats]:
+        # libvirtd serves only five concurrent calls of one connection.
+        return _read_domains(open_libvirt(self._hypervisor.uri), unread)
 
-def _read_domains(connection: Any, vm_uuids: list[str]) -> dict[str, _GuestStats]:
+
+def _read_domains(connection: Any, unread: list[str]) -> dict[str, _GuestStats]:
+    """Return the statistics of these domains, and remove each from `unread` once it is read."""
+    domains = {domain.UUIDString(): domain for domain in connection.listAllDomains(_ACTIVE)}
+    found = {}
     # With one call for all domains, a domain could become busy before its disks are read.
-    return {
-        domain.UUIDString(): _with_disks(domain, stats)
-        for domain in connection.listAllDomains(_ACTIVE)
-        if domain.UUIDString() in vm_uuids
-        for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS)
-    }
+    while unread:
+        if domain := domains.get(unread[0]):
+            for _, stats in connection.domainListGetStats([domain], _STATS_GROUPS, _STATS_FLAGS):
+                found[unread[0]] = _with_disks(domain, stats)
+        del unread[0]
+    return found
 
 
 def _with_disks(domain: Any, stats: dict[str, Any]) -> _GuestStats:

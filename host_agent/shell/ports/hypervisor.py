@@ -609,6 +609,13 @@ class Hypervisor(Protocol):
         """
         ...
 
+    def monitor_waits_s(self) -> dict[tuple[str, int], int]:
+        """Return how long a request had waited for each guest's emulator at the last `inventory`.
+
+        The keys are VM UUIDs with incarnations. Guests without an open request are omitted.
+        """
+        ...
+
     async def vanished_guests(self) -> tuple[DomainObservation, ...]:
         """Return the domains that were last reported as active, but seem to have no process.
 

@@ -22,6 +22,7 @@ from host_agent.shell.reports.filesystem_usage import FilesystemUsage
 from shared.process.internal_errors import InternalErrorHandler
 from shared.protocol.guest_limits import (
     AGENT_REPORTS,
+    MONITOR_WAIT_S_MAX,
     REBOOT_REPORTS,
     VARIABLE_REPORTS,
     RateLimit,
@@ -103,6 +104,7 @@ class GuestWatch:
     Changes are passed to `report`, subject to a rate limit per VM. Guest agents that respond are
     also queried for `filesystems`, which are metrics and are not reported. The loads are sent with
     the host's inventory. A guest's first load requests an inventory, because placement waits for it.
+    So does a QEMU that stops or resumes responding.
     """
 
     def __init__(
@@ -123,6 +125,7 @@ class GuestWatch:
         self._period_s = period_s
         self._guests: dict[tuple[str, int], _Guest] = {}
         self._buckets: dict[str, _Buckets] = {}
+        self._hung: set[str] = set()
         self._fast_lane = anyio.CapacityLimiter(FAST_QUERIES_MAX)
         self._slow_lane = anyio.CapacityLimiter(SLOW_QUERIES_MAX)
 
@@ -170,6 +173,12 @@ class GuestWatch:
             and guest.silence.verdict is not None
         }
 
+    def monitor_waits_s(self, domains: Iterable[DomainObservation]) -> dict[str, int]:
+        """Return the value of `HostInventory.monitor_waits_s` for an inventory's domains."""
+        waits_s = self._hypervisor.monitor_waits_s()
+        keys = ((seen.vm_uuid, seen.incarnation) for seen in domains)
+        return {key[0]: waits_s[key] for key in keys if key in waits_s}
+
     def guest_loads(self) -> tuple[GuestLoad, ...]:
         """Return the value of `HostInventory.guest_loads`."""
         return tuple(
@@ -196,6 +205,10 @@ class GuestWatch:
         self._buckets = {vm: each for vm, each in self._buckets.items() if not each.are_full()}
         if self._filesystems:
             self._filesystems.retain(self._guests)
+        hung = {vm for vm, x in self.monitor_waits_s(active).items() if x >= MONITOR_WAIT_S_MAX}
+        if hung != self._hung:
+            self._hung = hung
+            self._request_inventory()
         unmeasured = [guest for guest in self._guests.values() if not guest.load.reported]
         for seen in active:
             guest = self._guest(seen)

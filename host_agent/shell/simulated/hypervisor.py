@@ -752,6 +752,10 @@ class SimulatedHypervisor:
         """Return the daemons that can execute no request any more. None stands for an earlier agent's."""
         return (None,)
 
+    def monitor_waits_s(self) -> dict[tuple[str, int], int]:
+        """Return no waits, because a simulated guest has no emulator."""
+        return {}
+
     async def vanished_guests(self) -> tuple[DomainObservation, ...]:
         """Return the domains that have stopped since they were last reported."""
         stopped = (x.config.vm_uuid for x in self._fabric.domains(self._host) if x.domid < 0)

@@ -22,6 +22,7 @@ from pool_master.core.protection.backup.coverage import covering_schedules, has_
 from pool_master.core.protection.status import active_replications, destination_pool
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import ACTIVE_ALERTS, has_object, resolve
+from pool_master.core.rules.hung_guests import is_hung
 from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.rules.replica_queries import is_replica, replica_reserve_error
 from pool_master.core.rules.scheduling.dependencies import is_running, is_vm_ready
@@ -295,6 +296,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.SR_WITHOUT_RESERVATIONS: _of_sr(lambda _pool, sr: not sr.lacks_reservations),
     catalog.CLEANUP_OVERDUE: _of_vm(_is_halted),
     catalog.VM_GUEST_AGENT_UNRESPONSIVE: _of_vm(_is_halted),
+    catalog.VM_NOT_RESPONDING: _of_vm(lambda _pool, vm, _: not is_hung(vm)),
     catalog.VM_ASLEEP: _of_vm(
         lambda _pool, vm, _: (
             vm.power_state is not PowerState.RUNNING or vm.sleeping_incarnation != vm.incarnation

@@ -23,6 +23,7 @@ from pool_master.core.log.live_events import (
     VmFellAsleep,
     VmGuestAgentResponsive,
     VmGuestAgentUnresponsive,
+    VmUnresponsive,
     VmWatchdogExpired,
 )
 from pool_master.core.log.storage_events import (
@@ -33,6 +34,7 @@ from pool_master.core.log.storage_events import (
 )
 from pool_master.core.rules.alerts import ALERTS_BY_NAME, active_alert
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.hung_guests import describe_hang_remedy
 from pool_master.core.rules.storage.disks import LAYERS_MAX
 from pool_master.core.rules.storage.merges import (
     disk_name,
@@ -292,6 +294,13 @@ def _vm_unpaused_alert(pool: Pool, event: ev.VmUnpaused) -> MaybeAlert:
     spec = _vm_alert(pool, vm.ref, catalog.VM_UNPAUSED, "was unpaused")
     # Without an operation in flight, the host has resumed the guest after a disk error.
     return spec if vm.current_operations else spec._replace(about=GUEST, is_by_guest=True)
+
+
+def _hang_alert(pool: Pool, event: VmUnresponsive) -> MaybeAlert:
+    if (vm := pool.vms.get(event.vm)) is None:
+        return None
+    text = f"is not responding. {describe_hang_remedy(vm)}"
+    return _guest_alert(pool, vm.ref, catalog.VM_NOT_RESPONDING, text)
 
 
 def _guest_rebooted_alert(pool: Pool, event: ev.VmRebooted) -> MaybeAlert:
@@ -638,6 +647,7 @@ ALERTS: Final[dict[type, Callable[[Pool, Any], MaybeAlert]]] = {
     VmGuestAgentResponsive: _fixed_guest_alert(
         catalog.VM_GUEST_AGENT_RECOVERED, "responds again through its guest agent"
     ),
+    VmUnresponsive: _hang_alert,
     VmFellAsleep: _fixed_guest_alert(
         catalog.VM_ASLEEP, "is asleep (ACPI S3). Open its console to wake it"
     ),

@@ -11,6 +11,8 @@ from pool_master.core.log.live_events import (
     VmFellAsleep,
     VmGuestAgentResponsive,
     VmGuestAgentUnresponsive,
+    VmResponsive,
+    VmUnresponsive,
     VmWatchdogExpired,
     VmWokeUp,
 )
@@ -77,6 +79,14 @@ def _(pool: Pool, event: VmFellAsleep | VmWokeUp, _recorded: ev.RecordedEvent, v
     incarnation = vm.incarnation if isinstance(event, VmFellAsleep) else 0
     pool.put(with_changes(vm, sleeping_incarnation=incarnation))
     return []
+
+
+@applies
+def _(
+    pool: Pool, event: VmUnresponsive | VmResponsive, _recorded: ev.RecordedEvent, vm: Vm
+) -> Touched:
+    incarnation = vm.incarnation if isinstance(event, VmUnresponsive) else 0
+    return pool.put(with_changes(vm, hung_incarnation=incarnation))
 
 
 @applies

@@ -42,6 +42,7 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.hung_guests import describe_hang_remedy, is_hung
 from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.ha.restart import Restart
@@ -96,6 +97,7 @@ def reasons_of(
                 host_problems += condition_reasons(pool, host, conditions)
             reasons = [
                 _power_state_reason(pool, record),
+                *_hang_reasons(record),
                 *host_problems,
                 *_missing_backups(pool, record),
                 *_replication_problems(pool, record),
@@ -138,6 +140,12 @@ def _power_state_reason(pool: Pool, vm: Vm) -> Reason:
         has_history=True,
         short_state=short_state,
     )
+
+
+def _hang_reasons(vm: Vm) -> Iterator[Reason]:
+    if is_hung(vm):
+        state, advice = f"{vm.config.name_label} is not responding", f"{describe_hang_remedy(vm)}."
+        yield Reason(state, advice, last_events(vm.ref, "VmUnresponsive"))
 
 
 def _interrupted_start(pool: Pool, vm: Vm) -> str:

@@ -15,16 +15,19 @@ from pool_master.core.log.live_events import (
     VmFellAsleep,
     VmGuestAgentResponsive,
     VmGuestAgentUnresponsive,
+    VmResponsive,
+    VmUnresponsive,
     VmWokeUp,
 )
 from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.hardware.virtual_hardware import lacks_certificates
+from pool_master.core.rules.hung_guests import is_hung
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.arguments import Adoption
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
-from shared.protocol.guest_limits import sanitize
+from shared.protocol.guest_limits import MONITOR_WAIT_S_MAX, sanitize
 from shared.protocol.messages import (
     DomainObservation,
     DomainState,
@@ -98,6 +101,17 @@ def decide_agent_silence(
         if has_responded and not vm.is_agent_unresponsive
         else []
     )
+
+
+def decide_hang(vm: Vm, wait_s: int | None) -> list[ev.Event]:
+    """Return the event that records that the VM's current QEMU has stopped or resumed responding.
+
+    `wait_s` is the age of its open request, if any. A short wait changes nothing, because a
+    restarted libvirtd counts from zero.
+    """
+    if is_hung(vm):
+        return [VmResponsive(vm=vm.ref)] if wait_s is None else []
+    return [VmUnresponsive(vm=vm.ref)] if (wait_s or 0) >= MONITOR_WAIT_S_MAX else []
 
 
 def decide_sleep(vm: Vm, observed: DomainObservation) -> list[ev.Event]:

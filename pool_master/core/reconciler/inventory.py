@@ -30,7 +30,11 @@ from pool_master.core.log.restore_events import GuestImagesSettled
 from pool_master.core.networks.networks import decide_bridges
 from pool_master.core.networks.uplinks import decide_uplinks
 from pool_master.core.reconciler.guest_loads import decide_loads
-from pool_master.core.reconciler.guest_reports import decide_agent_silence, decide_sleep
+from pool_master.core.reconciler.guest_reports import (
+    decide_agent_silence,
+    decide_hang,
+    decide_sleep,
+)
 from pool_master.core.reconciler.storage.configured import (
     configured_directories,
     decide_configured_storage,
@@ -236,6 +240,7 @@ def reconcile_inventory(
         *_enable_after_boot(pool, pool.hosts[host], inventory),
     ]
     events += decide_bridges(pool, host, inventory.networks, context)
+    events += _decide_hangs(pool, host, inventory)
     by_uuid = {seen.vm_uuid: seen for seen in inventory.domains}
     for ref in pool.residents_of(host):
         vm = pool.vms[ref]
@@ -269,6 +274,18 @@ def reconcile_inventory(
     if is_back:
         events += decide_configured_storage(pool, host, inventory.storages, context)
     return events
+
+
+def _decide_hangs(pool: Pool, host: HostRef, inventory: HostInventory) -> list[ev.Event]:
+    """Return the events about hung guests, including those on which an operation is stuck."""
+    return [
+        event
+        for seen in inventory.domains
+        if seen.state in ALIVE
+        and (vm := pool.vm_of_uuid(seen.vm_uuid))
+        and _is_current_domain(vm, host, seen)
+        for event in decide_hang(vm, inventory.monitor_waits_s.get(vm.uuid))
+    ]
 
 
 def _forget_vanished_domains(pool: Pool, host: HostRef, inventory: HostInventory) -> list[ev.Event]:

@@ -63,7 +63,7 @@ _TYPES_BY_CATEGORY: Final = {
         EvacuationCopyStarted EvacuationForced HostConditionBegan HostConditionEnded
         StaleDomainFound StaleDomainRemoved StaleDomainRemovalFailed CrashdumpCreated CrashdumpFailed
         VmRebooted VmGuestInfoReported VmWatchdogExpired VmGuestAgentUnresponsive VmGuestAgentResponsive VmBecameReady
-        VmFellAsleep VmWokeUp
+        VmFellAsleep VmWokeUp VmUnresponsive VmResponsive
         VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed

@@ -133,6 +133,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "VmGuestInfoReported": "the guest in {vm} reported its state",
     "VmWatchdogExpired": "the guest in {vm} hung, and its watchdog reset it",
     "VmGuestAgentUnresponsive": "the guest agent in {vm} has not responded for several minutes",
+    "VmUnresponsive": "the QEMU process of {vm} stopped responding",
+    "VmResponsive": "the QEMU process of {vm} responded again",
     "VmFellAsleep": "the guest in {vm} fell asleep",
     "VmWokeUp": "the guest in {vm} woke up",
     "VmGuestAgentResponsive": "the guest agent in {vm} responds again",

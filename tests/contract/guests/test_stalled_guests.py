@@ -13,7 +13,7 @@ import pytest
 
 from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
-from host_agent.shell.libvirt.jobs import is_monitor_occupied
+from host_agent.shell.libvirt.jobs import monitor_wait_s
 from host_agent.shell.qemu.processes import find_guests
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
@@ -26,7 +26,7 @@ pytestmark = pytest.mark.libvirt
 
 async def start_guest(hypervisor: LibvirtHypervisor, sr: Path) -> str:
     disk = sr / f"{uuid.uuid4()}.raw"
-    disk.parent.mkdir()
+    disk.parent.mkdir(exist_ok=True)
     disk.write_bytes(bytes(1 << 20))
     guest = config(disks=(DiskConfig(device="vda", source=str(disk)),))
     await hypervisor.start(guest, paused=True)
@@ -49,7 +49,7 @@ async def test_calls_metrics_and_events_of_other_guests_continue(
             while healthy not in (await metrics.read()).counts:
                 pass
             while not await hypervisor.on_libvirt(
-                lambda link: is_monitor_occupied(link.lookupByUUIDString(stalled))
+                lambda link: monitor_wait_s(link.lookupByUUIDString(stalled)) is not None
             ):
                 await metrics.read()
             queries = [
@@ -68,6 +68,32 @@ async def test_calls_metrics_and_events_of_other_guests_continue(
             os.kill(pids[stalled], signal.SIGCONT)
             release.set()
             await asyncio.gather(*calls, return_exceptions=True)
+
+
+async def test_hung_guests_are_found_and_do_not_hide_the_others_on_their_sr(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(meter, "_STATS_TIMEOUT_S", 1.0)
+    async with running_hypervisor(EMBEDDED) as hypervisor, asyncio.timeout(WAIT_S_MAX):
+        assert isinstance(hypervisor, LibvirtHypervisor)
+        healthy, *hung = [await start_guest(hypervisor, tmp_path / "sr") for _ in range(3)]
+        pids, metrics = find_guests(), meter.LibvirtMeter(hypervisor)
+        try:
+            for vm_uuid in hung:
+                os.kill(pids[vm_uuid], signal.SIGSTOP)
+            while healthy not in (await metrics.read()).counts:
+                pass
+            restarted = LibvirtHypervisor(hypervisor._settings)
+            while restarted.monitor_waits_s().keys() != {(x, 1) for x in hung}:
+                await restarted.inventory()
+            await restarted.close()
+        finally:
+            for vm_uuid in hung:
+                os.kill(pids[vm_uuid], signal.SIGCONT)
+        while not {*hung} <= (await metrics.read()).counts.keys():
+            pass
+        await hypervisor.inventory()
+        assert not any(hypervisor.monitor_waits_s().values())
 
 
 async def test_an_agent_can_fence_guests_before_libvirt_has_responded(tmp_path: Path) -> None:

@@ -1,6 +1,6 @@
 """Helpers for the `vmpool vm` commands, which run an operation and print the VM's state."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 from rich.text import Text
@@ -8,7 +8,6 @@ from rich.text import Text
 from shared.alerts import catalog
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.client.batch import Batch
-from vmpool.client.lookup import active_alerts
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
@@ -95,7 +94,12 @@ def fetch_hosts(client: PoolClient) -> tuple[Mapping[str, Any], frozenset[str]]:
     return hosts, view.lost_hosts(hosts, client.call("host_metrics.get_all_records"))
 
 
-def storage_errors(client: PoolClient) -> dict[str, str]:
+def hung_vms(alerts: Iterable[Mapping[str, Any]]) -> set[str]:
+    """Return the UUIDs of the VMs that are not responding, given the active alerts."""
+    return {x["obj_uuid"] for x in alerts if x["name"] == catalog.VM_NOT_RESPONDING.name}
+
+
+def storage_errors(alerts: Iterable[Mapping[str, Any]]) -> dict[str, str]:
     """Return the storage failure that each blocked guest is waiting on, by VM UUID."""
     failures = catalog.VM_DISK_ERROR.name, catalog.VM_STORAGE_STALLED.name
-    return {x["obj_uuid"]: x["about"] for x in active_alerts(client) if x["name"] in failures}
+    return {x["obj_uuid"]: x["about"] for x in alerts if x["name"] in failures}

@@ -12,6 +12,7 @@ from shared.xenapi.tags import matches_tags
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from vmpool.cli.vm.actions import (
     fetch_hosts,
+    hung_vms,
     run_vm_task,
     run_vm_tasks,
     show_state,
@@ -29,7 +30,7 @@ from vmpool.cli.vm.replicas import (
 from vmpool.client.batch import Batch
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, ClientError, UsageError
-from vmpool.client.lookup import find
+from vmpool.client.lookup import active_alerts, find
 from vmpool.client.options import (
     JsonFlag,
     NoWaitFlag,
@@ -113,7 +114,9 @@ def list_vms(
         if orphaned:
             vms = {ref: vms[ref] for ref in orphans}
         all_rows = view.vm_rows(vms, *fetch_hosts(client))
-        failures = storage_errors(client)
+        alerts = active_alerts(client)
+    failures, hung = storage_errors(alerts), hung_vms(alerts)
+    all_rows = tuple(replace(x, is_hung=True) if x.uuid in hung else x for x in all_rows)
     rows = tuple(
         _with_notes(listed_vm(row, tables), vms[row.ref], failures, orphans.get(row.ref))
         for row in all_rows
@@ -199,7 +202,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
         consoles = [client.call("console.get_location", console) for console in record["consoles"]]
         devices = device_rows(client, record)
         load = _guest_rows(client, ref, record) if record["power_state"] == "Running" else []
-        storage_failures = storage_errors(client)
+        alerts = active_alerts(client)
         restarts = pending_restarts(client) if record["power_state"] == "Halted" else {}
         replicas = replicas_of(client, ref) if record["snapshots"] else []
     plain = plain_record(record)
@@ -207,7 +210,11 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
         terminal.print_json({"ref": ref, **plain})
         return
     (row,) = view.vm_rows({ref: {**record, "is_control_domain": False}}, hosts, lost)
-    row = replace(row, storage_error=storage_failures.get(row.uuid, ""))
+    row = replace(
+        row,
+        storage_error=storage_errors(alerts).get(row.uuid, ""),
+        is_hung=row.uuid in hung_vms(alerts),
+    )
     terminal.out.print(
         details_table(
             [

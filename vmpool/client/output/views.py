@@ -39,6 +39,7 @@ class VmRow:
     memory: int
     operations: tuple[str, ...]
     is_host_unresponsive: bool = False
+    is_hung: bool = False
     # The storage failure that the guest is blocked on, if any.
     storage_error: str = ""
     # If the VM is a replica: the VM that it replicates, or the time until which it is retained.
@@ -53,6 +54,8 @@ class VmRow:
             return "template"
         if self.is_lost:
             return f"{self.power_state}? host unreachable"
+        if self.is_hung:
+            return f"{self.power_state}, not responding"
         return (
             f"{self.power_state}? host unresponsive"
             if self.is_host_unresponsive
@@ -64,7 +67,8 @@ class VmRow:
         """The key in `STATE_STYLES` for the color of the state."""
         if self.is_lost:
             return "lost"
-        return HostState.UNRESPONSIVE.value if self.is_host_unresponsive else self.power_state
+        is_silent = self.is_host_unresponsive or self.is_hung
+        return HostState.UNRESPONSIVE.value if is_silent else self.power_state
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

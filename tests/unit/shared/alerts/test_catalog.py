@@ -140,6 +140,7 @@ from vmpool.backup.site.clocks import ClockSkew
 from vmpool.backup.site.replication import SiteReplicator
 from vmpool.backup.store.damage import report_damage
 from vmpool.cli.vm.actions import storage_errors
+from vmpool.client import lookup
 from vmpool.client.alerts import AlertingBatch, alert_schedule_failure, create_alert, resolve_alert
 from vmpool.client.errors import OperationError
 from vmpool.client.progress import BackgroundProgress
@@ -843,6 +844,15 @@ def a_guest_agent_flaps_beyond_the_rate_limit() -> Steps:
         example.and_given(VmGuestAgentResponsive(vm=VM))
 
 
+@scenario(catalog.VM_NOT_RESPONDING)
+def qemu_hangs_until_it_responds_or_is_gone() -> Steps:
+    example, seen = given(*a_pool(1), *running()), domain_observation()
+    for end in (inventory(1, seen), inventory(1)):
+        for wait_s in (30, 0):  # A restarted libvirtd counts from zero.
+            yield report(example, inventory(1, seen, monitor_waits_s={VM_UUID: wait_s}))
+        report(example, end)
+
+
 @scenario(catalog.VM_ASLEEP)
 def a_guest_sleeps_until_it_wakes_or_is_halted() -> Steps:
     example, awake = given(*a_pool(1), *running()), domain_observation()
@@ -1276,9 +1286,10 @@ def test_the_cli_shows_the_storage_that_a_vm_waits_for_until_the_alert_is_resolv
         (two_mounts_respond_again(), "/a, /b"),
     ):
         example = next(steps)
-        assert storage_errors(client_of(example)) == {VM_UUID: about}
+        assert storage_errors(lookup.active_alerts(client_of(example))) == {VM_UUID: about}
         list(steps)
-        assert storage_errors(client_of(run(example, decide_resolved_alerts))) == {}
+        run(example, decide_resolved_alerts)
+        assert storage_errors(lookup.active_alerts(client_of(example))) == {}
 
 
 def test_every_check_of_the_state_is_documented() -> None:
