@@ -258,12 +258,11 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
         agent.conditions.add(*backends.machine_probes)
         more = _prepare_heartbeats(agent, heartbeats) + await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
-        if backends.memory is not None:
-            loops = [*loops, partial(backends.memory.watch, agent.request_inventory)]
         yield (
             agent,
             [
                 *loops,
+                *(partial(watch, agent.request_inventory) for watch in backends.watches),
                 partial(agent.shares.run, agent.repeat_first_inventory),
                 *(*backends.background_loops, *more),
                 *_incoming_migration_loops(config, agent, backends),

@@ -27,7 +27,7 @@ from host_agent.shell.commands.handlers import DepartureCleanups, Host
 from host_agent.shell.commands.post_install import PostInstallScripts
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.commands.start_slots import StartSlots
-from host_agent.shell.commands.stuck_commands import COMMANDS, StuckCommands
+from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.commands.vm_queues import VmQueues
 from host_agent.shell.daemon_supervisor import DaemonSupervisor
 from host_agent.shell.images.image_map import QEMU_IMAGES
@@ -46,7 +46,6 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.power import Power
@@ -70,7 +69,6 @@ from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
-from shared.hardware.host_conditions import Dependency
 from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
@@ -404,14 +402,7 @@ class Agent:
             on_stopped=self._on_proven_stop,
             report=self._reporter.report,
         )
-        self.conditions.add(
-            Probe(
-                name="the running commands",
-                dependency=Dependency.HYPERVISOR,
-                subjects=(COMMANDS,),
-                check=stuck.find_condition,
-            )
-        )
+        self.conditions.add(stuck.probe)
         return DaemonSupervisor(daemon, hypervisor, is_impaired=is_impaired), stuck
 
     def _create_rtc_watch(self) -> RtcWatch:

@@ -33,9 +33,8 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
-from host_agent.shell.qemu.host_memory import HostMemory
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
-from host_agent.shell.qemu.system_disk import state_directories
+from host_agent.shell.qemu.system_disk import SystemDisks, state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.reports.machine_probes import machine_probes
 from host_agent.shell.reports.resource_probes import memory_probe, system_disk_probe
@@ -109,7 +108,8 @@ class Backends:
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
     machine_probes: Sequence[Probe] = ()
-    memory: HostMemory | None = None
+    # Loops that call their argument when the inventory has changed.
+    watches: tuple[Callable[[Callable[[], None]], Coroutine[Any, Any, None]], ...] = ()
 
 
 def choose_backends(config: AgentConfig) -> Backends:
@@ -155,7 +155,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         coordinator=coordinator,
         luns=luns,
         machine_probes=_machine_probes(config),
-        memory=hypervisor.memory,
+        watches=(hypervisor.memory.watch,),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
         meter=LibvirtMeter(hypervisor),
@@ -184,7 +184,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
 
 def _machine_probes(config: AgentConfig) -> list[Probe]:
     directory, uses_libvirtd = Path(config.data_dir), config.hypervisor_uri == SYSTEM_URI
-    resources = (memory_probe(), system_disk_probe(state_directories(directory)))
+    resources = (memory_probe(), system_disk_probe(SystemDisks(state_directories(directory))))
     return [*machine_probes(directory, uses_libvirtd=uses_libvirtd), *resources]
 
 

@@ -1,1 +1,1 @@
-import"./chunk-TWUPAYQW.js";
+import"./chunk-DPZPG4HK.js";

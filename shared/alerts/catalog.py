@@ -614,7 +614,8 @@ VM_NOT_RESPONDING: Final = _VMS.condition(
     CRITICAL,
     "A VM's [QEMU process has not responded](../how-to/crashes-and-hangs.md#vm-is-not-responding) "
     "for 30 s. The pool does not stop it, because stalled storage looks the same.",
-    remedy="Repair the VM's storage if it is stalled. Otherwise run `vmpool vm reboot VM --force`.",
+    remedy="Repair the VM's storage if it is stalled. Otherwise run `vmpool vm stop VM --force`, "
+    "and start the VM again.",
     until="QEMU responds again, or the VM is stopped or restarted",
 )
 VM_ASLEEP: Final = _VMS.condition(

@@ -150,6 +150,21 @@ def test_a_host_is_recovered_only_after_confirmation(
     assert called == [hosts["host2"]]
 
 
+def test_the_change_of_a_network_is_accepted_after_confirmation(
+    page: Any, hosts: dict[str, str]
+) -> None:
+    down = {"dependency": "network", "subject": "br7", "effect": "degraded", "text": "lab is down"}
+    reload_with(page, "host", conditions={"network:br7": down})
+    page.get_by_role("link", name="host2", exact=True).click()
+    page.get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Accept change of br7").click()
+
+    with page.expect_request(lambda x: "host.accept_change" in (x.post_data or "")) as sent:
+        page.get_by_role("dialog").get_by_role("button", name="Accept change").click()
+
+    assert sent.value.post_data_json["params"][1:] == [hosts["host2"], "br7"]
+
+
 def test_the_limits_of_a_disk_and_a_nic_are_shown_and_changed(
     page: Any, xenapi: Any, make_vm: MakeVm
 ) -> None:

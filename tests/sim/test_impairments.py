@@ -9,7 +9,7 @@ from shared.hardware.host_conditions import Dependency, Failure
 from shared.xenapi.refs import HostRef, VmRef
 from vmpool.simulator.clients.san_setup import add_disk
 from vmpool.simulator.faults.dependencies import ALL_HOSTS, FAILURES, Impairment
-from vmpool.simulator.faults.schedule import AgentCrash, PowerCut, start_fault
+from vmpool.simulator.faults.schedule import AgentCrash, MasterCrash, PowerCut, start_fault
 from vmpool.simulator.memory.impairments import Component
 from vmpool.simulator.runs.stepped import SteppedWorld
 
@@ -25,6 +25,8 @@ HARMLESS: Final = [
     (Component.UPLINK, Failure.FAILS),
     (Component.FRAME_FILTER, Failure.FAILS),
 ]
+# No agent can start during these faults, so the host's failure replaces its condition.
+WITHOUT_JOURNAL: Final = [(Component.SYSTEM_DISK, x) for x in (Failure.HANGS, Failure.FULL)]
 DETECTION_S: Final = 45.0
 
 
@@ -112,6 +114,31 @@ def test_a_new_agent_finds_or_retains_a_condition(
     # A condition that had ended would have a later beginning.
     after = world.checks.pool.hosts[HostRef(world.hosts[0])].reported_conditions
     assert before in {(), after}
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize(("component", "failure"), CELLS)
+def test_no_condition_ends_with_a_restart_of_the_agent_or_the_leader(
+    world: SteppedWorld, component: Component, failure: Failure
+) -> None:
+    async def restart(crash: AgentCrash | MasterCrash) -> None:
+        start_fault(world.cluster, crash)()
+
+    start_on_first_host(world, 0)
+    world.inject(Impairment(at=0.0, host=1, component=component, failure=failure))
+    world.wait(DETECTION_S)
+    before = {ref for ref, alert in world.checks.pool.alerts.items() if alert.is_active}
+    assert before
+
+    for crash in (MasterCrash(at=0.0, master=1), AgentCrash(at=0.0, host=1)):
+        world._run(restart(crash))
+        world.wait(DETECTION_S)
+        active = {ref: x.name for ref, x in world.checks.pool.alerts.items() if x.is_active}
+        if isinstance(crash, AgentCrash) and (component, failure) in WITHOUT_JOURNAL:
+            assert "HA_HOST_FAILED" in active.values()
+            assert not world.checks.pool.is_reachable(HostRef(world.hosts[0]))
+        else:
+            assert before <= active.keys(), crash
 
 
 @pytest.mark.parametrize("is_reboot", [False, True])

@@ -14,7 +14,7 @@ host is fenced.
 """
 
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -26,8 +26,10 @@ from msgspec.structs import replace
 from host_agent.core.control.admission import CommandOutcome
 from host_agent.core.control.outcomes import failure_report, success_report
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.hypervisor import Hypervisor
+from host_agent.shell.ports.hypervisor import Hypervisor, HypervisorUnavailable
+from host_agent.shell.ports.probes import Probe
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
+from shared.protocol.guest_limits import MONITOR_WAIT_S_MAX
 from shared.protocol.messages import (
     CommitResume,
     DestroyDomain,
@@ -65,6 +67,7 @@ class _Watch:
 
     pending: PendingCommand
     forced_rounds: int = 0
+    has_requested_kill: bool = False
 
 
 class StuckCommands:
@@ -94,6 +97,22 @@ class StuckCommands:
         # A libvirtd that works, for example while only KVM is missing, reports the latter itself.
         self._vanished: dict[str, DomainObservation] = {}
         self._just_vanished: set[str] = set()
+        self._has_inherited = False
+        self.probe = Probe(
+            name="the running commands",
+            dependency=Dependency.HYPERVISOR,
+            subjects=(COMMANDS,),
+            check=self.find_condition,
+            inherit=self._inherit,
+        )
+
+    def _inherit(self, _failure: Failure) -> None:
+        self._has_inherited = True
+
+    def _is_overdue(self, watch: _Watch) -> bool:
+        """Return whether a forced stop has used up its grace period, under any agent."""
+        was_overdue = self._has_inherited and watch.pending.is_resumed and _must_kill(watch.pending)
+        return was_overdue or watch.forced_rounds > GRACE_ROUNDS
 
     @contextmanager
     def watch(self, pending: PendingCommand) -> Iterator[None]:
@@ -114,7 +133,7 @@ class StuckCommands:
 
     async def find_condition(self) -> list[HostCondition]:
         """Return a condition if a guest cannot be stopped, and no other condition explains that."""
-        overdue = (x.pending for x in self._watches if x.forced_rounds > GRACE_ROUNDS)
+        overdue = (x.pending for x in self._watches if self._is_overdue(x))
         stuck = [x.command.vm_uuid for x in overdue if x.proven_outcome is None]
         if not stuck or any(map(self._is_impaired, (Dependency.HYPERVISOR, Dependency.STORAGE))):
             return []
@@ -162,6 +181,8 @@ class StuckCommands:
             is_due = is_down and isinstance(command.action, _NEEDS_GUEST)
             is_due &= command.vm_uuid not in self._just_vanished
         if not is_due:
+            if not is_down:
+                await self._unblock_forced_shutdown(watch)
             return
         kill = is_forced or pending.has_destroy_queued
         proof = await self._hypervisor.prove_stopped(*pending.domain, kill=kill)
@@ -175,6 +196,19 @@ class StuckCommands:
         else:
             # The command has ended meanwhile, and its outcome may show a guest that still runs.
             await self._report(changed)
+
+    async def _unblock_forced_shutdown(self, watch: _Watch) -> None:
+        """Kill a hung guest whose forced shutdown waits behind this command, which then fails."""
+        pending = watch.pending
+        is_hung = self._hypervisor.monitor_waits_s().get(pending.domain, 0) >= MONITOR_WAIT_S_MAX
+        if is_hung and pending.has_destroy_queued and not watch.has_requested_kill:
+            watch.has_requested_kill = True
+            # The hypervisor completes the call, so it need not delay the next round.
+            with (
+                anyio.move_on_after(ROUND_INTERVAL_S),
+                suppress(XenApiError, HypervisorUnavailable),
+            ):
+                await self._hypervisor.kill(pending.command.vm_uuid)
 
     async def _report_dead_guests(self) -> None:
         """Report the guests whose processes are gone, unless a command will report them."""

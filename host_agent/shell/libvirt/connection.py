@@ -705,16 +705,10 @@ class LibvirtConnection:
         )
         if observation.ended is DomainChange.CRASHED and self._oom_kills.was_killed(vm_uuid):
             observation = structs.replace(observation, is_oom_killed=True)
-        status = DomainStatus(
-            observation=observation,
-            state=state,
-            reason=reason,
-            is_leaving=is_leaving,
-            wait_s=wait_s,
-        )
-        if observation.state is not DomainState.PAUSED:
-            return status
-        return replace(status, is_incoming=is_incoming(domain, metadata.incarnation, job))
+        status = DomainStatus(observation=observation, state=state, reason=reason, wait_s=wait_s)
+        is_paused = observation.state is DomainState.PAUSED
+        is_arriving = is_paused and is_incoming(domain, metadata.incarnation, job)
+        return replace(status, is_leaving=is_leaving, is_incoming=is_arriving)
 
     def _state_of(self, domain: Any, state: int, reason: int, *, is_leaving: bool) -> DomainState:
         if is_paused_for(self._uri, domain, PauseMark.HELD, (state, reason)):

@@ -31,6 +31,7 @@ from host_agent.shell.qemu.pid_files import (
     set_pause_mark,
 )
 from host_agent.shell.qemu.system_disk import SystemDiskGuard, SystemDisks, writable_image_blocks
+from shared.hardware.host_conditions import Failure
 from shared.protocol.messages import DomainObservation, DomainState
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed, XenApiError
@@ -96,6 +97,13 @@ class DiskErrorRecovery:
         self._lock_of = lock_of
         images = partial(writable_image_blocks, uri, tracker.disk_sources)
         self.guard = SystemDiskGuard(system_disks, images=images, pause=self._pause_for_space)
+        self._system_disks = system_disks
+
+    async def guard_system_disk(self) -> None:
+        """Run the guard until cancelled. It continues the shortage for which guests are paused."""
+        if any(seen.disk_error == _SYSTEM_DISK_FULL for seen in self._tracker.stalled()):
+            self._system_disks.inherit(Failure.FULL)
+        await self.guard.run()
 
     async def _pause_for_space(self, vm_uuid: str) -> None:
         """Pause a running guest. The resulting event reports that. The guard repeats a failure."""

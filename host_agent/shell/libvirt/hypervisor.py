@@ -520,7 +520,7 @@ class LibvirtHypervisor:
 
     async def guard_system_disk(self) -> None:
         """Pause the guests that would fill the system disk, until cancelled."""
-        await self._disk_errors.guard.run()
+        await self._disk_errors.guard_system_disk()
 
     async def stalled_guests(self) -> tuple[StalledGuest, ...]:
         """Return the guests that a disk error has paused; none while guests are frozen."""
@@ -804,6 +804,10 @@ class LibvirtHypervisor:
             await self.vtpms.on_guest_stopped(vm_uuid)
             self._tracker.mark_reported(vm_uuid, None)
             self._tracker.clear_killed(vm_uuid)
+
+    async def kill(self, vm_uuid: str) -> None:
+        """Stop the VM's guest, without the VM's lock and in separate threads."""
+        await self._call(lambda libvirt: libvirt.kill(vm_uuid), partition="kill")
 
     async def migrate(self, vm_uuid: str, incarnation: int, destination: MigrateDomain) -> None:
         """Migrate the domain, and return when it is gone here and paused at the destination.

@@ -9,7 +9,7 @@ reads the other guests of those SRs.
 import asyncio
 import time
 from collections import ChainMap, defaultdict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -115,6 +115,7 @@ class LibvirtMeter:
         A problem is logged unless the previous reading of these SRs had the same one.
         """
         problem = "libvirt has not returned the statistics in time"
+        read: Callable[[list[str]], dict[str, _GuestStats]]
         threads, partition, read = self._threads, srs, partial(_read_domains, connection)
         if threads.is_busy(srs):
             threads, partition, read = self._spare_threads, frozenset(), self._read_separately

@@ -78,7 +78,9 @@ class FrameFilter:
         self._config, self._read_taps = config, read_taps
         self._directory = Path(config.data_dir)
         self._state = self._stored_state = _read_state(self._directory / STATE_FILE)
-        self._status = FilterStatus()
+        # The previous agent's error counts until this one has tried to load the rules.
+        previous = enforcement.read_status(self._directory)
+        self._status = FilterStatus(error=previous.error if previous else "")
         self._digest = self._script = ""
         self._links = Links(())
         self._host_links: list[Link] = []

@@ -19,13 +19,12 @@ _IFF_UP: Final = 0x1
 
 
 class LinkChecks:
-    """Checks a host's networks. A bridge that has had an uplink is expected to keep one."""
+    """Checks a host's networks. The pool remembers which bridges need an uplink (ADR 159)."""
 
     def __init__(
         self, interfaces: Path = INTERFACES, pid_directory: Path = DNSMASQ_PID_DIRECTORY
     ) -> None:
         self._interfaces, self._pid_directory = interfaces, pid_directory
-        self._bridges_with_uplink: set[str] = set()
         # Reading a link's state waits for a kernel lock, which a stuck driver may hold.
         self._thread = PartitionedThreads(1, "link-check")
 
@@ -40,7 +39,6 @@ class LinkChecks:
 
     def check(self, networks: Sequence[HostNetwork]) -> list[HostCondition]:
         """Return a condition for each network that does not work. The call blocks."""
-        self._bridges_with_uplink &= {network.bridge for network in networks}
         return [
             HostCondition(
                 dependency=Dependency.NETWORK, failure=Failure.FAILS, subject=x.bridge, detail=why
@@ -56,11 +54,9 @@ class LinkChecks:
         if not int(read_attribute(bridge / "flags") or "0", 16) & _IFF_UP:
             return f"the bridge {name} is down"
         if uplinks := uplinks_of(bridge):
-            self._bridges_with_uplink.add(name)
             is_up = any(map(self._has_carrier, uplinks))
             return "" if is_up else f"the uplink {', '.join(uplinks)} of {name} has no carrier"
-        needs_uplink = network.device or name in self._bridges_with_uplink
-        return f"the bridge {name} has lost its uplink" if needs_uplink else ""
+        return f"the bridge {name} has lost its uplink" if network.device else ""
 
     def _has_carrier(self, name: str) -> bool:
         """Return whether a link is up. A bond without link monitoring is up regardless of its NICs."""

@@ -76,12 +76,17 @@ def _pin(bridge: str, mtu: int) -> None:
             ioctl(sock, _SIOCSIFMTU, struct.pack("16si20x", bridge.encode(), each))
 
 
+def _read_links() -> dict[str, tuple[int, str]]:
+    with _lock:
+        return {each.bridge: (each.mtu, each.device) for each in host_bridges()}
+
+
 async def watch_mtus(on_change: Callable[[], None]) -> None:
-    """Call `on_change` whenever a bridge has vanished or changed its MTU, until cancelled."""
-    known = await anyio.to_thread.run_sync(usable_mtus)
+    """Call `on_change` whenever a bridge vanishes or changes its MTU or uplink, until cancelled."""
+    known = await anyio.to_thread.run_sync(_read_links)
     while True:
         await anyio.sleep(POLL_INTERVAL_S)
-        current = await anyio.to_thread.run_sync(usable_mtus)
-        if any(current.get(bridge) != mtu for bridge, mtu in known.items()):
+        current = await anyio.to_thread.run_sync(_read_links)
+        if any(current.get(bridge) != link for bridge, link in known.items()):
             on_change()
         known = current

@@ -616,6 +616,10 @@ class Hypervisor(Protocol):
         """
         ...
 
+    async def kill(self, vm_uuid: str) -> None:
+        """Stop the VM's guest without waiting for its other calls, which then fail."""
+        ...
+
     async def vanished_guests(self) -> tuple[DomainObservation, ...]:
         """Return the domains that were last reported as active, but seem to have no process.
 

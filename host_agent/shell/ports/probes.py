@@ -18,6 +18,8 @@ class Probe:
             it has returned.
         subjects: The instances of the dependency that are impaired if `check` fails or hangs.
         interval_rounds: The number of rounds for which the result of an expensive check counts.
+        inherit: Receives the failure that was reported before this probe existed. A check whose
+            result depends on its earlier results needs it (ADR 159).
     """
 
     name: str
@@ -25,6 +27,7 @@ class Probe:
     check: Callable[[], Awaitable[Sequence[HostCondition] | None]]
     subjects: tuple[str, ...] = ("",)
     interval_rounds: int = 1
+    inherit: Callable[[Failure], None] | None = None
 
     def findings(self, failure: Failure, detail: str) -> list[HostCondition]:
         """Return a condition for each of the probe's subjects."""

@@ -68,6 +68,11 @@ class SystemDisks:
     ) -> None:
         self._directories, self._measure = tuple(directories), measure
         self.shortages: dict[Path, tuple[Failure, Space]] = {}
+        self._inherited: Failure | None = None
+
+    def inherit(self, failure: Failure) -> None:
+        """Make the next measurement continue a shortage that an earlier process has found."""
+        self._inherited = failure
 
     def measure(self) -> float:
         """Update `shortages`, and return the seconds until guests could reach a system reserve.
@@ -75,6 +80,7 @@ class SystemDisks:
         The call blocks. Directories that do not exist are skipped.
         """
         shortages, delay_s, devices = {}, POLL_INTERVAL_S_MAX, set()
+        inherited, self._inherited = self._inherited, None
         for directory in self._directories:
             with contextlib.suppress(OSError):
                 if (device := directory.stat().st_dev) in devices:
@@ -82,7 +88,7 @@ class SystemDisks:
                 devices.add(device)
                 space = self._measure(directory)
                 previous, _ = self.shortages.get(directory, (None, None))
-                if failure := system_disk_shortage(space, previous):
+                if failure := system_disk_shortage(space, inherited or previous):
                     shortages[directory] = failure, space
                 if space.size:  # Some FUSE file systems report no size.
                     margin = space.free - space.system_reserve

@@ -100,12 +100,21 @@ class ConditionWatch:
     def set_dependencies(self, dependencies: HostDependencies) -> None:
         """Probe these SRs and networks from now on. The first call also inherits the conditions."""
         self._refreshed_at = loop_time()
+        informed = set() if self.conditions is None else {x.inherit for x in self._probes}
         if dependencies != self._dependencies:
             self._dependencies = dependencies
             self._probes = [probe for source in self._sources for probe in source(dependencies)]
         if self.conditions is None:
             self._histories = {**self._histories, **inherit(dependencies.conditions)}
             self.conditions = current_conditions(self._histories)
+        for probe in self._probes:
+            if probe.inherit is not None and probe.inherit not in informed:
+                for condition in self._conditions_of(probe):
+                    probe.inherit(condition.failure)
+
+    def _conditions_of(self, probe: Probe) -> list[HostCondition]:
+        keys = {(probe.dependency, subject) for subject in probe.subjects}
+        return [x for x in self.conditions or () if x.key in keys]
 
     async def run(self) -> None:
         """Run a round every ROUND_INTERVAL_S, until cancelled."""
@@ -141,8 +150,7 @@ class ConditionWatch:
             full = HostCondition(
                 dependency=Dependency.PROCESSES, failure=Failure.FULL, detail=detail
             )
-            keys = {(probe.dependency, subject) for subject in probe.subjects}
-            return [full, *(x for x in self.conditions or () if x.key in keys)]
+            return [full, *self._conditions_of(probe)]
         return probe.findings(Failure.FULL if number in _NO_SPACE else Failure.FAILS, detail)
 
     def _finish_round(self) -> None:

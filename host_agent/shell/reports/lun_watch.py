@@ -33,14 +33,15 @@ class LunWatch:
     def add_to(self, inventory: HostInventory) -> HostInventory:
         """Return the inventory with the initiator name, the SAN capabilities and the paths.
 
-        A connected LUN whose paths have not been observed yet is listed without any.
+        A connected LUN whose paths have not been observed yet is omitted, so that the pool keeps
+        those that the previous agent has reported.
         """
         connected = (storage.sr_uuid for storage in self._luns.connected())
         return replace(
             inventory,
             capabilities=(*inventory.capabilities, *self._luns.capabilities()),
             iscsi_iqn=self._luns.initiator_name(),
-            lun_paths={sr_uuid: self._paths.get(sr_uuid, ()) for sr_uuid in connected},
+            lun_paths={x: self._paths[x] for x in connected if x in self._paths},
         )
 
     def has_lost_all_paths(self, sr_uuid: str) -> bool:
@@ -68,7 +69,8 @@ class LunWatch:
                 paths[storage.sr_uuid] = await self._luns.paths(storage)
             except XenApiError as error:
                 log.warning("lun.paths_unreadable", sr=storage.sr_uuid, why=str(error))
-                paths[storage.sr_uuid] = self._paths.get(storage.sr_uuid, ())
+                if storage.sr_uuid in self._paths:
+                    paths[storage.sr_uuid] = self._paths[storage.sr_uuid]
         if paths != self._paths:
             self._paths = paths
             self._on_change()

@@ -1,9 +1,8 @@
 """The probes that report memory, system disks and SRs as LOW or FULL (ADR 114)."""
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Final
 
 import anyio
@@ -29,16 +28,18 @@ LISTING_TIME_SHARE: Final = 0.005
 LISTING_TIMEOUT_S: Final = 20.0
 
 
-def system_disk_probe(directories: Iterable[Path]) -> Probe:
-    """Return the probe of the free space on the file systems of these directories."""
-    disks = SystemDisks(directories)
+def system_disk_probe(disks: SystemDisks) -> Probe:
+    """Return the probe of the free space on these file systems."""
 
     async def check() -> list[HostCondition]:
         await anyio.to_thread.run_sync(disks.measure, abandon_on_cancel=True)
         return [worst] if (worst := disks.worst_shortage()) else []
 
     return Probe(
-        name="the system disk's free space", dependency=Dependency.SYSTEM_DISK, check=check
+        name="the system disk's free space",
+        dependency=Dependency.SYSTEM_DISK,
+        check=check,
+        inherit=disks.inherit,
     )
 
 
@@ -54,7 +55,13 @@ def memory_probe(read: Callable[[], tuple[int, int]] = read_available_memory) ->
         detail = f"{available >> 20} of {total >> 20} MiB are available"
         return probe.findings(failure, detail) if failure else []
 
-    probe = Probe(name="the available memory", dependency=Dependency.MEMORY, check=check)
+    def inherit(reported: Failure) -> None:
+        nonlocal failure
+        failure = reported
+
+    probe = Probe(
+        name="the available memory", dependency=Dependency.MEMORY, check=check, inherit=inherit
+    )
     return probe
 
 
@@ -70,7 +77,12 @@ class SrSpace:
             dependency=Dependency.STORAGE,
             subjects=(sr.sr_uuid,),
             check=self._check,
+            inherit=self._inherit,
         )
+
+    def _inherit(self, reported: Failure) -> None:
+        if reported in {Failure.LOW, Failure.FULL}:
+            self._failure = reported
 
     async def _check(self) -> list[HostCondition]:
         """Return the last result, after a new measurement if one is due."""

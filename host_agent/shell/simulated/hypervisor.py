@@ -756,6 +756,10 @@ class SimulatedHypervisor:
         """Return no waits, because a simulated guest has no emulator."""
         return {}
 
+    async def kill(self, vm_uuid: str) -> None:
+        """Stop the VM's guest, and keep its domain."""
+        self._change(vm_uuid, lambda x: x and after_stop(x, DomainChange.DESTROYED))
+
     async def vanished_guests(self) -> tuple[DomainObservation, ...]:
         """Return the domains that have stopped since they were last reported."""
         stopped = (x.config.vm_uuid for x in self._fabric.domains(self._host) if x.domid < 0)

@@ -38,6 +38,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.vm.working_snapshots import is_in_backup_schedule
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
+from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.limits.names import is_uuid
 from shared.protocol.codec import EPOCH
 from shared.protocol.package_versions import version_key
@@ -110,6 +111,12 @@ def _has_full_plan(pool: Pool) -> bool:
 def _is_condition_over(pool: Pool, alert: Alert, _now: datetime) -> bool:
     key = AlertKey(catalog.ALERT_TYPES[alert.name], alert.cls, alert.obj_uuid, alert.about)
     return not any(reported_in(pool, key))
+
+
+def _has_kvm(_pool: Pool, host: Host, _about: str) -> bool:
+    # A restarted agent assumes KVM until its probe has a result.
+    is_assumed = Virtualization.from_map(host.virtualization).reason == AcceleratorReason.UNVERIFIED
+    return not (is_assumed or is_emulating(host.software_version))
 
 
 def _is_domain_removed(pool: Pool, host: Host, about: str) -> bool:
@@ -276,7 +283,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.SR_SPACE_LOW: _is_condition_over,
     catalog.SR_SPACE_EXHAUSTED: _is_condition_over,
     catalog.NETWORK_DEGRADED: _is_condition_over,
-    catalog.HOST_WITHOUT_KVM: _of_host(lambda _pool, x, _: not is_emulating(x.software_version)),
+    catalog.HOST_WITHOUT_KVM: _of_host(_has_kvm),
     catalog.STALE_DOMAIN_REMOVAL_FAILED: _of_host(_is_domain_removed),
     catalog.POOL_RESTORED: _of_pool(lambda pool: not pool.unconfirmed_hosts),
     catalog.LOG_STORE_DAMAGED: _has_machine_left,

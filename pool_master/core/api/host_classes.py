@@ -21,8 +21,8 @@ from pool_master.core.hosts import (
 from pool_master.core.hosts import membership as host_methods
 from pool_master.core.maintenance import evacuation as evacuation_methods
 from pool_master.core.maintenance import reboot as maintenance_methods
+from pool_master.core.networks import intended_changes, uplinks
 from pool_master.core.networks import pifs as pif_methods
-from pool_master.core.networks import uplinks
 from pool_master.core.reconciler import host_death
 from pool_master.core.rules.allowed.host_operations import allowed_host_operations
 from pool_master.core.rules.calls import calls_in
@@ -312,7 +312,7 @@ PIF_FIELDS: Final[tuple[Field, ...]] = (
 HOST_METHODS: Final = (
     *calls_in(host_methods, adoption_methods, data_sources, evacuation_methods),
     *calls_in(maintenance_methods, host_death, doctor, machine_actions, unresponsive, ha_probes),
-    *calls_in(load_balancing),
+    *calls_in(load_balancing, intended_changes),
     *calls_in(migrate_send, extensions, of="host"),
 )
 

@@ -171,7 +171,9 @@ def _missing_kvm_alert(pool: Pool, event: ev.HostPropertiesChanged) -> MaybeAler
     advice = f"To fix this, {facts.remedy}" if facts.remedy else "Run `vmpool doctor` on the host"
     cause = f": {facts.cause}" if facts.cause else ""
     text = f"has no KVM, so its guests run ten times slower{cause}. {advice}"
-    return _host_alert(pool, host.ref, catalog.HOST_WITHOUT_KVM, text)
+    return _host_alert(pool, host.ref, catalog.HOST_WITHOUT_KVM, text)._replace(
+        is_deduplicated=True
+    )
 
 
 def _fence_device_alert(pool: Pool, event: FenceDeviceFailed) -> MaybeAlert:

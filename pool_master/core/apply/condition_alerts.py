@@ -17,6 +17,7 @@ from pool_master.core.rules.host_conditions import (
     describe_effect,
     find_condition,
 )
+from pool_master.core.rules.networks.link_conditions import describe_remedy
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
@@ -95,7 +96,7 @@ def _alert(pool: Pool, key: AlertKey, reported: list[tuple[Host, HostCondition]]
     text = f"On {host.name_label}, {describe_condition(pool, condition, with_detail=True)}."
     if names:
         text += f" Also affected: {join_truncated(names, LISTED_HOSTS_MAX)}."
-    text += f" {describe_effect(condition)} See docs/how-to/runbook/host-degraded.md."
+    text += f" {describe_effect(condition)} {describe_remedy(pool, host, condition)}"
     return AlertSpec(*key[:3], text, key.about, is_deduplicated=True, is_by_guest=True)
 
 

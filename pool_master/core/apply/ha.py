@@ -25,6 +25,7 @@ from pool_master.core.log.ha_events import (
     VmStopForStorageLossFailed,
     VmStoppedForStorageLoss,
 )
+from pool_master.core.rules.networks.link_conditions import conditions_after_outage
 from pool_master.core.rules.storage.sr_access import storage_losses
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap
 from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
@@ -155,7 +156,8 @@ def _(pool: Pool, event: HostBootAccepted, _recorded: ev.RecordedEvent, host: Ho
     residents = (pool.vms[ref] for ref in pool.residents_of(host.ref))
     lost = {vm.ref: vm.incarnation for vm in residents if vm.resident_on == host.ref}
     host = with_changes(host, lost_guests=lost, is_fencing_requested=False)
-    return pool.put(with_changes(host, machine=event.machine, reported_conditions=()))
+    lasting = conditions_after_outage(pool, host)
+    return pool.put(with_changes(host, machine=event.machine, reported_conditions=lasting))
 
 
 @applies

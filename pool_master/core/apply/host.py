@@ -29,7 +29,12 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
     HostWatchdogChanged,
 )
-from pool_master.core.rules.host_conditions import Effect, conditions_of, effect_of
+from pool_master.core.rules.host_conditions import (
+    Effect,
+    conditions_of,
+    effect_of,
+)
+from pool_master.core.rules.networks.link_conditions import conditions_after_outage
 from pool_master.core.rules.scheduling.affinity import preferred_hosts
 from pool_master.core.rules.storage.deletion_protection import (
     touched_by_protection,
@@ -274,7 +279,7 @@ def _(
         is_unreachable=bool(survivors)
         or (isinstance(event, HostBecameUnreachable) and (metrics.live or host.is_unreachable)),
         is_unresponsive=False,
-        reported_conditions=()
+        reported_conditions=conditions_after_outage(pool, host)
         if isinstance(event, ev.HostDeclaredDead)
         else host.reported_conditions,
         survivors=survivors,

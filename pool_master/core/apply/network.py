@@ -63,6 +63,12 @@ def _(pool: Pool, event: nev.PifUnplugged, _recorded: RecordedEvent, pif: Pif) -
 
 
 @applies
+def _(pool: Pool, event: nev.PifUplinkForgotten, _recorded: RecordedEvent, pif: Pif) -> Touched:
+    touched = pool.put(with_changes(pif, has_lost_uplink=False, physical=False, VLAN=-1))
+    return [*touched, *pool.put(with_changes(pool.pif_metrics[pif.metrics], carrier=True))]
+
+
+@applies
 def _(pool: Pool, event: nev.PifForgotten, _recorded: RecordedEvent) -> Touched:
     return pool.drop("PIF", event.pif)
 

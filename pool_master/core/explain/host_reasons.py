@@ -13,6 +13,7 @@ from pool_master.core.rules.host_conditions import (
     find_condition,
     is_shared_by_all,
 )
+from pool_master.core.rules.networks.link_conditions import describe_remedy
 from pool_master.core.rules.networks.pifs import pif_ids, pif_on
 from pool_master.core.rules.storage.disks import pbd_of
 from pool_master.core.state.host import Host, RecordedCondition
@@ -134,7 +135,7 @@ def condition_reasons(
     for condition in sorted(conditions, key=effect_of, reverse=True):
         if condition.dependency is Dependency.HEARTBEAT:
             continue
-        advice = f"{describe_effect(condition)} See docs/how-to/runbook/host-degraded.md."
+        advice = f"{describe_effect(condition)} {describe_remedy(pool, host, condition)}"
         peers = (x for x in pool.hosts if x != host.ref and pool.is_reachable(x))
         is_common = any(find_condition(pool, x, *condition.key) for x in peers)
         if is_common and is_shared_by_all(pool, condition):

@@ -9,7 +9,7 @@ from typing import Final
 
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
 from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
-from pool_master.core.rules.networks.pifs import pifs_of
+from pool_master.core.rules.networks.pifs import needs_uplink, pifs_of
 from pool_master.core.state.derived import cached
 from pool_master.core.state.network import Network, Pif
 from pool_master.core.state.pool import Pool
@@ -75,20 +75,21 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     return HostDependencies(
         heartbeat_sr=heartbeat_sr.uuid if heartbeat_sr else "",
         srs=tuple(filter(None, srs)),
-        networks=tuple(_expected_link(pool.networks[x], pifs.get(x)) for x in sorted(networks)),
+        networks=tuple(
+            _expected_link(pool, pool.networks[x], pifs.get(x)) for x in sorted(networks)
+        ),
         conditions=tuple(
             struct_from(HostCondition, x) for x in pool.hosts[host].reported_conditions
         ),
     )
 
 
-def _expected_link(network: Network, pif: Pif | None) -> HostNetwork:
+def _expected_link(pool: Pool, network: Network, pif: Pif | None) -> HostNetwork:
     if pif is None:
         return HostNetwork(bridge=network.config.bridge)
-    needs_uplink = pif.physical or pif.VLAN >= 0 or network.uplink is not None
     return HostNetwork(
         bridge=network.config.bridge,
-        device=pif.device if needs_uplink else "",
+        device=pif.device if needs_uplink(pool, pif) else "",
         libvirt_network=pif.libvirt_network,
     )
 

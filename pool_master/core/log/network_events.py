@@ -35,7 +35,8 @@ class NetworkUplinkSet(Event, frozen=True, kw_only=True):
 class PifIntroduced(Event, frozen=True, kw_only=True):
     """A PIF, which is a network's bridge on a host, was added or its properties changed.
 
-    If `is_attached` is false, the host has yet to create the bridge.
+    If `is_attached` is false, the host has yet to create the bridge. With `has_lost_uplink`, the
+    bridge lacks the uplink that `device`, `physical` and `VLAN` describe.
     """
 
     pif: PifRef
@@ -54,6 +55,13 @@ class PifIntroduced(Event, frozen=True, kw_only=True):
     is_attached: bool = True
     IP: str = ""
     netmask: str = ""
+    has_lost_uplink: bool = False
+
+
+class PifUplinkForgotten(Event, frozen=True, kw_only=True):
+    """An operator has accepted that the PIF's bridge no longer has an uplink."""
+
+    pif: PifRef
 
 
 class PifUnplugged(Event, frozen=True, kw_only=True):

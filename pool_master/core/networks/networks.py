@@ -10,7 +10,7 @@ from pool_master.core.networks.mtu import decide_mtu
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import owning_job
 from pool_master.core.rules.networks.network_mapping import DISCOVERED_NAME_PREFIX, counterpart
-from pool_master.core.rules.networks.pifs import pif_ids, pifs_of
+from pool_master.core.rules.networks.pifs import needs_uplink, pif_ids, pifs_of
 from pool_master.core.schema.datamodel import command, query, record_of
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif
 from pool_master.core.state.pool import Pool
@@ -157,6 +157,8 @@ def decide_bridges(
     Bridges with the same name on different hosts are one network, as in XenServer. The PIF of a
     bridge that has disappeared is marked as unplugged. A bridge that matches no network gets a new,
     unmanaged network. A changed MTU may change the network's MTU, and raise an alert.
+
+    A PIF retains an uplink that has left its bridge, until `host.accept_change` (ADR 159).
     """
     events: list[ev.Event] = []
     by_bridge = {network.config.bridge: network.ref for network in pool.networks.values()}
@@ -169,9 +171,17 @@ def decide_bridges(
             network = by_bridge[reported.bridge] = created.network
             events.append(created)
         introduced = _introduce_pif(pool, host, network, reported, devices[reported.bridge])
-        if (pif := known.pop(reported.bridge, None)) is None or not _is_unchanged(
-            pool, pif, introduced
-        ):
+        pif = known.pop(reported.bridge, None)
+        if pif is not None and not reported.device and needs_uplink(pool, pif):
+            introduced = with_changes(
+                introduced,
+                device=pif.device,
+                physical=pif.physical,
+                VLAN=pif.VLAN,
+                carrier=False,
+                has_lost_uplink=True,
+            )
+        if pif is None or not _is_unchanged(pool, pif, introduced):
             events += [introduced, *decide_mtu(pool, introduced, context)]
     return [
         *events,
@@ -248,5 +258,7 @@ def _is_unchanged(pool: Pool, pif: Pif, introduced: nev.PifIntroduced) -> bool:
         duplex=link.duplex,
         IP=pif.IP,
         netmask=pif.netmask,
+        physical=pif.physical,
+        has_lost_uplink=pif.has_lost_uplink,
     )
     return pif.currently_attached and known == introduced

@@ -73,7 +73,7 @@ def unplug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     if not self.currently_attached:
         return []
     _guard_pool_managed(pool, self)
-    _guard_unused(pool, self)
+    guard_pif_unused(pool, self)
     bridge = pool.networks[self.network].config.bridge
     return [accept_pif_operation(self.ref, bridge, self.host, UNPLUG, context)]
 
@@ -149,12 +149,12 @@ def remove_uplink_pif(pool: Pool, ref: PifRef, context: Context) -> list[ev.Even
     """
     pif = pool.pifs[ref]
     network = pool.networks[pif.network]
-    _guard_unused(pool, pif)
+    guard_pif_unused(pool, pif)
     cleared = [] if network.uplink is None else [nev.NetworkUplinkSet(network=network.ref)]
     return [*cleared, accept_pif_operation(ref, network.config.bridge, pif.host, DESTROY, context)]
 
 
-def _guard_unused(pool: Pool, pif: Pif) -> None:
+def guard_pif_unused(pool: Pool, pif: Pif) -> None:
     """Raise if the PIF's host is unreachable, or the PIF is busy or used by a guest or VLAN."""
     ref, network = pif.ref, pool.networks[pif.network]
     if not pool.is_reachable(pif.host):

@@ -126,7 +126,14 @@ def _physical_pif_named(pool: Pool, device: str) -> Pif:
     if not found:
         raise PifDeviceNotFound
     networks = [pif.network for pif in found]
-    return max(found, key=lambda pif: (pif.currently_attached, networks.count(pif.network)))
+    return max(
+        found,
+        key=lambda pif: (
+            pif.currently_attached,
+            not pif.has_lost_uplink,
+            networks.count(pif.network),
+        ),
+    )
 
 
 def _connect_all_hosts(

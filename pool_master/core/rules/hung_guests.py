@@ -14,6 +14,6 @@ def describe_hang_remedy(vm: Vm) -> str:
     """Return the advice for a VM that is not responding, without the final full stop."""
     return (
         "Its QEMU process hangs, or waits for storage. If its storage is stalled, repair that, and "
-        f"the VM continues. Otherwise run `vmpool vm reboot {vm.uuid} --force`, which loses the "
-        "guest's unsaved data"
+        f"the VM continues. Otherwise run `vmpool vm stop {vm.uuid} --force`, which loses the "
+        "guest's unsaved data, and start the VM again"
     )

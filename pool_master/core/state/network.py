@@ -193,11 +193,13 @@ class Pif(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     Attributes:
         libvirt_network: the name of the libvirt network with that bridge, if any.
         has_vanished: the host has lost the bridge, although the pool has not unplugged the PIF.
+        has_lost_uplink: the bridge exists, but lacks the uplink that the PIF describes.
     """
 
     ref: PifRef
     libvirt_network: str = ""
     has_vanished: bool = False
+    has_lost_uplink: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     device: Annotated[str, constructor("machine-readable name of the interface, eth0 for example")]
     network: Annotated[NetworkRef, constructor("virtual network to which this pif is connected")]

@@ -13,8 +13,10 @@ from typing import Final
 
 import structlog
 
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.masters import failed_masters
 from pool_master.core.state.ejection import Ejection
+from pool_master.core.state.pool import Pool
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.leader.alerts import raise_alert
 from pool_master.shell.log.writer import Writer
@@ -28,6 +30,7 @@ GRACE_PERIOD_S: Final = 30.0
 REBOOT_GRACE_PERIOD_S: Final = 900.0
 # 5 s after a machine's keys were revoked, no nats-server accepts it any more. The rest is a margin.
 REMOVAL_DELAY_S: Final = 12.0
+_UNNAMED_SERVER: Final = "Server name unknown"
 
 log = structlog.get_logger(__name__)
 
@@ -51,8 +54,8 @@ async def report_masters(
     `masters` returns the result of `pool.get_masters`. `first_seen_at` persists between calls, and
     has the loop time at which this leader first saw each failure.
     """
-    problems = {name: master["error"] for name, master in (await masters()).items()}
-    faults = {name: trouble for name, trouble in problems.items() if trouble}
+    statuses = await masters()
+    faults = {name: master["error"] for name, master in statuses.items() if master["error"]}
     now = asyncio.get_running_loop().time()
     _update_first_seen(first_seen_at, faults, now)
     reported = failed_masters(writer.pool)
@@ -69,9 +72,22 @@ async def report_masters(
                 f"{name}: {_describe_failure(writer, name, fault)}",
             )
     for name in reported:
-        if name not in faults:
+        if name not in faults and not _is_in_doubt(writer.pool, statuses, name):
             text = f"{name}: its master has recovered."
             await _raise_master_alert(writer, catalog.MASTER_RECOVERED, name, text)
+
+
+def _is_in_doubt(pool: Pool, statuses: Mapping[str, Mapping[str, str]], name: str) -> bool:
+    """Return whether a master may lack an error only because its fault cannot be seen now."""
+    # A restarted machine service reports no damage until it has scanned the store.
+    store_alerts = catalog.LOG_STORE_DAMAGED, catalog.LOG_STORE_UNSUPPORTED
+    if any(active_alert(pool, x, pool.record.uuid, name) for x in store_alerts):
+        return True
+    # Restarted nats-servers do not respond at first, and then list an absent peer without its name.
+    return statuses.get(name, {}).get("log_store_state") != "complete" and any(
+        x.get("log_store_state") == "unknown" or other.startswith(_UNNAMED_SERVER)
+        for other, x in statuses.items()
+    )
 
 
 @periodic("removal of departed masters", every_s=10.0)

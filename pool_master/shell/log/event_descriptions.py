@@ -186,6 +186,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "NetworkCreated": "the network {network} was created",
     "NetworkDestroyed": "the network {network} was deleted",
     "PifIntroduced": "{host} has the network {network} on {device}",
+    "PifUplinkForgotten": "the removal of the uplink of {pif} was accepted",
     "PifUnplugged": "the bridge of the PIF {pif} was removed",
     "PifForgotten": "the PIF {pif} was removed",
     "NetworkUplinkSet": "the uplink of the network {network} was changed",

@@ -25,6 +25,10 @@ class HostileGuests:
     def value(self) -> int:
         return int(min(anyio.current_time(), self.settles_at) // 30)
 
+    def monitor_waits_s(self) -> dict[tuple[str, int], int]:
+        """Return no waits, because each QEMU responds."""
+        return {}
+
     async def inventory(self) -> list[msg.DomainObservation]:
         return [domain_observation(uuid=uuid, nics=(MAC,)) for uuid in self.response_times_s]
 

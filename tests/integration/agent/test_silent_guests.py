@@ -35,6 +35,9 @@ class Host:
     is_available: bool = True
     reports: list[object] = field(default_factory=list)
 
+    def monitor_waits_s(self) -> dict[tuple[str, int], int]:
+        return {}
+
     async def inventory(self) -> tuple[DomainObservation, ...]:
         if not self.is_available:
             raise HypervisorUnavailable("the guests are frozen")

@@ -25,7 +25,12 @@ import { ForecastTimes } from "./forecast";
 import { stateOf } from "./host-status";
 import { LocalDiskPlan } from "./local-disks";
 import { PciTab } from "./pci";
-import { confirmFence, confirmHypervisorRestart } from "./recovery";
+import {
+  CHANGES_OFFERED_MAX,
+  confirmChange,
+  confirmFence,
+  confirmHypervisorRestart,
+} from "./recovery";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, computePlan, EVACUATION_ACTIONS } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
@@ -130,6 +135,17 @@ const recoveryActions = (host: HostView) =>
       isButton: true,
       run: () => reportFailure(`Declare ${host.name_label} dead`, confirmDeclareDead(host)),
     },
+    ...host.problems
+      .filter(({ dependency }) => dependency === "network")
+      .slice(0, CHANGES_OFFERED_MAX)
+      .map(
+        (condition): ObjectAction => ({
+          label: `Accept change of ${condition.subject}…`,
+          icon: "network",
+          hint: "For a bridge or an uplink that was removed on purpose.",
+          run: () => confirmChange(host, condition),
+        }),
+      ),
     host.live && {
       label: "Restart libvirtd…",
       icon: "reboot",

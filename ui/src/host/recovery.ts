@@ -1,9 +1,24 @@
-// The two ways to end the operations that are stuck on a host, as in `vmpool host recover`.
+// The remedies for a degraded host, as in `vmpool host recover` and `vmpool host accept-change`.
 
+import type { HostCondition } from "../api/records";
 import { showNotice } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import type { HostView } from "../model/view";
+
+export const CHANGES_OFFERED_MAX = 10;
+
+/** After confirmation, accept the cause of a network's condition. The dialog shows a refusal. */
+export async function confirmChange(host: HostView, condition: HostCondition): Promise<void> {
+  const title = `Accept change of ${condition.subject}`;
+  const detail =
+    `On ${host.name_label}, ${condition.text}. Accept this only if the bridge or its uplink was ` +
+    "removed on purpose. VMs then start on a bridge without an uplink, although they can reach " +
+    "only this host.";
+  const run = () => call("host.accept_change", host.ref, condition.subject);
+  if (await showDialog({ title, detail, confirmLabel: "Accept change", run }))
+    showNotice(title, "Done. The condition ends within a minute.");
+}
 
 /** After confirmation, restart a host's libvirtd. The dialog shows a failure. */
 export async function confirmHypervisorRestart({ ref, name_label: name }: HostView): Promise<void> {

@@ -479,6 +479,26 @@ def forget(
     terminal.print_text(f"{name} was removed from the pool.")
 
 
+@app.command("accept-change")
+def accept_change(
+    context: typer.Context,
+    host: HostName,
+    bridge: Annotated[str, typer.Argument(help="Name of the bridge, such as br1.")],
+    *,
+    as_json: JsonFlag = False,
+) -> None:
+    """Accept that a host's bridge, or its uplink, was removed on purpose.
+
+    VMs then start on a bridge without an uplink, although they can reach only this host.
+    """
+    with pool_session(context) as client:
+        ref = find(client, "host", host)
+        client.call("host.accept_change", ref, bridge)
+    terminal = Terminal(is_json=as_json)
+    terminal.print_json({"ref": ref, "bridge": bridge})
+    terminal.print_text(f"Accepted the change of {bridge}. Its condition ends within a minute.")
+
+
 @app.command()
 def recover(
     context: typer.Context,

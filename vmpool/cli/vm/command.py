@@ -116,10 +116,9 @@ def list_vms(
         all_rows = view.vm_rows(vms, *fetch_hosts(client))
         alerts = active_alerts(client)
     failures, hung = storage_errors(alerts), hung_vms(alerts)
-    all_rows = tuple(replace(x, is_hung=True) if x.uuid in hung else x for x in all_rows)
     rows = tuple(
         _with_notes(listed_vm(row, tables), vms[row.ref], failures, orphans.get(row.ref))
-        for row in all_rows
+        for row in (replace(x, is_hung=True) if x.uuid in hung else x for x in all_rows)
         if (row.is_template, row.is_snapshot) == (templates, snapshots)
         and state.lower() in {"", row.power_state.lower()}
     )

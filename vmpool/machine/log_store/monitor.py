@@ -92,6 +92,8 @@ class StoreMonitor:
         # shorter.
         self._expected = 0
         self._was_short = False
+        # Whether the store has reached an expected end. A first check may be unable to tell.
+        self._is_complete = False
         self._pending_alerts: deque[tuple[AlertType, str]] = deque(maxlen=PENDING_ALERTS_MAX)
         self._reported = ""
         self._reported_version = ""
@@ -117,7 +119,7 @@ class StoreMonitor:
             while True:
                 is_finished = is_finished or await self._attempt_repair(self._repair_method.finish)
                 is_intact = await self.check()
-                self._is_intact = is_intact and is_finished
+                self._is_intact = is_intact and is_finished and self._is_complete
                 backoff.update(succeeded=is_intact)
                 await asyncio.sleep(backoff.delay_s)
 
@@ -193,6 +195,7 @@ class StoreMonitor:
         expected, self._expected = self._expected, await self._repair_method.expected_end()
         end = self._state.ends.get(self._log_stream, 0)
         was_short, self._was_short = self._was_short, end < expected
+        self._is_complete = end >= (expected or self._expected)
         is_lacking = self._was_short and (was_short or not end)
         return f"the event log ends at record {end} instead of {expected}" if is_lacking else ""
 

@@ -13,6 +13,7 @@ The machine service also raises the alert for a master without an agent, which h
 
 import asyncio
 import contextlib
+import copy
 import os
 import time
 from collections.abc import Callable
@@ -24,6 +25,7 @@ import structlog
 from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.qemu.system_disk import SystemDisks
 from shared.alerts import catalog
+from shared.hardware.host_conditions import Failure
 from shared.process.backoff import backoff_delay_s
 from shared.process.periodic_jobs import periodic
 from shared.storage.space_reserve import Space
@@ -127,8 +129,17 @@ class MasterDiskAlert:
         if (worst is not None) == self._is_raised:
             return
         if worst is None:
+            if self._is_raised is None and await asyncio.to_thread(self._is_barely_enough):
+                return
             await self._alerts.resolve(catalog.MASTER_DISK_LOW)
         else:
             text = f"The system disk of {self._machine} is filling up: {worst.detail}."
             await self._alerts.create(catalog.MASTER_DISK_LOW, text)
         self._is_raised = worst is not None
+
+    def _is_barely_enough(self) -> bool:
+        """Return whether the free space is too little to end an alert of the previous process."""
+        disks = copy.copy(self._disks)
+        disks.inherit(Failure.LOW)
+        disks.measure()
+        return bool(disks.shortages)

@@ -33,6 +33,21 @@ def pif_ids(pool: Pool, host: HostRef, bridge: str) -> tuple[PifRef, str]:
     return PifRef(derive_ref(uuid, purpose)), derive(uuid, purpose)
 
 
+def pif_of_bridge(pool: Pool, host: HostRef, bridge: str) -> Pif | None:
+    """Return the host's PIF for the bridge with this name, if it has one."""
+    return pool.pifs.get(pif_ids(pool, host, bridge)[0])
+
+
+def needs_uplink(pool: Pool, pif: Pif) -> bool:
+    """Return whether the PIF's bridge must have an uplink, because the pool has recorded one."""
+    return pif.physical or pif.VLAN >= 0 or pool.networks[pif.network].uplink is not None
+
+
+def has_acceptable_change(pool: Pool, pif: Pif) -> bool:
+    """Return whether the host has lost a bridge or an uplink that the pool has not created."""
+    return (pif.has_vanished or pif.has_lost_uplink) and pool.networks[pif.network].uplink is None
+
+
 def bridge_mtus(pool: Pool, network: NetworkRef) -> dict[HostRef, int]:
     """Return the MTU of the network's bridge on each host that is attached to the network."""
     pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("network.PIFs", network))

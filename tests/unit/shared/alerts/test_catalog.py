@@ -9,6 +9,7 @@ import random
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import nullcontext
+from copy import copy
 from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
@@ -50,6 +51,7 @@ from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.clock import ClockComparison
 from pool_master.core.state.pool_record import TlsCertificate
+from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.with_changes import with_changes
@@ -72,6 +74,7 @@ from shared.alerts.alert_type import AlertType, Kind
 from shared.forecast.results import CaseForecast, CaseKind, Forecast, VmForecast
 from shared.forecast.summary import summarize
 from shared.hardware.host_conditions import Dependency, Failure
+from shared.hardware.host_facts import AcceleratorReason, Virtualization
 from shared.messaging.stores import StoreState
 from shared.messaging.topics import Topics
 from shared.process.background import in_background
@@ -420,6 +423,10 @@ def an_overload_ends() -> Steps:
 def a_host_gets_kvm() -> Steps:
     example = report(given(*a_pool(1)), inventory(software_version={"accelerator": "tcg"}))
     yield example
+    assumed = Virtualization(accelerator="kvm", reason=AcceleratorReason.UNVERIFIED).to_map()
+    yield report(
+        example, inventory(software_version={"accelerator": "kvm"}, virtualization=assumed)
+    )
     report(example, inventory(software_version={"accelerator": "kvm"}))
 
 
@@ -452,6 +459,27 @@ def two_masters_recover() -> Steps:
         yield check()
         master["error"] = ""
     check()
+
+
+@scenario(catalog.MASTER_DEGRADED)
+def the_services_that_see_a_masters_fault_restart() -> Steps:
+    def check(store: str, error: str = "", **others: dict[str, str]) -> Example:
+        async def masters() -> dict[str, dict[str, str]]:
+            return {"n1": {"log_store_state": store, "error": error}, **others}
+
+        grace_s = 0 if error else 30
+        return run_job(example, lambda x: report_masters(x, masters, {}, grace_period_s=grace_s))
+
+    example = given(*a_pool(1))
+    yield check("behind", "its log store is incomplete")
+    yield check("unknown")
+    yield check(
+        "none", "", **{"Server name unknown at this time": {"error": "it does not respond"}}
+    )
+    monitor_store(example, StoreState(damage="a bit"))
+    yield check("complete")
+    monitor_store(example, StoreState())
+    check("complete")
 
 
 @scenario(catalog.POOL_RESTORED)
@@ -575,6 +603,25 @@ def monitor_store(example: Example, state: StoreState) -> Example:
     return example
 
 
+async def test_a_new_monitor_does_not_call_a_truncated_store_intact(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    class Truncated(Store):
+        async def expected_end(self) -> int:
+            return 9
+
+    monkeypatch.setattr(monitor, "ALERT_INTERVAL_S", 0.001)
+    monkeypatch.setattr(monitor, "SCAN_INTERVAL_S", 0.05)
+    topics, alerts = Topics("sim"), QueuedAlerts()
+    store = cast("Any", Truncated(StoreState(ends={topics.log_stream: 5})))
+    bus = MemoryBus(MemoryBroker(random.Random(1)), "n1")
+    watcher = monitor.StoreMonitor(
+        "n1", store, bus, topics, repair_method=store, pool_alerts=alerts
+    )
+    async with in_background(watcher.run), asyncio.timeout(60):
+        assert "is damaged" in (await alerts.queue.get())[1]
+
+
 @scenario(catalog.MASTER_DISK_LOW)
 def space_is_freed_on_a_master_while_its_machine_service_restarts() -> Steps:
     example = given(*a_pool(1))
@@ -582,6 +629,8 @@ def space_is_freed_on_a_master_while_its_machine_service_restarts() -> Steps:
     def check_disk(free: int) -> None:
         alerts, disks = QueuedAlerts(), SystemDisks([Path("/")], lambda _: Space(100 * GIB, free))
         asyncio.run(MasterDiskAlert(disks, alerts, "n1").update())
+        if alerts.queue.empty():
+            return
         alert_type, text = alerts.queue.get_nowait()
         if text:
             create_alert(client_of(example), alert_type, text, about="n1")
@@ -589,6 +638,8 @@ def space_is_freed_on_a_master_while_its_machine_service_restarts() -> Steps:
             resolve_alert(client_of(example), alert_type, "n1")
 
     check_disk(9 * GIB)
+    yield example
+    check_disk(11 * GIB)
     yield example
     check_disk(20 * GIB)
 
@@ -1256,6 +1307,13 @@ def a_damaged_backup_outlives_its_vm() -> Steps:
 # --- the tests
 
 
+def with_restarted_leader(example: Example) -> Example:
+    """Return a copy of the pool, as a leader has it that has started from a savepoint."""
+    restarted = copy(example)
+    restarted.pool, restarted.log = decode_pool(encode_pool(example.pool)), []
+    return restarted.and_given(ev.MasterElected(term=99, master="next", address="next:443"))
+
+
 def test_every_condition_has_a_scenario() -> None:
     conditions = {x.name for x in catalog.ALERT_TYPES.values() if x.kind is Kind.CONDITION}
     assert {alert_type.name for alert_type, _ in SCENARIOS} == conditions
@@ -1272,6 +1330,7 @@ def test_an_alert_is_active_as_long_as_its_condition_lasts(
     examples = list[Example]()
     for example in steps():
         assert active_alerts(example, alert_type.name), f"at step {len(examples) + 1}"
+        assert active_alerts(with_restarted_leader(example), alert_type.name)
         examples.append(example)
     assert active_alerts(examples[-1], alert_type.name) == []
     alerts = [x for x in examples[-1].pool.alerts.values() if x.name == alert_type.name]

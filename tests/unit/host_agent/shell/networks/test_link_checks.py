@@ -53,12 +53,11 @@ def test_a_network_needs_its_bridge_a_path_out_and_its_dhcp_server(
     assert problem(checks_on(tmp_path, changes)) == expected
 
 
-def test_a_bridge_needs_an_uplink_only_if_it_has_had_one(tmp_path: Path) -> None:
+def test_a_bridge_needs_an_uplink_only_if_the_pool_expects_one(tmp_path: Path) -> None:
     checks, lost = checks_on(tmp_path, {}), "the bridge br0 has lost its uplink"
     assert not problem(checks)
     shutil.rmtree(tmp_path / "br0/brif/bond0.7")
 
-    assert problem(checks) == lost
     assert problem(LinkChecks(tmp_path), HostNetwork(bridge="br0", device="bond0")) == lost
-    assert not problem(LinkChecks(tmp_path), HostNetwork(bridge="br0"))
+    assert not problem(checks, HostNetwork(bridge="br0"))
     assert problem(checks, HostNetwork(bridge="br1")) == "the bridge br1 does not exist"

@@ -63,3 +63,12 @@ async def test_a_lun_that_cannot_be_restored_does_not_keep_the_others_degraded()
     host.failing = {"silent"}
     await host.watch.restore()
     assert host.luns == {"silent": DEGRADED, "degraded": UP, "pathless": UP, "healthy": UP[:1]}
+
+
+async def test_a_new_agent_reports_no_paths_before_it_has_read_them() -> None:
+    """After an empty list, the pool would take the remaining path for a recovery."""
+    host = Host(first=UP[:1])
+    host.failing = {"first"}
+    for _ in range(2):
+        assert host.watch.add_to(inventory(1)).lun_paths == {}
+        await host.watch.observe()

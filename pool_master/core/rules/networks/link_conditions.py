@@ -1,0 +1,34 @@
+"""The rules for host conditions whose cause a PIF records, such as a lost uplink (ADR 159)."""
+
+import shlex
+
+from pool_master.core.rules.networks.pifs import has_acceptable_change, pif_of_bridge
+from pool_master.core.state.host import Host, RecordedCondition
+from pool_master.core.state.network import Pif
+from pool_master.core.state.pool import Pool
+from shared.hardware.host_conditions import Dependency, HostCondition
+from shared.xenapi.refs import HostRef
+
+
+def describe_remedy(pool: Pool, host: Host, condition: HostCondition) -> str:
+    """Return the sentences that tell an operator how to end a condition."""
+    text = "See docs/how-to/runbook/host-degraded.md."
+    if (pif := _pif_of(pool, host.ref, condition)) and has_acceptable_change(pool, pif):
+        words = shlex.join((host.name_label, condition.subject))
+        text += f" If the change is intended, run `vmpool host accept-change {words}`."
+    return text
+
+
+def conditions_after_outage(pool: Pool, host: Host) -> tuple[RecordedCondition, ...]:
+    """Return the conditions that outlast a host's death or reboot: those of its missing links.
+
+    VMs would otherwise return to a dead bridge before the next agent has reported it. A reboot
+    renews the other dependencies, and the SRs must be plugged again.
+    """
+    pifs = ((x, _pif_of(pool, host.ref, x)) for x in host.reported_conditions)
+    return tuple(x for x, pif in pifs if pif and not pool.pif_metrics[pif.metrics].carrier)
+
+
+def _pif_of(pool: Pool, host: HostRef, condition: HostCondition) -> Pif | None:
+    is_network = condition.dependency is Dependency.NETWORK
+    return pif_of_bridge(pool, host, condition.subject) if is_network else None

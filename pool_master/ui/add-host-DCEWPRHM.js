@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-AKK6PXLF.js";import"./chunk-TWUPAYQW.js";export{o as addHost};

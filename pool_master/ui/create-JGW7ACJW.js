@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-EYYNMZCB.js";import"./chunk-XYHEX5FN.js";import"./chunk-C5J6N5RL.js";import"./chunk-CFYQA4PI.js";import"./chunk-5KY7BPB2.js";import"./chunk-EUDLUP6P.js";import"./chunk-TWUPAYQW.js";export{o as CreateVm,m as images,r as isos};

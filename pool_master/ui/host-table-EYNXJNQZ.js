@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-Z3RDXBMI.js";import"./chunk-SEMH5C7T.js";import"./chunk-QZ3SAXJ4.js";import"./chunk-XGH7JP2K.js";import"./chunk-DGQYPHEU.js";import"./chunk-HGGETEO3.js";import"./chunk-TWUPAYQW.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-BY7HUB7W.js";import"./chunk-LHNVMO3T.js";import"./chunk-EUDLUP6P.js";import"./chunk-TWUPAYQW.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
