@@ -138,7 +138,7 @@ class VtpmStore:
             SR's directory or beside `location_file`, because another parent may be an unmounted
             mount point.
         location_file: records the directory in use. If the directory has changed, the copies in the
-            previous one are taken over, unless both are in the same SR.
+            previous one are taken over, unless its SR was relocated.
         is_simulated: guests store no state, so that a missing copy is no error.
 
     Attributes:
@@ -287,7 +287,8 @@ class VtpmStore:
             marker, last_sr = directory.with_name(SR_MARKER), self._location_file.with_suffix(".sr")
             sr_uuid = read_small_file(marker) if marker.exists() else b""
             # The former location of the same SR is outdated, and may never respond.
-            is_relocated = sr_uuid and last_sr.exists() and last_sr.read_bytes() == sr_uuid
+            is_same_sr = sr_uuid and last_sr.exists() and last_sr.read_bytes() == sr_uuid
+            is_relocated = is_same_sr and previous.parent != directory.parent
             if previous != directory and not is_relocated and previous.exists():
                 self._previous, self._previous_until = (
                     previous,

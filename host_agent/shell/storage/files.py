@@ -62,6 +62,7 @@ from host_agent.shell.ports.storage import (
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
 from host_agent.shell.qemu.vtpm_store import remove_all_copies
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
+from host_agent.shell.storage.heartbeat_location import HEARTBEAT_SUBDIRECTORY
 from host_agent.shell.storage.isos import observe_directory
 from shared.limits.names import (
     ImageFormat,
@@ -132,7 +133,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
         return await _observe_sr(storage)
 
     async def detach(self, storage: StorageConfig, *, is_final: bool) -> None:
-        """If `is_final`, remove the SR's marker, temporary files and leftover TPM state.
+        """If `is_final`, remove the SR's marker, temporary files, heartbeats and TPM state.
 
         The call does nothing if the marker is missing or belongs to another SR.
 
@@ -155,6 +156,8 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
                 rmtree(import_directory, ignore_errors=True)
             remove_all_copies(directory)
             marker.unlink()
+            # Hosts write heartbeats for as long as the marker exists.
+            rmtree(directory / HEARTBEAT_SUBDIRECTORY, ignore_errors=True)
             fsync_path(directory)
 
         await in_sr_thread(directory, clear)

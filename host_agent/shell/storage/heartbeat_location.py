@@ -28,7 +28,7 @@ from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
 from shared.storage.sr_types import type_or_default
 
 # Key of stored data: do not reword.
-SR_SUBDIRECTORY: Final = ".vmpool-hosts"
+HEARTBEAT_SUBDIRECTORY: Final = ".vmpool-hosts"
 SAVE_INTERVAL_S: Final = 5.0
 
 log = structlog.get_logger(__name__)
@@ -112,5 +112,7 @@ class HeartbeatLocation:
         if self.shared_directory:
             return DirectoryHeartbeatStore(Path(self.shared_directory, "hosts"), self._host)
         if self._choice.directory:
-            return _SrHeartbeatStore(Path(self._choice.directory, SR_SUBDIRECTORY), self._host)
+            return _SrHeartbeatStore(
+                Path(self._choice.directory, HEARTBEAT_SUBDIRECTORY), self._host
+            )
         return VolumeHeartbeatStore(Path("/dev"), self._host, self._choice.sr_uuid)

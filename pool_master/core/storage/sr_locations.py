@@ -38,7 +38,21 @@ def new_device_configs(pool: Pool, sr: Sr, given: StringMap) -> dict[SrRef, Stri
     configs = _directory_configs(pool, sr, new) if kind.is_directory else {sr.ref: given}
     for ref, config in configs.items():
         type_of(pool.srs[ref]).parse(config).validate()
+    _assert_other_location(pool, sr, configs[sr.ref])
     return configs
+
+
+def _assert_other_location(pool: Pool, sr: Sr, config: StringMap) -> None:
+    """Refuse the current location, at which a host could keep its mount of the old server."""
+    kind, old = type_of(sr), current_config(pool, sr.ref)
+    is_same_path = kind.is_directory and kind.parse(config).location == old.location
+    if is_same_path or all(pbd.device_config == config for pbd in pbds_of(pool, sr.ref)):
+        advice = (
+            "if the server's name has a new IP address, give that IP address"
+            if old.servers
+            else "mount the new storage at another path, and give that path"
+        )
+        raise OperationNotAllowed(f"{sr.name_label} already has this location; {advice}")
 
 
 def _directory_configs(pool: Pool, sr: Sr, new: DeviceConfig) -> dict[SrRef, StringMap]:

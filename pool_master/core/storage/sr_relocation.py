@@ -88,8 +88,6 @@ def relocate(
     """
     configs = new_device_configs(pool, sr, device_config)
     pbds = [pbd for ref in configs for pbd in pbds_of(pool, ref)]
-    if all(pbd.device_config == configs[pbd.SR] for pbd in pbds):
-        return []
     superseded = _superseded_operations(pool, configs)
     if error := _usage_error(pool, configs):
         raise error

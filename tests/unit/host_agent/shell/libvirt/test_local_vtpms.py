@@ -449,3 +449,10 @@ def test_no_state_is_taken_from_the_former_location_of_the_same_sr(tmp_path: Pat
         (tmp_path / name / SR_MARKER).write_text("sr")
     VtpmStore(str(tmp_path / "old/vtpm"), location_file).write(vm, 1, b"deleted since")
     assert VtpmStore(str(tmp_path / "new/vtpm"), location_file).latest(vm) == (0, b"")
+
+
+def test_the_state_follows_to_another_directory_of_an_sr_that_has_not_moved(tmp_path: Path) -> None:
+    location_file = str(tmp_path / "location")
+    (tmp_path / SR_MARKER).write_text("sr")
+    VtpmStore(str(tmp_path / "vtpm"), location_file).write(VM_UUID, 1, b"keys")
+    assert VtpmStore(str(tmp_path / "other"), location_file).latest(VM_UUID) == (1, b"keys")

@@ -4,6 +4,7 @@ from pathlib import Path
 
 from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
+from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
 from shared.protocol.messages import HostDependencies
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
@@ -45,3 +46,12 @@ async def test_a_lun_with_a_lower_uuid_does_not_take_the_heartbeat(tmp_path: Pat
         volume.write_bytes(bytes(HEARTBEAT_VOLUME_SIZE))
     await VolumeHeartbeatStore(tmp_path, "a", "2").exchange(b"record", [])
     assert [b"record" in volume.read_bytes() for volume in volumes] == [False, True]
+
+
+async def test_a_destroyed_sr_keeps_no_heartbeats(tmp_path: Path) -> None:
+    location = HeartbeatLocation("a", tmp_path / "a", shared_directory="")
+    location.follow(dependencies := chosen(tmp_path / "sr"))
+    await location.exchange(b"a", [])
+    await FileStorage().detach(dependencies.srs[0], is_final=True)
+    await location.exchange(b"a", [])
+    assert [*(tmp_path / "sr").iterdir()] == []

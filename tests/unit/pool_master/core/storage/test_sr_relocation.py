@@ -180,3 +180,13 @@ def test_an_sr_can_move_back() -> None:
             report(example, host, root)
     assert_at(example, OLD)
     assert plugging(example) == {HOST, HOST_2}
+
+
+def test_the_current_location_is_refused_because_no_host_would_reconnect() -> None:
+    assert "give that IP address" in str(relocate(installed(), OLD).refusal)
+
+
+def test_another_spelling_of_the_current_share_is_refused_too() -> None:
+    keys = {"server": "nas1", "serverpath": "/vms"}
+    example = given(*a_pool(1, capabilities=CAPABILITIES), *an_sr(1, device_config=keys))
+    assert "already has" in str(relocate(example, OLD).refusal)
