@@ -1,14 +1,18 @@
 """The leader reports queued jobs that do not start, without the help of the machine service."""
 
+from typing import Any, cast
+
 from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.rules.alerts import active_alerts
 from pool_master.shell.leader.stalled_jobs import PROGRESS_TIMEOUT_S, StalledJobs
 from pool_master.shell.log.writer import Writer
 from shared.alerts import catalog
 from shared.process.background import in_background
+from shared.protocol.machine_login import MachineLogin
 from shared.xenapi.jobs import QueuedJob
 from tests.support.facts import POOL, a_pool, vm_created
 from tests.support.jobs import queued_jobs
+from tests.support.logins import MASTER_ROOT, LoginPool
 from tests.support.spec import given
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 
@@ -56,3 +60,16 @@ async def test_a_job_behind_a_hanging_job_raises_an_alert() -> None:
     async with in_background((leader := Leader()).writer.run):
         assert await leader.alerts_after(PROGRESS_TIMEOUT_S, has_worker=True) == []
         assert await leader.alerts_after(10, has_worker=True) == ["queue"]
+
+
+async def test_a_heartbeat_needs_the_machine_service_and_a_worker_that_has_logged_in() -> None:
+    pool, machine = await LoginPool().start_leader(), MachineLogin(MASTER_ROOT.secret)
+    heartbeats = cast("Any", pool.api)._shell_calls.worker_heartbeats
+    await pool.log_in("root", "secret", machine._replace(job="started").originator)
+    assert [*heartbeats] == ["started"]
+    heartbeats["started"] = 0
+    await pool.call("task.get_jobs", pool.root, ["started"])
+    assert heartbeats == {"started": 0}
+    dispatcher = await pool.log_in("root", "secret", machine.originator)
+    await pool.call("task.get_jobs", dispatcher, ["started", "locked out"])
+    assert [job for job, at in heartbeats.items() if at] == ["started"]
