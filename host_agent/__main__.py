@@ -279,7 +279,7 @@ async def _prepare_watchdog(config: AgentConfig, backends: Backends) -> Watchdog
 
 
 async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
-    """Load the frame filter before any guest can start, and return its maintenance loops.
+    """Load the frame filter before any guest can start, and return its loops and the drift watch.
 
     The agent gets the capability FRAME_FILTER and the filter's probe. If the host has no frame
     filter, nothing is done and the list is empty.
@@ -290,7 +290,11 @@ async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
     agent.capabilities.append(FRAME_FILTER)
     check = backends.frame_filter.check
     agent.conditions.add(Probe(name="nftables", dependency=Dependency.FRAME_FILTER, check=check))
-    return [backends.frame_filter.enforce, backends.frame_filter.survey]
+    loops: list[Loop] = [backends.frame_filter.enforce, backends.frame_filter.survey]
+    if backends.drift:
+        backends.drift.read_conditions = lambda: agent.conditions.conditions
+        loops.append(backends.drift.run)
+    return loops
 
 
 async def _identify_machine(config: AgentConfig, bus: NatsBus) -> MachineIdentity:
@@ -366,7 +370,7 @@ async def _serve_requests(
                 *([store.inspect] if (store := agent.heartbeat_location) else ()),
                 *([backends.luns.probe] if backends.luns else ()),
                 *([backends.migration_checks] if backends.migration_checks else ()),
-                *([backends.frame_filter.synchronize] if backends.frame_filter else ()),
+                *([x.synchronize] if (x := backends.drift or backends.frame_filter) else ()),
             ),
         ):
             yield [collector.run, logs.trim_periodically, _facts_loop(config, backends, agent)]
@@ -414,6 +418,8 @@ def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backe
         prepare_console_log=backends.console_logs.prepare,
         has_vtpm_state=backends.has_vtpm_state,
     )
+    if backends.drift:
+        backends.drift.load_migration_firewall = proxy.ports.apply_rules
     return [
         partial(proxy.run, config.peer_listen, uri.port or LIBVIRT_TLS_PORT),
         partial(agent.foreign.run_cleanup, agent.lease.query_arrivals),

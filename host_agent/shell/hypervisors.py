@@ -12,6 +12,7 @@ from host_agent.config import AgentConfig
 from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
+from host_agent.shell.drift.watch import DriftWatch
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
 from host_agent.shell.libvirt.settings import LibvirtSettings
@@ -19,7 +20,6 @@ from host_agent.shell.libvirtd import Libvirtd
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.machine import boot_time_s
 from host_agent.shell.networks.bridges import can_create_bridges
-from host_agent.shell.networks.forwarding import maintain_forwarding_rules
 from host_agent.shell.networks.frame_filter import FrameFilter, ReadTaps
 from host_agent.shell.networks.interfaces import MachineNetworks
 from host_agent.shell.networks.open_ports import probe_port
@@ -104,6 +104,8 @@ class Backends:
     background_loops: tuple[Callable[[], Coroutine[Any, Any, None]], ...] = ()
     # None if the agent does not manage the machine's networks.
     frame_filter: FrameFilter | None = None
+    # None without a frame filter, or if the host is simulated.
+    drift: DriftWatch | None = None
     # None if the host is simulated.
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
@@ -148,6 +150,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     lvm_vtpms, ceph_vtpms = LvmVtpms(groups), CephVtpms(PoolStorage(hypervisor))
     hypervisor.vtpms.store.volumes |= {SrDriver.LVM: lvm_vtpms, SrDriver.CEPH: ceph_vtpms}
     console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
+    frames = _frame_filter(config, partial(hypervisor.on_libvirt, list_taps))
     return Backends(
         hypervisor=hypervisor,
         watchdog_targets=partial(libvirt_targets, uri),
@@ -163,7 +166,6 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         shares=_nfs_mounts(config),
         probe_storage=probe_storage,
         probe_port=probe_port,
-        # Other drivers than the system one share the machine's network with unrelated software.
         background_loops=(
             lvm_vtpms.start,
             ceph_vtpms.start,
@@ -171,9 +173,9 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
             hypervisor.quiescer.run,
             hypervisor.review_accelerator,
             hypervisor.guard_system_disk,
-            *[maintain_forwarding_rules] * (uri == SYSTEM_URI),
         ),
-        frame_filter=_frame_filter(config, partial(hypervisor.on_libvirt, list_taps)),
+        frame_filter=frames,
+        drift=DriftWatch(Path(config.data_dir), hypervisor, frames) if frames else None,
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,
         query_qemu=hypervisor.query_qemu,

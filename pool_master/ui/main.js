@@ -1,1 +1,1 @@
-import"./chunk-DPZPG4HK.js";
+import"./chunk-I22TVKJ5.js";

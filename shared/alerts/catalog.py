@@ -452,6 +452,14 @@ NETWORK_MTU_MISMATCH: Final = _STORAGE.condition(
     remedy="Give the bridge and its uplink the same MTU on all hosts.",
     until="the MTUs are equal, or a new alert lists other MTUs",
 )
+HOST_DRIFT_UNREPAIRED: Final = _STORAGE.condition(
+    "HOST_DRIFT_UNREPAIRED",
+    WARNING,
+    "Running guests have lost their network, a filter or a limit, and their host cannot repair "
+    "that. The text gives the cause and names the VMs.",
+    remedy="See [Host state of running guests](host-state.md#faults-that-need-you).",
+    until="the host reports that no running guest is affected, or has no guests",
+)
 DISK_MERGE_FAILED: Final = _STORAGE.condition(
     "DISK_MERGE_FAILED",
     WARNING,
@@ -543,6 +551,13 @@ VM_EXEMPTED_FROM_FRAME_FILTER: Final = _SECURITY.notice(
     "A guest answers for the address of a host, master or storage server, so its VIFs "
     "[may use that address](../how-to/networks.md#exempt-a-vif).",
     remedy="Check that the VM really is that server.",
+)
+HOST_PROTECTION_LAPSED: Final = _SECURITY.notice(
+    "HOST_PROTECTION_LAPSED",
+    WARNING,
+    "Another program has removed a filter or a limit of running guests. The host restores it. The "
+    "text names the VMs.",
+    remedy="[Find that program](host-state.md#lapses-of-protection).",
 )
 UNSAFE_IMAGE: Final = _SECURITY.notice(
     "UNSAFE_IMAGE",

@@ -28,6 +28,7 @@ from threading import Thread
 from typing import Any, Final, TypeVar
 
 import anyio
+from libvirt import libvirtError
 
 from host_agent.core.control.migration_progress import MigrationStatistics
 from host_agent.core.domains.hotplug import OnlineResources
@@ -424,7 +425,18 @@ class LibvirtHypervisor:
             lambda link: link.on_libvirt(action), timeout_s=timeout_s, partition=partition
         )
 
+    async def repair(self, action: Callable[[Any], object]) -> None:
+        """Call `action` with the raw connection, in separate threads. Raise OSError if it fails."""
+        try:
+            await self.on_libvirt(action, "repair")
+        except libvirtError as error:
+            raise OSError(str(error)) from error
+
     # One VM.
+
+    def exclude_commands(self, vm_uuid: str) -> contextlib.AbstractAsyncContextManager[None]:
+        """Hold the VM's lock during the block."""
+        return self._lock(vm_uuid)
 
     def srs_of(self, vm_uuid: str) -> frozenset[str]:
         """Return the locations of the SRs that the VM's guest uses, without asking libvirt."""

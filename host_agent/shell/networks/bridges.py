@@ -155,7 +155,7 @@ def uplinks_of(bridge: Path) -> list[str]:
         ports = sorted(port.name for port in (bridge / "brif").iterdir())
     except OSError:  # The bridge was removed after it was listed.
         return []
-    return [port for port in ports if _is_uplink(bridge.parent / port)]
+    return [port for port in ports if is_uplink(bridge.parent / port)]
 
 
 def _read_bridge(path: Path) -> HostNetwork:
@@ -191,7 +191,7 @@ def _with_link_state(network: HostNetwork, uplink: Path) -> HostNetwork:
     )
 
 
-def _is_uplink(port: Path) -> bool:
+def is_uplink(port: Path) -> bool:
     """Return whether a bridge port leads out of the machine: a NIC, a bond or a VLAN."""
     is_vlan = "DEVTYPE=vlan" in read_attribute(port / "uevent").splitlines()
     return is_vlan or _is_hardware(port) or (port / "bonding").exists()

@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import secrets
 from collections.abc import Collection, Iterable
 from contextlib import suppress
@@ -14,11 +15,12 @@ from msgspec import Struct
 from host_agent.core.networks.frame_rules import TABLES
 from host_agent.core.networks.links import Link, Links, parse_links, tap_group
 from shared.limits.names import is_interface_name
-from shared.process.programs import program_output, run_for_error, run_program
+from shared.process.programs import UnfinishedProgram, program_output, run_for_error, run_program
 
 COMMAND_TIMEOUT_S: Final = 10.0
 STATUS_FILE: Final = "frame_filter_status.json"
 _INTERFACES: Final = Path("/sys/class/net")
+_VERDICT: Final = re.compile(r" (accept|drop|goto|jump|return)\b")
 _SYSCTL: Final = Path("/proc/sys/net")
 
 
@@ -80,6 +82,19 @@ def loaded_digest(tables: Iterable[str] = TABLES) -> str:
     commands = (("nft", "--stateless", f"list table {table}") for table in tables)
     listed = [program_output(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
     return hashlib.sha256("".join(listed).encode()).hexdigest() if all(listed) else ""
+
+
+def are_rules_altered(script: str) -> bool:
+    """Return whether the kernel certainly has other rules than those of the loaded `script`.
+
+    A digest cannot tell, because the listing also changes when an interface disappears.
+    """
+    commands = (("nft", "--stateless", f"list table {table}") for table in TABLES)
+    listed = [run_program(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
+    if any(isinstance(x, UnfinishedProgram) for x in listed):
+        return False
+    found = _VERDICT.findall("".join(x.stdout for x in listed))
+    return sorted(found) != sorted(_VERDICT.findall(script))
 
 
 def stop_link_local_learning(bridges: Iterable[Link]) -> None:

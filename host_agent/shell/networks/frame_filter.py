@@ -58,6 +58,7 @@ DEBOUNCE_DELAY_S: Final = 0.25
 RETRY_DELAY_S: Final = 1.0
 LIBVIRT_TIMEOUT_S: Final = 2.0
 LOOKUP_TIMEOUT_S: Final = 5.0
+ENFORCE_TIMEOUT_S: Final = 10.0
 SERVER_MACS_MAX: Final = 4
 # Netlink protocols and their multicast groups: links and addresses; changes of nftables.
 _NOTIFICATIONS: Final = ((socket.NETLINK_ROUTE, 0x1 | 0x10 | 0x100), (12, 1 << 6))
@@ -92,6 +93,9 @@ class FrameFilter:
         self._has_read_taps = False
         self._flushed_bridges: set[int] = set()
         self._enforce_due, self._survey_due = asyncio.Event(), asyncio.Event()
+        # Set when the pass of `enforce` that begins next has applied the rules.
+        self._next_pass = asyncio.Event()
+        self._has_lapsed = False
 
     async def prepare(self) -> None:
         """Load the stored rules if the kernel has none. Call this before any guest is started.
@@ -102,6 +106,9 @@ class FrameFilter:
             await self._read_links()
             if not await asyncio.to_thread(enforcement.loaded_digest):
                 await self._apply()
+                self._has_lapsed = not self.error and any(
+                    map(self._links.taps, self._links.bridges)
+                )
         except OSError as error:
             log.warning("frame_filter.not_loaded", why=str(error))
 
@@ -131,6 +138,24 @@ class FrameFilter:
         if self._status.error:
             raise OSError(self._status.error)
 
+    @property
+    def error(self) -> str:
+        """The reason why the last attempt to load the rules has failed, or ""."""
+        return self._status.error
+
+    def take_lapse(self) -> bool:
+        """Return whether another program has removed or changed rules since the last call."""
+        has_lapsed, self._has_lapsed = self._has_lapsed, False
+        return has_lapsed
+
+    async def wait_until_enforced(self) -> None:
+        """Wait until the kernel has the rules for the current interfaces, or raise OSError."""
+        applied = self._next_pass
+        self._enforce_due.set()
+        await _wait(applied, ENFORCE_TIMEOUT_S)
+        if self.error or not applied.is_set():
+            raise OSError("the frame filter is not in force")
+
     # --- enforcement
 
     async def enforce(self) -> None:
@@ -144,6 +169,7 @@ class FrameFilter:
         with _kernel_notifications(self._enforce_due.set):
             while True:
                 self._enforce_due.clear()
+                applied, self._next_pass = self._next_pass, asyncio.Event()
                 try:
                     await self._read_links()
                 except OSError as error:
@@ -154,6 +180,7 @@ class FrameFilter:
                 # Retain the previous agent's rules until libvirt has identified the exempt devices.
                 if self._has_read_taps or not await asyncio.to_thread(enforcement.loaded_digest):
                     await self._apply()
+                    applied.set()
                 is_changed = await self._identify_taps()
                 await asyncio.sleep(0 if is_changed else DEBOUNCE_DELAY_S)
                 is_waiting = None in self._taps.values() or not self._has_read_taps
@@ -284,6 +311,8 @@ class FrameFilter:
             enforcement.isolate_tap(tap)
         script, status = render_rules(ruleset), self._status
         digest, problem = enforcement.loaded_digest(), ""
+        if status.digest and digest != status.digest and not status.error:
+            self._has_lapsed = enforcement.are_rules_altered(self._script) or self._has_lapsed
         if script != self._script or not digest or digest != status.digest or status.error:
             problem = enforcement.load_rules(script)
             # Without nftables for bridges, guest-only bridges can still be closed. Each load wakes

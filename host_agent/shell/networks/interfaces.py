@@ -305,11 +305,21 @@ def _unsuitable_reason(connection: Connection, state: Sequence[Entry]) -> str:
     return next(filter(None, (_current_use(name, state) for name in names)), "")
 
 
-def _current_use(name: str, state: Sequence[Entry]) -> str:
+def assert_unused(name: str) -> None:
+    """Raise OSError if the host uses an interface for anything but VLANs."""
+    try:
+        why = _current_use(name, read_state(), may_carry=True)
+    except NetworkChangeError as error:
+        why = str(error)
+    if why:
+        raise OSError(why)
+
+
+def _current_use(name: str, state: Sequence[Entry], *, may_carry: bool = False) -> str:
     """Return how the host uses an interface, or "" if it is unused or does not exist."""
     if (INTERFACES / name / "master").exists():
         return f"{name} belongs to {(INTERFACES / name / 'master').resolve().name}"
-    if upper := next((INTERFACES / name).glob("upper_*"), None):
+    if not may_carry and (upper := next((INTERFACES / name).glob("upper_*"), None)):
         return f"{name} carries {upper.name.removeprefix('upper_')}"
     # Any idle interface can get a route from a router advertisement.
     used = [x for x in state if x.uses(name) and (x.kind == "address" or not x.is_dynamic)]

@@ -295,6 +295,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.PBD_PLUG_FAILED_ON_SERVER_START: _of_host(_is_sr_plugged),
     catalog.PIF_PLUG_FAILED: _of_host(_is_network_plugged),
     catalog.NETWORK_MTU_MISMATCH: _has_one_mtu,
+    catalog.HOST_DRIFT_UNREPAIRED: _of_host(lambda pool, x, _: not pool.residents_of(x.ref)),
     catalog.DISK_MERGE_FAILED: _of_image(lambda image: image.merge_retry is None),
     catalog.DISK_CHAIN_TOO_DEEP: _of_image(lambda disk: not disk.is_deep),
     catalog.RESTORE_NEEDS_DECISION: _of_image(lambda disk: not disk.is_unverified),

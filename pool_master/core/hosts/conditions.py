@@ -10,7 +10,7 @@ from typing import Final
 from pool_master.core.log.events import Event, HostConditionBegan, HostConditionEnded
 from pool_master.core.rules.host_conditions import Effect, effect_of, sr_of
 from pool_master.core.rules.networks.pifs import needs_uplink, pifs_of
-from pool_master.core.state.derived import cached
+from pool_master.core.rules.networks.vifs import guest_networks
 from pool_master.core.state.network import Network, Pif
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.disk_configs import storage_config
@@ -19,7 +19,7 @@ from shared.process.control_characters import sanitize_line
 from shared.protocol.fields import struct_from
 from shared.protocol.guest_limits import printable
 from shared.protocol.messages import HostDependencies, HostNetwork
-from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, VifRef
+from shared.xenapi.refs import HostRef, PbdRef
 
 DETAIL_LENGTH_MAX: Final = 500
 # Per dependency, for subjects that are neither an SR nor a network of the pool.
@@ -51,13 +51,6 @@ def decide_conditions(pool: Pool, ref: HostRef, reported: Iterable[HostCondition
     return events + [HostConditionEnded(host=ref, dependency=x, subject=y) for x, y in ended]
 
 
-@cached
-def _guest_networks(pool: Pool, host: HostRef) -> frozenset[NetworkRef]:
-    guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
-    vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
-    return frozenset(vif.config.network for vif in vifs if vif.currently_attached)
-
-
 def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     """Return the plugged SRs and the networks that a host must probe, and its recorded conditions.
 
@@ -70,7 +63,7 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     pifs = {pif.network: pif for pif in pifs_of(pool, host)}
     networks = {pif.network for pif in pifs.values() if pif.currently_attached}
     networks |= {x for x in pifs if pifs[x].has_vanished and pool.linked_refs("network.VIFs", x)}
-    networks |= _guest_networks(pool, host)
+    networks |= guest_networks(pool, host)
     heartbeat_sr = pool.srs.get(pool.record.heartbeat_SR)
     return HostDependencies(
         heartbeat_sr=heartbeat_sr.uuid if heartbeat_sr else "",

@@ -78,9 +78,14 @@ def unplug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     return [accept_pif_operation(self.ref, bridge, self.host, UNPLUG, context)]
 
 
+def is_pool_managed(pool: Pool, pif: Pif) -> bool:
+    """Return whether the PIF is a VLAN or bond that the pool created."""
+    return vlan_ref(pif.uuid) in pool.vlans or bond_ref(pif.uuid) in pool.bonds
+
+
 def _guard_pool_managed(pool: Pool, pif: Pif) -> None:
     """Raise unless the PIF is a VLAN or bond that the pool created."""
-    if vlan_ref(pif.uuid) not in pool.vlans and bond_ref(pif.uuid) not in pool.bonds:
+    if not is_pool_managed(pool, pif):
         raise OperationNotAllowed(f"{pif.device} is neither a VLAN nor a bond of the pool")
 
 
@@ -287,18 +292,23 @@ def pif_target(pool: Pool, operation: DeviceOperation) -> tuple[str, int] | None
 def pif_action(pool: Pool, operation: DeviceOperation) -> ConnectNetwork | DisconnectNetwork:
     """Return the action that connects or disconnects the PIF's network on its host."""
     pif = pool.pifs[PifRef(operation.device)]
+    connect = connection_of(pool, pif, operation.name)
+    if operation.operation in {DESTROY, UNPLUG}:
+        return DisconnectNetwork(connection=connect)
+    return connect
+
+
+def connection_of(pool: Pool, pif: Pif, bridge: str) -> ConnectNetwork:
+    """Return the VLAN or bond that connects the PIF's host to `bridge`."""
     bond = pool.bonds.get(bond_ref(pif.uuid))
-    connect = ConnectNetwork(
-        bridge=operation.name,
+    return ConnectNetwork(
+        bridge=bridge,
         device=_current_device(pool, pif),
         mtu=pif.MTU,
         vlan=pif.VLAN,
         members=() if bond is None else tuple(pool.pifs[x].device for x in bond.slaves),
         mode="" if bond is None else bond.mode,
     )
-    if operation.operation in {DESTROY, UNPLUG}:
-        return DisconnectNetwork(connection=connect)
-    return connect
 
 
 def _current_device(pool: Pool, pif: Pif) -> str:

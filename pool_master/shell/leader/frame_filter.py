@@ -6,11 +6,15 @@ from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
+from msgspec.structs import replace
+
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.networks.drift import pool_bridges
 from pool_master.core.networks.frame_filter import decide_exemptions, filter_policy, truncate_report
 from pool_master.core.state.host import Host
 from pool_master.shell.election.registry import MasterRegistry
 from pool_master.shell.hosts.queries import HostQueries
+from pool_master.shell.leader.drift import DriftRecorder
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import encode
@@ -32,6 +36,7 @@ class FrameFilterSync:
     def __init__(self, writer: Writer, hosts: HostQueries, masters: MasterRegistry) -> None:
         self._writer, self._hosts, self._masters = writer, hosts, masters
         self._reports: dict[str, FilterReport] = {}
+        self._drift = DriftRecorder(writer)
 
     @periodic("frame filter", every_s=POLL_INTERVAL_S, expected=(XenApiError,))
     async def poll(self) -> None:
@@ -58,7 +63,7 @@ class FrameFilterSync:
         await asyncio.gather(*(self._poll_host(host, policy, digest) for host in hosts))
 
     async def _poll_host(self, host: Host, policy: FilterPolicy, digest: str) -> None:
-        """Fetch and store a host's filter report, and record the VMs that need an exemption.
+        """Fetch and store a host's filter report, and record its exemptions and its drift.
 
         The request includes `policy` if the host's previous report had a digest other than
         `digest`. A host that does not respond is skipped.
@@ -70,6 +75,8 @@ class FrameFilterSync:
             digest=digest,
             policy=policy if is_due else None,
             acknowledged=tuple(last.serving_vms) if last else (),
+            pool_bridges=pool_bridges(self._writer.pool, host.ref),
+            recorded_lapses=tuple(last.lapses) if last else (),
         )
         try:
             report = await self._hosts.query(host, request, FilterReport, RESPONSE_TIMEOUT_S)
@@ -81,5 +88,7 @@ class FrameFilterSync:
             command_id = f"frame filter/{host.ref}/{self._writer.tail.position}"
             actor = Actor(ActorKind.HOST, host.uuid)
             await self._writer.submit(Proposal(decide, actor, command_id, "FilterReport"))
+        if not await self._drift.record(host, report):
+            report = replace(report, lapses={})
         # Store the report last, because the next poll acknowledges it.
         self._reports[host.uuid] = report

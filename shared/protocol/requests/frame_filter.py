@@ -2,11 +2,14 @@
 
 The leader polls each host with `SyncFrameFilter`. The response lists the host's addresses, and the
 leader distributes the addresses of all hosts in a `FilterPolicy`. None of this is in the log.
+The same poll collects the host's drift (ADR 158).
 """
 
 from typing import Final
 
 from msgspec import Struct
+
+from shared.protocol.requests.drift import Drift, PoolBridges
 
 # The capability of a host that runs the frame filter.
 FRAME_FILTER: Final = "frame-filter"
@@ -63,12 +66,14 @@ class SyncFrameFilter(Struct, frozen=True, kw_only=True, omit_defaults=True, tag
     """The leader's poll. `policy` is omitted if the host has reported `digest` before.
 
     `acknowledged` lists the addresses in `serving_vms` of the last report. From now on, only the
-    policy decides which guest may claim them.
+    policy decides which guest may claim them. `recorded_lapses` acknowledges its `lapses`.
     """
 
     digest: str = ""
     policy: FilterPolicy | None = None
     acknowledged: tuple[str, ...] = ()
+    pool_bridges: PoolBridges = PoolBridges()
+    recorded_lapses: tuple[str, ...] = ()
 
 
 class FilterReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -79,9 +84,13 @@ class FilterReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
         attachments: The host's interfaces in networks that other hosts can share.
         servers: The IP addresses of the storage servers and NATS servers that the host uses.
         serving_vms: The addresses of servers that are guests of the host, each with the VM's uuid.
+        unrepaired: All drift that the host cannot repair, or None if the agent does not know it.
+        lapses: The lapses of protection that no leader has acknowledged yet, by a random ID.
     """
 
     digest: str = ""
     attachments: tuple[Attachment, ...] = ()
     servers: tuple[str, ...] = ()
     serving_vms: dict[str, str] = {}
+    unrepaired: tuple[Drift, ...] | None = None
+    lapses: dict[str, Drift] = {}

@@ -30,9 +30,13 @@ ip -netns $0 link set eth0 master br0 up
 ip -netns $1 link set eth0 up
 """
 LEAVES = "from vmpool.machine.doctor.firewall import forwards_guest_frames as test; print(test('br0', 'eth0'))"
-LET_THROUGH = (
-    "from host_agent.shell.networks.forwarding import add_forwarding_rules as do; do(); do()"
-)
+LET_THROUGH = """
+import subprocess
+from host_agent.shell.networks.forwarding import missing_forwarding_rules
+for _ in range(2):
+    for command in missing_forwarding_rules(lambda *x: subprocess.check_output(x, text=True)):
+        subprocess.check_call(command)
+"""
 
 
 @pytest.fixture

@@ -23,6 +23,7 @@ import host_agent.config
 import pool_master.config
 from host_agent.config import AgentConfig
 from host_agent.core.incoming_migration.calls import REFUSAL
+from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.ports.storage import TLS_DIRECTORY
@@ -45,6 +46,7 @@ from vmpool.machine.doctor.findings import Finding
 from vmpool.machine.doctor.firewall import forwards_guest_frames
 from vmpool.machine.doctor.frame_filter import check_frame_filter
 from vmpool.machine.doctor.host_facts import check_host_facts
+from vmpool.machine.doctor.host_state import check_host_state
 from vmpool.machine.doctor.local_master import (
     MACHINE_UNIT,
     MASTER_UNIT,
@@ -133,7 +135,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
     """Return the checks for a machine that runs guests."""
     return [
         lambda: check_host_facts(host),
-        lambda: check_networks(host_bridges()),
+        lambda: _check_guest_networks(host.hypervisor_uri),
         lambda: check_agent_encryption(host),
         lambda: _check_libvirt(host.hypervisor_uri),
         lambda: check_host_uuid(host.hypervisor_uri, host.host_uuid),
@@ -369,6 +371,12 @@ def _check_clock() -> Iterator[Finding]:
         yield Finding("error", f"the clock is not synchronized; it shows {now}", advice)
 
 
+def _check_guest_networks(uri: str) -> list[Finding]:
+    """Check the running guests and the bridges. A good bridge is no proof that guests are in it."""
+    faults = [*check_host_state()] if uri == SYSTEM_URI else []
+    return faults + [x for x in check_networks(host_bridges()) if not (faults and x.level == "ok")]
+
+
 def check_networks(
     bridges: Iterable[HostNetwork], forwards: Callable[[str, str], bool] = forwards_guest_frames
 ) -> Iterator[Finding]:
@@ -379,7 +387,10 @@ def check_networks(
     with_uplink = [each for each in bridges if each.device]
     for each in with_uplink:
         route = f"{each.bridge} ({each.device})"
-        if forwards(each.bridge, each.device):
+        if not each.has_carrier:
+            advice = "check the cable and the switch port, and that `ip link` shows it as up"
+            yield Finding("error", f"the uplink of {route} has no carrier", advice)
+        elif forwards(each.bridge, each.device):
             yield Finding("ok", f"VMs on this host reach the network through {route}")
         else:
             advice = (

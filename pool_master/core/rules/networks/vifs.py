@@ -8,7 +8,7 @@ from pool_master.core.rules.hardware.virtual_hardware import nic_model
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.rules.scheduling.reservations import reserved_host
-from pool_master.core.state.derived import Index
+from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
@@ -222,3 +222,11 @@ def _lock_filter(
             return not allowed, allowed, ()
         case _:
             return vif.locking_mode is VifLockingMode.DISABLED, (), vif.trunks
+
+
+@cached
+def guest_networks(pool: Pool, host: HostRef) -> frozenset[NetworkRef]:
+    """Return the networks of the attached VIFs of a host's guests."""
+    guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
+    vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
+    return frozenset(vif.config.network for vif in vifs if vif.currently_attached)

@@ -40,6 +40,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
 from pool_master.core.log.subject_events import PasswordFileTotpEnrolled, PasswordFileTotpReset
+from pool_master.core.networks.drift import decide_unrepaired
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.protection.site_replication.recovery_site import decide_replica_retention
 from pool_master.core.protection.snapshot_schedules.runs import decide_snapshots
@@ -793,6 +794,15 @@ def the_host_with_another_mtu_is_removed() -> Steps:
     yield report_mtu(example, 2, 9000)
     yield report_mtu(example, 2, 8000)
     call(example.when_lost(HOST_2).then_apply(), "host.destroy", HOST_2)
+
+
+@scenario(catalog.HOST_DRIFT_UNREPAIRED)
+def a_host_reports_the_end_of_its_drift() -> Steps:
+    example = given(*a_pool(1), *running())
+    decide = partial(decide_unrepaired, host=example.pool.hosts[HOST])
+    yield run(example, partial(decide, texts={"tap": "one cause"}))
+    yield run(example, partial(decide, texts={"tap": "another cause"}))
+    run(example, partial(decide, texts={}))
 
 
 def a_chain(length: int) -> Example:

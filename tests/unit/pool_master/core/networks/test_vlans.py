@@ -4,6 +4,7 @@ import pytest
 
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import network_events as nev
+from pool_master.core.networks.drift import pool_bridges
 from shared.protocol.messages import (
     ConnectNetwork,
     DisconnectNetwork,
@@ -316,6 +317,11 @@ def test_a_vlan_stays_while_a_guest_uses_it() -> None:
 
     example.when_called("VLAN.destroy", vlan).then_refused(
         VifInUse.code, office, next(iter(example.pool.vifs))
+    )
+    # The host must also repair a bridge that has vanished.
+    example.and_given(nev.PifUnplugged(pif=example.pool.vlans[vlan].untagged_PIF))
+    assert pool_bridges(example.pool, HOST).connections == (
+        ConnectNetwork(bridge="xapi0", device="eth0", vlan=TAG),
     )
 
 

@@ -1,0 +1,144 @@
+"""The checks of the host state that belongs to one guest."""
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+from host_agent.core.networks.desired_state import Guest, Nic
+from host_agent.core.networks.iproute import SET
+from host_agent.shell.drift.faults import AgentStep, Fault, OnLibvirt, Step
+from host_agent.shell.drift.netlink import RATE_MAX, policed_rates
+from host_agent.shell.drift.snapshot import Snapshot
+from host_agent.shell.networks.bridges import read_attribute
+from host_agent.shell.networks.mtu import pin_bridges
+
+CGROUPS: Final = Path("/sys/fs/cgroup")
+_LIVE: Final = 1
+# The flags with which a port joins a bridge.
+_PORT_FLAGS: Final = {
+    **dict.fromkeys(("learning", "flood", "mcast_flood", "bcast_flood"), True),
+    "locked": False,
+}
+# By scheduler parameter: its name in XenAPI, and its files in the cgroup versions 2 and 1.
+_CPU_FILES: Final = {
+    "cpu_shares": ("weight", "cpu.weight", "cpu.shares"),
+    "global_quota": ("cap", "cpu.max", "cpu.cfs_quota_us"),
+}
+
+
+def check_vif_locks(host: Snapshot, guest: Guest) -> Iterator[Fault]:
+    """Check the ebtables rules. A tap device is down while they are rebuilt (I57)."""
+    for nic in guest.nics:
+        if nic.binding and nic.tap in host.links and not host.is_locked(nic):
+            forget = partial(host.cache.locks.pop, nic.binding, None)
+            steps: list[Step] = [(*SET, nic.tap, "down"), OnLibvirt(partial(_bind, nic)), forget]
+            text = "the ebtables rules of a VIF lock were removed or changed"
+            yield Fault(text, steps, is_lapse=not nic.is_cut)
+
+
+def _bind(nic: Nic, connection: Any) -> None:
+    for binding in connection.listAllNWFilterBindings():
+        if binding.portDev() == nic.tap:
+            binding.delete()
+    connection.nwfilterBindingCreateXML(nic.binding)
+
+
+def check_nic_limits(host: Snapshot, guest: Guest) -> Iterator[Fault]:
+    """Check the policer of each NIC that has a rate limit."""
+    for nic in guest.nics:
+        if nic.limit and (tap := host.links.get(nic.tap)):
+            average, burst = nic.limit
+            if min(average * 1000, RATE_MAX) not in policed_rates(tap["ifindex"]):
+                values = {"outbound.average": average, "outbound.burst": burst}
+                step = _on_domain(guest, "setInterfaceParameters", nic.mac, values)
+                text = "the tc policer of a VIF's rate limit was removed or changed"
+                yield Fault(text, [step], is_lapse=not nic.is_cut)
+
+
+def _on_domain(guest: Guest, method: str, *arguments: object) -> OnLibvirt:
+    return OnLibvirt(lambda x: getattr(x.lookupByUUIDString(guest.uuid), method)(*arguments, _LIVE))
+
+
+def check_taps(host: Snapshot, guest: Guest) -> Iterator[Fault]:
+    """Check that each tap device is a working port of its bridge, unless its NIC is disconnected."""
+    for nic in guest.nics:
+        tap = host.links.get(nic.tap)
+        if tap and (other := tap.get("master", nic.bridge)) != nic.bridge:
+            text = f"a NIC of {nic.bridge} was moved to {other}"
+            steps = [(*SET, nic.tap, "nomaster"), *_connect_steps(host, nic)]
+            yield Fault(text, steps, is_lapse=not nic.is_cut)
+        elif nic.is_cut:
+            continue
+        elif tap is None:
+            yield Fault("the tap device of a NIC is missing, so the VM must be stopped and started")
+        elif nic.bridge in host.links and (problem := _port_problem(host, nic)):
+            yield Fault(f"a NIC's port in {nic.bridge} {problem}", _connect_steps(host, nic))
+
+
+def _port_problem(host: Snapshot, nic: Nic) -> str:
+    tap = host.links[nic.tap]
+    port = tap.get("linkinfo", {}).get("info_slave_data", {})
+    if "master" not in tap:
+        return "is missing"
+    is_disabled = port.get("state") == "disabled" and "UP" in host.links[nic.bridge]["flags"]
+    if "UP" not in tap["flags"] or is_disabled:
+        return "is down"
+    if tap["mtu"] < nic.mtu:
+        return f"has the MTU {tap['mtu']}"
+    wanted = _PORT_FLAGS | {"isolated": nic.is_isolated}
+    wrong = [name for name, value in wanted.items() if port.get(name, value) != value]
+    return f"has the wrong setting for {', '.join(wrong)}" if wrong else ""
+
+
+def _connect_steps(host: Snapshot, nic: Nic) -> list[Step]:
+    """Return the steps that make a tap device a new port, or none if I57 forbids that."""
+    if nic.is_cut or nic.bridge not in host.links or (nic.binding and not host.is_locked(nic)):
+        return []
+    mtu = nic.mtu or host.links[nic.tap]["mtu"]
+    return [
+        AgentStep.AWAIT_FRAME_FILTER,
+        partial(_require_lock, host, nic),
+        (*SET, nic.tap, "down", "nomaster", "mtu", str(mtu)),
+        partial(pin_bridges, {nic.bridge: mtu}),
+        (*SET, nic.tap, "master", nic.bridge),
+        *([(*SET, nic.tap, "type", "bridge_slave", "isolated", "on")] if nic.is_isolated else ()),
+        (*SET, nic.tap, "up"),
+    ]
+
+
+def _require_lock(host: Snapshot, nic: Nic) -> None:
+    """Check the VIF lock again, because the wait for the frame filter may have taken long."""
+    if nic.binding and not Snapshot(cache=host.cache).is_locked(nic):
+        raise OSError("the VIF lock is not in force")
+
+
+def check_cpu_limits(_host: Snapshot, guest: Guest) -> Iterator[Fault]:
+    """Check the weight and the cap in the guest's control group, and the affinity of its VCPUs."""
+    limits = {x: str(value) for x, value in guest.scheduler.items() if x in _CPU_FILES}
+    groups = _cpu_groups(guest.pid) if limits else []
+    for parameter, value in limits.items():
+        name, *files = _CPU_FILES[parameter]
+        found = (read_attribute(group / file) for group in groups for file in files)
+        if groups and value not in (x.partition(" ")[0] for x in found):
+            step = _on_domain(guest, "setSchedulerParametersFlags", guest.scheduler)
+            yield Fault(f"the CPU {name} of a control group was changed", [step], is_lapse=True)
+    for thread, cpus in guest.affinities.items():
+        with suppress(ProcessLookupError):
+            if not os.sched_getaffinity(thread) <= cpus:
+                pin = partial(os.sched_setaffinity, thread, cpus)
+                yield Fault("the CPU mask of a VCPU was changed", [pin], is_lapse=True)
+
+
+def _cpu_groups(pid: int) -> list[Path]:
+    """Return the cgroups of a domain: that of libvirt, and the systemd scope around it, if any."""
+    lines = (x.split(":", 2) for x in read_attribute(Path(f"/proc/{pid}/cgroup")).splitlines())
+    paths = {name: path for _, names, path in lines for name in names.split(",")}
+    if not paths:
+        return []
+    # QEMU's main thread is in the subgroup "emulator".
+    own = CGROUPS / ("cpu" + paths["cpu"] if "cpu" in paths else paths.get("", "").lstrip("/"))
+    group = own.parent if own.name == "emulator" else own
+    return [group, group.parent] if group.name == "libvirt" else [group]

@@ -1,0 +1,160 @@
+"""Reads the desired and the actual state of the host. Everything here blocks, and changes nothing.
+
+A `Snapshot` reads each source at most once, and only if a check needs it. The `Cache` lets it skip
+the status files and firewall rules that have not changed.
+"""
+
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+from typing import Any, Final
+from xml.etree.ElementTree import ParseError
+
+import msgspec
+
+from host_agent.core.networks.desired_state import (
+    Guest,
+    Nic,
+    VirtualNetwork,
+    parse_guest,
+    parse_network,
+)
+from host_agent.core.networks.libvirt_rules import lock_rules, parse_chains
+from host_agent.shell.drift.netlink import nftables_generation
+from shared.process.programs import run_program
+from shared.protocol.requests.drift import PoolBridges
+
+DOMAIN_DIRECTORY: Final = Path("/run/libvirt/qemu")
+NETWORK_DIRECTORY: Final = Path("/run/libvirt/network")
+COMMAND_TIMEOUT_S: Final = 10.0
+
+
+@dataclass(slots=True)
+class Cache:
+    """The data that outlasts a snapshot.
+
+    Attributes:
+        guests: By the path, inode and modification time of the status file.
+        listings: By command, the generation of nftables and the command's output.
+        locks: By `Nic.binding`, the complete rules of the VIF lock as they were first seen.
+    """
+
+    guests: dict[tuple[str, int, int], Guest | None] = field(default_factory=dict)
+    listings: dict[tuple[str, ...], tuple[bytes, str]] = field(default_factory=dict)
+    locks: dict[str, frozenset[tuple[str, str]]] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
+class Bridge:
+    """A bridge with the connected NICs of the pool's guests, and the UUIDs of their VMs."""
+
+    name: str
+    nics: list[Nic] = field(default_factory=list)
+    vms: list[str] = field(default_factory=list)
+
+    @property
+    def network(self) -> str:
+        """The libvirt network through which guests use the bridge, or ""."""
+        return max(nic.network for nic in self.nics)
+
+    @property
+    def mtu(self) -> int:
+        """The largest MTU of the guests, or 0 if it is unknown."""
+        return max(nic.mtu for nic in self.nics)
+
+
+@dataclass(kw_only=True)
+class Snapshot:
+    """The state of the host at about one moment. Its methods raise OSError if a source fails.
+
+    Attributes:
+        degraded_bridges: The bridges that have a host condition.
+        frame_filter_error: The reason why the frame filter could not be loaded, or "".
+        has_migration_firewall: The agent restricts the migration ports.
+    """
+
+    cache: Cache = field(default_factory=Cache)
+    pool_bridges: PoolBridges = field(default_factory=PoolBridges)
+    degraded_bridges: frozenset[str] = frozenset()
+    frame_filter_error: str = ""
+    has_migration_firewall: bool = False
+    _outputs: dict[tuple[str, ...], str | OSError] = field(default_factory=dict)
+
+    @cached_property
+    def guests(self) -> list[Guest]:
+        """The pool's guests. A stale status file could name the tap device of another guest."""
+        known, found = self.cache.guests, {}
+        for name in sorted(os.listdir(DOMAIN_DIRECTORY)) if DOMAIN_DIRECTORY.exists() else ():
+            if name.endswith(".xml"):
+                with suppress(FileNotFoundError, ParseError):
+                    path = DOMAIN_DIRECTORY / name
+                    stat = path.stat()
+                    key = name, stat.st_ino, stat.st_mtime_ns
+                    found[key] = (
+                        known[key] if key in known else parse_guest(path.read_text("utf-8"))
+                    )
+        self.cache.guests = found
+        guests = [x for x in found.values() if x and os.access(f"/proc/{x.pid}", os.F_OK)]
+        for binding in {*self.cache.locks} - {nic.binding for x in guests for nic in x.nics}:
+            self.cache.locks.pop(binding, None)
+        return guests
+
+    @cached_property
+    def bridges(self) -> list[Bridge]:
+        """The bridges to which the pool's guests are meant to be connected."""
+        found: dict[str, Bridge] = {}
+        for guest in self.guests:
+            for nic in (x for x in guest.nics if not x.is_cut):
+                bridge = found.setdefault(nic.bridge, Bridge(nic.bridge))
+                bridge.nics.append(nic)
+                bridge.vms.append(guest.uuid)
+        return [*found.values()]
+
+    @cached_property
+    def links(self) -> dict[str, dict[str, Any]]:
+        """The interfaces as `ip` prints them, by name."""
+        printed = msgspec.json.decode(self._output("ip", "-json", "-details", "address", "show"))
+        return {link["ifname"]: link for link in printed if "ifname" in link}
+
+    def network(self, name: str) -> VirtualNetwork | None:
+        """Return the libvirt network with this name, or None if no such network is active."""
+        try:
+            return parse_network((NETWORK_DIRECTORY / f"{name}.xml").read_text("utf-8"))
+        except FileNotFoundError:
+            return None
+
+    def is_locked(self, nic: Nic) -> bool:
+        """Return whether the rules of a NIC's VIF lock are complete and unchanged."""
+        rules = lock_rules(self._chains, nic.tap)
+        return bool(rules) and self.cache.locks.setdefault(nic.binding, rules) == rules
+
+    @cached_property
+    def _chains(self) -> dict[str, list[str]]:
+        return parse_chains(self.firewall("ebtables", "--concurrent", "-t", "nat", "-L"))
+
+    def firewall(self, *command: str) -> str:
+        """Return the output of a command that lists firewall rules."""
+        known, listing = self.cache.listings.get(command, (b"", ""))
+        if not known or known != self._generation:
+            # The legacy variants of iptables and ebtables have no generation.
+            is_nftables = "nft" in Path(shutil.which(command[0]) or "/").resolve().name
+            known, listing = self._generation if is_nftables else b"", self._output(*command)
+            self.cache.listings[command] = known, listing
+        return listing
+
+    @cached_property
+    def _generation(self) -> bytes:
+        return nftables_generation()
+
+    def _output(self, *command: str) -> str:
+        """Run a command once, even if it fails, so that a hanging one delays a round only once."""
+        if command not in self._outputs:
+            done = run_program(command, timeout_s=COMMAND_TIMEOUT_S, errors="replace")
+            error = OSError(f"{command[0]} has failed: {done.stderr.strip()}")
+            self._outputs[command] = error if done.returncode else done.stdout
+        if isinstance(output := self._outputs[command], OSError):
+            raise output
+        return output

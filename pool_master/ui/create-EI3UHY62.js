@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-VCZ75VFG.js";import"./chunk-YKN3CWZ6.js";import"./chunk-QRWO32LD.js";import"./chunk-HFPSV2JT.js";import"./chunk-TKXESHYB.js";import"./chunk-6YD5XSA2.js";import"./chunk-DPZPG4HK.js";export{o as CreateVm,m as images,r as isos};

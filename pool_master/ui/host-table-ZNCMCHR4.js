@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-HDYOJ4OH.js";import"./chunk-MU7KOLCY.js";import"./chunk-6SDH3MRN.js";import"./chunk-TV2HVHZL.js";import"./chunk-W3WEZOVR.js";import"./chunk-HGGETEO3.js";import"./chunk-DPZPG4HK.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-6KRT77NN.js";import"./chunk-RXG4RJH4.js";import"./chunk-6YD5XSA2.js";import"./chunk-DPZPG4HK.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
