@@ -27,6 +27,7 @@ from typing import Final
 
 from shared.alerts import catalog
 from shared.alerts.alert_type import ROUTINE
+from shared.xenapi.jobs import PLANNED_FAILOVER, FailoverJob
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
 from vmpool.backup.site.replication import (
@@ -34,11 +35,13 @@ from vmpool.backup.site.replication import (
     interval_and_retention,
     last_replica,
     replica_timestamp,
+    replicas_of,
 )
 from vmpool.backup.transfer.snapshots import disks_by_device
 from vmpool.client.alerts import create_alert
 from vmpool.client.api import VmRecord, api, task_api
 from vmpool.client.errors import Unreachable
+from vmpool.client.job_queue import list_jobs
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Progress
@@ -51,6 +54,7 @@ HANDOVER_POLL_INTERVAL_S: Final = 1.0
 # The primary pool reports its progress every minute. After this time without a change, no job
 # worker there is executing the request.
 HANDOVER_STALL_TIMEOUT_S: Final = 1_800.0
+QUEUED_SWITCHOVER_TIMEOUT_S: Final = 24 * 3_600.0
 # The minimum time for which a replica is retained after a user has selected it.
 CHOSEN_REPLICA_RETENTION_S: Final = 24 * 3600
 
@@ -175,6 +179,33 @@ class Failover:
                 )
             api(remote).VM.switch_over(vm)
             yield
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedSwitchover:
+    """Lets the pool's job queue switch VMs over, for a client that cannot reach the primary pool."""
+
+    local: PoolClient
+
+    def steps(self, vm: str, time_prefix: str = "") -> Iterator[str | None]:
+        """Switch a VM over like `Failover.steps`. The job also starts the VM."""
+        client, deadline = self.local, time.monotonic() + QUEUED_SWITCHOVER_TIMEOUT_S
+        timestamp = replica_timestamp(last_replica(client, vm, time_prefix)) if time_prefix else ""
+        api(client).VM.request_failover(vm, PLANNED_FAILOVER, time_prefix)
+        tasks = [x.task for x in list_jobs(client) if isinstance(x, FailoverJob) and x.vm == vm]
+        while api(client).VM.get_failover_request(vm):
+            if time.monotonic() > deadline:
+                raise SiteError("the switchover has not ended yet: see `vmpool task queue`")
+            yield None
+            if not time_prefix:
+                timestamp = max([timestamp, *map(replica_timestamp, replicas_of(client, vm))])
+        if held_replica(client, vm).source:
+            known = {*tasks}.intersection(api(client).task.get_all())
+            errors = [text for x in known for text in api(client).task.get_error_info(x)[1:]]
+            raise SiteError(
+                " ".join(errors) or "the switchover has failed: see `vmpool alert list`"
+            )
+        yield timestamp
 
 
 @contextmanager

@@ -13,18 +13,23 @@ from shared.alerts import catalog
 from shared.xenapi.tags import omitted_tags
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
-from vmpool.backup.site.failover import RESPONSE_TIMEOUT_S, Failover, open_failover
+from vmpool.backup.site.failover import (
+    RESPONSE_TIMEOUT_S,
+    Failover,
+    QueuedSwitchover,
+    open_failover,
+)
 from vmpool.backup.site.start_order import run_in_start_order
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import AlertingBatch
 from vmpool.client.api import VmRecord
 from vmpool.client.batch import Batch
-from vmpool.client.errors import ClientError, NotFound, UsageError
+from vmpool.client.errors import ClientError, NotFound, Unreachable, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import open_client
+from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import GlobalOptions, resolve_target
 from vmpool.client.tables import read_tables
 
@@ -80,7 +85,7 @@ def failover(
     with pool_session(context) as client, ExitStack() as stack:
         attempts, started = AlertingBatch(client, terminal, catalog.VM_SITE_FAILOVER_FAILED), []
         replicas = select_replicas(attempts, terminal, vms or [], tag or [], select_all=select_all)
-        sources: dict[str, Failover | ClientError] = {}
+        sources: dict[str, Failover | QueuedSwitchover | ClientError] = {}
 
         def steps(ref: str, record: VmRecord) -> Iterator[None]:
             name, source = record["name_label"], record["held_replica"]["source"]
@@ -90,7 +95,7 @@ def failover(
                     session = open_failover(client, terminal, source, is_lost=is_lost)
                     sources[source] = stack.enter_context(session)
                 except ClientError as error:
-                    sources[source] = error
+                    sources[source] = _through_pool(client, error)
             with attempts.item(name, record["uuid"]):
                 if isinstance(connected := sources[source], ClientError):
                     raise connected
@@ -98,9 +103,7 @@ def failover(
                 while (moment := next(progress)) is None:
                     yield
                 terminal.print_note(f"{name} fails over to its replica as of {moment}")
-                run_command_task(
-                    client, terminal, "VM.start", ref, False, False, label=f"Starting {name}"
-                )
+                _start(client, terminal, ref, name)
                 started.append(
                     {"uuid": record["uuid"], "name_label": name, "snapshot_time": moment}
                 )
@@ -109,6 +112,19 @@ def failover(
         run_in_start_order(client, terminal, replicas, steps)
         terminal.print_json(started)
         attempts.finish("failover failed")
+
+
+def _through_pool(client: PoolClient, error: ClientError) -> QueuedSwitchover | ClientError:
+    """Use the job queue if a master may reach the pool that this client cannot; else the error."""
+    if not isinstance(error, Unreachable) or client.target.machine:
+        return error
+    runs_jobs = client.call("pool.get_machines", *client.call("pool.get_all"))
+    return QueuedSwitchover(client) if runs_jobs else error
+
+
+def _start(client: PoolClient, terminal: Terminal, vm: str, name: str) -> None:
+    if client.call("VM.get_power_state", vm) != "Running":
+        run_command_task(client, terminal, "VM.start", vm, False, False, label=f"Starting {name}")
 
 
 @app.command("test-failover")
