@@ -85,6 +85,8 @@ readonly TEST_PACKAGES=(
 # Only `make release-check` uses these packages.
 readonly RELEASE_CHECK_PACKAGES=(
     "curl command -v curl"
+    "python3-certbot $SYSTEM_PYTHON -c 'import certbot'"
+    "pebble command -v pebble"
     "fence-agents-dummy command -v fence_dummy"
     # Only for Debian 12, which lacks the package above. Later releases would install 1 GB.
     "fence-agents command -v fence_dummy || apt-cache show fence-agents-dummy | grep ."

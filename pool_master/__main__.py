@@ -23,7 +23,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +33,7 @@ from starlette.applications import Starlette
 from pool_master.config import MasterConfig, load_config
 from pool_master.core.log.hash_chain import LOG_FORMAT
 from pool_master.core.state.directory import DirectoryConfig
+from pool_master.core.state.pool_record import host_part_of
 from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.leader import LeaderTracker
 from pool_master.shell.api.shell_calls import ShellCalls
@@ -47,6 +48,7 @@ from pool_master.shell.election.witnesses import Witnesses
 from pool_master.shell.hosts.fencing import FINGERPRINT_KEY, Fencing, read_devices
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.addresses import is_leader_at, netloc_of
+from pool_master.shell.http.forwarding import Forwarder
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.channels import read_channels
@@ -67,9 +69,9 @@ from pool_master.shell.log.stream import JetStreamLog
 from pool_master.shell.metrics.http import metrics_routes
 from pool_master.shell.metrics.logs import log_routes
 from pool_master.shell.metrics.prometheus import LatestMetrics
-from pool_master.shell.process.tls import read_certificate_info, server_context
+from pool_master.shell.process.tls import ApiTls, configured_certificates
 from pool_master.shell.server.app import make_app
-from pool_master.shell.server.authority import authority_route
+from pool_master.shell.server.authority import authority_route, only_certificates
 from pool_master.shell.server.oidc_login import oidc_login_routes
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
@@ -108,6 +110,7 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.machine_login import MACHINE_DIGEST_FILE
 from shared.tls.certificates import CertificateFiles, ensure_certificate
 from shared.tls.contexts import CRL_NAME, TlsSettings
+from shared.tls.trust import request_pool_certificate
 from shared.xenapi.product import PRODUCT
 
 EXIT_CONFIG: Final = 2
@@ -188,7 +191,8 @@ async def run_master(config: MasterConfig) -> int:
 
 def _client_tls_context(config: MasterConfig) -> ssl.SSLContext | None:
     """Return the TLS context for connections to the pool's servers; None without a CA file."""
-    return TlsSettings(authority=config.tls_ca_file).client_context()
+    context = TlsSettings(authority=config.tls_ca_file).client_context()
+    return request_pool_certificate(context) if context else None
 
 
 @contextlib.asynccontextmanager
@@ -226,7 +230,7 @@ async def _open_event_log(
 async def _serve(config: MasterConfig, bus: NatsBus) -> None:
     """Construct the master and its HTTP server, and run them until the master stops."""
     event_log, wait_for_log = await _open_event_log(config, bus, topics := Topics(config.pool))
-    tls_files, host_queries = _api_certificate(config), HostQueries(bus, topics)
+    tls, host_queries = _api_tls(config), HostQueries(bus, topics)
     replica, limits = await _open_replica(config), HttpLimits(body_bytes_max=config.body_bytes_max)
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(replica.close)
@@ -235,10 +239,10 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         api, calls = _api(config, bus, audit, host_queries, proxy=secrets.proxy)
         stored = _stored_secrets(config, bus, secrets, api)
         hosts = bus.hosts = PoolHosts(partial(_known_host_uuids, api.leader))
-        incoming = _create_incoming_vms(config, tls_files, api, calls, host_queries)
+        incoming = _create_incoming_vms(config, _api_certificate(config), api, calls, host_queries)
         transfers = _transfer_access(config, api, bus, topics)
         app = build_application(config, transfers, host_queries, audit=audit, incoming=incoming)
-        async with _serve_http(config, app, tls_files, limits) as http:
+        async with _serve_http(config, app, tls, limits, transfers) as http:
             url, address = api_addresses(config, http.port)
             api.leader.is_leading = partial(is_leader_at, port=http.port, uses_tls=config.uses_tls)
             leadership, master_registry = _election_components(config, bus, topics, address)
@@ -246,7 +250,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 name=config.name,
                 address=address,
                 url=public_url(config, http.port),
-                certificate=lambda: read_certificate_info(tls_files) if tls_files else None,
+                certificate=lambda: tls.certificate_info() if tls else None,
                 pool_name=config.pool,
                 bus=bus,
                 topics=topics,
@@ -553,15 +557,20 @@ def _bucket_key(bus: NatsBus, topics: Topics, name: str) -> NatsKeyValue:
     return NatsKeyValue(bus, topics.leader_bucket, name)
 
 
+def _api_tls(config: MasterConfig) -> ApiTls | None:
+    files = _api_certificate(config)
+    return ApiTls(files, configured_certificates(config)[1]) if files else None
+
+
 def _api_certificate(config: MasterConfig) -> CertificateFiles | None:
-    """Return the API's certificate files, or None without TLS.
+    """Return the files of the API's default certificate, or None without TLS.
 
     If no certificate is configured, a self-signed one is created on first use.
     """
     if not config.uses_tls:
         return None
-    if config.tls_certificate:
-        return CertificateFiles(certificate=Path(config.tls_certificate), key=Path(config.tls_key))
+    if files := configured_certificates(config)[0]:
+        return files
     names = [name for name in (config.address, config.listen_address[0]) if name]
     return ensure_certificate(Path(config.data_dir) / "tls", names)
 
@@ -584,12 +593,18 @@ def _create_incoming_vms(
 def _server_certificates(config: MasterConfig, files: CertificateFiles | None) -> str:
     """Return the PEM certificates with which other pools verify our masters; "" without TLS.
 
-    These are the API's certificate, followed by the CA's if `tls_ca_file` is set.
+    These are the API's certificate, followed by an administrator's, and by the CA's if
+    `tls_ca_file` is set.
     """
     if files is None:
         return ""
-    paths = [files.certificate, *([Path(config.tls_ca_file)] if config.tls_ca_file else [])]
-    return "".join(path.read_text() for path in paths)
+    texts = [files.certificate.read_text()]
+    if admin := configured_certificates(config)[1]:
+        with contextlib.suppress(OSError, ValueError):
+            texts.append(admin.certificate.read_text())
+    if config.tls_ca_file:
+        texts.append(Path(config.tls_ca_file).read_text())
+    return only_certificates("".join(texts))
 
 
 def _host_ca(config: MasterConfig) -> HostCa:
@@ -608,21 +623,29 @@ def _host_ca(config: MasterConfig) -> HostCa:
 
 @contextlib.asynccontextmanager
 async def _serve_http(
-    config: MasterConfig, app: Starlette, files: CertificateFiles | None, limits: HttpLimits
+    config: MasterConfig,
+    app: Starlette,
+    tls: ApiTls | None,
+    limits: HttpLimits,
+    transfers: TransferAccess,
 ) -> AsyncIterator[HttpServer]:
     """Serve the API for the duration of the block, and reload a renewed certificate.
 
-    Listens on the TCP address, without TLS if `files` is None, and on `unix_socket` if it is set.
+    Listens on the TCP address, without TLS if `tls` is None, and on `unix_socket` if it is set.
     """
     host, port = config.listen_address
-    tls = reload_task = None
-    if files is not None:
-        tls = server_context(files)
-        settings = TlsSettings(certificate=str(files.certificate), key=str(files.key))
-        reload_task = asyncio.create_task(
-            settings.reload_on_change(tls), name="renewed certificates"
+    reload_task = (
+        asyncio.create_task(tls.reload_on_change(), name="renewed certificates") if tls else None
+    )
+    listeners: list[TcpListener | UnixListener] = [
+        TcpListener(
+            host=host,
+            port=port,
+            tls=tls.default if tls else None,
+            admin_certificate=tls.admin if tls else None,
+            forwarder=_forwarder(config, tls, transfers),
         )
-    listeners: list[TcpListener | UnixListener] = [TcpListener(host=host, port=port, tls=tls)]
+    ]
     if config.unix_socket:
         listeners.append(UnixListener(path=Path(config.unix_socket)))
     try:
@@ -631,6 +654,23 @@ async def _serve_http(
     finally:
         if reload_task is not None:
             reload_task.cancel()
+
+
+def _forwarder(config: MasterConfig, tls: ApiTls | None, transfers: TransferAccess) -> Forwarder:
+    tracker, admin = transfers.api.leader, tls.admin if tls else None
+    # The pool's own services use this address, and a job must notice that its master is deposed.
+    own_name = host_part_of(config.address).lower()
+
+    async def leader() -> str:
+        return tracker.address()
+
+    return Forwarder(
+        leader=leader,
+        is_leader=lambda: tracker.services is not None,
+        tls_context=cache(lambda: transfers.host_tls or ssl.create_default_context()),
+        is_public_name=lambda name: admin is not None and name != own_name and admin.has_name(name),
+        host_urls=transfers.host_urls,
+    )
 
 
 def api_addresses(config: MasterConfig, port: int) -> tuple[str, str]:

@@ -54,8 +54,8 @@ class MasterConfig:
     tls: str = setting("auto", "on, off or auto; auto disables TLS only on a loopback address")
     tls_certificate: str = setting(
         "",
-        "PEM certificate or chain of the API; empty: a self-signed certificate is created at "
-        "the first start",
+        "PEM certificate or chain of the API, which is served in addition to one from the pool's "
+        "CA; empty: a self-signed certificate is created at the first start",
     )
     tls_key: str = setting("", "PEM private key of tls_certificate")
     tls_ca_file: str = setting(

@@ -1,1 +1,1 @@
-import"./chunk-I22TVKJ5.js";
+import"./chunk-37BLCLO7.js";

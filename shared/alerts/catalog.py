@@ -362,7 +362,8 @@ POOL_CA_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
 HOST_SERVER_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
     "HOST_SERVER_CERTIFICATE_EXPIRING",
     CRITICAL,
-    "The leader's API certificate expires within 30 days, and has not been "
+    "The leader's API certificate expires within 30 days, is in the last sixth of its lifetime, "
+    "and has not been "
     "[renewed](../how-to/deploy.md#certificate-renewal).",
     remedy="Check `journalctl -u vmpool-machine` on the leader.",
     until="the hourly check finds a renewed certificate",

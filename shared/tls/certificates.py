@@ -43,6 +43,7 @@ SELF_SIGNED_START: Final = datetime(2020, 1, 1, tzinfo=UTC)
 SELF_SIGNED_RENEWAL_PERIOD: Final = timedelta(days=30)
 # The alert and `vmpool doctor` report a CA certificate that expires within this period.
 CA_WARNING_PERIOD: Final = timedelta(days=365)
+SERVER_WARNING_PERIOD_MAX: Final = timedelta(days=30)
 LOOPBACK_NAMES: Final = ("localhost", "127.0.0.1", "::1")
 
 
@@ -52,6 +53,14 @@ class CertificateFiles:
 
     certificate: Path
     key: Path
+
+
+def expiry_warning_period(start: datetime, end: datetime) -> timedelta:
+    """Return how long before its end a server certificate counts as expiring.
+
+    ACME clients renew a short-lived certificate when a third of its lifetime remains.
+    """
+    return min(SERVER_WARNING_PERIOD_MAX, (end - start) / 6)
 
 
 def ensure_certificate(directory: Path, names: Iterable[str]) -> CertificateFiles:

@@ -1,5 +1,6 @@
 """The trust store of API clients, and explanations of certificate verification errors."""
 
+import socket
 import ssl
 import time
 from typing import Final
@@ -12,13 +13,31 @@ RENEWABLE_ERRORS: Final = (10, 18)
 # Errors that occur only with strict verification: X509_V_ERR_INVALID_CA to
 # X509_V_ERR_EC_KEY_EXPLICIT_PARAMS.
 STRICT_MODE_ERRORS: Final = range(79, 95)
+# A client offers this ALPN protocol to get the API's certificate from the pool's CA, even if an
+# administrator has installed another one. No server selects it (ADR 160).
+POOL_CA_PROTOCOL: Final = "vmpool-pool-ca"
+_CLIENT_HELLO_BYTES_MAX: Final = 4_096
+
+
+def request_pool_certificate(context: ssl.SSLContext, *, is_wanted: bool = True) -> ssl.SSLContext:
+    """Make a client context ask masters for their certificate from the pool's CA, and return it."""
+    context.set_alpn_protocols(["http/1.1", POOL_CA_PROTOCOL] if is_wanted else ["http/1.1"])
+    return context
+
+
+def wants_pool_certificate(connection: socket.socket) -> bool:
+    """Return whether the unread ClientHello on a readable socket offers POOL_CA_PROTOCOL.
+
+    The `ssl` module does not show a client's offer. OpenSSL sends it within the first TCP segment.
+    """
+    return POOL_CA_PROTOCOL.encode() in connection.recv(_CLIENT_HELLO_BYTES_MAX, socket.MSG_PEEK)
 
 
 def api_client_context(*, file: str = "", text: str = "") -> ssl.SSLContext:
     """Return a TLS client context that trusts the system's CAs and the given CA certificates.
 
     `file` is the path of a PEM file, and `text` is PEM data. The system's CAs are included because
-    an administrator may have installed certificates from them on the masters.
+    a master of 0.2.0 serves an administrator's certificate to all clients.
 
     Raises:
         OSError: The file is unreadable, or either source is not a valid certificate.
@@ -26,7 +45,7 @@ def api_client_context(*, file: str = "", text: str = "") -> ssl.SSLContext:
     context = ssl.create_default_context()
     if file or text:
         context.load_verify_locations(cafile=file or None, cadata=text or None)
-    return context
+    return request_pool_certificate(context)
 
 
 def explain_verification_error(error: ssl.SSLCertVerificationError) -> str:

@@ -24,3 +24,7 @@ FILE_PATH: Final = "/import_file"
 CLOUD_INIT_PATH: Final = "/import_cloud_init"
 UPDATE_PATH: Final = "/update"
 BACKUP_FILES_PATH: Final = "/backup_files"
+# Followed by the path of a host's transfer URL, for a client that cannot connect to that host.
+HOST_TRANSFER_PATH: Final = "/host_transfer"
+# A request with this header is forwarded instead of being redirected to another address.
+ONE_ADDRESS_HEADER: Final = "vmpool-one-address"

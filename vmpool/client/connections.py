@@ -21,8 +21,9 @@ from shared.tls.trust import (
     STRICT_MODE_ERRORS,
     VALIDITY_PERIOD_ERRORS,
     explain_verification_error,
+    request_pool_certificate,
 )
-from shared.xenapi.paths import AUTHORITY_PATH
+from shared.xenapi.paths import AUTHORITY_PATH, ONE_ADDRESS_HEADER
 from vmpool.client.errors import ApiError, NoResponse, OperationError, Unreachable
 from vmpool.client.settings import Target
 
@@ -107,7 +108,12 @@ class Session:
         is_new = self._connection.sock is None
         try:
             return self._post(body, headers)
-        except (http.client.RemoteDisconnected, ConnectionResetError, BrokenPipeError):
+        except (
+            http.client.RemoteDisconnected,
+            ConnectionResetError,
+            BrokenPipeError,
+            ssl.SSLEOFError,
+        ):
             # The server closes idle connections. The retry is safe, because the server executes a
             # duplicate request only once.
             self._connection.close()
@@ -166,9 +172,10 @@ def open_console(target: Target, server: str, location: str, session: str) -> so
     connection = _connection_to(target, server, CONSOLE_TIMEOUT_S)
     connection.connect()
     url = urlsplit(location)
+    forwarding = f"{ONE_ADDRESS_HEADER}: true\r\n" if target.is_forwarded else ""
     connection.sock.sendall(
         f"CONNECT {url.path}?{url.query} HTTP/1.1\r\nHost: {connection.host}\r\n"
-        f"Cookie: session_id={session}\r\n\r\n".encode()
+        f"{forwarding}Cookie: session_id={session}\r\n\r\n".encode()
     )
     head = bytearray()
     # Read byte by byte, because the data after the header belongs to the console stream.
@@ -207,9 +214,13 @@ def _connection_to(target: Target, server: str, response_timeout_s: float) -> "C
     parts = urlsplit(server)
     if not parts.hostname:
         raise OperationError(f"the server URL {server} has no host name")
-    if parts.scheme == "https":
-        return _SecureConnection(parts.hostname, parts.port or 443, target, response_timeout_s)
-    return _Connection(parts.hostname, parts.port or 80, response_timeout_s)
+    connection = (
+        _SecureConnection(parts.hostname, parts.port or 443, target, response_timeout_s)
+        if parts.scheme == "https"
+        else _Connection(parts.hostname, parts.port or 80, response_timeout_s)
+    )
+    connection.is_forwarded = target.is_forwarded
+    return connection
 
 
 def _tls_context(target: Target) -> ssl.SSLContext:
@@ -261,7 +272,18 @@ def translate_connection_errors(server: str) -> Iterator[None]:
         raise Unreachable(f"{server} does not respond like a XenAPI server: {text}") from error
 
 
-class _Connection(http.client.HTTPConnection):
+class _Forwardable(http.client.HTTPConnection):
+    """An HTTP connection whose requests ask to be forwarded to the leader if `is_forwarded`."""
+
+    is_forwarded = False
+
+    def putrequest(self, *arguments: Any, **options: Any) -> None:
+        super().putrequest(*arguments, **options)
+        if self.is_forwarded:
+            self.putheader(ONE_ADDRESS_HEADER, "true")
+
+
+class _Connection(_Forwardable):
     """An HTTP connection with a short connect timeout and a separate response timeout."""
 
     def __init__(self, host: str, port: int, response_timeout_s: float) -> None:
@@ -273,7 +295,7 @@ class _Connection(http.client.HTTPConnection):
         _configure_socket(self.sock, self.response_timeout_s)
 
 
-class _SecureConnection(http.client.HTTPSConnection):
+class _SecureConnection(http.client.HTTPSConnection, _Forwardable):
     """An HTTPS connection with a short connect timeout and a separate response timeout.
 
     It also accepts a renewed certificate of a CA that the target trusts.
@@ -293,19 +315,27 @@ class _SecureConnection(http.client.HTTPSConnection):
             ):
                 raise
             self._tls.load_verify_locations(cadata=renewals)
-            super().connect()
+            self._connect_verified()
         _configure_socket(self.sock, self.response_timeout_s)
 
     def _connect_verified(self) -> None:
-        """Connect, and retry with the system's CAs if the certificate cannot be verified."""
+        """Connect with the pool's certificate if it is trusted, or else with an administrator's."""
+        has_ca = bool(self._target.ca_file or self._target.authority)
+        request_pool_certificate(self._tls, is_wanted=has_ca)
         try:
             super().connect()
-        except ssl.SSLCertVerificationError:
+        except ssl.SSLCertVerificationError as error:
             # The system's CAs are trusted too. They are loaded only on demand, because that takes a
             # fifth of a command's run time, and only a certificate that an administrator has
             # installed needs them.
             self._tls.load_default_certs()
-            super().connect()
+            request_pool_certificate(self._tls, is_wanted=False)
+            try:
+                super().connect()
+            except ssl.SSLCertVerificationError:
+                if error.verify_code in RENEWABLE_ERRORS:
+                    raise error from None
+                raise
 
     def _fetch_ca_renewals(self) -> str:
         """Return the renewals (PEM) of the target's CA certificates that a server has offered.

@@ -1,19 +1,22 @@
 """The XenAPI client, which logs in to the pool's leader and follows leader changes.
 
 A XenAPI error is raised as `ApiError`, and a connection failure as `Unreachable`. The client
-follows a standby master's HOST_IS_SLAVE redirect to the leader.
+follows a standby master's HOST_IS_SLAVE redirect to the leader. It asks the standby to forward its
+connections instead if it was given only one server, or if it cannot reach the leader (ADR 160).
 """
 
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from threading import RLock
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
 from shared.protocol.version import PROTOCOL_VERSION_METHOD, earlier_build_error
+from shared.xenapi.paths import HOST_TRANSFER_PATH
 from vmpool.client.errors import (
     ApiError,
     ClientError,
@@ -53,6 +56,10 @@ class PoolClient:
 
     def __init__(self, target: Target, *, response_timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
         self._target = target
+        # The target as it is used for connections.
+        is_forwarded = len(target.servers) == 1 and not (target.is_fixed or target.machine)
+        self._route = replace(target, is_forwarded=is_forwarded)
+        self._unreachable_hosts: set[str] = set()
         self._response_timeout_s = response_timeout_s
         self._session: Any = None
         self._lock = RLock()
@@ -140,7 +147,7 @@ class PoolClient:
                     # The leader may have changed, in which case the login is redirected.
                     self._login_following_redirects(self.server)
                 case "HOST_IS_SLAVE" if not self._target.is_fixed:
-                    self._login_at(leader_url(self.server, _first_parameter(refusal)))
+                    self._follow_redirects(self.server, refusal)
                 case _:
                     raise
             return self._request(method, parameters, key)
@@ -198,20 +205,37 @@ class PoolClient:
         if self._session is None:
             self.login()
         with _translate_errors(self.server):
-            return open_console(self._target, self.server, location, self._session.handle)
+            return open_console(self._route, self.server, location, self._session.handle)
 
-    def connection(self, server: str = "") -> "tuple[http.client.HTTPConnection, str]":
-        """Return a new HTTP connection for data transfers, and the session reference to send.
-
-        The connection is to `server` if that is given, for example after a redirect, and otherwise
-        to the leader.
-        """
+    def connection(self) -> "tuple[http.client.HTTPConnection, str]":
+        """Return a new connection to the leader for a transfer, and the session reference to send."""
         from vmpool.client.connections import open_connection
 
         with self._lock:
             if self._session is None:
                 self.login()
-            return open_connection(self._target, server or self.server), self._session.handle
+            return open_connection(self._route, self.server), self._session.handle
+
+    def host_connection(self, server: str) -> "tuple[http.client.HTTPConnection, str]":
+        """Return a connection for a transfer that was redirected to `server`, and a path prefix.
+
+        If that host is unreachable or untrusted, the connection is to the API, which forwards
+        requests with this prefix to the host. Otherwise the prefix is "".
+        """
+        from vmpool.client.connections import CONNECT_TIMEOUT_S, open_connection
+
+        connection = open_connection(self._target, server)
+        if self._target.machine or self.server.startswith("unix:"):
+            return connection, ""  # The client has the same routes as a master.
+        if server not in self._unreachable_hosts:
+            connection.timeout = CONNECT_TIMEOUT_S
+            with suppress(OSError):
+                connection.connect()
+                return connection, ""
+            connection.close()
+            self._unreachable_hosts.add(server)
+        forwarded = replace(self._target, is_forwarded=True)
+        return open_connection(forwarded, self.server), HOST_TRANSFER_PATH
 
     def translate_errors(self) -> AbstractContextManager[None]:
         """Return a context manager that converts connection errors to `Unreachable`."""
@@ -267,21 +291,45 @@ class PoolClient:
             raise
 
     def _login_following_redirects(self, server: str) -> None:
+        try:
+            self._login_at(server)
+        except ApiError as refusal:
+            if refusal.code != "HOST_IS_SLAVE" or self._target.is_fixed:
+                raise
+            self._follow_redirects(server, refusal)
+
+    def _follow_redirects(self, standby: str, redirect: ApiError) -> None:
+        """Log in at the leader that `standby` has named, or else through that standby."""
         for _ in range(REDIRECTS_MAX):
+            server = leader_url(standby, _first_parameter(redirect))
             try:
                 self._login_at(server)
             except ApiError as refusal:
-                if refusal.code != "HOST_IS_SLAVE" or self._target.is_fixed:
+                if refusal.code != "HOST_IS_SLAVE":
                     raise
-                server = leader_url(server, _first_parameter(refusal))
-            else:
-                return
-        self._login_at(server)
+                standby, redirect = server, refusal
+                continue
+            except Unreachable as failure:
+                self._login_through(standby, failure)
+            return
+        raise redirect
+
+    def _login_through(self, standby: str, failure: Unreachable) -> None:
+        """Ask a standby to forward the login, and raise the leader's `failure` if it cannot."""
+        if self._target.machine or self._route.is_forwarded:
+            raise failure
+        self._route = replace(self._target, is_forwarded=True)
+        try:
+            self._login_at(standby)
+        except ApiError as refusal:
+            if refusal.code == "HOST_IS_SLAVE":
+                raise failure from None
+            raise
 
     def _login_at(self, server: str) -> None:
         from vmpool.client.connections import open_session
 
-        session = open_session(self._target, server, self._response_timeout_s)
+        session = open_session(self._route, server, self._response_timeout_s)
         try:
             with _translate_errors(server):
                 _assert_supported_build(session, server)
@@ -318,7 +366,7 @@ class PoolClient:
 
         if self._with_password(log_in)[1] and factor:
             factor.sessions[server, user] = session.handle
-            factor.logouts.append(partial(_log_out, self._target, server, session.handle))
+            factor.logouts.append(partial(_log_out, self._route, server, session.handle))
 
 
 def _assert_supported_build(session: "Session", server: str) -> None:

@@ -58,6 +58,7 @@ class Target:
             at that point.
         remedy: The advice in the error message if no server responds.
         is_fixed: If true, redirects to the leader are not followed.
+        is_forwarded: If true, a standby is asked to forward the connection to the leader.
         second_factor: The source of one-time codes. If None, the user is never prompted for one.
         machine: Identifies root or the machine service on a master. None for all other clients.
     """
@@ -71,6 +72,7 @@ class Target:
     at: str = ""
     remedy: str = ""
     is_fixed: bool = False
+    is_forwarded: bool = False
     machine: MachineLogin | None = field(default=None, repr=False)
     second_factor: SecondFactor | None = field(default=None, compare=False)
 

@@ -22,6 +22,7 @@ from urllib.parse import urlencode, urlsplit
 from shared.process.files import rename_durably
 from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.xenapi.compression import Compressor, create_compressor
+from shared.xenapi.paths import HOST_TRANSFER_PATH
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import TransferCallback
@@ -141,35 +142,46 @@ def upload(
         Unreachable: The connection was interrupted.
     """
     with _request(client, path, query) as (leader_connection, target, task):
-        connection = leader_connection
+        connection, is_forwarded = leader_connection, False
         announced = UNKNOWN_BYTES if size is None else size
         if redirect := _negotiate_upload(leader_connection, target, announced):
             connection, host_target = _follow_redirect(client, redirect)
-            _begin_upload(connection, host_target, announced)
+            # The interim response also consumes the API's TLS session tickets, which would look
+            # like an early response.
+            is_forwarded = host_target.startswith(f"{HOST_TRANSFER_PATH}/")
+            (_negotiate_upload if is_forwarded else _begin_upload)(
+                connection, host_target, announced
+            )
         with closing(connection):
-            sent = 0
-            with (
-                suppress(BrokenPipeError, ConnectionResetError),
-                _ending_with_peer(connection.sock),
-            ):
-                # An early response is an error, so stop sending. If the size is unknown, a response
-                # always comes early.
-                while sent < announced and (size is None or not _has_response(connection)):
-                    if not (
-                        count := _send(
-                            connection, file, min(TRANSFER_CHUNK_BYTES, announced - sent)
-                        )
-                    ):
-                        break
-                    sent += count
-                    on_progress(sent, size or 0)
-                if size is None and redirect:
-                    # Signal the end, or the host would wait for the rest of a truncated stream.
-                    # This bypasses the TLS socket's own `shutdown`.
-                    with suppress(OSError):
-                        socket.socket.shutdown(connection.sock, socket.SHUT_WR)
+            _send_body(connection, file, on_progress, size=size)
+            if size is None and redirect:
+                # A half-close ends a forwarded connection, whose data may still be in transit.
+                if is_forwarded and _poll_task(client, task, TASK_RESULT_TIMEOUT_S):
+                    return _task_result(client, task)
+                # Signal the end, or the host would wait for the rest of a truncated stream.
+                # This bypasses the TLS socket's own `shutdown`.
+                with suppress(OSError):
+                    socket.socket.shutdown(connection.sock, socket.SHUT_WR)
             _check_status(connection.getresponse())
         return _task_result(client, task)
+
+
+def _send_body(
+    connection: http.client.HTTPConnection,
+    file: Source,
+    on_progress: TransferCallback,
+    *,
+    size: int | None,
+) -> None:
+    sent, announced = 0, UNKNOWN_BYTES if size is None else size
+    with suppress(BrokenPipeError, ConnectionResetError), _ending_with_peer(connection.sock):
+        # An early response is an error, so stop sending. If the size is unknown, a response always
+        # comes early.
+        while sent < announced and (size is None or not _has_response(connection)):
+            if not (count := _send(connection, file, min(TRANSFER_CHUNK_BYTES, announced - sent))):
+                break
+            sent += count
+            on_progress(sent, size or 0)
 
 
 @contextmanager
@@ -250,8 +262,8 @@ def _negotiate_upload(connection: http.client.HTTPConnection, target: str, size:
 def _follow_redirect(client: PoolClient, url: str) -> tuple[http.client.HTTPConnection, str]:
     """Return a connection to the host in a redirect URL, and the request target."""
     parts = urlsplit(url)
-    connection, _ = client.connection(f"{parts.scheme}://{parts.netloc}")
-    return connection, f"{parts.path}?{parts.query}" if parts.query else parts.path
+    connection, prefix = client.host_connection(f"{parts.scheme}://{parts.netloc}")
+    return connection, prefix + parts.path + (f"?{parts.query}" if parts.query else "")
 
 
 def _task_result(client: PoolClient, task: str) -> str:

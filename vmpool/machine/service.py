@@ -27,6 +27,7 @@ from host_agent.shell.incoming_migration.foreign import foreign_ca_additions
 from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
 from host_agent.shell.power import is_system_stopping
 from host_agent.shell.qemu.system_disk import SystemDisks, state_directories
+from pool_master.shell.http.forwarding import Forwarder
 from pool_master.shell.http.join_tokens import PORT
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.protocol import HttpLimits
@@ -90,7 +91,7 @@ from vmpool.machine.jobs.shutdown import (
     call_in_thread,
     pause_ha_before_shutdown,
 )
-from vmpool.machine.joining.api_redirect import API_PORT, make_redirect_app
+from vmpool.machine.joining.api_redirect import API_PORT, make_forwarder, make_redirect_app
 from vmpool.machine.joining.client import ConnectionCache, api_target, fetch_plan
 from vmpool.machine.joining.key_renewal import KeyRenewal
 from vmpool.machine.joining.messages import MemberRequest
@@ -243,7 +244,7 @@ async def _redirect_clients(store: PlanStore, uuid: str) -> None:
     """
     while not (ROOT / MASTER).exists():
         try:
-            async with _serving(make_redirect_app(store, uuid), API_PORT):
+            async with _serving(make_redirect_app(store, uuid), API_PORT, make_forwarder(store)):
                 while not (ROOT / MASTER).exists():  # noqa: ASYNC110 - files must be polled
                     await asyncio.sleep(MASTER_POLL_INTERVAL_S)
         except OSError as error:
@@ -252,13 +253,15 @@ async def _redirect_clients(store: PlanStore, uuid: str) -> None:
 
 
 @contextlib.asynccontextmanager
-async def _serving(app: Starlette, port: int) -> AsyncIterator[None]:
+async def _serving(
+    app: Starlette, port: int, forwarder: Forwarder | None = None
+) -> AsyncIterator[None]:
     """Serve `app` over TLS during the block, reloading the certificate when it is renewed."""
     ((certificate, key),) = KEY_FILES[Service.MACHINE]
     files = CertificateFiles(certificate=ROOT / certificate, key=ROOT / key)
     tls = server_context(files)
     settings = TlsSettings(certificate=str(files.certificate), key=str(files.key))
-    listener = TcpListener(host="0.0.0.0", port=port, tls=tls)  # noqa: S104 - other machines must be able to connect
+    listener = TcpListener(host="0.0.0.0", port=port, tls=tls, forwarder=forwarder)  # noqa: S104 - other machines must be able to connect
     async with serve_http(app, [listener], HttpLimits()):
         following = asyncio.create_task(settings.reload_on_change(tls), name="renewed certificates")
         try:

@@ -268,7 +268,7 @@ class Api:
         if definition is None or (is_async and not definition[1].has_async):
             raise MessageMethodUnknown(call.method)
         if name == "session.login_with_password":
-            services = await self.leader.services_for_login(peer.requested_port)
+            services = await self.leader.services_for_login(peer.requested_port, peer.only_address)
             return await self._shell_calls.login(call.parameters, peer, services)
         session = str(call.parameters[0])[:100] if call.parameters else ""
         wait_s = long_poll_timeout_s(call)

@@ -94,7 +94,9 @@ class LeaderTracker:
             raise HostIsSlave(address) if address else HostStillBooting()
         return self.services
 
-    async def services_for_login(self, requested_port: int | None = None) -> LeaderServices:
+    async def services_for_login(
+        self, requested_port: int | None = None, only_address: str = ""
+    ) -> LeaderServices:
         """Return the leader services for a login, or redirect the client to a verified leader.
 
         The death of a leader is detected only seconds later, and a newly elected master may still
@@ -105,6 +107,8 @@ class LeaderTracker:
         Args:
             requested_port: the port that the client has used. It is removed from the leader's
                 address, because Xen Orchestra treats the address as a host name and keeps its port.
+            only_address: replaces the leader's address, for a client whose next attempt at that
+                address will be forwarded.
 
         Raises:
             HostIsSlave: another master is the leader.
@@ -118,7 +122,8 @@ class LeaderTracker:
                 address = error.description[1]
                 has_timed_out = asyncio.get_running_loop().time() >= deadline
                 if has_timed_out or self.is_closed or await self.is_leading(address):
-                    raise HostIsSlave(without_port(address, requested_port)) from error
+                    address = only_address or without_port(address, requested_port)
+                    raise HostIsSlave(address) from error
             await asyncio.sleep(LEADER_POLL_INTERVAL_S)
 
     async def services_for_session(

@@ -8,6 +8,11 @@ import ssl
 from typing import Final
 from urllib.parse import urlsplit
 
+from starlette.datastructures import URL
+from starlette.requests import Request
+
+from pool_master.shell.http.peers import peer_of
+
 HEALTH_CHECK_TIMEOUT_S: Final = 2.0
 
 
@@ -20,6 +25,15 @@ def netloc_of(address: str, port: int | None) -> str:
     host = f"[{address}]" if is_bare_ipv6 else address
     has_port = ":" in host.rpartition("]")[2]
     return host if has_port or port is None else f"{host}:{port}"
+
+
+def url_at_leader(request: Request, leader: str) -> URL:
+    """Return the request's URL at the address `leader`.
+
+    A client that can use only one address keeps it, and its next request is forwarded.
+    """
+    address = peer_of(request.scope).only_address or leader
+    return request.url.replace(netloc=netloc_of(address, request.url.port))
 
 
 def without_port(address: str, port: int | None) -> str:

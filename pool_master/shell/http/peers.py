@@ -14,6 +14,11 @@ from shared.network.listener import client_network
 PEER: Final = "vmpool.peer"
 # The header in which a machine of the pool names the client of a request that it forwards.
 FORWARDED_FOR: Final = "vmpool-forwarded-for"
+# The same for all further requests of a connection (forwarding.py). The server stores the first
+# value under this key in the state of the ASGI scope.
+FORWARDED_CONNECTION: Final = "vmpool-forwarded-connection"
+# The key in that state for a client that must not be referred to another address.
+HAS_ONE_ADDRESS: Final = "has_one_address"
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +26,7 @@ class LocalRoot:
     """A client on the Unix socket, which only this machine's root can open."""
 
     requested_port: ClassVar[None] = None
+    only_address: ClassVar[str] = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +40,9 @@ class Remote:
         is_same_machine: the source address is a loopback address, or equals the destination.
         forwarded_for: the IP address in the header FORWARDED_FOR, or "". Any client can send it, so
             it must not affect authorization or rate limits.
+        is_forwarded: the whole connection is forwarded for the client `forwarded_for`, so `address`
+            is that of the forwarding machine, and must grant nothing.
+        only_address: the host in the Host header, if the client can use no other; otherwise "".
     """
 
     address: str
@@ -41,14 +50,19 @@ class Remote:
     requested_port: int | None = None
     is_same_machine: bool = False
     forwarded_for: str = ""
+    is_forwarded: bool = False
+    only_address: str = ""
 
     @property
     def rate_limit_key(self) -> str:
         """The key under which this client's failed logins are counted, normally its address.
 
         Cross-site requests are counted separately, so that another site cannot lock out the
-        browser's user.
+        browser's user. Forwarded clients are also counted separately from their forwarder.
         """
+        if self.is_forwarded:
+            kind = "pages" if self.is_cross_site else "clients"
+            return f"{kind} via {client_network(self.address)}"
         return f"pages at {client_network(self.address)}" if self.is_cross_site else self.address
 
 
@@ -70,18 +84,30 @@ def peer_of(scope: Scope) -> Peer:
     }
     address, server = client[0] if client else "", scope.get("server")
     is_loopback = address.startswith(("127.", "::ffff:127."))
+    state = scope.get("state", {})
+    is_forwarded = FORWARDED_CONNECTION in state
     return scope.get(PEER) or Remote(
         address=address,
         is_cross_site=is_cross_site,
         requested_port=_port_of(headers),
-        is_same_machine=is_loopback or bool(server and server[0] == address),
-        forwarded_for=_forwarded_for(headers),
+        is_same_machine=not is_forwarded and (is_loopback or bool(server and server[0] == address)),
+        forwarded_for=_ip_address(state.get(FORWARDED_CONNECTION, headers.get(FORWARDED_FOR, ""))),
+        is_forwarded=is_forwarded,
+        only_address=host_name_of(headers) if state.get(HAS_ONE_ADDRESS) else "",
     )
 
 
-def _forwarded_for(headers: Headers) -> str:
-    """Return the IP address in the header FORWARDED_FOR; "" if it is missing or malformed."""
-    text = headers.get(FORWARDED_FOR, "").partition("%")[0]  # An IPv6 zone can be any text.
+def host_name_of(headers: Headers) -> str:
+    """Return the Host header without its port; "" if it is missing or malformed."""
+    try:
+        return urlsplit(f"//{headers.get('host', '')}").hostname or ""
+    except ValueError:
+        return ""
+
+
+def _ip_address(header: str) -> str:
+    """Return the IP address in a header's value; "" if it is empty or malformed."""
+    text = header.partition("%")[0]  # An IPv6 zone can be any text.
     try:
         return str(ipaddress.ip_address(text)) if text else ""
     except ValueError:

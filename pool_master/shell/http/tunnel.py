@@ -1,4 +1,4 @@
-"""A connection that has switched from HTTP to a raw byte stream, for consoles.
+"""A connection that has switched from HTTP to a raw byte stream, for consoles and forwarding.
 
 Flow control limits the buffers. Reading from the client pauses while the input buffer is full, and
 a write waits while the client is not receiving. A connection that does not close in time is
@@ -57,7 +57,7 @@ class Tunnel:
         self._on_begin = on_begin
         self._buffer = bytearray()
         self._readable = asyncio.Event()
-        self._has_ended = False
+        self.has_ended = False
         self.feed(initial_data)
 
     def begin(self, head: bytes) -> None:
@@ -67,12 +67,17 @@ class Tunnel:
 
     async def read(self) -> bytes:
         """Return up to CHUNK_BYTES_MAX bytes from the client, or b"" at the end of the stream."""
-        while not self._buffer and not self._has_ended:
+        while not self._buffer and not self.has_ended:
             self._flow.resume_reading()
             self._readable.clear()
             await self._readable.wait()
         data = bytes(self._buffer[:CHUNK_BYTES_MAX])
         del self._buffer[:CHUNK_BYTES_MAX]
+        return data
+
+    def take_unread(self) -> bytes:
+        """Remove and return all buffered bytes of the client."""
+        data, self._buffer = bytes(self._buffer), bytearray()
         return data
 
     async def write(self, data: bytes) -> None:
@@ -93,7 +98,7 @@ class Tunnel:
         Raises:
             BrokenPipeError: the client has disconnected.
         """
-        if self._has_ended or self._transport.is_closing():
+        if self.has_ended or self._transport.is_closing():
             raise BrokenPipeError("the client has disconnected")
         self._transport.write(data)
 
@@ -113,5 +118,5 @@ class Tunnel:
 
     def end(self) -> None:
         """Record that the client has disconnected, and wake the reader."""
-        self._has_ended = True
+        self.has_ended = True
         self._readable.set()

@@ -20,10 +20,9 @@ from shared.alerts.alert_type import AlertType
 from shared.process.periodic_jobs import periodic
 from shared.protocol.certificate import HostCa
 from shared.schedules.time_zones import format_time
-from shared.tls.certificates import CA_WARNING_PERIOD
+from shared.tls.certificates import CA_WARNING_PERIOD, expiry_warning_period
 from shared.xenapi.errors import XenApiError
 
-SERVER_WARNING_PERIOD: Final = timedelta(days=30)
 _ADVICE: Final = {
     catalog.POOL_CA_CERTIFICATE_EXPIRING: (
         "The machines of the pool cannot connect to each other after that. vmpool-machine should"
@@ -90,6 +89,5 @@ async def report_expiry(
         await report(catalog.POOL_CA_CERTIFICATE_EXPIRING, subject, expiry, CA_WARNING_PERIOD)
     if server := api_certificate():
         subject, expiry = "The API's certificate", server.not_after
-        await report(
-            catalog.HOST_SERVER_CERTIFICATE_EXPIRING, subject, expiry, SERVER_WARNING_PERIOD
-        )
+        period = expiry_warning_period(server.not_before, expiry)
+        await report(catalog.HOST_SERVER_CERTIFICATE_EXPIRING, subject, expiry, period)

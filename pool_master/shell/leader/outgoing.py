@@ -62,6 +62,7 @@ from shared.protocol.certificate import HostCa
 from shared.protocol.codec import decode, encode
 from shared.protocol.foreign_addresses import pin_destination
 from shared.protocol.vtpm import ReadVtpm
+from shared.tls.trust import request_pool_certificate
 from shared.xenapi.errors import (
     InternalError,
     OperationNotAllowed,
@@ -134,7 +135,7 @@ def _tls_context(authority: str) -> ssl.SSLContext:
     # A certificate may be the master's own, either self-signed or issued by a CA that is not
     # included.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    return context
+    return request_pool_certificate(context)
 
 
 class OutgoingVms:

@@ -19,6 +19,7 @@ from pool_master.shell.api.dispatch import Api
 from pool_master.shell.api.requester import Requester, authorize_request
 from pool_master.shell.http.addresses import netloc_of
 from pool_master.shell.http.forward import proxy_request
+from pool_master.shell.http.peers import peer_of
 from pool_master.shell.http.responses import error_response, redirect_to_leader
 from pool_master.shell.http.routes import XenServerRoute
 from shared.xenapi.errors import HostIsSlave, UuidInvalid, XenApiError
@@ -47,7 +48,8 @@ def leader_routes(
                 return await handlers[path](found, request)
         except HostIsSlave as error:
             url = _leader_url(request, error.description[1], api.leader.followed_pool())
-            return await proxy_request(url, request, tls_context) or redirect_to_leader(url)
+            fallback = request.url if peer_of(request.scope).only_address else url
+            return await proxy_request(url, request, tls_context) or redirect_to_leader(fallback)
         except XenApiError as error:
             return error_response(error)
 

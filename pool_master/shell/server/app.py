@@ -53,7 +53,15 @@ from pool_master.shell.http.calls import (
 )
 from pool_master.shell.http.credentials import HttpCredentials, credentials_of
 from pool_master.shell.http.parse_cost import find_session_ref, is_expensive_to_parse
-from pool_master.shell.http.peers import PEER, LocalRoot, Peer, Remote, peer_of, wait_for_disconnect
+from pool_master.shell.http.peers import (
+    FORWARDED_CONNECTION,
+    PEER,
+    LocalRoot,
+    Peer,
+    Remote,
+    peer_of,
+    wait_for_disconnect,
+)
 from pool_master.shell.http.responses import (
     CORS_HEADERS,
     error_response,
@@ -176,6 +184,8 @@ def make_app(
             Route("/jsonrpc", json_rpc, methods=["POST"]),
             Route("/json", json_rpc, methods=["POST"]),
             Route(_HEALTH_PATH, endpoints.health, methods=["GET"]),
+            # Unlike /health, this path is forwarded to the leader.
+            Route(f"{UI_PATH}health", endpoints.health, methods=["GET"]),
             Route("/metrics", endpoints.metrics, methods=["GET"]),
             *web_ui_routes(lambda: api.health().masters),
             *([Route(CONSOLE_PATH, console, methods=["GET", "CONNECT"])] if console else []),
@@ -455,11 +465,14 @@ class _Endpoints:
     async def not_found(self, _request: Request) -> Response:
         return text_response("Not found. GET / lists the available endpoints.\n", status=404)
 
-    async def health(self, _request: Request) -> Response:
+    async def health(self, request: Request) -> Response:
         """Handle /health, whose status is 200 on the leader and 503 on other masters."""
         health = self.api.health()
         body = msgspec.json.encode({"is_leader": health.is_leader, **health.details})
-        return make_response(body, "application/json", status=200 if health.is_leader else 503)
+        response = make_response(body, "application/json", status=200 if health.is_leader else 503)
+        if FORWARDED_CONNECTION in request.scope.get("state", ()):
+            response.headers[FORWARDED_CONNECTION] = "accepted"
+        return response
 
     async def metrics(self, request: Request) -> Response:
         """Authorize a request for /metrics, and return the metrics in Prometheus text format."""

@@ -21,8 +21,11 @@ def authority_route(read_pem: Callable[[], str]) -> Route:
     """Return the route; `read_pem` returns the current content of the certificate files."""
 
     async def certificates(_: Request) -> Response:
-        # An administrator's certificate file may contain the private key too.
-        found = _CERTIFICATE.findall(await asyncio.to_thread(read_pem))
-        return PlainTextResponse("".join(f"{each}\n" for each in found))
+        return PlainTextResponse(only_certificates(await asyncio.to_thread(read_pem)))
 
     return Route(AUTHORITY_PATH, certificates)
+
+
+def only_certificates(pem: str) -> str:
+    """Return the certificates in PEM text. An administrator's file may contain the key too."""
+    return "".join(f"{each}\n" for each in _CERTIFICATE.findall(pem))

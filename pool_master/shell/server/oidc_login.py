@@ -15,6 +15,7 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from pool_master.shell.api.dispatch import Api
+from pool_master.shell.http.addresses import url_at_leader
 from pool_master.shell.http.peers import peer_of
 from pool_master.shell.http.responses import error_response, text_response
 from pool_master.shell.server.web_ui import UI_PATH
@@ -56,8 +57,7 @@ class _LoginHandlers:
             await self.api.leader.require_services()  # Only the leader creates sessions.
             url = await self.provider.authorization_url(attempt, _callback_url(request))
         except HostIsSlave as error:
-            leader = error.parameters[0]
-            return RedirectResponse(f"{request.url.scheme}://{leader}{SIGN_IN_PATH}")
+            return RedirectResponse(url_at_leader(request, error.parameters[0]))
         except XenApiError as error:
             return error_response(error)
         except ProviderUnavailable as error:

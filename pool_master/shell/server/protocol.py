@@ -24,6 +24,7 @@ from uvicorn.protocols.http.httptools_impl import (
 from uvicorn.server import ServerState
 
 from pool_master.shell.http.bodies import BufferAccount, BufferTotals
+from pool_master.shell.http.peers import FORWARDED_CONNECTION
 from pool_master.shell.http.tunnel import TUNNEL, Tunnel
 from pool_master.shell.server.deduplication import ConnectionCalls, LostCalls
 from shared.network.sockets import unacknowledged_bytes
@@ -35,6 +36,7 @@ _PUT_WITHOUT_LENGTH: Final = re.compile(
     re.IGNORECASE,
 )
 _UPGRADE_HEADERS: Final = (b"connection", b"upgrade", b"http2-settings")
+_FORWARDED_CONNECTION: Final = FORWARDED_CONNECTION.encode()
 _REDIRECT_STATUS_LINE: Final = STATUS_LINE[302]
 _HEADER_TOO_LARGE: Final = "The request's header is too large."
 
@@ -371,6 +373,15 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         """Mark the response as complete, so that no more HTTP is sent and a drain closes it."""
         self.cycle.response_started = self.cycle.response_complete = True
 
+    def _is_tunnel_active(self) -> bool:
+        return True
+
+    def _restart_parser(self) -> None:
+        """Discard the request whose header has just been parsed."""
+        self.parser = httptools.HttpRequestParser(self)
+        self._is_reading_header = self._is_body_unbounded = False
+        self._stop_header_timer()
+
     def _is_idle(self) -> bool:
         """Return whether no request is waiting for its response."""
         cycle: RequestResponseCycle | None = self.cycle
@@ -396,6 +407,9 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         """Receive a header or trailer, and count it toward the header size limit."""
         self._count_header(len(name) + len(value))
         super().on_header(name, value)
+        if self.headers[-1][0] == _FORWARDED_CONNECTION:
+            for state in (self.app_state, self.scope["state"]):
+                state.setdefault(FORWARDED_CONNECTION, value.decode("latin-1"))
 
     def _count_header(self, size: int) -> None:
         self._header_bytes += size
@@ -430,7 +444,9 @@ def is_active(connection: BoundedHttpProtocol) -> bool:
     sent completely.
     """
     if connection._is_idle():
-        return connection._tunnel is not None or connection.transport.get_write_buffer_size() > 0
+        if connection._tunnel is not None:
+            return connection._is_tunnel_active()
+        return connection.transport.get_write_buffer_size() > 0
     # Any client can start to send a call, so an incomplete one does not count. A PUT in progress is
     # authorized, or it would have been rejected already.
     return not connection.cycle.more_body or connection.parser.get_method() == b"PUT"

@@ -20,7 +20,10 @@ import structlog
 import uvicorn
 from starlette.types import ASGIApp
 
+from pool_master.shell.http.forwarding import Forwarder
+from pool_master.shell.process.tls import AdminCertificate
 from pool_master.shell.server.app import LocalRootApp
+from pool_master.shell.server.forwarding_protocol import ForwardingHttpProtocol
 from pool_master.shell.server.handshakes import Handshakes
 from pool_master.shell.server.protocol import (
     BoundedHttpProtocol,
@@ -29,6 +32,7 @@ from pool_master.shell.server.protocol import (
     is_active,
 )
 from shared.network.listener import BACKLOG, ClientConnection, ConnectionLimits, LimitedListener
+from shared.tls.trust import wants_pool_certificate
 
 CANCEL_TIMEOUT_S: Final = 1.0
 # The time allowed to send the last bytes of the responses, and for clients to close their side.
@@ -39,11 +43,16 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TcpListener:
-    """An address to listen on; port 0 selects a free port. Without `tls` it serves plain HTTP."""
+    """An address to listen on; port 0 selects a free port. Without `tls` it serves plain HTTP.
+
+    `admin_certificate` is served instead of the certificate in `tls` to the clients that it suits.
+    """
 
     host: str
     port: int = 0
     tls: ssl.SSLContext | None = None
+    admin_certificate: AdminCertificate | None = None
+    forwarder: Forwarder | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,7 +94,11 @@ class HttpServer:
             case TcpListener(host=host, port=port, tls=tls):
                 if tls:
                     self._handshakes.limit(tls)
-                serve = partial(self._serve, self.protocol_factory(app), tls)
+                if listener.admin_certificate:
+                    self._handshakes.limit(listener.admin_certificate.selecting_context)
+                serve = partial(
+                    self._serve, self.protocol_factory(app, listener.forwarder), listener
+                )
                 self.ports.append(self._listener.listen(host, port, serve))
             case UnixListener(path=path):
                 bound = _bind_unix(path)
@@ -101,14 +114,16 @@ class HttpServer:
     async def _serve(
         self,
         protocol_factory: Callable[[], BoundedHttpProtocol],
-        tls: ssl.SSLContext | None,
+        listener: TcpListener,
         client: ClientConnection,
     ) -> None:
         """Serve an accepted TCP connection, including its TLS handshake, until it closes."""
-        timeout_s = self._limits.tls_handshake_timeout_s
+        tls, timeout_s = listener.tls, self._limits.tls_handshake_timeout_s
         if tls:
             try:
                 await self._handshakes.wait_for_turn(client.connection, timeout_s)
+                if listener.admin_certificate and not wants_pool_certificate(client.connection):
+                    tls = listener.admin_certificate.selecting_context
             except BaseException:
                 client.connection.close()  # No transport owns it yet.
                 raise
@@ -122,7 +137,9 @@ class HttpServer:
         client.mark_authenticated(as_long_as=partial(is_active, protocol))
         await protocol.ended.wait()
 
-    def protocol_factory(self, app: ASGIApp) -> Callable[[], BoundedHttpProtocol]:
+    def protocol_factory(
+        self, app: ASGIApp, forwarder: Forwarder | None = None
+    ) -> Callable[[], BoundedHttpProtocol]:
         """Return the factory of the protocol objects for connections to `app`."""
         config = uvicorn.Config(
             app,
@@ -137,6 +154,8 @@ class HttpServer:
             date_header=False,
         )
         config.load()
+        if forwarder is not None:
+            return partial(ForwardingHttpProtocol, config, self.connections, forwarder)
         return partial(BoundedHttpProtocol, config, self.connections)
 
     async def drain(self) -> None:

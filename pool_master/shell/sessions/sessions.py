@@ -206,10 +206,10 @@ class Sessions:
     def _is_master_machine(self, peer: Remote) -> bool:
         """Return whether the client runs on a master's machine, like root's CLI or a backup job.
 
-        The result is False for a cross-site request, and for loopback addresses other than
-        127.0.0.1 and ::1.
+        The result is False for a cross-site or forwarded request, and for loopback addresses other
+        than 127.0.0.1 and ::1.
         """
-        if peer.is_cross_site:
+        if peer.is_cross_site or peer.is_forwarded:
             return False
         address = peer.address.removeprefix("::ffff:")
         if is_loopback(address):
@@ -233,6 +233,12 @@ class Sessions:
             or any(host.address == address for host in pool.hosts.values())
         )
         return (peer.forwarded_for, peer.address) if is_forwarded else (peer.address, "")
+
+    def _rate_limit_key(self, peer: Remote, pool: Pool) -> str:
+        """Return the peer's key, and separate the clients that a machine of the pool forwards."""
+        if peer.is_forwarded and self._origin_of(peer, pool)[1]:
+            return f"{peer.rate_limit_key} at {client_network(peer.forwarded_for)}"
+        return peer.rate_limit_key
 
     def record_failed_login(self, name: str, peer: Peer, writer: Writer, *, cause: str) -> None:
         """Record that a client's password, token or ticket was rejected by the method `cause`."""
@@ -328,7 +334,7 @@ class Sessions:
             identity = await self.accounts.authenticate(
                 name,
                 password,
-                peer.rate_limit_key,
+                self._rate_limit_key(peer, writer.pool),
                 writer.pool,
                 for_session=True,
                 is_master_root=machine is not None,
@@ -429,13 +435,15 @@ class Sessions:
             PermissionDenied: the user is another pool's replicator, or can see only some VMs.
         """
         if isinstance(peer, LocalRoot) or (
-            is_loopback(client_network(peer.address)) and not peer.is_cross_site
+            is_loopback(client_network(peer.address))
+            and not (peer.is_cross_site or peer.is_forwarded)
         ):
             return
         if credentials.password:
             user, password = credentials.user, credentials.password
             try:
-                found = await self.accounts.authenticate(user, password, peer.rate_limit_key, pool)
+                key = self._rate_limit_key(peer, pool)
+                found = await self.accounts.authenticate(user, password, key, pool)
                 found = self._as_actor(found, None)
             except SessionAuthenticationFailed as error:
                 if writer is not None:

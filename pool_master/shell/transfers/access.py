@@ -37,6 +37,7 @@ from pool_master.shell.api.outcomes import has_succeeded, task_failed_event
 from pool_master.shell.api.requester import Requester, authorize_request
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken
 from pool_master.shell.http.calls import Call, Failure
+from pool_master.shell.http.forwarding import HostUrls
 from pool_master.shell.http.peers import Peer, peer_of
 from pool_master.shell.log.changes import while_running
 from pool_master.shell.log.writer import Proposal
@@ -84,6 +85,7 @@ class TransferAccess:
     sources: Sources = REAL_SOURCES
     host_tls: ssl.SSLContext | None = None
     slots: SlotPool = field(default_factory=lambda: SlotPool(TRANSFERS), init=False)
+    host_urls: HostUrls = field(default_factory=HostUrls, init=False)
     _grants: TransferGrants = field(init=False)
 
     def __post_init__(self) -> None:

@@ -39,6 +39,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.storage.transfers import DiskTransfer, decide_export, decide_import
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.hosts.host_disk import CONCURRENT_REQUESTS_MAX, HostDisk
+from pool_master.shell.http.forwarding import HostUrls
 from pool_master.shell.http.peers import wait_for_disconnect
 from pool_master.shell.http.responses import (
     CORS_HEADERS,
@@ -139,7 +140,7 @@ class UploadEndpoint:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve one request."""
-        request = Upload(scope, receive, send)
+        request = Upload(scope, receive, self.access.host_urls.recording(send))
         try:
             async with self.access.authorize(request, self.method) as caller:
                 response = await self.handler(caller, request) or text_response("")
@@ -173,6 +174,7 @@ class DownloadEndpoint:
     async def _send(self, request: Request, response: "Download") -> None:
         async with self.access.authorize(request, self.method) as caller:
             response.before_start = caller.requester.record_disclosure
+            response.record_redirect(self.access.host_urls)
             await self.handler(caller, request, response)
         if response.after_redirect is None:
             await response.end()
@@ -481,6 +483,10 @@ class Download:
             headers.append((b"content-disposition", disposition.encode()))
         headers += [(key.lower().encode(), value.encode()) for key, value in CORS_HEADERS.items()]
         await self._start(200, headers)
+
+    def record_redirect(self, urls: HostUrls) -> None:
+        """Make a later redirect known to `urls`."""
+        self._send = urls.recording(self._send)
 
     async def redirect(self, url: str, after_redirect: Callable[[], Awaitable[None]]) -> None:
         """Redirect the client to `url`, and register `after_redirect` to be called later."""

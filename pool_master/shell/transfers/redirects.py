@@ -22,7 +22,8 @@ from pool_master.core.state.pool_record import host_part_of
 from pool_master.core.storage.operations import host_for_srs
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.hosts.host_disk import HostDisk, TransferBroken, send_transfer_request
-from pool_master.shell.http.addresses import netloc_of
+from pool_master.shell.http.addresses import url_at_leader
+from pool_master.shell.http.peers import peer_of
 from pool_master.shell.http.responses import error_response, text_response
 from pool_master.shell.transfers.access import TransferCaller
 from shared.limits.names import is_url
@@ -39,6 +40,7 @@ from shared.protocol.requests.transfer import (
     UploadRequest,
 )
 from shared.xenapi.errors import HostIsSlave, VdiIoError, XenApiError
+from shared.xenapi.paths import ONE_ADDRESS_HEADER
 from shared.xenapi.refs import NULL_TASK, HostRef, SrRef
 from shared.xenapi.xva import INDEX_BYTES_MAX
 
@@ -65,8 +67,7 @@ def error_or_redirect(request: Request, error: XenApiError) -> Response:
     that machine is not the leader.
     """
     if isinstance(error, HostIsSlave):
-        leader = netloc_of(error.description[1], request.url.port)
-        return redirect_response(str(request.url.replace(netloc=leader)))
+        return redirect_response(str(url_at_leader(request, error.description[1])))
     return error_response(error)
 
 
@@ -76,13 +77,20 @@ def can_redirect(pool: Pool, request: Request, url: str) -> bool:
     The URL must be valid, use the request's scheme, and not be a loopback address unless the client
     is local. It must also not be an address that Xen Orchestra would replace with the leader's,
     unless the client is known to follow redirects exactly.
+
+    Of the clients that can use only one address, only vmpool's own is redirected. It presents the
+    URL to the API if it cannot connect to the host (forwarding.py).
     """
+    agent = request.headers.get("user-agent", "")
+    is_own_client = agent.startswith(USER_AGENT) and ONE_ADDRESS_HEADER in request.headers
+    if peer_of(request.scope).only_address and not is_own_client:
+        return False
     target, client = urlsplit(url), request.client
     is_local = client is None or is_loopback(client.host)
     is_reachable = is_local or not is_loopback(target.hostname or "")
     # The URL comes from a host, and might contain characters that are not allowed in a header.
     is_valid = is_url(url) and target.scheme == request.url.scheme
-    follows_exactly = request.headers.get("user-agent", "").startswith(_REDIRECTABLE_AGENTS)
+    follows_exactly = agent.startswith(_REDIRECTABLE_AGENTS)
     return (
         is_valid
         and is_reachable

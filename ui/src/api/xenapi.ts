@@ -287,16 +287,21 @@ async function renewSession(oldSession: string): Promise<void> {
   broadcast({ lacks: oldSession });
 }
 
-/** Query all masters and switch to the leader. If there is no leader, keep the current master. */
+/**
+ * Query all masters and switch to the leader. If it cannot be reached, return to the server of the web UI if that
+ * responds, because it forwards requests to the leader. Otherwise keep the current master.
+ */
 export async function findLeader(): Promise<void> {
+  let fallback = "";
   const probes = [...new Set([location.origin, ...masters.peek()])].map(async (origin) => {
     const reply = await fetch(`${origin}/health`, {
       signal: AbortSignal.timeout(HEALTH_TIMEOUT_MS),
     });
+    if (origin === location.origin) fallback = origin;
     if (!reply.ok) throw new UnreachableError();
     return origin;
   });
-  server.value = await Promise.any(probes).catch(() => server.peek());
+  server.value = await Promise.any(probes).catch(() => fallback || server.peek());
 }
 
 /** Return the origin of the master at `address`. If the address has no port, the port of the web UI is used. */

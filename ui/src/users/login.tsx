@@ -7,9 +7,7 @@ import {
   callInSession,
   connection,
   EnrolmentRequired,
-  originOf,
   server,
-  session,
   logIn,
   UnreachableError,
 } from "../api/xenapi";
@@ -37,27 +35,13 @@ export function LoginDialog() {
     void checkMaster();
   }, []);
 
-  /**
-   * Check whether the pool offers single sign-on. A standby master cannot serve users, so redirect to the leader,
-   * unless data is already displayed or the user has started typing.
-   */
+  /** Check whether the pool offers single sign-on. */
   async function checkMaster() {
-    const health = await fetch(`${server.peek()}/health`).then(
+    const health = await fetch(`${server.peek()}/ui/health`).then(
       (response) => response.json(),
       () => ({}),
     ); // the login attempt will report the error
     hasSso.value = health.has_sso === true;
-    const isUntouched = [...(dialog.current?.querySelectorAll("input") ?? [])].every(
-      (input) => !input.value,
-    );
-    if (
-      !health.is_leader &&
-      health.leader &&
-      session.peek() === "" &&
-      connection.peek() === "" &&
-      isUntouched
-    )
-      redirectTo(originOf(health.leader));
   }
 
   function redirectTo(origin: string) {

@@ -30,7 +30,7 @@ from vmpool.client.output.render import (
     usage_bar,
 )
 from vmpool.client.output.sizes import format_size
-from vmpool.client.pool_client import PoolClient
+from vmpool.client.pool_client import PoolClient, leader_url
 from vmpool.client.restarts import restart_lines
 from vmpool.client.tables import read_tables
 
@@ -83,7 +83,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
     """Fetch the data that `vmpool status` shows: hosts, VMs, running tasks, problems and alerts.
 
     The problems include rejected agents, failing masters, pending restarts, and hosts that lack
-    storage, networks or KVM. `master` is "" unless the client is connected to the address of the
+    storage, networks or KVM. `master` is "" unless the leader has the address of the
     host that XenAPI reports as the master.
     """
     pool = next(iter(client.call("pool.get_all_records").values()))
@@ -95,7 +95,10 @@ def read_pool(client: PoolClient) -> view.PoolView:
     # XenAPI always reports one host as the master, even if the leader is on a machine that runs no
     # guests.
     master = hosts.get(pool["master"], {})
-    is_leader_host = master.get("address") == urlsplit(client.server).hostname
+    masters = query_leader_state(client, "pool.get_masters").values()
+    leader = next((each["address"] for each in masters if each["state"] == "leader"), "")
+    url = leader_url(client.server, leader) if leader else client.server
+    is_leader_host = master.get("address") == urlsplit(url).hostname
     failing, departed = read_failing_masters(client, pool["machines"])
     alerts = sorted(active_alerts(client), key=lambda alert: int(alert["priority"]))
     return view.PoolView(

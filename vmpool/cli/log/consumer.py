@@ -139,8 +139,11 @@ def _write_files(
     # The API may have a certificate of a public CA, whose renewals only the system's store covers.
     is_https = target.servers[0].startswith("https:")
     uses_system_store = is_https and not (target.ca_file or target.is_insecure)
+    # The address that this command uses may be the only one that works from here.
+    used = [client.server] if is_https and not target.machine else []
+    servers = login["servers"].split(",")
     config = {
-        "server": login["servers"],
+        "server": ",".join([*(each for each in used if each not in servers), *servers]),
         "user": name,
         "password_file": TOKEN_FILE,
         **({} if uses_system_store else {"ca_file": CA_FILE}),

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 import deploy
 from pool_master.core.leases.lease import LeaseTimes
+from pool_master.shell.process.tls import POOL_CERTIFICATE_NAME, POOL_KEY_NAME
 from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from shared.messaging.nkeys import Nkey
 from shared.process.config import as_toml
@@ -83,7 +84,7 @@ KEY_FILES: Final = {
         (QEMU / "server-cert.pem", QEMU / "server-key.pem"),
         (QEMU / "client-cert.pem", QEMU / "client-key.pem"),
     ),
-    Service.API: ((ETC / "api-certificate.pem", ETC / "api-key.pem"),),
+    Service.API: ((ETC / POOL_CERTIFICATE_NAME, ETC / POOL_KEY_NAME),),
     Service.NATS: ((ETC / "nats-certificate.pem", ETC / "nats-key.pem"),),
 }
 # How long an agent that has never had a lease lets existing guests keep running.

@@ -11,7 +11,7 @@ import shutil
 import socket
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from itertools import chain
 from pathlib import Path
 from typing import Final
@@ -30,15 +30,21 @@ from host_agent.shell.ports.storage import TLS_DIRECTORY
 from host_agent.shell.qemu.processes import guest_images
 from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.join_tokens import PORT
+from pool_master.shell.process.tls import configured_certificates
 from shared.messaging.bus import BusUnavailable
 from shared.process.config import ConfigError
 from shared.process.programs import run_for_error
 from shared.protocol.messages import HostNetwork
 from shared.schedules.time_zones import format_date, format_time
-from shared.tls.certificates import CA_WARNING_PERIOD, missing_extensions_in_pem
+from shared.tls.certificates import (
+    CA_WARNING_PERIOD,
+    SERVER_WARNING_PERIOD_MAX,
+    missing_extensions_in_pem,
+)
 from vmpool.machine.config.machine_files import ETC, LOCAL, NATS_STORE, ROOT, Identity
 from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.config.plan import DeployError, parse_plan
+from vmpool.machine.doctor.admin_certificate import check_admin_certificate
 from vmpool.machine.doctor.consoles import check_consoles
 from vmpool.machine.doctor.disks import check_disks
 from vmpool.machine.doctor.file_systems import check_file_systems
@@ -76,7 +82,6 @@ CONFIG_DIRECTORY: Final = ROOT / ETC
 CONNECT_TIMEOUT_S: Final = 3.0
 COMMAND_TIMEOUT_S: Final = 20.0
 FREE_SPACE_FRACTION_MIN: Final = 0.1
-EXPIRY_WARNING_PERIOD: Final = timedelta(days=30)
 # The result of adjtimex (TIME_ERROR) if the clock is not synchronized.
 CLOCK_UNSYNCHRONIZED: Final = 5
 # The mount options that shared storage needs, with their statvfs flags.
@@ -268,7 +273,13 @@ def check_nats_encryption(config: str) -> Iterator[Finding]:
 
 
 def _check_certificates(config: AgentConfig | MasterConfig, now: datetime) -> Iterator[Finding]:
-    yield from check_certificate(config.tls_certificate, now)
+    file = config.tls_certificate
+    if isinstance(config, MasterConfig):
+        default, admin = configured_certificates(config)
+        if default and admin:
+            file = str(default.certificate)
+            yield check_admin_certificate(admin, config.listen_address, now)
+    yield from check_certificate(file, now)
     yield from check_ca_certificate(config.tls_ca_file, now)
 
 
@@ -276,7 +287,7 @@ def check_certificate(file: str, now: datetime) -> Iterator[Finding]:
     """Report when a certificate expires, and whether it is unreadable or lacks extensions.
 
     `file` is the path of the PEM certificate. Nothing is reported for "". Expiry within
-    EXPIRY_WARNING_PERIOD is a fault.
+    SERVER_WARNING_PERIOD_MAX is a fault.
     """
     if not file:
         return
@@ -294,7 +305,7 @@ def check_certificate(file: str, now: datetime) -> Iterator[Finding]:
             f"clients with Python 3.13 or newer reject the certificate, because it lacks {missing}"
         )
         yield Finding("error", rejection, f"reissue {file} with the missing extensions")
-    expires_soon = end - now < EXPIRY_WARNING_PERIOD
+    expires_soon = end - now < SERVER_WARNING_PERIOD_MAX
     advice = "the machine service should have renewed it: check `journalctl -u vmpool-machine`"
     text = f"the certificate {'expired' if end < now else 'expires'} on {format_date(end)}"
     yield Finding("error", text, advice) if expires_soon else Finding("ok", text)

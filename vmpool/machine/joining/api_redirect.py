@@ -2,7 +2,7 @@
 
 Dashboards query each host at its own address. As on the members of a XenServer pool, logins fail
 with HOST_IS_SLAVE, and other HTTP requests are redirected. Requests for metrics are proxied to the
-leader.
+leader. So are the connections of clients that can use only this address, such as browsers.
 """
 
 import asyncio
@@ -13,6 +13,7 @@ import ssl
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any, Final
 
 import structlog
@@ -25,6 +26,7 @@ from pool_master.shell.http.addresses import netloc_of, without_port
 from pool_master.shell.http.calls import Call, Failure, Health, Success
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.forward import proxy_request
+from pool_master.shell.http.forwarding import Forwarder
 from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.responses import error_response, redirect_to_leader
 from pool_master.shell.server.app import make_app
@@ -44,6 +46,23 @@ HOST_PARAMETER: Final = "host_uuid"
 _ANY_PATH: Final = "/{path:path}"
 
 log = structlog.get_logger(__name__)
+
+
+def make_forwarder(store: PlanStore) -> Forwarder:
+    """Return the forwarder for the clients that cannot follow a redirect."""
+    pool = _RedirectingApi(store)
+
+    async def leader() -> str:
+        try:
+            return await pool.leader()
+        except HostStillBooting:
+            return ""
+
+    def tls_context() -> ssl.SSLContext:
+        assert pool.tls_context is not None, "the leader is looked up first"
+        return pool.tls_context
+
+    return Forwarder(leader=leader, tls_context=tls_context)
 
 
 def make_redirect_app(store: PlanStore, host_uuid: str) -> Starlette:
@@ -106,10 +125,10 @@ class _RedirectingApi:
             if time.monotonic() > self._cached_until:
                 plan = await asyncio.to_thread(self.store.read)
                 masters = [machine.address for machine in plan.master_machines]
-                self.tls_context = reject_revoked(
-                    api_client_context(text=plan.authority.certificate), ROOT / CA_FILE
+                self.tls_context = _tls_context(plan.authority.certificate)
+                self._leader = await asyncio.to_thread(
+                    find_leader, masters, self.tls_context, self._leader
                 )
-                self._leader = await asyncio.to_thread(find_leader, masters, self.tls_context)
                 self._cached_until = time.monotonic() + LEADER_CACHE_TTL_S
         if not self._leader:
             raise HostStillBooting
@@ -127,7 +146,8 @@ class _RedirectingApi:
         except HostStillBooting as error:
             return Failure(error.description)
         if call.method.startswith("session.login"):
-            return Failure(HostIsSlave(without_port(leader, peer.requested_port)).description)
+            address = peer.only_address or without_port(leader, peer.requested_port)
+            return Failure(HostIsSlave(address).description)
         session = str(call.parameters[0])[:100] if call.parameters else ""
         return Failure(SessionInvalid(session).description)
 
@@ -152,15 +172,20 @@ class _RedirectingApi:
         return Health(is_leader=False, details={"leader": self._leader})
 
 
-def find_leader(masters: Sequence[str], context: ssl.SSLContext) -> str:
+@lru_cache(maxsize=1)
+def _tls_context(authority: str) -> ssl.SSLContext:
+    return reject_revoked(api_client_context(text=authority), ROOT / CA_FILE)
+
+
+def find_leader(masters: Sequence[str], context: ssl.SSLContext, previous: str = "") -> str:
     """Query the masters at these addresses, and return the leader's address, or "".
 
     A master's own claim takes precedence over another master's report. A reported leader that does
     not respond is ignored, because the others still report it for a few seconds after it has
-    failed.
+    failed. The `previous` leader is queried first, so that a failed standby causes no delay.
     """
     reported, unresponsive = "", []
-    for master in random.sample(masters, len(masters)):
+    for master in sorted(random.sample(masters, len(masters)), key=lambda x: x != previous):
         if (health := _fetch_health(master, context)) is None:
             unresponsive.append(master)
         elif health["is_leader"]:

@@ -11,6 +11,7 @@ import time
 from typing import Final
 
 from host_agent.shell.machine import is_clone, store_identity
+from shared.tls.trust import request_pool_certificate
 from vmpool.machine.config.machine_files import ROOT, Identity
 from vmpool.machine.config.plan import DeployError, Machine, Plan
 from vmpool.machine.joining.api_redirect import API_PORT
@@ -49,7 +50,9 @@ def rejoin() -> None:
 
 def _is_reachable(machine: Machine, plan: Plan) -> bool:
     """Return whether the machine serves its certificate, or its address answers an ARP probe."""
-    context = ssl.create_default_context(cadata=plan.authority.certificate)
+    context = request_pool_certificate(
+        ssl.create_default_context(cadata=plan.authority.certificate)
+    )
     try:
         with (
             socket.create_connection((machine.address, API_PORT), CONNECT_TIMEOUT_S) as plain,

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-TGPED2IX.js";import"./chunk-AY3667QH.js";import"./chunk-IRSW6U4H.js";import"./chunk-RQ2W43F5.js";import"./chunk-OGAEA5TD.js";import"./chunk-P2WF2OOO.js";import"./chunk-I22TVKJ5.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-EIOJYOFM.js";import"./chunk-44Z7OF7W.js";import"./chunk-SAQW7MAT.js";import"./chunk-LYWSUN65.js";import"./chunk-XYYOGGZQ.js";import"./chunk-HGGETEO3.js";import"./chunk-I22TVKJ5.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-CXUULZOG.js";import"./chunk-67GTW3JI.js";import"./chunk-P2WF2OOO.js";import"./chunk-I22TVKJ5.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

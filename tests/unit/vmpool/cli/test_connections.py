@@ -1,0 +1,26 @@
+"""Commands reach the pool only through `PoolClient`, which needs only one address (ADR 160)."""
+
+import re
+
+from tests.source_files import ROOT
+
+CONNECTING = re.compile(
+    r"HTTPS?Connection\(|create_connection\(|open_connection\(|urlopen\(|locate_log\(|get_nbd_info"
+)
+# docs/how-to/connect-clients.md lists the machine commands.
+MACHINE_COMMANDS = {
+    *(f"cli/log/{name}" for name in ("export", "keys", "restore", "savepoint", "trust", "verify")),
+    *("cli/commands/forecast", "cli/commands/ha_report", "cli/pool/backup", "client/log_location"),
+}
+OTHER_SERVERS = {"cli/log/destinations"}
+POOL_CLIENT = {"client/connections", "client/pool_client"}
+
+
+def test_no_other_command_opens_a_connection_of_its_own() -> None:
+    found = {
+        str(file.relative_to(ROOT / "vmpool").with_suffix(""))
+        for package in ("cli", "client", "backup", "validation")
+        for file in (ROOT / "vmpool" / package).rglob("*.py")
+        if CONNECTING.search(file.read_text())
+    }
+    assert found == MACHINE_COMMANDS | OTHER_SERVERS | POOL_CLIENT
