@@ -162,14 +162,16 @@ def _check_network(guests: "_Guests", network: str, members: list[str], context:
         faults.append((reason, "Check the network's bridge on that host with `vmpool doctor`."))
     listed = list_hosts([names[host] for host in macs])
     passed = f"frames of {mtu} bytes, ARP, IPv4 and IPv6 pass between {listed}"
+    tested, total = (len(pairs([*macs], guests.selected)) for pairs in (choose_pairs, all_pairs))
+    coverage = describe_coverage(tested, total)
+    sample = f"; the check covers {coverage}" if tested < total else ""
     if faults:
         reasons, remedies = zip(*faults, strict=True)
-        raise CheckFailed("; ".join(reasons), " ".join(dict.fromkeys(remedies)))
+        raise CheckFailed("; ".join(reasons) + sample, " ".join(dict.fromkeys(remedies)))
     if missing := {host: guests.unusable[host] for host in members if host not in macs}:
-        reason = f"it was not tested on {_list_errors(missing, names)}"
+        reason = f"it was not tested on {_list_errors(missing, names)}{sample}"
         raise CheckSkipped(f"{passed}, but {reason}" if len(macs) > 1 else reason, _HOST_REMEDY)
-    counts = (len(pairs([*macs], guests.selected)) for pairs in (choose_pairs, all_pairs))
-    passed += f" ({describe_coverage(*counts)})"
+    passed += f" ({coverage})"
     absent = [x.host_name for x in guests.places.values() if x.host not in pifs]
     return f"{passed}; the network is not available on {list_hosts(absent)}" if absent else passed
 

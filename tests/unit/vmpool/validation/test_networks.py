@@ -157,3 +157,14 @@ def test_a_fault_of_one_ordered_pair_is_found(
     for row in pool.check():
         assert row.outcome is Outcome.FAILED
         assert row.reason.endswith(f"pass between {a} and {b}")
+
+
+@pytest.mark.parametrize("fault", ["unplugged", "without_console"])
+def test_a_row_that_has_not_passed_still_reports_its_sample(
+    pool: MemoryPool, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    monkeypatch.setitem(globals(), "HOSTS", tuple(f"h{x:02}" for x in range(18)))
+    setattr(pool, fault, "h01")
+    for row in pool.check():
+        assert row.outcome is not Outcome.PASSED
+        assert "a sample of 17 of the 272 ordered pairs" in row.reason
