@@ -25,9 +25,7 @@ from pool_master.config import is_loopback
 from pool_master.core.state.pool import Pool
 from pool_master.shell.http.addresses import netloc_of
 from shared.limits.names import is_dns_name, is_url
-from shared.network.http_proxy import (
-    HttpProxy,
-)
+from shared.network.http_proxy import HttpProxy
 from shared.network.outbound import is_permitted, resolve
 from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time

@@ -46,7 +46,7 @@ def proxy(
     with pool_session(context) as client:
         (pool,) = client.call("pool.get_all")
         if user:
-            changes["password"] = read_secret(f"Proxy password of {user}: ")
+            changes["password"] = read_password(user)
         if changes or off:
             client.call("pool.set_http_proxy", pool, changes or {"url": ""})
         setting = client.call("pool.get_http_proxy", pool)
@@ -57,3 +57,10 @@ def proxy(
         return
     for label, key in (("HTTP proxy", "url"), ("User", "user"), ("Exceptions", "exceptions")):
         terminal.print_text(f"{label}: {setting[key] or 'none'}")
+
+
+def read_password(user: str) -> str:
+    """Read a proxy password. An empty one is refused, because the pool would keep the old one."""
+    if password := read_secret(f"Proxy password of {user}: "):
+        return password
+    raise UsageError(f"the proxy password of {user} is empty: type it, or pipe it to the command")
