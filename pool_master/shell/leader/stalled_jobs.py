@@ -16,6 +16,7 @@ from typing import Final
 
 from pool_master.core.jobs.job_queue import current_jobs
 from pool_master.core.rules.alerts import active_alert
+from pool_master.core.state.pool import Pool
 from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
 from pool_master.shell.log.writer import Writer
 from shared.alerts import catalog
@@ -26,8 +27,10 @@ from shared.xenapi.jobs import (
     FAILOVER_WAIT_S_MAX,
     WORKER_HEARTBEAT_INTERVAL_S,
     AnyJob,
+    BackupTargetJob,
     JobStatus,
 )
+from shared.xenapi.refs import TaskRef
 
 # A worker counts as alive for this long after a heartbeat.
 HEARTBEAT_TIMEOUT_S: Final = 2 * WORKER_HEARTBEAT_INTERVAL_S
@@ -108,7 +111,7 @@ class StalledJobs:
             del self._heartbeats[job_id]
         progress = defaultdict[str, tuple[str, ...]](tuple)
         for job in (x for x in due if x.id in alive):
-            progress[job.lane] += (job.id, job.note)
+            progress[job.lane] += (job.id, _progress_of(writer.pool, job))
         # The worker of a job that was set back to waiting still occupies its slot.
         occupied = {x.lane for x in due if x.status is JobStatus.WAITING and x.id in alive}
         unstarted, waiting = dict[object, AnyJob](), dict[object, AnyJob]()
@@ -119,3 +122,9 @@ class StalledJobs:
                 unstarted[job.id] = job
         await self._no_worker.report(writer, unstarted, master=self._master, now=now)
         await self._no_progress.report(writer, waiting, master=self._master, now=now)
+
+
+def _progress_of(pool: Pool, job: AnyJob) -> str:
+    """Return a text that changes when the job advances. A backup's note has only whole percents."""
+    task = pool.tasks.get(TaskRef(job.task)) if isinstance(job, BackupTargetJob) else None
+    return job.note if task is None else str(task.progress)
