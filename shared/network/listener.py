@@ -175,6 +175,13 @@ class LimitedListener:
             handler.cancel()
         await asyncio.gather(*self._handlers, return_exceptions=True)
 
+    def exempt_from_network_limit(self, client: ClientConnection) -> None:
+        """Count a connection only towards the total limit from now on."""
+        if client in self._clients.get(client.network, ()):
+            self._release_slot(client)
+            client.network += " (exempt)"
+            self._clients.setdefault(client.network, {})[client] = None
+
     def _accept(self, listening: socket.socket, serve: ConnectionHandler) -> None:
         for _ in range(ACCEPT_BATCH_MAX):
             try:

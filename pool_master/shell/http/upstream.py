@@ -74,10 +74,10 @@ class Upstream:
                 return operation()
             except ssl.SSLWantReadError:
                 await self._flush()
-                if data := await self._loop.sock_recv(self._socket, READ_BYTES_MAX):
-                    self._incoming.write(data)
-                else:
-                    self._incoming.write_eof()
+                if not (data := await self._loop.sock_recv(self._socket, READ_BYTES_MAX)):
+                    # The `ssl` module of Debian 12 would report this as an orderly end.
+                    raise ConnectionResetError("the server has not shut TLS down") from None
+                self._incoming.write(data)
 
     async def _flush(self) -> None:
         if self._outgoing.pending:

@@ -5,6 +5,7 @@ the connection is not forwarded after all, the bytes are parsed again.
 """
 
 import asyncio
+from collections.abc import Callable
 from typing import cast
 
 import httptools
@@ -36,6 +37,7 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
         self._received: list[bytes] = []
         self._forwarding: asyncio.Task[None] | None = None
         self._is_spliced = False
+        self.on_forwarded: Callable[[], None] = lambda: None
         # Set while a request is parsed for the second time.
         self._outcome: Outcome | None = None
 
@@ -102,6 +104,7 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
 
     def _on_spliced(self) -> None:
         self._is_spliced = True
+        self.on_forwarded()
 
     def _is_tunnel_active(self) -> bool:
         # The other server evicts idle connections, but its close does not reach a stalled client.

@@ -428,8 +428,15 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         self._is_reading_header = False
         self._stop_header_timer()
         if not self.parser.should_upgrade():
-            self._calls.begin_request()
+            if not self._is_announcement():
+                self._calls.begin_request()
             super().on_headers_complete()
+
+    def _is_announcement(self) -> bool:
+        """Return whether a forwarding machine has sent this request ahead of its client's first."""
+        cycle: RequestResponseCycle | None = self.cycle
+        is_forwarded = FORWARDED_CONNECTION in self.app_state
+        return cycle is None and is_forwarded and self.parser.get_method() == b"HEAD"
 
     def on_message_complete(self) -> None:
         """Mark the request's body as complete, unless the request asks for a protocol upgrade."""

@@ -135,6 +135,9 @@ class HttpServer:
             ssl_handshake_timeout=timeout_s if tls else None,
         )
         client.mark_authenticated(as_long_as=partial(is_active, protocol))
+        if isinstance(protocol, ForwardingHttpProtocol):
+            # The other server limits forwarded connections, because it can evict the idle ones.
+            protocol.on_forwarded = partial(self._listener.exempt_from_network_limit, client)
         await protocol.ended.wait()
 
     def protocol_factory(

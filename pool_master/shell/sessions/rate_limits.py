@@ -19,6 +19,7 @@ from shared.process.cache import store_newest
 
 ENTRIES_MAX: Final = 10_000
 USER_BUCKETS: Final = 4_096
+FORWARDED_CLIENTS_MAX: Final = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +75,25 @@ class LoginRateLimiter:
 
     def _key(self, user: str, address: str) -> tuple[str, str]:
         return (user if self.is_trusted(user, address) else "", client_network(address))
+
+
+class ForwardedClients:
+    """Limits how many clients of each forwarding machine have their own rate limit at a time.
+
+    Any process on such a machine, and any guest behind its NAT, can invent client addresses.
+    """
+
+    def __init__(self) -> None:
+        self._seen_at: dict[str, dict[str, float]] = {}
+
+    def admit(self, machine: str, client: str, now: float) -> bool:
+        """Record a login attempt, and return whether the client has its own rate limit."""
+        since = now - ADDRESS_LIMIT.burst * ADDRESS_LIMIT.interval_s
+        recent = {each: at for each, at in self._seen_at.get(machine, {}).items() if at > since}
+        if client in recent or len(recent) < FORWARDED_CLIENTS_MAX:
+            recent[client] = now
+        self._seen_at[machine] = recent
+        return client in recent
 
 
 def _user_bucket(user: str) -> int:

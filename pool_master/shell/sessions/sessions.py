@@ -53,6 +53,7 @@ from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.machine_secret import is_machine, is_reserved_name
 from pool_master.shell.sessions.oidc import OidcProvider
+from pool_master.shell.sessions.rate_limits import ForwardedClients
 from shared.limits.quotas import PASSWORD_CHANGES, POOL, SESSIONS, SlotPool, owner_of
 from shared.network.listener import client_network
 from shared.process.periodic_jobs import periodic
@@ -123,6 +124,7 @@ class Sessions:
         self.sources = sources
         self._now = sources.now
         self._new_id = sources.new_id
+        self._forwarded_clients = ForwardedClients()
         self._entries: OrderedDict[SessionRef, _SessionEntry] = OrderedDict()
         # Called with a predicate for the affected sessions when a user's access is revoked.
         self.revocation_listeners: list[Callable[[Callable[[Session], bool]], None]] = []
@@ -235,10 +237,19 @@ class Sessions:
         return (peer.forwarded_for, peer.address) if is_forwarded else (peer.address, "")
 
     def _rate_limit_key(self, peer: Remote, pool: Pool) -> str:
-        """Return the peer's key, and separate the clients that a machine of the pool forwards."""
-        if peer.is_forwarded and self._origin_of(peer, pool)[1]:
-            return f"{peer.rate_limit_key} at {client_network(peer.forwarded_for)}"
-        return peer.rate_limit_key
+        """Return the peer's key, and separate the clients that a machine of the pool forwards.
+
+        A client has one key for all masters and one for all other hosts. More machines therefore
+        give it no more attempts, and a host cannot lock out the clients of a master.
+        """
+        if not (peer.is_forwarded and self._origin_of(peer, pool)[1]):
+            return peer.rate_limit_key
+        kind = "pages" if peer.is_cross_site else "clients"
+        client = f"{kind} at {client_network(peer.forwarded_for)}"
+        machine, now = peer.address.removeprefix("::ffff:"), asyncio.get_running_loop().time()
+        if not self._forwarded_clients.admit(machine, client, now):
+            return peer.rate_limit_key
+        return f"{client} via {'masters' if self._is_master_address(machine) else 'hosts'}"
 
     def record_failed_login(self, name: str, peer: Peer, writer: Writer, *, cause: str) -> None:
         """Record that a client's password, token or ticket was rejected by the method `cause`."""
@@ -449,7 +460,8 @@ class Sessions:
                 if writer is not None:
                     self._record_refusal(error, user, peer, writer, cause=METRICS_METHOD)
                 raise
-            actor = Actor(ActorKind.USER, found.name, role=found.role, address=peer.address)
+            address, _ = self._origin_of(peer, pool)
+            actor = Actor(ActorKind.USER, found.name, role=found.role, address=address)
             role, grants = found.role, found.grants
         else:
             session = self._use_for_request(credentials.session, METRICS_METHOD, writer)

@@ -272,6 +272,8 @@ def assert_clients_are_led_from(host: CleanMachine, master: CleanMachine) -> Non
     target = replace(target_of([host]), password=target_of([master]).password)
     context = ssl.create_default_context(cafile=target.ca_file)
     with open_client(target) as client:
+        assert client.server == f"https://{host.address}", "a client with one server is forwarded"
+    with open_client(replace(target, servers=target.servers * 2)) as client:
         assert client.server == f"https://{master.address}"
         (uuid,) = (
             x["uuid"]

@@ -1,5 +1,6 @@
 """A standby forwards the connections of clients that can use only its address."""
 
+import asyncio
 import os
 import ssl
 from collections.abc import AsyncIterator
@@ -23,12 +24,12 @@ from pool_master.shell.http.peers import FORWARDED_CONNECTION, FORWARDED_FOR, Re
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server import protocol
 from pool_master.shell.server.app import make_app
-from pool_master.shell.server.server import TcpListener, serve_http
+from pool_master.shell.server.server import HttpServer, TcpListener, serve_http
 from pool_master.shell.sessions import rate_limits
 from pool_master.shell.sessions.sessions import Sessions
 from shared.xenapi.errors import HostIsSlave, XenApiError
 from shared.xenapi.paths import ONE_ADDRESS_HEADER
-from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi
+from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, eventually
 from tests.support.keys import authority, client_tls
 from tests.support.logins import LoginPool
 from tests.support.public_certificates import issue
@@ -40,6 +41,7 @@ class Masters:
     """A standby, a leader, and a client of the standby."""
 
     client: httpx.AsyncClient
+    leader_server: HttpServer
 
     def __init__(self) -> None:
         self.standby, self.leader = FakeApi(), FakeApi()
@@ -55,7 +57,9 @@ class Masters:
 
 
 @asynccontextmanager
-async def two_masters(directory: Path) -> AsyncIterator[Masters]:
+async def two_masters(
+    directory: Path, limits: protocol.HttpLimits = LIMITS
+) -> AsyncIterator[Masters]:
     masters, files = Masters(), issue(authority(), directory / "api", LOOPBACK)
 
     async def echo(request: Request) -> Response:
@@ -69,7 +73,7 @@ async def two_masters(directory: Path) -> AsyncIterator[Masters]:
             is_public_name=lambda name: name == "pool.example.org",
         )
         listener = TcpListener(host=LOOPBACK, tls=server_context(files), forwarder=forwarder)
-        return serve_http(make_app(api, LIMITS, extra_routes=routes), [listener], LIMITS)
+        return serve_http(make_app(api, LIMITS, extra_routes=routes), [listener], limits)
 
     async with (
         serve(masters.leader, Route("/echo", echo, methods=["PUT"])) as leader,
@@ -82,6 +86,7 @@ async def two_masters(directory: Path) -> AsyncIterator[Masters]:
         ) as masters.client,
     ):
         masters.address = f"{LOOPBACK}:{leader.port}"
+        masters.leader_server = leader
         yield masters
 
 
@@ -140,6 +145,61 @@ async def test_only_a_machine_of_the_pool_gets_a_rate_limit_for_each_client(
     assert not await logs_in("203.0.113.1")
     assert await logs_in("203.0.113.2") == is_member
     assert await logs_in("")
+
+
+async def test_neither_more_machines_nor_forged_addresses_lift_the_rate_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(
+        rate_limits, "ADDRESS_LIMIT", rate_limits.RateLimit(burst=1, interval_s=3_600.0)
+    )
+    pool, first, second = LoginPool(), "192.0.2.1", "192.0.2.2"
+    await pool.start_leader()
+    pool.sessions.master_addresses = lambda: (first, second)
+
+    async def log_in(machine: str, client: int, password: str = "secret") -> None:
+        peer = Remote(address=machine, forwarded_for=f"203.0.113.{client}", is_forwarded=True)
+        await pool.sessions.login("root", password, "", peer=peer, writer=cast("Any", pool))
+
+    for client in range(2, 100):
+        await log_in(first, client)
+    for guesser, other in [((first, 2), (second, 2)), ((first, 100), (first, 101))]:
+        with pytest.raises(XenApiError, match="wrong"):
+            await log_in(*guesser, "guess")
+        with pytest.raises(XenApiError, match="too many"):
+            await log_in(*other)
+    await log_in(first, 3)
+    await log_in(second, 101)
+
+
+async def test_a_forwarded_call_that_is_resent_is_executed_once(tmp_path: Path) -> None:
+    async with two_masters(tmp_path) as masters:
+        lost = asyncio.create_task(masters.call(method="VM.start"))
+        await eventually(lambda: masters.leader.entered)
+        lost.cancel()
+        await eventually(lambda: not masters.leader_server.connections.connections)
+        masters.leader.entered = 0
+        masters.leader.release.set()
+        await masters.call(method="VM.start")
+    assert (len(masters.standby.calls), len(masters.leader.calls)) == (0, 1)
+
+
+async def test_the_death_of_the_leader_during_a_call_is_reported(tmp_path: Path) -> None:
+    async with two_masters(tmp_path) as masters:
+        call = asyncio.create_task(masters.call(method="VM.start"))
+        await eventually(lambda: masters.leader.entered)
+        (connection,) = masters.leader_server.connections.connections
+        connection.transport.abort()
+        masters.leader.release.set()
+        with pytest.raises(httpx.HTTPStatusError, match="502"):
+            await call
+
+
+async def test_idle_forwarded_connections_do_not_lock_out_their_address(tmp_path: Path) -> None:
+    async with two_masters(tmp_path, protocol.HttpLimits(connections_per_network_max=1)) as masters:
+        async with masters.client.stream("GET", "/ui/health", headers=ASKING):
+            await masters.call()
+        assert len(masters.leader.calls) == 1
 
 
 @pytest.mark.parametrize("fault", ["0.2.0", "untrusted", "dead", "unknown"])
