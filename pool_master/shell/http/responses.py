@@ -56,7 +56,9 @@ def error_response(error: XenApiError) -> Response:
     """Return a plain-text response with the error's description and a matching HTTP status."""
     status = next((_STATUS[kind] for kind in type(error).__mro__ if kind in _STATUS), _CONFLICT)
     response = text_response(" ".join(error.description) + "\n", status=status)
-    if status == 401:
+    # A challenge would make a browser block the web UI with its own password dialog.
+    has_session_ended = isinstance(error, SessionInvalid) and any(error.parameters)
+    if status == 401 and not has_session_ended:
         response.headers["WWW-Authenticate"] = 'Basic realm="vmpool"'
     return response
 

@@ -181,14 +181,18 @@ async def test_input_before_admission_is_bounded() -> None:
 
 async def test_a_refusal_is_an_answer_and_the_end_of_the_connection() -> None:
     async with serving() as (server, access):
-        for refusal, status in ((SessionInvalid("s"), 401), (CannotContactHost("h"), 503)):
+        for refusal, status in (
+            (SessionInvalid(""), 401),
+            (SessionInvalid("s"), 401),
+            (CannotContactHost("h"), 503),
+        ):
             access.refusal = refusal
             async with raw(server.port) as client:
                 await client.send(ASK + b"early")
                 told, headers, body = await client.read_response()
                 assert (told, headers["connection"]) == (status, "close")
                 assert body.decode() == " ".join(refusal.description) + "\n"
-                assert ("www-authenticate" in headers) == (status == 401)
+                assert ("www-authenticate" in headers) == (refusal.description[1] == "")
                 assert await client.is_closed()
             with pytest.raises(InvalidStatus) as refused:
                 await connect(url(server))

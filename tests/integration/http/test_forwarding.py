@@ -6,6 +6,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import httpx
@@ -21,18 +22,20 @@ from pool_master.shell.http.calls import Health
 from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.forwarding import Forwarder
 from pool_master.shell.http.peers import FORWARDED_CONNECTION, FORWARDED_FOR, Remote
+from pool_master.shell.http.responses import error_response
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server import protocol
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.server import HttpServer, TcpListener, serve_http
 from pool_master.shell.sessions import rate_limits
 from pool_master.shell.sessions.sessions import Sessions
-from shared.xenapi.errors import HostIsSlave, XenApiError
+from shared.xenapi.errors import HostIsSlave, SessionInvalid, XenApiError
 from shared.xenapi.paths import ONE_ADDRESS_HEADER
 from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, eventually
 from tests.support.keys import authority, client_tls
 from tests.support.logins import LoginPool
 from tests.support.public_certificates import issue
+from vmpool.machine.joining import api_redirect
 
 ASKING = {ONE_ADDRESS_HEADER: "true"}
 
@@ -253,3 +256,28 @@ async def test_a_redirect_keeps_the_name() -> None:
     tracker.address = lambda: "192.0.2.1"
     with pytest.raises(HostIsSlave, match=r"pool\.example\.org"):
         await tracker.services_for_login(8443, "pool.example.org")
+
+
+async def test_a_host_without_a_master_forwards_too(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    plan = SimpleNamespace(
+        authority=authority(), master_machines=[SimpleNamespace(address=LOOPBACK)]
+    )
+    store, address = cast("Any", SimpleNamespace(read=lambda: plan)), "127.0.0.2"
+    tls = server_context(issue(authority(), tmp_path / "machine", address))
+    async with two_masters(tmp_path) as masters:
+        port = int(masters.address.partition(":")[2])
+        monkeypatch.setattr(api_redirect, "API_PORT", port)
+        listener = TcpListener(
+            host=address, port=port, tls=tls, forwarder=api_redirect.make_forwarder(store)
+        )
+        async with serve_http(api_redirect.make_redirect_app(store, "uuid"), [listener], LIMITS):
+            url = f"https://{address}:{port}/echo"
+            assert (await masters.client.put(url, content=b"x")).status_code == 302
+            assert (await masters.client.put(url, content=b"x", headers=ASKING)).content == b"x"
+
+
+def test_the_session_of_a_former_leader_opens_no_password_dialog_in_a_browser() -> None:
+    assert "WWW-Authenticate" not in error_response(SessionInvalid(SESSION)).headers
+    assert "WWW-Authenticate" in error_response(SessionInvalid("")).headers
