@@ -7,6 +7,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
+import defusedxml.ElementTree
+
+from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.networks.desired_state import Guest, Nic
 from host_agent.core.networks.iproute import SET
 from host_agent.shell.drift.faults import AgentStep, Fault, OnLibvirt, Step
@@ -40,6 +43,10 @@ def check_vif_locks(host: Snapshot, guest: Guest) -> Iterator[Fault]:
 
 
 def _bind(nic: Nic, connection: Any) -> None:
+    # The VM's lock does not exclude a migration or a shutdown, and libvirt reuses tap names.
+    owner = defusedxml.ElementTree.fromstring(nic.binding).findtext("owner/uuid")
+    if nic.tap not in read_taps(connection.lookupByUUIDString(owner).XMLDesc(0)).values():
+        raise OSError(f"the guest no longer has {nic.tap}")
     for binding in connection.listAllNWFilterBindings():
         if binding.portDev() == nic.tap:
             binding.delete()

@@ -54,16 +54,23 @@ def _creation_steps(host: Snapshot, bridge: Bridge) -> list[Step]:
     if connection := _connection(host, bridge):
         create, *configure = _commands_for(connection, name)
         return [create, partial(ignore_router_advertisements, name), *configure]
-    if bridge.network and (_virtual_network(host, bridge) or not host.network(bridge.network)):
-        return [OnLibvirt(partial(_restart_network, bridge.network))]
+    # libvirt deletes its own bridge when it stops a network.
+    is_stopped = bridge.network and not host.network(bridge.network) and name not in host.links
+    if is_stopped or _virtual_network(host, bridge):
+        return [OnLibvirt(partial(_restart_network, bridge.network, name))]
     if name in host.pool_bridges.internal:
         nic = NicConfig(device="", mac="", bridge=name, mtu=bridge.mtu or 1500, is_internal=True)
         return [partial(create_internal_bridges, [nic])]
     return []
 
 
-def _restart_network(name: str, connection: Any) -> None:
+def _restart_network(name: str, bridge: str, connection: Any) -> None:
+    """Restart a network to create `bridge`. A network that works may have other guests."""
     network = connection.networkLookupByName(name)
+    if (current := network.bridgeName()) != bridge:
+        raise OSError(f"libvirt's network {name} now uses {current}: stop and start the VMs")
+    if (INTERFACES / bridge).exists():
+        return
     if not network.isPersistent():
         raise OSError(f"libvirt's network {name} is transient, and must be created again")
     if network.isActive():

@@ -16,7 +16,7 @@ import asyncio
 import signal
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 
@@ -53,8 +53,8 @@ log = structlog.get_logger(__name__)
 class Domains(Protocol):
     """The part of the libvirt adapter that repairs need."""
 
-    def exclude_commands(self, vm_uuid: str) -> AbstractAsyncContextManager[None]:
-        """Keep the agent from changing the VM's domain during the block."""
+    def command_lock(self, vm_uuid: str) -> asyncio.Lock:
+        """Return the lock that the agent holds while it changes the VM's domain."""
 
     async def repair(self, action: Callable[[Any], object]) -> None:
         """Call `action` with the connection to libvirt, and raise OSError if it fails."""
@@ -86,6 +86,8 @@ class DriftWatch:
         self._ages: dict[tuple[Owner, Item], int] = {}
         self._errors: dict[tuple[Owner, Item], str] = {}
         self._reloads: dict[tuple[Owner, Item], int] = {}
+        # For each finding that includes a lapse, the number of rounds that have confirmed it.
+        self._lapse_ages: dict[tuple[Owner, Item], int] = {}
         self._unrepaired: tuple[Drift, ...] | None = None
         self._lapses: dict[str, Drift] = {}
         with suppress(OSError, msgspec.DecodeError):
@@ -127,9 +129,9 @@ class DriftWatch:
             self._unrepaired = _merge(map(self._describe, lasting))
         lapses = [
             Drift(item=x.item, vms=tuple(x.vms), detail=fault.text)
-            for x in findings
+            for x in self._confirm_lapses(findings)
             for fault in x.faults
-            if fault.is_lapse and ages[x[:2]] == ROUNDS_TO_REPAIR
+            if fault.is_lapse
         ]
         if self._frame_filter.take_lapse():
             vms = tuple(vm for bridge in host.bridges for vm in bridge.vms)
@@ -137,6 +139,21 @@ class DriftWatch:
             lapses.append(Drift(item=Item.FRAME_FILTER, vms=vms, detail=detail))
         await self._store_lapses(lapses)
         return {x.owner for x in findings if self._is_due(x)}
+
+    def _confirm_lapses(self, findings: Sequence[Finding]) -> list[Finding]:
+        """Count this round, and return the findings whose lapse it has confirmed.
+
+        A round does not count during a command, because libvirt updates the status file last.
+        """
+        lapsed = [x for x in findings if any(fault.is_lapse for fault in x.faults)]
+        ages = self._lapse_ages = {x[:2]: self._lapse_ages.get(x[:2], 0) for x in lapsed}
+        idle = [x for x in lapsed if not self._is_changing(x.owner)]
+        for finding in idle:
+            ages[finding[:2]] += 1
+        return [x for x in idle if ages[x[:2]] == ROUNDS_TO_REPAIR]
+
+    def _is_changing(self, owner: Owner) -> bool:
+        return bool(owner.vm_uuid) and self._domains.command_lock(owner.vm_uuid).locked()
 
     def _snapshot(self) -> Snapshot:
         conditions = (x for x in self.read_conditions() or () if x.dependency is Dependency.NETWORK)
@@ -166,13 +183,14 @@ class DriftWatch:
                     self._stored_lapses = lapses
 
     def _is_due(self, finding: Finding) -> bool:
-        is_confirmed = self._ages.get(finding[:2], 0) >= ROUNDS_TO_REPAIR
+        ages = self._lapse_ages if any(x.is_lapse for x in finding.faults) else self._ages
+        is_confirmed = ages.get(finding[:2], 0) >= ROUNDS_TO_REPAIR
         return is_confirmed and any(x.steps for x in finding.faults)
 
     async def repair(self, owner: Owner) -> None:
         """Try once to repair each item of an owner, and check again after each."""
         tried: set[Item] = set()
-        lock = self._domains.exclude_commands(owner.vm_uuid) if owner.vm_uuid else nullcontext()
+        lock = self._domains.command_lock(owner.vm_uuid) if owner.vm_uuid else nullcontext()
         with suppress(OSError), suppress_thread_shortage():
             async with lock:
                 while finding := await self._next_repair(owner, tried):

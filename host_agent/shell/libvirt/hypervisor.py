@@ -434,8 +434,8 @@ class LibvirtHypervisor:
 
     # One VM.
 
-    def exclude_commands(self, vm_uuid: str) -> contextlib.AbstractAsyncContextManager[None]:
-        """Hold the VM's lock during the block."""
+    def command_lock(self, vm_uuid: str) -> asyncio.Lock:
+        """Return the VM's lock."""
         return self._lock(vm_uuid)
 
     def srs_of(self, vm_uuid: str) -> frozenset[str]:
