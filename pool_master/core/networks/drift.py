@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from pool_master.core.apply.alert_store import GUEST_ALERT_PERIOD, GUEST_ALERTS_MAX
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
-from pool_master.core.networks.uplinks import connection_of, is_pool_managed
+from pool_master.core.networks.uplinks import connection_of
 from pool_master.core.rules.alerts import active_alert, alerts_of, resolve
 from pool_master.core.rules.formatting import join_truncated
-from pool_master.core.rules.networks.pifs import pifs_of
+from pool_master.core.rules.networks.pifs import is_pool_managed, pifs_of
 from pool_master.core.rules.networks.vifs import guest_networks, is_internal
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.host import Host

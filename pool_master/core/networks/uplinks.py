@@ -15,7 +15,15 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log.context import Context
 from pool_master.core.networks.pifs import ensure_free_pif, free_interface_of, placeholder_bridge
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.networks.pifs import CREATE, DESTROY, PLUG, UNPLUG, pif_ids, pif_on
+from pool_master.core.rules.networks.pifs import (
+    CREATE,
+    DESTROY,
+    PLUG,
+    UNPLUG,
+    is_pool_managed,
+    pif_ids,
+    pif_on,
+)
 from pool_master.core.schema.datamodel import operation as host_operation
 from pool_master.core.state.network import VLANS_ON, Network, Pif, Uplink
 from pool_master.core.state.pool import Pool
@@ -54,7 +62,7 @@ def plug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
 
     The call has no effect if the PIF is already plugged. XenAPI reference 5.5.
     """
-    if self.currently_attached:
+    if self.currently_attached and not (self.has_lost_uplink and is_pool_managed(pool, self)):
         return []
     _guard_pool_managed(pool, self)
     if not pool.is_reachable(self.host):
@@ -76,11 +84,6 @@ def unplug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     guard_pif_unused(pool, self)
     bridge = pool.networks[self.network].config.bridge
     return [accept_pif_operation(self.ref, bridge, self.host, UNPLUG, context)]
-
-
-def is_pool_managed(pool: Pool, pif: Pif) -> bool:
-    """Return whether the PIF is a VLAN or bond that the pool created."""
-    return vlan_ref(pif.uuid) in pool.vlans or bond_ref(pif.uuid) in pool.bonds
 
 
 def _guard_pool_managed(pool: Pool, pif: Pif) -> None:
@@ -300,12 +303,12 @@ def pif_action(pool: Pool, operation: DeviceOperation) -> ConnectNetwork | Disco
 
 def connection_of(pool: Pool, pif: Pif, bridge: str) -> ConnectNetwork:
     """Return the VLAN or bond that connects the PIF's host to `bridge`."""
-    bond = pool.bonds.get(bond_ref(pif.uuid))
+    bond, vlan = pool.bonds.get(bond_ref(pif.uuid)), pool.vlans.get(vlan_ref(pif.uuid))
     return ConnectNetwork(
         bridge=bridge,
         device=_current_device(pool, pif),
         mtu=pif.MTU,
-        vlan=pif.VLAN,
+        vlan=pif.VLAN if vlan is None else vlan.tag,
         members=() if bond is None else tuple(pool.pifs[x].device for x in bond.slaves),
         mode="" if bond is None else bond.mode,
     )

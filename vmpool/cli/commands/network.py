@@ -1,6 +1,7 @@
 """`vmpool network`: manages the networks that the NICs of VMs connect to."""
 
 import time
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -160,11 +161,13 @@ def plug(
         lost = lost_hosts(hosts, client.call("host_metrics.get_all_records"))
         for ref in client.call("network.get_PIFs", network):
             pif = client.call("PIF.get_record", ref)
-            if pif["currently_attached"] or pif["host"] in lost:
+            has_carrier = partial(client.call, "PIF_metrics.get_carrier", pif["metrics"])
+            if pif["host"] in lost or (pif["currently_attached"] and has_carrier()):
                 continue
             host = hosts[pif["host"]]["name_label"]
             run_command_task(client, terminal, "PIF.plug", ref, label=f"Connecting {host}")
-            plugged.append(host)
+            if not pif["currently_attached"] or has_carrier():
+                plugged.append(host)
     terminal.print_json({"ref": network, "plugged": plugged})
     terminal.print_text(f"{', '.join(plugged) or 'No additional host'} can use {name} now.")
 

@@ -2,7 +2,11 @@
 
 import shlex
 
-from pool_master.core.rules.networks.pifs import has_acceptable_change, pif_of_bridge
+from pool_master.core.rules.networks.pifs import (
+    has_acceptable_change,
+    is_pool_managed,
+    pif_of_bridge,
+)
 from pool_master.core.state.host import Host, RecordedCondition
 from pool_master.core.state.network import Pif
 from pool_master.core.state.pool import Pool
@@ -16,6 +20,10 @@ def describe_remedy(pool: Pool, host: Host, condition: HostCondition) -> str:
     if (pif := _pif_of(pool, host.ref, condition)) and has_acceptable_change(pool, pif):
         words = shlex.join((host.name_label, condition.subject))
         text += f" If the change is intended, run `vmpool host accept-change {words}`."
+    elif pif and (pif.has_vanished or pif.has_lost_uplink) and is_pool_managed(pool, pif):
+        text += (
+            f" To connect it again, run `vmpool network plug {pool.networks[pif.network].uuid}`."
+        )
     return text
 
 

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from pool_master.core.state.network import Pif
+from pool_master.core.state.network import BOND_OF, VLAN_OF, Pif
 from pool_master.core.state.pool import Pool
 from shared.xenapi.refs import HostRef, NetworkRef, PifRef, derive, derive_ref
 
@@ -38,6 +38,11 @@ def pif_of_bridge(pool: Pool, host: HostRef, bridge: str) -> Pif | None:
     return pool.pifs.get(pif_ids(pool, host, bridge)[0])
 
 
+def is_pool_managed(pool: Pool, pif: Pif) -> bool:
+    """Return whether the PIF is a VLAN or bond that the pool created."""
+    return any(pool.linked_refs(link, pif.ref) for link in (VLAN_OF, BOND_OF))
+
+
 def needs_uplink(pool: Pool, pif: Pif) -> bool:
     """Return whether the PIF's bridge must have an uplink, because the pool has recorded one."""
     return pif.physical or pif.VLAN >= 0 or pool.networks[pif.network].uplink is not None
@@ -45,7 +50,8 @@ def needs_uplink(pool: Pool, pif: Pif) -> bool:
 
 def has_acceptable_change(pool: Pool, pif: Pif) -> bool:
     """Return whether the host has lost a bridge or an uplink that the pool has not created."""
-    return (pif.has_vanished or pif.has_lost_uplink) and pool.networks[pif.network].uplink is None
+    is_own = is_pool_managed(pool, pif) or pool.networks[pif.network].uplink is not None
+    return (pif.has_vanished or pif.has_lost_uplink) and not is_own
 
 
 def bridge_mtus(pool: Pool, network: NetworkRef) -> dict[HostRef, int]:

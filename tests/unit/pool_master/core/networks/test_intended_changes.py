@@ -6,7 +6,11 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.hosts.conditions import dependencies_of
+from pool_master.core.log.events import TaskSucceeded
 from pool_master.core.log.ha_events import HostBootAccepted
+from pool_master.core.log.network_events import NetworkUplinkSet
+from pool_master.core.networks.uplinks import connection_of
+from pool_master.core.state.network import Pif
 from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import HostNetwork
@@ -61,13 +65,37 @@ def test_only_a_removal_can_be_accepted() -> None:
     assert not example.pool.pifs
 
 
-def test_a_vlan_of_the_pool_keeps_its_tag_without_its_uplink() -> None:
+def a_vlan_without_its_uplink() -> tuple[Example, Pif]:
     example = report(given(*a_pool(1)), CONNECTED)
     example.when_called("network.create", {"name_label": "office"}).then_apply()
     example.when_called("pool.create_VLAN", "eth0", [*example.pool.networks][-1], 5).then_apply()
     report(example, CONNECTED, HostNetwork(bridge="xapi0"))
-    assert sorted(x.VLAN for x in example.pool.pifs.values()) == [-1, 5]
+    return example, next(x for x in example.pool.pifs.values() if x.has_lost_uplink)
+
+
+def test_a_vlan_of_the_pool_keeps_its_tag_without_its_uplink() -> None:
+    example, pif = a_vlan_without_its_uplink()
+    assert pif.VLAN == 5
     assert accept(example, "xapi0") == "OPERATION_NOT_ALLOWED"
+    # The VLAN of another host is destroyed.
+    example.and_given(NetworkUplinkSet(network=pif.network))
+    assert accept(example, "xapi0") == "OPERATION_NOT_ALLOWED"
+
+
+def test_a_vlan_without_its_uplink_can_be_plugged_again() -> None:
+    example, pif = a_vlan_without_its_uplink()
+    example.and_given(*(TaskSucceeded(task=x.task) for x in example.pool.operations_on(pif.ref)))
+    assert not example.pool.operations_on(pif.ref)
+    example.when_called("PIF.plug", pif.ref).then_apply()
+    assert example.pool.operations_on(pif.ref)
+    down = condition_began(HOST, Dependency.NETWORK, Failure.FAILS, "xapi0")
+    alerts = example.and_given(down).pool.alerts.values()
+    assert any("`vmpool network plug " in x.body for x in alerts)
+
+
+def test_a_vlan_is_repaired_with_its_tag_even_if_an_older_leader_has_cleared_it() -> None:
+    example, pif = a_vlan_without_its_uplink()
+    assert connection_of(example.pool, replace(pif, VLAN=-1), "xapi0").vlan == 5
 
 
 @pytest.mark.parametrize("bridge", [BARE, replace(CONNECTED, has_carrier=False)])
