@@ -109,6 +109,7 @@ from shared.process.priority import reset_priority_on_fork
 from shared.protocol.certificate import HostCa
 from shared.protocol.machine_login import MACHINE_DIGEST_FILE
 from shared.tls.certificates import CertificateFiles, ensure_certificate
+from shared.tls.client_proofs import ClientProofs
 from shared.tls.contexts import CRL_NAME, TlsSettings
 from shared.tls.trust import request_pool_certificate
 from shared.xenapi.product import PRODUCT
@@ -670,6 +671,7 @@ def _forwarder(config: MasterConfig, tls: ApiTls | None, transfers: TransferAcce
         tls_context=cache(lambda: transfers.host_tls or ssl.create_default_context()),
         is_public_name=lambda name: admin is not None and name != own_name and admin.has_name(name),
         host_urls=transfers.host_urls,
+        proofs=ClientProofs(files=tls.files if tls else None, ca_file=config.tls_ca_file),
     )
 
 

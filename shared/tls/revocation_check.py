@@ -46,13 +46,17 @@ def reject_revoked(context: ssl.SSLContext, ca_file: Path | str) -> ssl.SSLConte
     return context
 
 
-def _assert_not_revoked(connection: ssl.SSLSocket | ssl.SSLObject, serials: Path) -> None:
+def is_revoked(serial: int, serials: Path) -> bool:
+    """Return whether the `revoked-serials` file at `serials` lists a serial number."""
     try:
-        revoked = serials.read_bytes().split()
+        return str(serial).encode() in serials.read_bytes().split()
     except (FileNotFoundError, PermissionError):  # The client is not a service of the pool.
-        return
+        return False
+
+
+def _assert_not_revoked(connection: ssl.SSLSocket | ssl.SSLObject, serials: Path) -> None:
     serial = (connection.getpeercert() or {}).get("serialNumber")
-    if isinstance(serial, str) and str(int(serial, 16)).encode() in revoked:
+    if isinstance(serial, str) and is_revoked(int(serial, 16), serials):
         error = ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, "certificate revoked")
         error.verify_code, error.verify_message = _CERT_REVOKED, "certificate revoked"
         raise error

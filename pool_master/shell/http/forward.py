@@ -12,7 +12,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pool_master.shell.http.credentials import credentials_of
-from pool_master.shell.http.peers import FORWARDED_FOR
+from pool_master.shell.http.peers import CLIENT_PROOFS, FORWARDED_FOR, FORWARDED_PROOF
 from pool_master.shell.http.responses import make_response
 from shared.protocol.requests.diagnostics import COLLECT_TIMEOUT_S
 from shared.xenapi.paths import SYSTEM_STATUS_PATH, handler_path
@@ -49,6 +49,8 @@ async def proxy_request(
         headers = {AUTHORIZATION: request.headers[AUTHORIZATION]}
         if request.client is not None:
             headers[FORWARDED_FOR] = request.client.host
+            if proofs := request.scope.get("state", {}).get(CLIENT_PROOFS):
+                headers[FORWARDED_PROOF] = proofs.sign(request.client.host)
     else:
         return None
     try:

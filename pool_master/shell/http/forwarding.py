@@ -28,11 +28,12 @@ from starlette.datastructures import Headers
 from starlette.types import Message, Scope, Send
 
 from pool_master.shell.http.addresses import netloc_of
-from pool_master.shell.http.peers import FORWARDED_CONNECTION, host_name_of
+from pool_master.shell.http.peers import FORWARDED_CONNECTION, FORWARDED_PROOF, host_name_of
 from pool_master.shell.http.tunnel import Tunnel
 from pool_master.shell.http.upstream import Upstream
 from shared.process.cache import store_newest
 from shared.process.event_loop import loop_time
+from shared.tls.client_proofs import ClientProofs
 from shared.xenapi.paths import AUTHORITY_PATH, HOST_TRANSFER_PATH, ONE_ADDRESS_HEADER, handler_path
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -98,6 +99,7 @@ class Forwarder:
         is_leader: returns whether this server is the leader.
         tls_context: returns the context that verifies the pool's servers.
         is_public_name: returns whether the administrator's certificate is served for a DNS name.
+        proofs: signs the addresses of this server's clients, and verifies those of other servers.
     """
 
     leader: Callable[[], Awaitable[str]]
@@ -105,6 +107,7 @@ class Forwarder:
     is_leader: Callable[[], bool] = bool
     is_public_name: Callable[[str], bool] = lambda _name: False
     host_urls: HostUrls = field(default_factory=HostUrls)
+    proofs: ClientProofs = field(default_factory=ClientProofs)
 
     def has_one_address(self, headers: Headers) -> bool:
         """Return whether a request's client must not be referred to another address."""
@@ -163,7 +166,7 @@ class Forwarder:
         async with asyncio.timeout(CONNECT_TIMEOUT_S):
             leader = await Upstream.connect(url, self.tls_context())
             try:
-                await _announce(leader, scope["client"][0])
+                await _announce(leader, scope["client"][0], self.proofs)
             except BaseException:
                 leader.close()
                 raise
@@ -194,8 +197,11 @@ class _Unsupported(Exception):
     """The leader runs 0.2.0, and would take a forwarded client for this machine."""
 
 
-async def _announce(leader: Upstream, client: str) -> None:
-    request = f"HEAD /health HTTP/1.1\r\nHost: leader\r\n{FORWARDED_CONNECTION}: {client}\r\n\r\n"
+async def _announce(leader: Upstream, client: str, proofs: ClientProofs) -> None:
+    request = (
+        f"HEAD /health HTTP/1.1\r\nHost: leader\r\n{FORWARDED_CONNECTION}: {client}\r\n"
+        f"{FORWARDED_PROOF}: {proofs.sign(client)}\r\n\r\n"
+    )
     await leader.write(request.encode())
     head = b""
     while not head.endswith(b"\r\n\r\n"):

@@ -17,6 +17,11 @@ FORWARDED_FOR: Final = "vmpool-forwarded-for"
 # The same for all further requests of a connection (forwarding.py). The server stores the first
 # value under this key in the state of the ASGI scope.
 FORWARDED_CONNECTION: Final = "vmpool-forwarded-connection"
+# The header that authenticates either of them (client_proofs.py).
+FORWARDED_PROOF: Final = "vmpool-forwarded-proof"
+# The keys in that state for the authenticated client's address, and the server's `ClientProofs`.
+PROVEN_CLIENT: Final = "proven_client"
+CLIENT_PROOFS: Final = "client_proofs"
 # The key in that state for a client that must not be referred to another address.
 HAS_ONE_ADDRESS: Final = "has_one_address"
 
@@ -38,8 +43,8 @@ class Remote:
             user's knowledge.
         requested_port: the port in the Host header, or None if that has no port.
         is_same_machine: the source address is a loopback address, or equals the destination.
-        forwarded_for: the IP address in the header FORWARDED_FOR, or "". Any client can send it, so
-            it must not affect authorization or rate limits.
+        forwarded_for: the client's IP address as a machine of the pool has signed it, or "". It
+            must not affect authorization.
         is_forwarded: the whole connection is forwarded for the client `forwarded_for`, so `address`
             is that of the forwarding machine, and must grant nothing.
         only_address: the host in the Host header, if the client can use no other; otherwise "".
@@ -58,11 +63,13 @@ class Remote:
         """The key under which this client's failed logins are counted, normally its address.
 
         Cross-site requests are counted separately, so that another site cannot lock out the
-        browser's user. Forwarded clients are also counted separately from their forwarder.
+        browser's user. Forwarded clients are also counted separately from their forwarder, and
+        from connections that claim to be forwarded without a proof.
         """
         if self.is_forwarded:
             kind = "pages" if self.is_cross_site else "clients"
-            return f"{kind} via {client_network(self.address)}"
+            prefix = "" if self.forwarded_for else "unknown "
+            return f"{prefix}{kind} via {client_network(self.address)}"
         return f"pages at {client_network(self.address)}" if self.is_cross_site else self.address
 
 
@@ -91,7 +98,7 @@ def peer_of(scope: Scope) -> Peer:
         is_cross_site=is_cross_site,
         requested_port=_port_of(headers),
         is_same_machine=not is_forwarded and (is_loopback or bool(server and server[0] == address)),
-        forwarded_for=_ip_address(state.get(FORWARDED_CONNECTION, headers.get(FORWARDED_FOR, ""))),
+        forwarded_for=_ip_address(state.get(PROVEN_CLIENT, "")),
         is_forwarded=is_forwarded,
         only_address=host_name_of(headers) if state.get(HAS_ONE_ADDRESS) else "",
     )

@@ -14,7 +14,14 @@ from starlette.datastructures import Headers
 from starlette.types import Scope
 
 from pool_master.shell.http.forwarding import Forward, Forwarder, Outcome
-from pool_master.shell.http.peers import FORWARDED_CONNECTION, HAS_ONE_ADDRESS
+from pool_master.shell.http.peers import (
+    CLIENT_PROOFS,
+    FORWARDED_CONNECTION,
+    FORWARDED_FOR,
+    FORWARDED_PROOF,
+    HAS_ONE_ADDRESS,
+    PROVEN_CLIENT,
+)
 from pool_master.shell.http.tunnel import Tunnel
 from pool_master.shell.server.protocol import BoundedHttpProtocol, Connections
 
@@ -31,6 +38,7 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
     ) -> None:
         super().__init__(config, connections)
         self._forwarder = forwarder
+        self.app_state[CLIENT_PROOFS] = forwarder.proofs
         self._is_between_requests = True
         # The bytes since the start of the request, until its header ends. A pipelined request has
         # none, and is not forwarded.
@@ -63,6 +71,8 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
         """Start forwarding the connection, or pass the request to the application."""
         received, self._received = self._received, []
         state = self.scope["state"]
+        if PROVEN_CLIENT not in state:  # Only the first request can name a client.
+            state[PROVEN_CLIENT] = self.app_state[PROVEN_CLIENT] = self._proven_client()
         state[HAS_ONE_ADDRESS] = self._outcome is not Outcome.REDIRECT and (
             FORWARDED_CONNECTION in state
             or self._forwarder.has_one_address(Headers(raw=self.headers))
@@ -78,6 +88,13 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
                 self._forwarding.add_done_callback(self.tasks.discard)
                 raise _StopParser
         super().on_headers_complete()
+
+    def _proven_client(self) -> str:
+        headers, sender = Headers(raw=self.headers), self.client[0] if self.client else ""
+        client = headers.get(FORWARDED_CONNECTION, headers.get(FORWARDED_FOR, ""))
+        proof = headers.get(FORWARDED_PROOF, "")
+        is_valid = self._forwarder.proofs.is_valid(proof, client=client, sender=sender)
+        return client if is_valid else ""
 
     def _reject_malformed(self, error: httptools.HttpParserError) -> None:
         if self._forwarding is None:
@@ -95,7 +112,9 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
             if not self.transport.is_closing():
                 self.flow.resume_reading()
             if outcome is Outcome.CLOSE and not tunnel.has_ended:
-                self.transport.close()
+                # After a second close, asyncio's TLS transport cannot be aborted.
+                if not self.transport.is_closing():
+                    self.transport.close()
                 self._restart_idle_timer()  # Aborts the connection unless the client reads.
         if outcome is not Outcome.CLOSE:
             self._outcome = outcome

@@ -80,7 +80,7 @@ class LoginRateLimiter:
 class ForwardedClients:
     """Limits how many clients of each forwarding machine have their own rate limit at a time.
 
-    Any process on such a machine, and any guest behind its NAT, can invent client addresses.
+    A compromised machine can invent client addresses.
     """
 
     def __init__(self) -> None:

@@ -1,5 +1,6 @@
 """Forwarding a request to another server on behalf of the client."""
 
+import asyncio
 from pathlib import Path
 
 from starlette.applications import Starlette
@@ -10,10 +11,12 @@ from starlette.routing import Route
 
 from pool_master.shell.http.addresses import is_leader_at
 from pool_master.shell.http.forward import proxy_request
-from pool_master.shell.http.peers import Peer, Remote, peer_of
+from pool_master.shell.http.forwarding import Forwarder
+from pool_master.shell.http.peers import CLIENT_PROOFS, Peer, Remote, peer_of
 from pool_master.shell.process.tls import server_context
 from pool_master.shell.server.server import TcpListener, serve_http
 from shared.tls.certificates import CertificateFiles
+from shared.tls.client_proofs import ClientProofs
 from shared.tls.trust import api_client_context
 from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, serving
 from vmpool.machine.config.certificate_authority import Authority, new_key, public_key_of
@@ -65,7 +68,13 @@ async def test_a_password_is_sent_only_to_a_verified_member_of_the_pool(tmp_path
     files.key.write_bytes(key)
     asked = request("", authorization="Basic cm9vdDpzZWNyZXQ=")
     app = Starlette(routes=[Route("/system-status", echo)])
-    listener = TcpListener(host=LOOPBACK, tls=server_context(files))
+    (ca_file := tmp_path / "ca.pem").write_text(ours.certificate)
+    proofs = ClientProofs(files=files, ca_file=str(ca_file))
+    asked.scope["state"] = {CLIENT_PROOFS: proofs}
+    forwarder = Forwarder(
+        leader=lambda: asyncio.sleep(0, ""), tls_context=api_client_context, proofs=proofs
+    )
+    listener = TcpListener(host=LOOPBACK, tls=server_context(files), forwarder=forwarder)
     async with serve_http(app, [listener], LIMITS) as server:
         url = URL(f"https://{LOOPBACK}:{server.port}/system-status")
         answer = await proxy_request(url, asked, api_client_context(text=ours.certificate))

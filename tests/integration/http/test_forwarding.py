@@ -29,12 +29,14 @@ from pool_master.shell.server.app import make_app
 from pool_master.shell.server.server import HttpServer, TcpListener, serve_http
 from pool_master.shell.sessions import rate_limits
 from pool_master.shell.sessions.sessions import Sessions
+from shared.tls.client_proofs import ClientProofs
 from shared.xenapi.errors import HostIsSlave, SessionInvalid, XenApiError
 from shared.xenapi.paths import ONE_ADDRESS_HEADER
 from tests.support.http import LIMITS, LOOPBACK, SESSION, FakeApi, eventually
 from tests.support.keys import authority, client_tls
 from tests.support.logins import LoginPool
 from tests.support.public_certificates import issue
+from vmpool.machine.config.machine_files import ETC
 from vmpool.machine.joining import api_redirect
 
 ASKING = {ONE_ADDRESS_HEADER: "true"}
@@ -64,6 +66,7 @@ async def two_masters(
     directory: Path, limits: protocol.HttpLimits = LIMITS
 ) -> AsyncIterator[Masters]:
     masters, files = Masters(), issue(authority(), directory / "api", LOOPBACK)
+    (ca_file := directory / "ca.pem").write_text(authority().certificate)
 
     async def echo(request: Request) -> Response:
         return Response(await request.body(), headers={"Connection": "close"})
@@ -74,6 +77,7 @@ async def two_masters(
             tls_context=lambda: masters.trusted,
             is_leader=lambda: api.is_leader,
             is_public_name=lambda name: name == "pool.example.org",
+            proofs=ClientProofs(files=files, ca_file=str(ca_file)),
         )
         listener = TcpListener(host=LOOPBACK, tls=server_context(files), forwarder=forwarder)
         return serve_http(make_app(api, LIMITS, extra_routes=routes), [listener], limits)
@@ -122,6 +126,16 @@ async def test_a_forwarded_client_can_neither_hide_nor_pass_for_local(tmp_path: 
         assert (peer.forwarded_for, peer.is_same_machine) == (LOOPBACK, False)
         with pytest.raises(XenApiError):
             await Sessions({}).authorize_metrics(HttpCredentials(), peer, Pool())
+
+
+@pytest.mark.parametrize("header", [FORWARDED_CONNECTION, FORWARDED_FOR])
+async def test_a_local_user_cannot_name_a_client(tmp_path: Path, header: str) -> None:
+    async with two_masters(tmp_path) as masters:
+        masters.client.base_url = httpx.URL(f"https://{masters.address}")
+        await masters.call({header: "192.0.2.9"})
+    ((_, peer),) = masters.leader.calls
+    assert isinstance(peer, Remote)
+    assert (peer.forwarded_for, peer.is_forwarded) == ("", header == FORWARDED_CONNECTION)
 
 
 @pytest.mark.parametrize("is_member", [True, False])
@@ -265,7 +279,9 @@ async def test_a_host_without_a_master_forwards_too(
         authority=authority(), master_machines=[SimpleNamespace(address=LOOPBACK)]
     )
     store, address = cast("Any", SimpleNamespace(read=lambda: plan)), "127.0.0.2"
-    tls = server_context(issue(authority(), tmp_path / "machine", address))
+    monkeypatch.setattr(api_redirect, "ROOT", tmp_path)
+    (tmp_path / ETC).mkdir(parents=True)
+    tls = server_context(issue(authority(), tmp_path / ETC / "machine", address, LOOPBACK))
     async with two_masters(tmp_path) as masters:
         port = int(masters.address.partition(":")[2])
         monkeypatch.setattr(api_redirect, "API_PORT", port)
@@ -276,6 +292,9 @@ async def test_a_host_without_a_master_forwards_too(
             url = f"https://{address}:{port}/echo"
             assert (await masters.client.put(url, content=b"x")).status_code == 302
             assert (await masters.client.put(url, content=b"x", headers=ASKING)).content == b"x"
+            masters.client.base_url = httpx.URL(f"https://{address}:{port}")
+            await masters.call()
+    assert [cast("Remote", peer).forwarded_for for _, peer in masters.leader.calls] == [LOOPBACK]
 
 
 def test_the_session_of_a_former_leader_opens_no_password_dialog_in_a_browser() -> None:

@@ -31,11 +31,14 @@ from pool_master.shell.http.peers import Peer
 from pool_master.shell.http.responses import error_response, redirect_to_leader
 from pool_master.shell.server.app import make_app
 from pool_master.shell.server.protocol import HttpLimits
+from shared.tls.certificates import CertificateFiles
+from shared.tls.client_proofs import ClientProofs
 from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import api_client_context
 from shared.xenapi.errors import HostIsSlave, HostStillBooting, SessionInvalid, XenApiError
 from shared.xenapi.paths import AUTHORITY_PATH, PER_HOST_PATHS, handler_path
-from vmpool.machine.config.machine_files import CA_FILE, ROOT
+from vmpool.machine.config.machine_files import CA_FILE, KEY_FILES, ROOT
+from vmpool.machine.config.service_keys import Service
 from vmpool.machine.joining.plan_store import PlanStore
 
 API_PORT: Final = 443
@@ -62,7 +65,9 @@ def make_forwarder(store: PlanStore) -> Forwarder:
         assert pool.tls_context is not None, "the leader is looked up first"
         return pool.tls_context
 
-    return Forwarder(leader=leader, tls_context=tls_context)
+    ((certificate, key),) = KEY_FILES[Service.MACHINE]
+    files = CertificateFiles(certificate=ROOT / certificate, key=ROOT / key)
+    return Forwarder(leader=leader, tls_context=tls_context, proofs=ClientProofs(files=files))
 
 
 def make_redirect_app(store: PlanStore, host_uuid: str) -> Starlette:
