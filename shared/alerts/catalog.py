@@ -432,7 +432,8 @@ MULTIPATH_PERIODIC_ALERT: Final = _STORAGE.condition(
 PBD_PLUG_FAILED_ON_SERVER_START: Final = _STORAGE.condition(
     "PBD_PLUG_FAILED_ON_SERVER_START",
     WARNING,
-    "A host cannot connect to one of its SRs, so VMs with disks in that SR cannot run on it.",
+    "A host cannot connect to one of its SRs, so VMs with disks in that SR cannot run on it. "
+    "If the alert's object is an SR, that SR holds the storage heartbeat and was unplugged.",
     remedy="Fix the cause that the text gives, and run `vmpool sr plug SR`.",
     until="the host has connected, or no longer has the SR",
     link=Link.STORAGE,

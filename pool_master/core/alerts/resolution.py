@@ -162,6 +162,11 @@ def _is_sr_plugged(pool: Pool, host: Host, about: str) -> bool:
     )
 
 
+def _is_heartbeat_back(pool: Pool, sr: Sr) -> bool:
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref))
+    return sr.ref != pool.record.heartbeat_SR or all(pbd.currently_attached for pbd in pbds)
+
+
 def _is_network_plugged(pool: Pool, host: Host, about: str) -> bool:
     pifs = (pool.pifs[PifRef(ref)] for ref in pool.linked_refs("host.PIFs", host.ref))
     return all(x.currently_attached for x in pifs if pool.networks[x.network].uuid == about)
@@ -292,7 +297,9 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.HOST_CLOCK_SKEW: _is_clock_unlisted,
     catalog.UPDATE_AVAILABLE: _is_installed,
     catalog.MULTIPATH_PERIODIC_ALERT: _of_host(_is_lun_disconnected),
-    catalog.PBD_PLUG_FAILED_ON_SERVER_START: _of_host(_is_sr_plugged),
+    catalog.PBD_PLUG_FAILED_ON_SERVER_START: lambda pool, alert, now: (
+        _of_host(_is_sr_plugged)(pool, alert, now) or _of_sr(_is_heartbeat_back)(pool, alert, now)
+    ),
     catalog.PIF_PLUG_FAILED: _of_host(_is_network_plugged),
     catalog.NETWORK_MTU_MISMATCH: _has_one_mtu,
     catalog.HOST_DRIFT_UNREPAIRED: _of_host(lambda pool, x, _: not pool.residents_of(x.ref)),

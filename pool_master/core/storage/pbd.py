@@ -9,6 +9,7 @@ from typing import Annotated, Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
 from pool_master.core.rules.lookup import host_of, sr_of
@@ -23,6 +24,7 @@ from pool_master.core.schema.datamodel import (
     record_of,
 )
 from pool_master.core.state import arguments as args
+from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Pbd, PbdConfig, Sr, StorageOperationRecord, StorageTask
 from pool_master.core.storage.disk_configs import storage_config
@@ -35,6 +37,7 @@ from pool_master.core.storage.operations import (
     task_succeeded,
 )
 from pool_master.core.storage.sr import guard_sr
+from shared.alerts import catalog
 from shared.protocol.codec import EPOCH
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import CommandFailed, HostAction
@@ -42,7 +45,7 @@ from shared.protocol.storage import AttachStorage, DetachStorage, StorageConfig,
 from shared.storage.drivers.directory import LOCATION
 from shared.storage.luns import CLEAR_KEYS, ERASE, LUN_ERRORS, SCSI_ID
 from shared.storage.sr_types import type_named
-from shared.xenapi.enums import Role, StorageOperation
+from shared.xenapi.enums import MessageClass, Role, StorageOperation
 from shared.xenapi.errors import (
     HostOffline,
     InvalidValue,
@@ -173,11 +176,24 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
                 f"the SR holds the TPM state of {pool.vms[vm].config.name_label}, which runs on "
                 "this host; stop or migrate that VM first"
             )
-    detached = sev.PbdDetached(pbd=self.ref)
+    events = [sev.PbdDetached(pbd=self.ref), *_heartbeat_alerts(pool, context, pool.srs[self.SR])]
     if not pool.is_reachable(self.host):
-        return [detached, ev.TaskSucceeded(task=context.task)]
+        return [*events, ev.TaskSucceeded(task=context.task)]
     accepted = accept_storage(context, StorageTask.DETACH, host=self.host, sr=self.SR)
-    return [detached, accepted]
+    return [*events, accepted]
+
+
+def _heartbeat_alerts(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
+    """Return one alert for all unplugs of the heartbeat SR. A failed plug has its own alert."""
+    alert_type = catalog.PBD_PLUG_FAILED_ON_SERVER_START
+    if sr.ref != pool.record.heartbeat_SR or active_alert(pool, alert_type, sr.uuid):
+        return []
+    text = (
+        f"The SR {sr.name_label} holds the storage heartbeat, which does not work while a host is "
+        f"disconnected from it. Run `vmpool sr plug {sr.uuid}`. If the SR is no longer needed, "
+        "forget it, so that the pool can choose another one."
+    )
+    return [new_alert_event(context.task, alert_type, text, cls=MessageClass.SR, obj_uuid=sr.uuid)]
 
 
 def _vbd_refs(pool: Pool, vdi: str) -> tuple[str, ...]:

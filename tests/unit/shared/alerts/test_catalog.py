@@ -129,6 +129,7 @@ from tests.support.storage import (
     a_disk,
     an_sr,
     disk_observation,
+    pbd_ref,
     storage_observation,
     vbd_created,
     vdi_created,
@@ -770,6 +771,29 @@ def a_host_connects_to_its_sr() -> Steps:
     yield finish(example, "SR_BACKEND_FAILURE", "", "", "no answer", number=2)
     yield report(example, inventory(2, is_first=True), 2)
     finish(example, number=2)
+
+
+def an_unplugged_heartbeat_sr() -> Example:
+    chosen = ev.FieldSet(object_class="pool", ref=POOL, field="heartbeat_SR", value=SR)
+    example = given(*a_pool(2), *an_sr(1, 2), chosen)
+    for number in (1, 2):
+        finish(call(example, "PBD.unplug", pbd_ref(number)), number=number)
+        assert len(active_alerts(example, catalog.PBD_PLUG_FAILED_ON_SERVER_START.name)) == 1
+    return example
+
+
+@scenario(catalog.PBD_PLUG_FAILED_ON_SERVER_START)
+def the_heartbeat_sr_is_plugged_again() -> Steps:
+    example = an_unplugged_heartbeat_sr()
+    for number in (1, 2):
+        yield example
+        finish(call(example, "PBD.plug", pbd_ref(number)), number=number)
+
+
+@scenario(catalog.PBD_PLUG_FAILED_ON_SERVER_START)
+def the_heartbeat_sr_is_forgotten() -> Steps:
+    yield (example := an_unplugged_heartbeat_sr())
+    call(example, "SR.forget", SR)
 
 
 @scenario(catalog.PIF_PLUG_FAILED)
