@@ -12,12 +12,15 @@ import defusedxml.ElementTree
 from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.networks.desired_state import Guest, Nic
 from host_agent.core.networks.iproute import SET
+from host_agent.core.networks.libvirt_rules import restore_script
 from host_agent.shell.drift.faults import AgentStep, Fault, OnLibvirt, Step
 from host_agent.shell.drift.netlink import RATE_MAX, policed_rates
-from host_agent.shell.drift.snapshot import Snapshot
+from host_agent.shell.drift.snapshot import COMMAND_TIMEOUT_S, Snapshot, uses_nftables
 from host_agent.shell.networks.bridges import read_attribute
 from host_agent.shell.networks.mtu import pin_bridges
+from shared.process.programs import run_for_error
 
+BINDING_DIRECTORY: Final = Path("/run/libvirt/nwfilter-binding")
 CGROUPS: Final = Path("/sys/fs/cgroup")
 _LIVE: Final = 1
 # The flags with which a port joins a bridge.
@@ -33,13 +36,35 @@ _CPU_FILES: Final = {
 
 
 def check_vif_locks(host: Snapshot, guest: Guest) -> Iterator[Fault]:
-    """Check the ebtables rules. A tap device is down while they are rebuilt (I57)."""
+    """Check the ebtables rules. A tap device is down while libvirt rebuilds them (I57).
+
+    libvirt needs dozens of processes for each lock. After a flush, which hits all guests, the known
+    rules are therefore loaded directly, in one transaction.
+    """
     for nic in guest.nics:
         if nic.binding and nic.tap in host.links and not host.is_locked(nic):
             forget = partial(host.cache.locks.pop, nic.binding, None)
             steps: list[Step] = [(*SET, nic.tap, "down"), OnLibvirt(partial(_bind, nic)), forget]
+            script = restore_script(host.chains, host.cache.locks.get(nic.binding, {}), nic.tap)
+            if script and _is_bound(nic) and uses_nftables("ebtables-restore"):
+                steps = [partial(_restore, host, nic, script)]
             text = "the ebtables rules of a VIF lock were removed or changed"
             yield Fault(text, steps, is_lapse=not nic.is_cut)
+
+
+def _is_bound(nic: Nic) -> bool:
+    """Return whether libvirt knows a NIC's lock. Otherwise it would never remove the rules."""
+    return (BINDING_DIRECTORY / f"{nic.tap}.xml").exists()
+
+
+def _restore(host: Snapshot, nic: Nic, script: str) -> None:
+    """Load the known rules of a lock. After a failure, the next attempt uses libvirt."""
+    if not _is_bound(nic):
+        raise OSError(f"the guest no longer has {nic.tap}")
+    command = ("ebtables-restore", "--noflush")
+    if error := run_for_error(command, timeout_s=COMMAND_TIMEOUT_S, input=script):
+        host.cache.locks.pop(nic.binding, None)
+        raise OSError(error)
 
 
 def _bind(nic: Nic, connection: Any) -> None:

@@ -6,6 +6,7 @@ the status files and firewall rules that have not changed.
 
 import os
 import shutil
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -44,7 +45,7 @@ class Cache:
 
     guests: dict[tuple[str, int, int], Guest | None] = field(default_factory=dict)
     listings: dict[tuple[str, ...], tuple[bytes, str]] = field(default_factory=dict)
-    locks: dict[str, frozenset[tuple[str, str]]] = field(default_factory=dict)
+    locks: dict[str, dict[str, list[str]]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,20 +129,25 @@ class Snapshot:
 
     def is_locked(self, nic: Nic) -> bool:
         """Return whether the rules of a NIC's VIF lock are complete and unchanged."""
-        rules = lock_rules(self._chains, nic.tap)
-        return bool(rules) and self.cache.locks.setdefault(nic.binding, rules) == rules
+        rules = lock_rules(self.chains, nic.tap)
+        if not rules:
+            return False
+        known = self.cache.locks.setdefault(nic.binding, rules)
+        # libvirt may order the rules of one priority differently when it rebuilds them.
+        return all(sorted(rules[x]) == sorted(known.get(x, ())) for x in rules)
 
     @cached_property
-    def _chains(self) -> dict[str, list[str]]:
-        return parse_chains(self.firewall("ebtables", "--concurrent", "-t", "nat", "-L"))
+    def chains(self) -> Mapping[str, list[str]]:
+        """The rules of each ebtables chain in the table that libvirt uses."""
+        # `ebtables -L` would commit a transaction, and so invalidate the cache.
+        return parse_chains(self.firewall("ebtables-save"))
 
     def firewall(self, *command: str) -> str:
         """Return the output of a command that lists firewall rules."""
         known, listing = self.cache.listings.get(command, (b"", ""))
         if not known or known != self._generation:
-            # The legacy variants of iptables and ebtables have no generation.
-            is_nftables = "nft" in Path(shutil.which(command[0]) or "/").resolve().name
-            known, listing = self._generation if is_nftables else b"", self._output(*command)
+            known = self._generation if uses_nftables(command[0]) else b""
+            listing = self._output(*command)
             self.cache.listings[command] = known, listing
         return listing
 
@@ -158,3 +164,8 @@ class Snapshot:
         if isinstance(output := self._outputs[command], OSError):
             raise output
         return output
+
+
+def uses_nftables(tool: str) -> bool:
+    """Return whether a firewall tool is not a legacy variant, which has no transactions."""
+    return "nft" in Path(shutil.which(tool) or "/").resolve().name

@@ -80,6 +80,8 @@ class DriftWatch:
         self._libvirt_calls = asyncio.Semaphore(LIBVIRT_CALLS_MAX)
         self._pool_bridges: PoolBridges | None = None
         self._informed_rounds = 0
+        # A snapshot that has read nothing yet, which all waiting repairs can therefore share.
+        self._unread: Snapshot | None = None
         self._repairing: set[Owner] = set()
         # For each current finding: its number of rounds, the error of its last repair, and the
         # number of rounds from which it may reload libvirt again.
@@ -200,7 +202,14 @@ class DriftWatch:
 
     async def _next_repair(self, owner: Owner, tried: set[Item]) -> Finding | None:
         """Return the next finding to repair. A lapse first waits for the round that records it."""
-        for finding in await self._threads.run("check", find_drift, self._snapshot(), owner):
+        host = self._unread = self._unread or self._snapshot()
+
+        def check() -> list[Finding]:
+            if self._unread is host:
+                self._unread = None
+            return find_drift(host, owner)
+
+        for finding in await self._threads.run("check", check):
             is_lapse = any(x.is_lapse for x in finding.faults)
             if finding.item not in tried and (self._is_due(finding) or not is_lapse):
                 return finding

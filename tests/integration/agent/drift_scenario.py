@@ -16,6 +16,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from host_agent.core.networks.iproute import connection_change
+from host_agent.shell.drift.netlink import nftables_generation
 from host_agent.shell.drift.watch import ROUNDS_TO_REPAIR, ROUNDS_TO_REPORT
 from host_agent.shell.networks import enforcement, frame_filter
 from host_agent.shell.networks.interfaces import parse_connection
@@ -286,12 +287,18 @@ async def an_additional_address_in_a_lock_is_removed(stage: Stage) -> None:
     assert await stage.settle(lambda: "192.0.2.66" not in output(EBTABLES)) == {Item.VIF_LOCK}
 
 
-async def no_kind_of_lock_counts_as_drift(stage: Stage) -> None:
+async def every_kind_of_lock_is_restored_without_libvirt(stage: Stage) -> None:
     unlocked = replace(LOCKED, addresses=())
     trunks = (replace(unlocked, vlans=x) for x in ((10, 11), (0, 10)))
-    for nic in (replace(LOCKED, addresses=("fd00::5",)), *trunks, unlocked, LOCKED):
+    for nic in (replace(LOCKED, addresses=("fd00::5",)), *trunks, LOCKED):
         await stage.update(nic)
         assert not await stage.settle()
+        with patch.object(stage.host.hypervisor, "repair", side_effect=OSError("libvirtd is down")):
+            flush = Row(Item.VIF_LOCK, "nft delete table bridge nat", EBTABLES, is_lapse=True)
+            await check_row(stage, flush)
+    await stage.update(unlocked)
+    assert "vnet0" not in output(EBTABLES)
+    await stage.update(LOCKED)
 
 
 STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
@@ -303,7 +310,7 @@ STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
         the_machines_own_state_is_only_reported_even_after_a_restart,
         a_hanging_libvirtd_delays_no_reconnection,
         an_additional_address_in_a_lock_is_removed,
-        no_kind_of_lock_counts_as_drift,
+        every_kind_of_lock_is_restored_without_libvirt,
     )
 }
 
@@ -328,6 +335,9 @@ async def prepare(host: LoneHost, features: set[str]) -> Stage:
     assert not doctor(), doctor()
     assert not await stage.unrepaired()
     assert not await stage.settle()
+    generation = nftables_generation()
+    doctor()
+    assert nftables_generation() == generation, "the checks invalidate their own cache"
     return stage
 
 
