@@ -127,6 +127,7 @@ class LibvirtConnection:
         self._notify_lifecycle, self._notify_rtc_change = on_lifecycle, on_rtc_change
         self._on_watchdog, self._announce_start = on_watchdog, announce_start
         self._callbacks: list[int] = []
+        self._timed_out: set[str] = set()
         self._machine_types: dict[str, str] = {}
         self._resets = GuestResets(self._connections.first)
         with self._translate_errors("", Operation.CHANGE):
@@ -676,7 +677,7 @@ class LibvirtConnection:
             self._adopted.ensure_link(metadata.vm_uuid, domain.name())
             self._oom_kills.note_active(metadata.vm_uuid, domid)
         consoles = read_consoles(xml)
-        job, wait_s = read_activity(domain) if is_active else ({}, None)
+        job, wait_s = read_activity(domain, self._timed_out) if is_active else ({}, None)
         is_leaving = job.get(OPERATION) == MIGRATION_OUT
         observation = DomainObservation(
             vm_uuid=metadata.vm_uuid,
@@ -722,6 +723,7 @@ class LibvirtConnection:
     def _undefine(self, domain: Any) -> None:
         self._adopted.forget(domain.UUIDString())
         self._resets.forget(domain.UUIDString())
+        self._timed_out.discard(domain.UUIDString())
         self._oom_kills.forget(domain.UUIDString())
         clear_pause_marks(self._uri, domain.UUIDString())
         discard_job_rules(domain.UUIDString())

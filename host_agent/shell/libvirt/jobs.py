@@ -30,16 +30,30 @@ def is_incoming(domain: Any, incarnation: int, job: dict[str, Any]) -> bool:
     return defined is None or defined.incarnation != incarnation
 
 
-def read_activity(domain: Any) -> tuple[dict[str, Any], int | None]:
+def read_activity(domain: Any, timed_out: set[str]) -> tuple[dict[str, Any], int | None]:
     """Return an active domain's `current_job`, and the seconds that a call has waited for its QEMU.
 
     The second value is None if no call waits. While one does, the job is not queried, because the
     query would wait too. During a job such as a migration, only that query's timeout shows the wait.
+    `timed_out` holds the UUIDs of those domains, so that they do not delay every inventory.
     """
     if (wait_s := monitor_wait_s(domain)) is not None:
         return {}, wait_s
-    job = _query_job(domain)
-    return ({}, int(DOMAIN_LOCK_TIMEOUT_S)) if job is None else (job, None)
+    vm_uuid = domain.UUIDString()
+    job = None if vm_uuid in timed_out and _is_busy(domain) else _query_job(domain)
+    if job is None:
+        timed_out.add(vm_uuid)
+        return {}, int(DOMAIN_LOCK_TIMEOUT_S)
+    timed_out.discard(vm_uuid)
+    return job, None
+
+
+def _is_busy(domain: Any) -> bool:
+    """Return whether another call is using the domain's monitor, without waiting for that call."""
+    found = domain.connect().domainListGetStats(
+        [domain], libvirt.VIR_DOMAIN_STATS_BALLOON, libvirt.VIR_CONNECT_GET_ALL_DOMAINS_STATS_NOWAIT
+    )
+    return any("balloon.rss" not in stats for _, stats in found)
 
 
 def monitor_wait_s(domain: Any) -> int | None:

@@ -5,7 +5,7 @@ from pool_master.core.log.events import Event
 from pool_master.core.networks.pifs import forget
 from pool_master.core.networks.uplinks import guard_pif_unused
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.networks.pifs import has_acceptable_change, pif_of_bridge
+from pool_master.core.rules.networks.pifs import is_host_configured, pif_of_bridge
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -27,7 +27,7 @@ def accept_change(pool: Pool, host: Host, bridge: str) -> list[Event]:
             f"{host.name_label} has lost neither {bridge} nor its uplink. If the uplink is "
             "disconnected on purpose, first remove it from the bridge"
         )
-    if not has_acceptable_change(pool, pif):
+    if not is_host_configured(pool, pif):
         raise OperationNotAllowed(
             f"{bridge} belongs to a VLAN or bond of the pool. To remove it, run `vmpool network "
             f"destroy {pool.networks[pif.network].uuid}`"

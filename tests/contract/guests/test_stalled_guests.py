@@ -14,6 +14,7 @@ import pytest
 from host_agent.shell.libvirt import meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.jobs import monitor_wait_s
+from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S
 from host_agent.shell.qemu.processes import find_guests
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
@@ -94,6 +95,26 @@ async def test_hung_guests_are_found_and_do_not_hide_the_others_on_their_sr(
             pass
         await hypervisor.inventory()
         assert not any(hypervisor.monitor_waits_s().values())
+
+
+@pytest.mark.nightly
+async def test_a_guest_that_hangs_during_a_job_delays_only_one_inventory(tmp_path: Path) -> None:
+    async with running_hypervisor(EMBEDDED) as hypervisor, asyncio.timeout(2 * WAIT_S_MAX + 60):
+        assert isinstance(hypervisor, LibvirtHypervisor)
+        vm_uuid = await start_guest(hypervisor, tmp_path / "sr")
+        os.kill(pid := find_guests()[vm_uuid], signal.SIGSTOP)
+        dump = asyncio.create_task(hypervisor.dump(vm_uuid, 1, tmp_path / "core"))
+        try:
+            while not any(hypervisor.monitor_waits_s().values()):
+                await hypervisor.inventory()
+            async with asyncio.timeout(DOMAIN_LOCK_TIMEOUT_S - 1):
+                await hypervisor.inventory()
+            assert hypervisor.monitor_waits_s() == {(vm_uuid, 1): DOMAIN_LOCK_TIMEOUT_S}
+        finally:
+            os.kill(pid, signal.SIGCONT)
+            await dump
+        await hypervisor.inventory()
+        assert not hypervisor.monitor_waits_s()
 
 
 async def test_an_agent_can_fence_guests_before_libvirt_has_responded(tmp_path: Path) -> None:

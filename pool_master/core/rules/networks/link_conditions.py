@@ -3,7 +3,7 @@
 import shlex
 
 from pool_master.core.rules.networks.pifs import (
-    has_acceptable_change,
+    is_host_configured,
     is_pool_managed,
     pif_of_bridge,
 )
@@ -17,9 +17,13 @@ from shared.xenapi.refs import HostRef
 def describe_remedy(pool: Pool, host: Host, condition: HostCondition) -> str:
     """Return the sentences that tell an operator how to end a condition."""
     text = "See docs/how-to/runbook/host-degraded.md."
-    if (pif := _pif_of(pool, host.ref, condition)) and has_acceptable_change(pool, pif):
+    # The inventory that shows the removal may arrive after the condition.
+    if (pif := _pif_of(pool, host.ref, condition)) and is_host_configured(pool, pif):
         words = shlex.join((host.name_label, condition.subject))
-        text += f" If the change is intended, run `vmpool host accept-change {words}`."
+        text += (
+            " If the bridge or its uplink was removed on purpose, run "
+            f"`vmpool host accept-change {words}`."
+        )
     elif pif and (pif.has_vanished or pif.has_lost_uplink) and is_pool_managed(pool, pif):
         text += (
             f" To connect it again, run `vmpool network plug {pool.networks[pif.network].uuid}`."

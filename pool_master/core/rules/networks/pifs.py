@@ -48,10 +48,9 @@ def needs_uplink(pool: Pool, pif: Pif) -> bool:
     return pif.physical or pif.VLAN >= 0 or pool.networks[pif.network].uplink is not None
 
 
-def has_acceptable_change(pool: Pool, pif: Pif) -> bool:
-    """Return whether the host has lost a bridge or an uplink that the pool has not created."""
-    is_own = is_pool_managed(pool, pif) or pool.networks[pif.network].uplink is not None
-    return (pif.has_vanished or pif.has_lost_uplink) and not is_own
+def is_host_configured(pool: Pool, pif: Pif) -> bool:
+    """Return whether the PIF's bridge and uplink are the host's own, and not created by the pool."""
+    return not is_pool_managed(pool, pif) and pool.networks[pif.network].uplink is None
 
 
 def bridge_mtus(pool: Pool, network: NetworkRef) -> dict[HostRef, int]:

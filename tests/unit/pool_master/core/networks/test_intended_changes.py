@@ -46,10 +46,10 @@ def expected_uplinks(example: Example) -> list[str]:
 def test_an_uplink_is_expected_until_its_removal_is_accepted(
     connected: HostNetwork, *, is_recreated: bool
 ) -> None:
-    example = report(given(*a_pool(1)), connected)
+    example = report(given(*a_pool(1)), connected).and_given(DOWN)
     assert expected_uplinks(report(report(example) if is_recreated else example, BARE)) == ["eth0"]
     example.when_host_reports(inventory(networks=(BARE,))).then()
-    alerts = example.and_given(DOWN).pool.alerts.values()
+    alerts = example.pool.alerts.values()
     assert any("`vmpool host accept-change host-1 br0`" in x.body for x in alerts)
 
     assert accept(example) == ""
