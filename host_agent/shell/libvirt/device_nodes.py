@@ -17,13 +17,14 @@ from contextlib import suppress
 from typing import Any, Final
 
 from host_agent.shell.qemu.pid_files import SYSTEM_RUN_DIRECTORY, pid_link
+from shared.limits.names import is_device
 
 _ATTRIBUTE_PREFIX: Final = "trusted.libvirt.security."
 
 
 def reset_device_nodes(domain: Any, sources: Iterable[str]) -> None:
     """Remove libvirt's use counts from the guest's private nodes of these disk sources."""
-    for device in (os.path.realpath(x) for x in sources if x.startswith("/dev/")):
+    for device in (os.path.realpath(x) for x in sources if is_device(x)):
         # Usually the guest has no such node. libvirt reports a count that could not be removed.
         with suppress(OSError):
             pid = pid_link(SYSTEM_RUN_DIRECTORY, domain.UUIDString()).read_text().strip()
