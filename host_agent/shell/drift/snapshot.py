@@ -30,6 +30,7 @@ from shared.protocol.requests.drift import PoolBridges
 
 DOMAIN_DIRECTORY: Final = Path("/run/libvirt/qemu")
 NETWORK_DIRECTORY: Final = Path("/run/libvirt/network")
+BRIDGES_FILE: Final = "pool_bridges.json"
 COMMAND_TIMEOUT_S: Final = 10.0
 
 
@@ -169,3 +170,11 @@ class Snapshot:
 def uses_nftables(tool: str) -> bool:
     """Return whether a firewall tool is not a legacy variant, which has no transactions."""
     return "nft" in Path(shutil.which(tool) or "/").resolve().name
+
+
+def read_pool_bridges(data_directory: Path) -> PoolBridges:
+    """Return the pool's bridges as the agent has stored them for `vmpool doctor`, or none."""
+    try:
+        return msgspec.json.decode((data_directory / BRIDGES_FILE).read_bytes(), type=PoolBridges)
+    except (OSError, msgspec.DecodeError):
+        return PoolBridges()

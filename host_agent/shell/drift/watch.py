@@ -26,7 +26,13 @@ from msgspec.structs import replace
 
 from host_agent.shell.drift.checks import Finding, Owner, find_drift
 from host_agent.shell.drift.faults import AgentStep, OnLibvirt, Step
-from host_agent.shell.drift.snapshot import COMMAND_TIMEOUT_S, NETWORK_DIRECTORY, Cache, Snapshot
+from host_agent.shell.drift.snapshot import (
+    BRIDGES_FILE,
+    COMMAND_TIMEOUT_S,
+    NETWORK_DIRECTORY,
+    Cache,
+    Snapshot,
+)
 from host_agent.shell.networks.bridges import read_attribute
 from host_agent.shell.networks.frame_filter import FrameFilter
 from host_agent.shell.qemu.stop_proofs import read_stat, signal_process
@@ -71,8 +77,8 @@ class DriftWatch:
     def __init__(self, directory: Path, domains: Domains, frame_filter: FrameFilter) -> None:
         self.read_conditions: Callable[[], Sequence[HostCondition] | None] = tuple
         self.load_migration_firewall: Callable[[], Awaitable[None]] | None = None
-        self._file, self._domains, self._frame_filter = (
-            directory / LAPSES_FILE,
+        self._directory, self._domains, self._frame_filter = (
+            directory,
             domains,
             frame_filter,
         )
@@ -93,8 +99,10 @@ class DriftWatch:
         self._unrepaired: tuple[Drift, ...] | None = None
         self._lapses: dict[str, Drift] = {}
         with suppress(OSError, msgspec.DecodeError):
-            self._lapses = msgspec.json.decode(self._file.read_bytes(), type=dict[str, Drift])
-        self._stored_lapses = dict(self._lapses)
+            self._lapses = msgspec.json.decode(
+                (directory / LAPSES_FILE).read_bytes(), type=dict[str, Drift]
+            )
+        self._stored = {LAPSES_FILE: msgspec.json.encode(self._lapses)}
 
     async def synchronize(self, request: SyncFrameFilter) -> FilterReport:
         """Answer the leader's poll with the frame filter's report and the host's drift."""
@@ -140,6 +148,8 @@ class DriftWatch:
             detail = "the nftables rules of the frame filter were removed or changed"
             lapses.append(Drift(item=Item.FRAME_FILTER, vms=vms, detail=detail))
         await self._store_lapses(lapses)
+        if self._pool_bridges is not None:
+            await self._store(BRIDGES_FILE, self._pool_bridges)
         return {x.owner for x in findings if self._is_due(x)}
 
     def _confirm_lapses(self, findings: Sequence[Finding]) -> list[Finding]:
@@ -176,13 +186,17 @@ class DriftWatch:
         """Add lapses, and write all to the file. A lapse that has grown gets a new ID."""
         ids = {lapse: key for key, lapse in self._lapses.items()}
         lapses = self._lapses = {ids.get(x) or str(uuid.uuid4()): x for x in _merge([*ids, *new])}
-        if lapses != self._stored_lapses:
-            # A full or hanging disk must not prevent the repair.
+        await self._store(LAPSES_FILE, lapses)
+
+    async def _store(self, name: str, value: object) -> None:
+        """Write a file if it has changed. A full or hanging disk must not prevent a repair."""
+        if (content := msgspec.json.encode(value)) != self._stored.get(name):
             with suppress(OSError):
                 async with asyncio.timeout(ROUND_INTERVAL_S):
-                    content = msgspec.json.encode(lapses)
-                    await self._threads.run("file", write_atomically, self._file, content)
-                    self._stored_lapses = lapses
+                    await self._threads.run(
+                        "file", write_atomically, self._directory / name, content
+                    )
+                    self._stored[name] = content
 
     def _is_due(self, finding: Finding) -> bool:
         ages = self._lapse_ages if any(x.is_lapse for x in finding.faults) else self._ages

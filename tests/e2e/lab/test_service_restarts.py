@@ -20,6 +20,13 @@ from vmpool.client.errors import ClientError
 pytestmark = BOOTED
 REPAIR_S_MAX: Final = 60.0
 NETWORKS: Final = {"shop": "br0", "inner": "private", "behind-nat": "virbr0"}
+# The container's /proc/sys and /sys are read-only. libvirt configures a bridge through both.
+START_NAT_NETWORK: Final = """
+mount --bind /proc/sys/net /proc/sys/net
+mount -o remount,bind,rw /proc/sys/net
+mount -o remount,rw /sys
+virsh net-start default
+"""
 STATE: Final = """
 for x in /sys/class/net/vnet*; do echo $x $(readlink $x/master) $(cat $x/brport/state $x/mtu); done
 ebtables -t nat -L | grep vnet | sort
@@ -79,7 +86,7 @@ def server(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
         made.boot()
         made.install(package)
         made.use_ifupdown()
-        made.sh("virsh net-start default")
+        made.command("sh", "-ec", START_NAT_NETWORK)
         made.vmpool("pool", "init", "--shared", "/srv/vms", "--allow-local-disk", "--bridge")
         until(lambda: live([made]) == 1, what="the pool works", timeout_s=START_S_MAX)
         until((made.shared / "vms/iso").exists, what="the ISO library exists")

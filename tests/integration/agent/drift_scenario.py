@@ -25,7 +25,7 @@ from shared.protocol.devices import AttachNic, ConnectNetwork, DeviceLimit, NicC
 from shared.protocol.messages import SetDeviceLimits
 from shared.protocol.requests.drift import Item, PoolBridges
 from shared.protocol.requests.frame_filter import FilterReport, SyncFrameFilter
-from tests.support.lab.lone_host import CREATE_BR0, LoneHost, lone_host, sh
+from tests.support.lab.lone_host import CREATE_BR0, DATA, LoneHost, lone_host, sh
 from vmpool.machine.doctor import host_state
 
 REPAIR_TIMEOUT_S: Final = 60.0
@@ -43,7 +43,6 @@ UPLINKS: Final = {
 PREPARE: Final = """
 echo '<network><name>nat</name><forward/><bridge name="virbr0" stp="off"/>
 <ip address="198.51.100.1" prefix="24"/></network>' >/run/nat.xml
-virsh 'net-define /run/nat.xml; net-start nat'
 ip link add eth1 type veth peer name eth2
 ip link add other up type bridge
 """
@@ -53,6 +52,7 @@ FEATURES: Final = {
     "bond": "ip link add trial type bond; ip link delete trial",
     "policer": "tc qdisc add dev other ingress;"
     "tc filter add dev other ingress u32 match u32 0 0 police rate 1mbit burst 10k drop",
+    "nftables": "nft list table inet vmpool",
     "cgroup": "test -e /sys/fs/cgroup/cpu/cpu.cfs_quota_us",
     "two CPUs": "test $(nproc) -gt 1",
     "br_netfilter": "grep -q 1 /proc/sys/net/bridge/bridge-nf-call-iptables",
@@ -168,7 +168,7 @@ def is_connected(tap: str) -> bool:
 
 
 def doctor() -> str:
-    return str([*host_state.check_host_state()] or "")
+    return str([*host_state.check_host_state(DATA)] or "")
 
 
 class Stage(NamedTuple):
@@ -317,6 +317,13 @@ STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
 
 async def prepare(host: LoneHost, features: set[str]) -> Stage:
     nics, uplinks = [LOCKED, CUT, INTERNAL, NAT], [y for x, y in UPLINKS.items() if x in features]
+    if "nftables" in features:
+        sh("virsh 'net-define /run/nat.xml; net-start nat'")
+    else:  # User Mode Linux, which runs only the rows that need no firewall.
+        nics[0], nics[-1] = replace(LOCKED, addresses=()), replace(NAT, bridge="br0", network="")
+        host.watch.load_migration_firewall = None
+        patch.object(enforcement, "load_rules", return_value="").start()
+        await host.frame_filter.wait_until_enforced()
     for number, uplink in enumerate(uplinks, len(nics)):
         sh(";".join(map(" ".join, connection_change(parse_connection(uplink)).begin)))
         mac = f"02:00:00:00:00:0{number}"

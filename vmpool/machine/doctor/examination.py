@@ -140,7 +140,7 @@ def _host_checks(host: AgentConfig, directory: Path) -> list[Callable[[], Iterab
     """Return the checks for a machine that runs guests."""
     return [
         lambda: check_host_facts(host),
-        lambda: _check_guest_networks(host.hypervisor_uri),
+        lambda: _check_guest_networks(host),
         lambda: check_agent_encryption(host),
         lambda: _check_libvirt(host.hypervisor_uri),
         lambda: check_host_uuid(host.hypervisor_uri, host.host_uuid),
@@ -382,9 +382,9 @@ def _check_clock() -> Iterator[Finding]:
         yield Finding("error", f"the clock is not synchronized; it shows {now}", advice)
 
 
-def _check_guest_networks(uri: str) -> list[Finding]:
+def _check_guest_networks(host: AgentConfig) -> list[Finding]:
     """Check the running guests and the bridges. A good bridge is no proof that guests are in it."""
-    faults = [*check_host_state()] if uri == SYSTEM_URI else []
+    faults = [*check_host_state(Path(host.data_dir))] if host.hypervisor_uri == SYSTEM_URI else []
     return faults + [x for x in check_networks(host_bridges()) if not (faults and x.level == "ok")]
 
 

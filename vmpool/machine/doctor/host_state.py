@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 from host_agent.shell.drift.checks import find_drift
-from host_agent.shell.drift.snapshot import Snapshot
+from host_agent.shell.drift.snapshot import Snapshot, read_pool_bridges
 from pool_master.core.rules.formatting import join_truncated
 from vmpool.machine.doctor.findings import Finding
 
@@ -14,12 +15,12 @@ RETRY_DELAY_S: Final = 1.0
 LISTED_VMS_MAX: Final = 10
 
 
-def check_host_state() -> Iterator[Finding]:
+def check_host_state(data_directory: Path) -> Iterator[Finding]:
     """Report each fault that affects a running guest and lasts for RETRY_DELAY_S."""
     try:
-        if earlier := _affected_guests():
+        if earlier := _affected_guests(data_directory):
             time.sleep(RETRY_DELAY_S)
-        faults = _affected_guests() if earlier else {}
+        faults = _affected_guests(data_directory) if earlier else {}
     except OSError as error:
         yield Finding("warning", f"the running VMs cannot be checked: {error}", "run this as root")
         return
@@ -31,9 +32,9 @@ def check_host_state() -> Iterator[Finding]:
         )
 
 
-def _affected_guests() -> dict[str, set[str]]:
+def _affected_guests(data_directory: Path) -> dict[str, set[str]]:
     """Return the names of the affected guests, by the text of the fault."""
-    host, found = Snapshot(), dict[str, set[str]]()
+    host, found = Snapshot(pool_bridges=read_pool_bridges(data_directory)), dict[str, set[str]]()
     names = {guest.uuid: guest.name for guest in host.guests}
     for finding in find_drift(host) if names else ():
         for fault in finding.faults if finding.vms else ():
