@@ -5,8 +5,11 @@ import pytest
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import SimulationConfig
 
+# In 117 and 138, the destination of a live migration died before it had stored the TPM state.
+NIGHTLY_SEEDS = [pytest.param(x, marks=pytest.mark.nightly) for x in (2, 3, 117, 138)]
 
-@pytest.mark.parametrize("seed", [1, *(pytest.param(x, marks=pytest.mark.nightly) for x in (2, 3))])
+
+@pytest.mark.parametrize("seed", [1, *NIGHTLY_SEEDS])
 def test_disks_and_snapshots_keep_their_content(seed: int) -> None:
     outcome = simulate(seed, SimulationConfig(moves_vms=True))
     assert not outcome.violations, str(outcome)

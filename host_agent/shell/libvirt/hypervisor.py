@@ -941,9 +941,7 @@ class LibvirtHypervisor:
             if status is None:
                 await self.vtpms.on_guest_stopped(vm_uuid)
                 return None
-            await self.vtpms.run_in_thread(
-                self.vtpms.on_guest_arrived, vm_uuid, incarnation, vtpm_storage
-            )
+            await self.vtpms.on_guest_migrated(vm_uuid, incarnation, vtpm_storage)
             return self._mark_reported(status)
 
     async def prove_stopped(

@@ -46,7 +46,7 @@ from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import StorageConfig
 
 SYNC_INTERVAL_S: Final = 1.0
-# How long the report of a guest's stop waits for the final copy if storage does not respond.
+# How long the report of a guest's stop or arrival waits for a copy if storage does not respond.
 FINAL_COPY_TIMEOUT_S: Final = 10.0
 # The names that libvirt and swtpm use inside the VM's directory.
 _STATE_DIRECTORY: Final = "tpm2"
@@ -146,6 +146,20 @@ class LocalVtpms:
         if not (self._directory / vm_uuid).exists():
             return
         self._stopped.add(vm_uuid)
+        await self._save_promptly(vm_uuid)
+
+    async def on_guest_migrated(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> None:
+        """Call `on_guest_arrived`, and make the first copy if the store is local to this host.
+
+        The source deletes its local store's copy as soon as the arrival is reported.
+        """
+        await self.run_in_thread(self.on_guest_arrived, vm_uuid, incarnation, storage)
+        if storage is None and not self._is_shared and self.is_tracked(vm_uuid):
+            await self._save_promptly(vm_uuid)
+
+    async def _save_promptly(self, vm_uuid: str) -> None:
         try:
             async with asyncio.timeout(FINAL_COPY_TIMEOUT_S):
                 await self._save(vm_uuid)

@@ -8,7 +8,7 @@ from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import VTPM_STATE
-from shared.xenapi.refs import VtpmRef
+from shared.xenapi.refs import NULL_HOST, VtpmRef
 
 
 @applies
@@ -54,6 +54,16 @@ def _(pool: Pool, event: vev.VtpmCopyAbandoned, recorded: RecordedEvent, vm: Vm)
     )
     _schedule_deletion(pool, left)
     return []
+
+
+@applies
+def _(pool: Pool, event: vev.VtpmStateStranded, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
+    return pool.put(with_changes(vtpm, stranded_on=event.host))
+
+
+@applies
+def _(pool: Pool, _event: vev.VtpmStateRecovered, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
+    return pool.put(with_changes(vtpm, stranded_on=NULL_HOST))
 
 
 @applies

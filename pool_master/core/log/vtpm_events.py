@@ -43,6 +43,19 @@ class VtpmCopyAbandoned(Event, frozen=True, kw_only=True):
     sr_uuid: str = ""
 
 
+class VtpmStateStranded(Event, frozen=True, kw_only=True):
+    """A failed live migration has moved the VM's disks, but its TPM state may be only on `host`."""
+
+    vtpm: VtpmRef
+    host: HostRef
+
+
+class VtpmStateRecovered(Event, frozen=True, kw_only=True):
+    """The VTPM's stranded state is on the host of the VM's disks, or is no longer needed."""
+
+    vtpm: VtpmRef
+
+
 class VtpmsSwapped(Event, frozen=True, kw_only=True):
     """A VM has failed over to the replica `other`, and their VTPMs have exchanged their states."""
 

@@ -31,7 +31,7 @@ Safety:
 - The old disks are deleted only after the new disks have been observed in use.
 - TPM state that moves with the disks is written to both locations during MOVE. The VM switches to
   the new location together with the disks (ADR 110). Local TPM state stays on the source until the
-  guest has been observed on the destination.
+  guest has been observed on the destination, or the leader has copied it (stranded_vtpms.py).
 - After a rollback, the new disks are deleted. If no host has access to their SR, the first host
   that regains access deletes them.
 """
@@ -46,6 +46,7 @@ from pool_master.core.devices.running_disks import reconcile_disks
 from pool_master.core.devices.vtpm import abandon_local_vtpm_copy, abandon_vtpm_copy, switch_vtpm
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.migration.stranded_vtpms import strand_vtpm
 from pool_master.core.rules.domains import (
     events_after_failure,
     is_domain_active,
@@ -537,7 +538,12 @@ def _halt_lost_guest(
     released = release_waiting(
         pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=have_disks_moved
     )
-    return [halted, failed, *released, *mark_destination_stale(pool, operation, vm)]
+    vtpm = _strand_local_vtpm(pool, operation, vm) if have_disks_moved else []
+    return [halted, failed, *vtpm, *released, *mark_destination_stale(pool, operation, vm)]
+
+
+def _strand_local_vtpm(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
+    return [] if _vtpm_target(operation) else strand_vtpm(pool, vm, operation.destination)
 
 
 # --- Host failures and cleanup
@@ -561,6 +567,7 @@ def _handle_host_loss(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
     if vm.resident_on == host:
         return [failed, *cleanup]
     # The guest had already left the source, so it was on the dead host.
+    cleanup += _strand_local_vtpm(pool, operation, vm)
     halted = ev.VmHalted(vm=vm.ref, reason="lost in migration")
     released = release_waiting(
         pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=True

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from pool_master.core.schema.datamodel import constructor, inert, runtime
 from shared.xenapi.enums import PersistenceBackend, VtpmOperation
-from shared.xenapi.refs import NULL_VM, VmRef, VtpmRef
+from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, VmRef, VtpmRef
 
 
 class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -34,6 +34,8 @@ class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     sr_uuid: str = ""
     # State has been stored, so that a missing copy is an error instead of a new TPM.
     has_state: bool = False
+    # The source of a failed live migration, which may have the only copy (stranded_vtpms.py).
+    stranded_on: HostRef = NULL_HOST
 
 
 INERT_VTPM_FIELDS: Final = (

@@ -1,4 +1,4 @@
-"""Copies TPM state for moves (core/migration/moves.py) and replicas (host_replication/vtpms.py).
+"""Copies TPM state for moves (core/migration) and replicas (host_replication/vtpms.py).
 
 The state unlocks the guest's encrypted disks, so it passes only through the leader's memory, and
 never enters the event log. A new leader repeats a copy whose end is not recorded. A late copy is
@@ -6,12 +6,18 @@ harmless, because a host refuses it once the VM has started there (ADR 110).
 """
 
 import asyncio
+from functools import partial
 from typing import Final
 
 import structlog
 
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.migration.moves import decide_vtpm_copied, pending_vtpm_step
+from pool_master.core.migration.stranded_vtpms import (
+    StrandedVtpm,
+    decide_vtpm_recovered,
+    recoverable_vtpms,
+)
 from pool_master.core.protection.host_replication.controller import LABEL
 from pool_master.core.protection.host_replication.vtpms import (
     VtpmCopy,
@@ -61,7 +67,35 @@ class VtpmTransfers:
                     if entry.key not in self._running:
                         self._running.add(entry.key)
                         group.create_task(self._resolve(entry, pending_vtpm_copy(pool, entry)))
+                for stranded in recoverable_vtpms(pool):
+                    if stranded.vm.ref not in self._running:
+                        self._running.add(stranded.vm.ref)
+                        group.create_task(self._recover(stranded))
                 await self._is_changed.wait()
+
+    async def _recover(self, stranded: StrandedVtpm) -> None:
+        """Copy stranded state to the host of the VM's disks if it has none, and record that."""
+        (vtpm, vm, host), pool = stranded, self._writer.pool
+        read, send = ReadVtpm(vm_uuid=vm.uuid), partial(send_vtpm_request, self._hosts)
+        context = self._writer.context(f"vtpm/{vtpm.ref}/{pool.sequence}", "migration")
+        try:
+            contents = await send(host_of(pool, vtpm.stranded_on), read)
+            is_needed = contents and vtpm.has_state and not await send(host_of(pool, host), read)
+            if is_needed and stranded not in recoverable_vtpms(pool):
+                return  # A revert may be writing other state.
+            if is_needed:
+                write = WriteVtpm(
+                    vm_uuid=vm.uuid, contents=contents, incarnation=vm.last_incarnation
+                )
+                await send(host_of(pool, host), write)
+            decide = partial(decide_vtpm_recovered, stranded=stranded)
+            await self._writer.submit(Proposal.from_context(context, decide))
+        except XenApiError as error:
+            log.warning("vtpm_transfer.failed", vm=vm.uuid, why=str(error))
+            await asyncio.sleep(FAILED_COPY_DELAY_S)
+        finally:
+            self._running.discard(vm.ref)
+            self._is_changed.set()
 
     async def _resolve(self, entry: StaleDomain, copy: VtpmCopy | None) -> None:
         """Make the copy that a retained entry needs, if any, and record the outcome."""

@@ -254,6 +254,8 @@ _SENTENCES: Final[dict[str, str]] = {
     "VtpmInitialized": "the TPM {vtpm} has received its first state",
     "VtpmMoved": "the state of the TPM {vtpm} was moved to the SR {sr_uuid}",
     "VtpmCopyAbandoned": "{host} removes an unused copy of the TPM state of {vm}",
+    "VtpmStateStranded": "a failed migration left the state of the TPM {vtpm} on {host}",
+    "VtpmStateRecovered": "the state of the TPM {vtpm} is with the disks of its VM again",
     "VtpmsSwapped": "{vm} and its replica {other} swapped their TPM states",
     "VtpmStateRetained": "{host} keeps the TPM state {vm_uuid} for a replica or a failover",
     "VtpmStateReleased": "the replica or failover no longer holds the TPM state {vm_uuid} on {host}",

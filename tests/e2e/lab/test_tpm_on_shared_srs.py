@@ -111,14 +111,11 @@ class TpmGuest:
         lab, uuid = self.stage.lab, self.stage.api.VM.get_uuid(self.guest.vm)
         (host,) = (host for host in lab.hosts if host.name == name)
         argv = lab.argv_in(host, ["cat", f"/var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall"])
-
-        def is_stored() -> bool:
-            # In the first second after a migration, the destination has no copy of local state.
-            with suppress(XenAPI.Failure):
-                return subprocess.check_output(argv) == self.stored_state()
-            return False
-
-        until(is_stored, what="the current TPM state is stored", timeout_s=60.0)
+        until(
+            lambda: subprocess.check_output(argv) == self.stored_state(),
+            what="the current TPM state is stored",
+            timeout_s=60.0,
+        )
         secrets = secrets_of(self.stored_state())
         self.secrets = self.secrets or frozenset(secrets)
         # Two different TPMs have some constants in common, but few of them.

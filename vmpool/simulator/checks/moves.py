@@ -5,6 +5,7 @@ Each guest of the moving client repeatedly writes an increasing number to its wr
 - A guest always finds its last write, or after a revert the content of the snapshot.
 - The content of a snapshot's disk, of a read-only disk and of a memory image never changes.
 - The TPM state of a VM or snapshot that is not running is on the host of its disks, and is current.
+  After a failed hand-over, it may instead be on the source host that the pool has recorded.
 - A copy of a VM has the content of the original.
 - A VM does not start or resume during its offline move.
 - After recovery, no temporary disk remains, and no TPM state on another host.
@@ -99,7 +100,7 @@ class MoveChecks:
             if vm.is_a_snapshot and vm.suspend_VDI in pool.vdis:
                 self._check_constant(vm.ref, pool.vdis[vm.suspend_VDI])
             if vm.VTPMs and vm.resident_on == NULL_HOST:
-                self._check_tpm(vm.uuid, self._host_of(vm))
+                self._check_tpm(vm.uuid, self._tpm_host_of(vm))
         store, uuids = self._cluster.store, {vm.uuid for vm in vms}
         for guest in self._cluster.fabric.running_guests():
             is_running = guest.state is DomainState.RUNNING and guest.host not in store.frozen
@@ -142,6 +143,13 @@ class MoveChecks:
     def _tpm_state_of(self, snapshot: VmRef) -> bytes:
         vm = self._checks.pool.vms[snapshot]
         return self._cluster.vtpms.stores[self._host_of(vm)].latest(vm.uuid)[1]
+
+    def _tpm_host_of(self, vm: Vm) -> str:
+        """Return the name of the host that must have the TPM state of a VM without a guest."""
+        pool, host = self._checks.pool, self._host_of(vm)
+        source = pool.hosts.get(pool.vtpms[vm.VTPMs[0]].stranded_on)
+        has_arrived = vm.uuid in self._cluster.vtpms.stores[host].copies
+        return host if source is None or has_arrived else source.name_label
 
     def _host_of(self, vm: Vm) -> str:
         """Return the name of the host that has the disks of a VM or snapshot."""

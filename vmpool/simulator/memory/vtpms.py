@@ -1,9 +1,13 @@
 """The hosts' VTPM stores in memory. They apply the real store's rules for generations."""
 
 from collections import defaultdict
-from dataclasses import dataclass, field
+from collections.abc import Container
 
-from host_agent.shell.qemu.vtpm_store import GENERATIONS_PER_INCARNATION, VtpmStore
+from host_agent.shell.qemu.vtpm_store import (
+    GENERATIONS_PER_INCARNATION,
+    VtpmStateMissingError,
+    VtpmStore,
+)
 from shared.protocol.storage import StorageConfig
 from shared.protocol.vtpm import VtpmRequest, VtpmResponse
 
@@ -11,17 +15,22 @@ from shared.protocol.vtpm import VtpmRequest, VtpmResponse
 class MemoryVtpmStore(VtpmStore):
     """The VTPM directory of one host. No TPM state is in a shared SR.
 
+    State can be missing only for the VM UUIDs in `writers`, because other guests write none.
+
     Attributes:
         copies: the latest generation and its state, by the VM's UUID.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, writers: Container[str]) -> None:
         super().__init__("/memory", is_simulated=True)
+        self._writers = writers
         self.copies: dict[str, tuple[int, bytes]] = {}
 
     def latest(
         self, vm_uuid: str, storage: StorageConfig | None = None, *, has_state: bool = False
     ) -> tuple[int, bytes]:
+        if has_state and vm_uuid in self._writers and vm_uuid not in self.copies:
+            raise VtpmStateMissingError(storage)
         return self.copies.get(vm_uuid, (0, b""))
 
     def write(
@@ -37,7 +46,6 @@ class MemoryVtpmStore(VtpmStore):
         return self._handle_request(request)
 
 
-@dataclass
 class MemoryVtpms:
     """All TPM state of a simulated pool.
 
@@ -47,8 +55,9 @@ class MemoryVtpms:
             carries it to its destination.
     """
 
-    stores: dict[str, MemoryVtpmStore] = field(default_factory=lambda: defaultdict(MemoryVtpmStore))
-    in_guests: dict[str, bytes] = field(default_factory=dict)
+    def __init__(self) -> None:
+        self.in_guests: dict[str, bytes] = {}
+        self.stores = defaultdict[str, MemoryVtpmStore](lambda: MemoryVtpmStore(self.in_guests))
 
     def save(self, host: str, vm_uuid: str, incarnation: int) -> None:
         """Copy a guest's state to its host's store, if it has any."""

@@ -45,7 +45,7 @@ from shared.protocol.messages import (
     MigrateDomain,
 )
 from shared.protocol.storage import CopyVtpm, StorageConfig
-from shared.xenapi.errors import FailedToStartEmulator, VmMigrateFailed
+from shared.xenapi.errors import FailedToStartEmulator, OperationNotAllowed, VmMigrateFailed
 from vmpool.simulator.memory.broker import LinkFaults, MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus, MemoryService
 from vmpool.simulator.memory.impairments import Component, Impairments
@@ -455,6 +455,10 @@ class WorldHypervisor(SimulatedHypervisor):
         await self._own.wait((Component.BRIDGE,) if config.nics else ())
         if not config.disks:
             self._diskless.add((config.vm_uuid, config.incarnation))
+        try:
+            self._vtpms.stores[self._host].latest(config.vm_uuid, has_state=config.has_vtpm_state)
+        except OSError as error:
+            raise OperationNotAllowed(str(error)) from error
         observation = await super().start(config, paused=paused)
         self._boots.record_start(self._host, config)
         return observation

@@ -78,6 +78,15 @@ def test_a_host_that_has_lost_a_vm_changes_nothing(hosts: tuple[Host, Host]) -> 
     assert first.file.read_bytes() == b"one"
 
 
+async def test_local_tpm_state_is_stored_before_an_arrival_is_reported(
+    hosts: tuple[Host, Host],
+) -> None:
+    destination = hosts[1]
+    destination.write(b"migrated")
+    await destination.vtpms.on_guest_migrated(VM_UUID, 1, None)
+    assert destination.vtpms.store.latest(VM_UUID)[1] == b"migrated"
+
+
 async def test_a_migrated_tpm_state_is_valid_from_its_arrival(
     hosts: tuple[Host, Host],
 ) -> None:

@@ -7,17 +7,18 @@ import pytest
 from pool_master.core.devices.vtpm import decide_vtpm_written, vtpm_copy_action
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
-from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.log.vtpm_events import VtpmCreated, VtpmStateStranded
 from pool_master.core.migration.disk_migration import (
     STORAGE_MIGRATION_CAPABILITY,
     Relocation,
     accept_migrate_send,
 )
+from pool_master.core.migration.stranded_vtpms import decide_vtpm_recovered, recoverable_vtpms
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
 from pool_master.core.rules.capacity.placement import agile_error
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import vtpm_storage
-from shared.protocol.messages import StartDomain
+from shared.protocol.messages import DomainState, StartDomain
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM_STATE, DiscardVtpm
 from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
 from tests.support.facts import (
@@ -136,6 +137,36 @@ def test_tpm_state_is_switched_with_the_disks_if_the_destination_dies() -> None:
     example = migrate_to_nas(with_vtpm(1), HOST_2).when_done().then_apply()
     example.when_lost(HOST_2).then_apply()
     assert example.pool.vtpms[VTPM].sr_uuid == NAS_UUID
+
+
+def committed_local_migration() -> Example:
+    """Return a live migration to the local SR of the second host, just after its commit point."""
+    sr = SrRef(derive_ref("second", "SR"))
+    example = with_vtpm(1).and_given(*an_sr(2, sr=sr), vm_started())
+    call: tuple[Any, ...] = ("VM.migrate_send", VM, {"host": HOST_2}, True, {VDI: sr}, {}, {}, {})
+    return example.when_called(*call).then_apply().when_done().then_apply().when_done().then_apply()
+
+
+def test_local_tpm_state_waits_on_the_source_while_the_destination_is_dead() -> None:
+    example = committed_local_migration().when_lost(HOST_2).then_apply()
+    assert example.pool.vtpms[VTPM].stranded_on == HOST
+    assert (recoverable_vtpms(example.pool), discarded_copies(example)) == ([], [])
+
+
+def test_stranded_tpm_state_is_deleted_only_after_it_has_followed_the_disks() -> None:
+    stopped = domain_observation(state=DomainState.SHUTOFF)
+    example = committed_local_migration().when_done(1, stopped).then_apply()
+    (stranded,) = recoverable_vtpms(example.pool)
+    assert (stranded.host, discarded_copies(example)) == (HOST_2, [])
+    example.and_given(*decide_vtpm_recovered(example.pool, stranded))
+    assert (recoverable_vtpms(example.pool), discarded_copies(example)) == ([], [(HOST, "")])
+    assert decide_vtpm_recovered(example.pool, stranded) == []
+
+
+def test_stranded_tpm_state_is_kept_if_the_vm_has_returned_to_its_host() -> None:
+    example = with_vtpm(1).and_given(VtpmStateStranded(vtpm=VTPM, host=HOST))
+    example.and_given(*decide_vtpm_recovered(example.pool, *recoverable_vtpms(example.pool)))
+    assert (recoverable_vtpms(example.pool), discarded_copies(example)) == ([], [])
 
 
 def test_a_failed_move_keeps_the_tpm_state_and_deletes_the_copy_before_the_next() -> None:
