@@ -95,7 +95,7 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY, RELOCATION_CAPABILITY
+from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY
 from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
@@ -111,10 +111,6 @@ FATAL_ERRORS: Final = (sqlite3.Error,)
 EXPECTED_ERRORS: Final = (HypervisorUnavailable,)
 
 log = structlog.get_logger(__name__)
-
-
-def _capabilities_of(config: AgentConfig) -> list[str]:
-    return [RELOCATION_CAPABILITY, *(["post-install"] if config.postinstall_directory else [])]
 
 
 class Agent:
@@ -172,7 +168,7 @@ class Agent:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.capabilities = _capabilities_of(config)
+        self.capabilities = ["post-install"] if config.postinstall_directory else []
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files

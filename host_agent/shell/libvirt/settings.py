@@ -38,7 +38,7 @@ from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, N
 from shared.protocol.migration import READ_ONLY_MIGRATION, mirrored_disks
 from shared.protocol.requests.found_domains import EXACT_HARDWARE
 from shared.protocol.requests.migration_checks import MIGRATION_CHECKS
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import RELOCATION_CAPABILITY, DiskConfig
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.errors import BootloaderFailed, VdiMissing, VmMigrateFailed
@@ -350,6 +350,7 @@ def build_host_description(
         capabilities=(
             "pause",
             QCOW2_DELTA_CAPABILITY,
+            RELOCATION_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),
             *(("internal-networks",) if can_create_bridges() else ()),

@@ -7,6 +7,7 @@ from host_agent.shell.networks.interfaces import MachineNetworks
 from shared.hardware.pci import PciDevice, PciObstacle
 from shared.protocol.devices import HostNetwork
 from shared.protocol.migration import READ_ONLY_MIGRATION
+from shared.protocol.storage import RELOCATION_CAPABILITY
 from shared.protocol.usb import UsbDevice
 from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 
@@ -56,6 +57,7 @@ class SimulatedMachine:
         "live-resize",
         "checkpoints",
         QCOW2_DELTA_CAPABILITY,
+        RELOCATION_CAPABILITY,
         "storage-migration",
         READ_ONLY_MIGRATION,
         "memory-hotplug",
