@@ -594,15 +594,15 @@ def _create_incoming_vms(
 def _server_certificates(config: MasterConfig, files: CertificateFiles | None) -> str:
     """Return the PEM certificates with which other pools verify our masters; "" without TLS.
 
-    These are the API's certificate, followed by an administrator's, and by the CA's if
-    `tls_ca_file` is set.
+    These are an administrator's certificate, if any, followed by the API's default one, and by the
+    CA's if `tls_ca_file` is set.
     """
     if files is None:
         return ""
     texts = [files.certificate.read_text()]
     if admin := configured_certificates(config)[1]:
         with contextlib.suppress(OSError, ValueError):
-            texts.append(admin.certificate.read_text())
+            texts.insert(0, admin.certificate.read_text())
     if config.tls_ca_file:
         texts.append(Path(config.tls_ca_file).read_text())
     return only_certificates("".join(texts))
