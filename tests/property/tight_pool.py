@@ -8,6 +8,7 @@ from typing import Any, Final
 from host_agent.shell.simulated.machine import SimulatedMachine
 from pool_master.core.api.classes import method_table
 from pool_master.core.schema.datamodel import MANDATORY, Kind, WireType
+from pool_master.core.state.network import BOND_WITH, VLANS_ON
 from pool_master.core.state.pool import Pool
 from pool_master.core.vm.uninstallation import get_uninstalled_objects
 from pool_master.shell.http.calls import Call
@@ -183,7 +184,12 @@ def draw_parameters(pool: Pool, method: str, chance: random.Random) -> list[Any]
     if method == "Bond.create":
         host = chance.choice(list(pool.hosts))
         pifs = [x for x in pool.pifs.values() if x.host == host and x.physical]
-        values[1:3] = [x.ref for x in chance.sample(pifs, min(2, len(pifs)))], ""
+        pifs = [
+            x for x in pifs if not any(pool.linked_refs(y, x.ref) for y in (BOND_WITH, VLANS_ON))
+        ]
+        values[1:] = [x.ref for x in chance.sample(pifs, min(2, len(pifs)))], ""
+        unconnected = [x for x in pool.networks if not pool.linked_refs("network.PIFs", x)]
+        values[0] = chance.choice([values[0], *unconnected])
     if method == "VM.uninstall" and values[0] in pool.vms:
         confirmed = get_uninstalled_objects(pool, pool.vms[values[0]])
         values[1] = {vm: list(disks) for vm, disks in confirmed.items()}
