@@ -24,6 +24,7 @@ EXEMPT: Final = {
         "vmpool/machine/system/install.py",
     ),
     "writes to /proc or /sys": (
+        f"{AGENT}drift/network_checks.py",
         f"{AGENT}host_console/program.py",
         f"{AGENT}networks/enforcement.py",
         f"{AGENT}streams/packing.py",

@@ -24,6 +24,7 @@ GOOD: Final = {
     "is_directory_path": ("/", "/srv/Büro 1/..disks", "/a,b"),
     "is_share": ("nas:/srv", "[fd00::1]:/a b"),
     "is_server": ("nas", "10.0.0.1", "fd00::1", "[fd00::1]:25", "mail.example.org:587"),
+    "is_dns_name": ("nas", "s3.eu-1.example.org"),
     "is_guest_address": ("10.0.0.1", "fd00::1"),
     "is_store_name": ("vg0", "ceph_pool+1"),
     "is_system_name": ("debian13_amd64", "ubuntu24.04_arm64"),

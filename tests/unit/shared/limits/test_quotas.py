@@ -25,6 +25,7 @@ SOURCES = {
 LIMITER = re.compile(r"\b(?:Semaphore|CapacityLimiter|LimitedListener|ServerBusy)\(")
 # Every module with a concurrency limit, and why one user cannot hold all of its slots.
 LIMITERS = {
+    "host_agent/shell/drift/watch.py": "only the agent starts repairs",
     "host_agent/shell/incoming_migration/proxy.py": "only hosts connect",
     "host_agent/shell/lease/peers.py": "only hosts connect",
     "host_agent/shell/libvirt/quiescing.py": "every request has a time limit",

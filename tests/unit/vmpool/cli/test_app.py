@@ -68,7 +68,7 @@ def test_common_commands_avoid_unneeded_slow_imports(command: str) -> None:
         ("vmpool v", ["vm", "vdi", "validate"]),
         ("vmpool --data x sta", ["status"]),
         ("vmpool vm res", ["reset", "resume", "reset-power-state", "restore-points"]),
-        ("vmpool host a", ["add", "adopt"]),
+        ("vmpool host a", ["add", "accept-change", "adopt"]),
         ("vmpool vm list --s", ["--state", "--snapshots"]),
         ("vmpool task ", ["list", "queue", "cancel"]),
     ],

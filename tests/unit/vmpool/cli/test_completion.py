@@ -32,7 +32,8 @@ OTHER_NAMES = {
     *("network bridge --interface", "user add-group name", "sr create --chap-user"),
     *("sr create --ceph", "sr create --ceph-pool", "sr create --ceph-user"),
     *("directory enable --bind-user", "directory enable --group-attribute"),
-    "pci create-group name",
+    *("sr relocate location", "sr relocate --ceph-pool", "host accept-change bridge"),
+    *("pci create-group name", "pool proxy --as"),
 }
 
 
