@@ -29,7 +29,7 @@ virsh net-start default
 """
 STATE: Final = """
 for x in /sys/class/net/vnet*; do echo $x $(readlink $x/master) $(cat $x/brport/state $x/mtu); done
-ebtables -t nat -L | grep vnet | sort
+ebtables -t nat -L | awk '/^Bridge chain/ { chain = $3 } /^-/ { print chain, $0 }' | sort
 iptables-save | grep ^-A | sort
 nft --stateless list table ip libvirt_network | sort
 nft --stateless list table inet vmpool
