@@ -87,8 +87,8 @@ from pool_master.shell.transfers.backup_files import backup_file_routes
 from pool_master.shell.transfers.cloud_init import cloud_init_routes
 from pool_master.shell.transfers.files import file_routes
 from pool_master.shell.transfers.http import transfer_routes
+from pool_master.shell.transfers.images import install_handlers
 from pool_master.shell.transfers.incoming import IncomingVms
-from pool_master.shell.transfers.installation import Installations
 from pool_master.shell.transfers.pool_dump import dump_routes
 from pool_master.shell.transfers.updates import PACKAGES, update_routes
 from pool_master.shell.transfers.vms import send_tar, vm_routes
@@ -286,7 +286,7 @@ def _transfer_access(
 ) -> TransferAccess:
     """Return the services for transfers, and give the API its VM.install, which needs them."""
     access = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
-    api.installations = Installations(access)
+    api.installers = install_handlers(access, config.image_catalog_file)
     return access
 
 
@@ -301,6 +301,7 @@ def _api(
     sessions = _sessions(config, bus, Topics(config.pool), proxy)
     calls = ShellCalls(sessions, audit, hosts, _join_tokens(config))
     calls.proxy = proxy
+    calls.image_catalog_file = config.image_catalog_file
     calls.describe_stream = partial(_describe_stream, config, bus)
     if seed := config.nats_nkey_seed_file:
         calls.consumer_secret_file = Path(seed).with_name(CONSUMER_SECRET_FILE)

@@ -147,6 +147,10 @@ class MasterConfig:
     channels_file: str = setting(
         "", "TOML file with the mail and webhook recipients of alerts; empty: none"
     )
+    image_catalog_file: str = setting(
+        "/etc/vmpool/images.toml",
+        "TOML file that replaces the built-in catalog of cloud images, if it exists",
+    )
     fence_wait_s_max: float = setting(20.0, "timeout for one run of a fence agent (seconds)")
 
     def __post_init__(self) -> None:

@@ -19,6 +19,8 @@ USER_KEYS: Final = {
     "stop-at": "stops only this VM, which its user may do",
     "ready-port": "affects only VMs that a pool-operator has made depend on this one",
     "ready-wait-s": "affects only VMs that a pool-operator has made depend on this one",
+    "login-user": "is only shown, and clients quote it in the ssh command",
+    "static-address": "is only shown, like the addresses that the guest reports",
     "rto-s": "affects only the failover forecast, whose alerts are limited to one a day",
     "backup-expect": "decides only this VM's boot check, and is matched in linear time",
     "maintenance-window": "on a VM, silences only the alerts about that VM",

@@ -277,6 +277,22 @@ READY_ADDRESS: Final = Setting(
     doc="the address at which the host probes `ready-port` for dependent VMs; by default, "
     "the addresses that the guest agent reports",
 )
+LOGIN_USER: Final = Setting(
+    key="login-user",
+    classes=("VM",),
+    values=_TEXT,
+    default="",
+    doc="the guest's user in the `ssh` command that clients show; changing it does not affect "
+    "the guest",
+)
+STATIC_ADDRESS: Final = Setting(
+    key="static-address",
+    classes=("VM",),
+    values=text_matching(is_guest_address, "an IP address"),
+    default="",
+    doc="the address that clients show while no guest agent reports one; changing it does not "
+    "affect the guest",
+)
 READY_WAIT: Final = Setting(
     key="ready-wait-s",
     classes=("VM",),
@@ -557,6 +573,8 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     READY_PORT,
     READY_ADDRESS,
     READY_WAIT,
+    LOGIN_USER,
+    STATIC_ADDRESS,
     RTO,
     BACKUP_EXPECT,
     SHARED_ADDRESSES,

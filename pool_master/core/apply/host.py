@@ -444,6 +444,9 @@ def _(
         record_now = with_changes(record_now, chosen_host=NULL_HOST)
     if isinstance(record, Vm) and _is_taken_over(record, record_now):
         record_now = with_changes(record_now, working_snapshot=None)
+    if isinstance(record, Vm) and record.catalog_checksum and not record_now.config.is_a_template:
+        # A guest may now change the disk.
+        record_now = with_changes(record_now, catalog_image="", catalog_checksum="")
     if isinstance(record, Vm) and record.last_pci_claims:
         record_now = without_withdrawn_claims(record_now)
     touched = pool.put(record_now)

@@ -18,7 +18,6 @@ from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.vm.installation.request import InstallVm
 from pool_master.shell.api.large_reads import Read
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.election.transfer import LeadershipTransfer
@@ -240,14 +239,18 @@ class ShellCallHandler(Protocol):
 
 
 class InstallHandler(Protocol):
-    """The interface for VM.install, which is implemented in shell/transfers."""
+    """The interface for VM.install and VM.download_image, which shell/transfers implements."""
 
-    def check(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
+    async def check(self, caller: Caller, request: Any, services: LeaderServices) -> None:
         """Raise the error with which the installation would be refused now, except a conflict."""
         ...
 
-    async def run(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
+    async def run(self, caller: Caller, request: Any, services: LeaderServices) -> None:
         """Install the VM under the call's task, which exists. On any error, abandon the task."""
+        ...
+
+    def result(self, pool: Pool, request: Any, identity: str, /) -> str:
+        """Return the VM after the task of the call with the ID `identity` has succeeded."""
         ...
 
 

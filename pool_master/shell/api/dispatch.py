@@ -25,7 +25,7 @@ from pool_master.core.schema.marshal import to_wire
 from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
-from pool_master.core.vm.installation.plan import installed_vm
+from pool_master.core.vm.installation.images import DOWNLOAD_IMAGE
 from pool_master.core.vm.installation.request import INSTALL
 from pool_master.core.vm.interrupted_transfers import installation_task
 from pool_master.shell.api.access_audit import AccessAudit
@@ -89,9 +89,10 @@ TASK_RECHECK_INTERVAL_S: Final = 30.0
 # A host learns of a change with its next lease renewal, and confirms it with the following one.
 HOSTS_INFORMED_TIMEOUT_S: Final = 5.0
 ASYNC_PREFIX: Final = "Async."
+_INSTALLING_METHODS: Final = (INSTALL, DOWNLOAD_IMAGE)
 # The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
 NON_IDEMPOTENT_SHELL_METHODS: Final = (
-    INSTALL,
+    *_INSTALLING_METHODS,
     "host.restart_agent",
     "host.restart_hypervisor",
     "pool.create_join_token",
@@ -128,7 +129,7 @@ class Api:
         # not complete them.
         self.transfers: dict[int, str] = {}
         self.proxy: ProxySource = no_proxy
-        self.installations: InstallHandler | None = None
+        self.installers: dict[str, InstallHandler] = {}
         self.call_slots = SlotPool(CALLS)
         self.reads = LargeReads()
         self._wait_slots = SlotPool(EVENT_WAITS)
@@ -330,7 +331,7 @@ class Api:
                 )
             return await self._shell_calls.execute_on_past_state(caller, services.writer.pool)
         match caller.api_method.kind:
-            case MethodKind.SHELL if caller.method == INSTALL:
+            case MethodKind.SHELL if caller.method in _INSTALLING_METHODS:
                 return await self._install(caller, services, is_async=is_async)
             case MethodKind.SHELL if not is_async:
                 return await self._execute_shell_call(caller, services, poll_deadline)
@@ -402,7 +403,7 @@ class Api:
             command_id = id_with_call_digests(
                 command_id, session, caller.method, caller.values, waits=not is_async
             )
-        if call.key and (is_async or caller.method == INSTALL):
+        if call.key and (is_async or caller.method in _INSTALLING_METHODS):
             command_id = id_with_idempotency_key(command_id, session, call.key)
         return command_id
 
@@ -517,25 +518,27 @@ class Api:
         return context.task
 
     async def _install(self, caller: Caller, services: LeaderServices, *, is_async: bool) -> str:
-        """Start VM.install, and return its task, or wait for the task and return the new VM."""
+        """Start an installation, and return its task, or wait for the task and return the new VM."""
         # A task whose installation was never started would stay pending.
         ref, identity, since = await shield(self._start_installation(caller, services))
         if is_async:
             return ref
         await self._wait_for_task(ref, caller, services, since=since)
-        return installed_vm(identity)
+        request = parse_request(caller.method, caller.api_method, caller.values)
+        pool = (self.leader.services or services).writer.pool
+        return self.installers[caller.method].result(pool, request, identity)
 
     async def _start_installation(
         self, caller: Caller, services: LeaderServices
     ) -> tuple[TaskRef, str, int]:
-        """Start VM.install, unless an earlier call had the same idempotency key.
+        """Start an installation, unless an earlier call had the same idempotency key.
 
         A refusal is raised even for the `Async.` form, and creates no task.
 
         Returns:
             The task, the ID of the call that created it, and a sequence number at which it exists.
         """
-        assert self.installations is not None
+        handler = self.installers[caller.method]
         request = parse_request(caller.method, caller.api_method, caller.values)
         context, found = caller.context(services.now), list[Task]()
 
@@ -546,13 +549,13 @@ class Api:
 
         await services.heartbeats.wait_for_first_heartbeats()
         if decide(services.writer.pool):
-            self.installations.check(caller, request, services)
+            await handler.check(caller, request, services)
         recorded = await self._submit(caller, caller.proposal(decide), services)
         services = self.leader.services or services  # This master may be in a new term by now.
         if not recorded:
             return found[0].ref, found[0].command_id, services.writer.pool.sequence
         if services is self.leader.services:
-            self._async_calls.run_in_background(self.installations.run(caller, request, services))
+            self._async_calls.run_in_background(handler.run(caller, request, services))
         return context.task, caller.command_id, recorded[-1].sequence
 
     async def _wait_until_hosts_informed(self) -> None:

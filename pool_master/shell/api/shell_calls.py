@@ -63,6 +63,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks
 from pool_master.core.storage.nbd import VdiGetNbdInfo
 from pool_master.core.storage.probes import SrProbe
+from pool_master.core.vm.installation.images import GetImages, list_images
 from pool_master.shell.api.account_calls import REQUESTS as ACCOUNT_REQUESTS
 from pool_master.shell.api.account_calls import create_consumer, handle_account_call
 from pool_master.shell.api.caller import Caller, LeaderServices
@@ -70,6 +71,7 @@ from pool_master.shell.api.data_sources import fetch_server_certificate, handle_
 from pool_master.shell.api.disk_calls import NbdExports, handle_vtpm_call, list_changed_blocks
 from pool_master.shell.api.event_calls import EventCalls, event_batch
 from pool_master.shell.api.findings import handle_findings_call, read_storage_heartbeat
+from pool_master.shell.api.image_catalog import read_catalog
 from pool_master.shell.api.join_token_creators import JoinTokenCreators
 from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
 from pool_master.shell.api.login_calls import LoginCalls
@@ -142,6 +144,7 @@ class ShellCalls:
         # Returns the keys that all results of `subject.create_consumer` share, given the masters.
         self.describe_stream: Callable[[list[str]], dict[str, str]] = lambda _addresses: {}
         self.consumer_secret_file: Path | None = None
+        self.image_catalog_file = ""
         self._recommendations = SlowResult[list[dict[str, str]]](
             lambda: asyncio.get_running_loop().time()
         )
@@ -187,6 +190,9 @@ class ShellCalls:
             return await _confirm_time(caller, services)
         if isinstance(request, GetConsoleLog):
             return await self._read_console_log(caller, request.self, services)
+        if isinstance(request, GetImages):
+            catalog = await read_catalog(self.image_catalog_file)
+            return list_images(services.writer.pool, catalog.entries)
         match caller.model.name:
             case "pool":
                 return await self._handle_pool_call(caller, request, services)

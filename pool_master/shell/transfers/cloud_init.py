@@ -17,6 +17,7 @@ from pool_master.core.rules.hardware.cloud_init import (
     cloud_identity,
     host_name,
     seed_files,
+    validate_cloud_init,
 )
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
@@ -24,10 +25,12 @@ from pool_master.core.schema.default_records import SEED_VBD
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.vdi import created_vdi
+from pool_master.core.vm.installation.login import first_mac, login_calls
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import ClientTask, TransferAccess, TransferCaller
+from pool_master.shell.transfers.guest_passwords import hash_guest_password
 from pool_master.shell.transfers.http import UploadEndpoint, ref_from_query
 from pool_master.shell.transfers.new_disk import as_stream, import_new_disk
 from pool_master.shell.transfers.relay import content_length, stream_body
@@ -56,6 +59,7 @@ async def _import(caller: TransferCaller, request: Request) -> None:
     """
     vm = vm_of(caller.pool, VmRef(ref_from_query(caller.pool, request, "VM", "vm")))
     sr, settings = _seed_sr(caller.pool, vm, request), await _read_settings(request)
+    validate_cloud_init(settings)
     async with caller.task(task_of_request(request)) as task:
         task.result = value_text(await _attach_seed_disk(caller, task, vm, settings, sr))
 
@@ -93,12 +97,15 @@ async def _attach_seed_disk(
     Also sets the VM's cloud-init identity in `VM.platform`.
     """
     name, call, context = vm.config.name_label, caller.call, caller.new_context()
+    login = login_calls(caller.pool, vm, settings)
     await task.begin(created_vdi(context))
-    image = await seed_image_for(caller, vm, settings)
+    image = await seed_image_for(caller, caller.pool, vm, settings)
     file, label = StreamedFile("cidata.iso", len(image), as_stream(image)), seed_name(vm)
     vdi = await import_new_disk(caller, file, name=label, sr=sr, context=context, task=task)
     await call("VM.remove_from_platform", vm.ref, CLOUD_INIT)
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
+    for method, *values in login:
+        await call(method, vm.ref, *values)
     await call("VBD.create", {**SEED_VBD, "VM": vm.ref, "VDI": vdi})
     return vdi
 
@@ -108,15 +115,23 @@ def seed_name(vm: Vm) -> str:
     return vm.config.name_label + SEED_SUFFIX
 
 
-async def seed_image_for(caller: TransferCaller, vm: Vm, settings: CloudInit) -> bytes:
-    """Return the content of the VM's seed disk."""
+async def seed_image_for(caller: TransferCaller, pool: Pool, vm: Vm, settings: CloudInit) -> bytes:
+    """Return the content of the seed disk for a VM of `pool`, which may be the result of a trial."""
     host = host_name(vm.config.name_label, vm.uuid)
     # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
     is_new = has_current_hardware(vm.config.platform)
+    mac, sources = first_mac(pool, vm), caller.access.sources
+    salt = settings.password and sources.new_id()
+
+    def build() -> bytes:
+        hashed = settings.password and hash_guest_password(settings.password, salt)
+        files = seed_files(
+            settings, vm.uuid, host, identifies_by_mac=is_new, mac=mac, password_hash=hashed
+        )
+        return build_seed_image(files)
+
     # The largest list of keys takes a quarter of a second to format.
-    return await caller.access.sources.compute(
-        lambda: build_seed_image(seed_files(settings, vm.uuid, host, identifies_by_mac=is_new))
-    )
+    return await sources.compute(build)
 
 
 def build_seed_image(files: dict[str, bytes]) -> bytes:

@@ -7,9 +7,11 @@ references are the result of the request's task.
 The parameter `name` is the file name. With `url` and an empty body, the leader downloads the file
 from that URL. The leader streams the data to a host and stores nothing. If the leader changes, the
 import fails and its objects are removed. With `iso=refuse`, an ISO image is refused before anything
-is created. With `installation`, a disk belongs to that task of VM.install.
+is created. With `installation`, a disk belongs to that task of VM.install. With `sha256`, the file
+must be a disk image with that checksum.
 """
 
+import re
 import tarfile
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -27,6 +29,7 @@ from pool_master.shell.http.responses import LengthMissing
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
+from pool_master.shell.transfers.checksums import VerifiedFile
 from pool_master.shell.transfers.http import UploadEndpoint
 from pool_master.shell.transfers.installation import imported_disk_context
 from pool_master.shell.transfers.new_disk import import_new_disk
@@ -38,7 +41,7 @@ from pool_master.shell.transfers.vms import relay_vm, sr_from_query
 from shared.storage.disk_images import ImageError
 from shared.storage.image_files import assert_not_iso
 from shared.xenapi.compression import decompress_head, detect_compression
-from shared.xenapi.errors import ImportFailed
+from shared.xenapi.errors import ImportFailed, InvalidValue
 from shared.xenapi.installation import INSTALLATION_PARAMETER
 from shared.xenapi.paths import FILE_PATH
 from shared.xenapi.refs import SrRef, TaskRef
@@ -56,7 +59,11 @@ def file_routes(access: TransferAccess) -> list[XenServerRoute]:
 
 async def _import(caller: TransferCaller, request: Request) -> None:
     sr = sr_from_query(caller.pool, request)
-    async with _open_source(caller, request) as file:
+    checksum = request.query_params.get("sha256")
+    if checksum is not None and not re.fullmatch(r"[0-9a-fA-F]{64}", checksum):
+        raise InvalidValue("sha256", f"{checksum[:80]} (expected 64 hexadecimal digits)")
+    async with _open_source(caller, request) as source:
+        file = VerifiedFile(source, checksum.lower(), caller.access.sources) if checksum else source
         await _import_file(caller, request, file, sr)
 
 
@@ -104,6 +111,8 @@ async def _import_file(
         except ImageError as error:
             raise ImportFailed(str(error)) from error
     first_member = _first_tar_member(content)
+    if first_member and isinstance(file, VerifiedFile):
+        raise ImportFailed(f"{file.name} is an archive, and sha256 applies only to disk images")
     if first_member == INDEX:
         upload = await prepare_upload(caller, SrRef(sr), is_xva=True)
         await relay_vm(caller, request, upload, file.read_chunks(file.length), file.length)
@@ -118,6 +127,8 @@ async def _import_file(
         )
         await task.begin(created_vdi(context))
         vdi = await import_new_disk(caller, file, name=file.name, sr=sr, context=context, task=task)
+        if isinstance(file, VerifiedFile):
+            await file.assert_verified()
         if installation:  # If it has failed meanwhile, this task must remove the disk.
             active_task(caller.pool, installation)
         task.result = value_text(vdi)

@@ -54,7 +54,9 @@ from pool_master.core.vm.installation.plan import (
     NewDisk,
     Plan,
     call_id,
+    copies_on_other_hosts,
     disk_field,
+    installed_vm,
     plan_installation,
 )
 from pool_master.core.vm.installation.request import INSTALL, InstallVm, naming_field
@@ -91,7 +93,7 @@ from shared.xenapi.installation import (
     UPLOADS_COMPLETE_KEY,
     UPLOADS_KEY,
 )
-from shared.xenapi.refs import NULL_TASK, TaskRef
+from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef
 
 UPLOAD_POLL_INTERVAL_S: Final = 0.5
 _NO_OBSERVATION: Final = StorageObservation(physical_size=0, physical_utilisation=0)
@@ -104,12 +106,10 @@ class Installations:
 
     access: TransferAccess
 
-    def check(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
+    async def check(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
         """Raise the error with which the installation would be refused now, except a conflict."""
-        installer = Installer(self._transfer_caller(caller, services), caller.label)
         try:
-            plan = plan_installation(services.writer.pool, request, caller.command_id)
-            installer.try_out(plan)
+            plan, _ = installer_for(self.access, caller, services).plan(request)
         except errors.XenApiError as error:
             if not error.retry_timeout_s:
                 raise
@@ -121,27 +121,43 @@ class Installations:
 
     async def run(self, caller: Caller, request: InstallVm, services: LeaderServices) -> None:
         """Install the VM under the call's task, which exists. On any error, abandon the task."""
-        task = caller.context(services.now).task
-        installer = Installer(self._transfer_caller(caller, services), caller.label, task)
-        try:
-            await _install(installer, request, caller.command_id)
-        except errors.XenApiError as error:
-            self.access.api.audit.record_failure(
-                caller.session, services.writer, error.description, method=INSTALL, target=""
-            )
-            await installer.abandon(error)
-        except Exception as error:  # noqa: BLE001 - no caller would see the error
-            services.writer.internal_errors.report(caller.label, error)
-            await installer.abandon(errors.InternalError(describe_exception(error)))
+        await run_installer(self.access, caller, services, partial(_install, request=request))
 
-    def _transfer_caller(self, caller: Caller, services: LeaderServices) -> TransferCaller:
-        """Return the caller as a client that may write a seed disk."""
-        requester = Requester(self.access.api, caller.session, services, IMPORT_DISK, Audit.NOTHING)
-        return TransferCaller(self.access, requester, LocalRoot())
+    def result(self, _pool: Pool, _request: InstallVm, identity: str) -> VmRef:
+        """Return the VM that the call with the ID `identity` has created."""
+        return installed_vm(identity)
 
 
-async def _install(installer: "Installer", request: InstallVm, identity: str) -> None:
-    plan, image = await installer.retry(partial(_prepare, installer, request, identity))
+def installer_for(access: TransferAccess, caller: Caller, services: LeaderServices) -> "Installer":
+    """Return the installer for an API call, as a client that may write disks. It has no task."""
+    requester = Requester(access.api, caller.session, services, IMPORT_DISK, Audit.NOTHING)
+    transfer_caller = TransferCaller(access, requester, LocalRoot())
+    return Installer(transfer_caller, caller.label, identity=caller.command_id)
+
+
+async def run_installer(
+    access: TransferAccess,
+    caller: Caller,
+    services: LeaderServices,
+    work: Callable[["Installer"], Awaitable[None]],
+) -> None:
+    """Run `work` under the call's task, which exists. On any error, abandon the task."""
+    installer = installer_for(access, caller, services)
+    installer.task = caller.context(services.now).task
+    try:
+        await work(installer)
+    except errors.XenApiError as error:
+        access.api.audit.record_failure(
+            caller.session, services.writer, error.description, method=caller.method, target=""
+        )
+        await installer.abandon(error)
+    except Exception as error:  # noqa: BLE001 - no caller would see the error
+        services.writer.internal_errors.report(caller.label, error)
+        await installer.abandon(errors.InternalError(describe_exception(error)))
+
+
+async def _install(installer: "Installer", request: InstallVm) -> None:
+    plan, image = await installer.retry(partial(_prepare, installer, request))
     disk_steps, vm_steps = steps.disk_steps(plan), steps.vm_steps(plan)
     installer.step_count = len(disk_steps) + len(vm_steps) + 1
     await installer.commit_each(plan, disk_steps)
@@ -153,20 +169,19 @@ async def _install(installer: "Installer", request: InstallVm, identity: str) ->
     await installer.finish(plan, plan.vm)
 
 
-async def _prepare(installer: "Installer", request: InstallVm, identity: str) -> tuple[Plan, bytes]:
+async def _prepare(installer: "Installer", request: InstallVm) -> tuple[Plan, bytes]:
     """Return a plan that has passed its trial, and the content of its seed disk, if any.
 
     The seed disk is the plan's last disk. It is in the SR of the VM's first disk, so that it does
     not restrict where the VM can run.
     """
-    plan = plan_installation(installer.caller.pool, request, identity)
-    pool = installer.try_out(plan)
+    plan, pool = installer.plan(request)
     if plan.cloud_init is None:
         return plan, b""
     vm = pool.vms[plan.vm]
     srs = [*(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)), plan.options.SR]
     sr = srs[0] if srs[0] in pool.srs else sr_for_template_disk(pool, "").ref
-    image = await seed_image_for(installer.caller, vm, plan.cloud_init)
+    image = await seed_image_for(installer.caller, pool, vm, plan.cloud_init)
     seed = NewDisk(field=SEED, name=seed_name(vm), sr=sr, size=len(image), is_bootable=False)
     plan = replace(plan, disks=(*plan.disks, seed))
     installer.try_out(plan)
@@ -209,18 +224,40 @@ class Installer:
 
     Attributes:
         label: the cause with which the events are recorded.
+        identity: the ID of the call, from which `plan` derives the new references.
         step_count: the number of steps, for the task's progress; 0 if they do not report any.
     """
 
     caller: TransferCaller
     label: str
     task: TaskRef = NULL_TASK
+    identity: str = ""
     step_count: int = 0
     _steps_done: int = 0
     _subjects: dict[Any, str] = field(init=False)
 
     def __post_init__(self) -> None:
         self._subjects = dict(subject_digests(self.caller.pool, self.caller.session.subjects))
+
+    def plan(self, request: InstallVm) -> tuple[Plan, Pool]:
+        """Return a plan that has passed its trial, and the state in which it would end.
+
+        If a clone could not start on its template's hosts, a copy on another host is tried.
+
+        Raises:
+            XenApiError: the installation would be refused.
+        """
+        pool = self.caller.pool
+        plan = plan_installation(pool, request, self.identity)
+        try:
+            return plan, self.try_out(plan)
+        except errors.XenApiError as error:
+            for options in () if error.retry_timeout_s else copies_on_other_hosts(pool, plan):
+                with suppress(errors.XenApiError):
+                    other = replace(request, options={**request.options, **options})
+                    copy = plan_installation(pool, other, self.identity)
+                    return copy, self.try_out(copy)
+            raise
 
     def try_out(self, plan: Plan) -> Pool:
         """Return the state in which the installation would end. Nothing is committed.
@@ -256,11 +293,22 @@ class Installer:
         if self.step_count and not plan.uploads:
             draft.add(ev.TaskUpdated(task=self.task, progress=self._steps_done / self.step_count))
 
-    async def finish(self, plan: Plan, result: str | list[str]) -> None:
-        """Complete the VM, and end the task with `result`, in one commit."""
+    async def finish(
+        self, plan: Plan, result: str | list[str], *additions: Callable[[Draft], None]
+    ) -> None:
+        """Complete the VM, apply `additions`, and end the task with `result`, in one commit."""
+
+        def complete(draft: Draft) -> None:
+            steps.finish(plan, _DraftCalls(self.caller, draft, plan))
+
+        await self.succeed(result, complete, *additions)
+
+    async def succeed(self, result: str | list[str], *changes: Callable[[Draft], None]) -> None:
+        """Apply `changes`, and end the task with `result`, in one commit."""
 
         def decide(draft: Draft) -> None:
-            steps.finish(plan, _DraftCalls(self.caller, draft, plan))
+            for change in changes:
+                change(draft)
             draft.add(ev.TaskSucceeded(task=self.task, result=value_text(result)))
 
         await self._commit(decide)

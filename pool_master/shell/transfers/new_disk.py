@@ -45,6 +45,14 @@ async def import_new_disk(
     image = await peek_image_header(file)
     record = disk_record(name, sr, max(size, image.virtual_size))
     vdi = VdiRef(await caller.call("VDI.create", record, command_id=context.command_id))
+    await fill_disk(caller, file, image, vdi=vdi, task=task)
+    return vdi
+
+
+async def fill_disk(
+    caller: TransferCaller, file: StreamedFile, image: ImageHeader, *, vdi: VdiRef, task: ClientTask
+) -> None:
+    """Write the image `file`, whose header is `image`, to a disk. `task` receives the progress."""
     transfer = DiskTransfer(vdi=vdi, content=image.format, length=file.length)
     async with caller.transfer(decide_import, transfer) as disk:
         await disk.open(file.length, is_direct=True)
@@ -55,7 +63,6 @@ async def import_new_disk(
         content, host_tls = file.read_chunks(file.length), caller.access.host_tls
         async with relay_upload(content, file.length, disk.url, host_tls):
             await caller.finish(disk, task.report_progress)
-    return vdi
 
 
 async def write_raw_image(caller: TransferCaller, vdi: VdiRef, image: bytes) -> None:

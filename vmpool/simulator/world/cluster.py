@@ -49,7 +49,7 @@ from pool_master.shell.process.sources import Sources
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
-from pool_master.shell.transfers.installation import Installations
+from pool_master.shell.transfers.images import install_handlers
 from pool_master.shell.transfers.vms import send_tar
 from shared.hardware.host_conditions import HostCondition
 from shared.messaging.bus import Bus
@@ -465,7 +465,7 @@ class Cluster:
     def _run_master(self, node: MasterNode, process: Process, parts: MasterParts) -> None:
         api, bus, sources = parts.api, parts.bus, parts.sources
         access = TransferAccess(api, bus, self.topics, sources)
-        api.installations, transfers = Installations(access), transfer_routes(access, send_tar)
+        api.installers, transfers = install_handlers(access), transfer_routes(access, send_tar)
         node.routes = {route.path: route.app for route in transfers}
 
         async def run() -> None:

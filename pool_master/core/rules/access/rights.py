@@ -156,19 +156,21 @@ class Rights:
         return bool(record and not self.is_common(record) and self._role_by_scope(record))
 
     def is_common(self, record: Any) -> bool:
-        """Return whether the record is a default template, a control domain or an ISO image.
+        """Return whether the record is a default template, catalog image, control domain or ISO.
 
         All users can see these objects, and they are in no scope.
         """
         if isinstance(record, Vdi):
             sr = self.pool.srs.get(record.config.SR)
             return sr is not None and type_of(sr).has_isos
-        return isinstance(record, Vm) and (record.is_default_template or record.is_control_domain)
+        return isinstance(record, Vm) and (
+            record.is_default_template or record.is_control_domain or bool(record.catalog_image)
+        )
 
     def _vm_role(self, ref: str) -> Role | None:
         """Return the user's highest scoped role for a VM, or None. A snapshot has its VM's role.
 
-        Default templates and control domains are read-only for every user.
+        Default templates, catalog images and control domains are read-only for every user.
         """
         if ref not in self._vm_roles:
             vm, role = self.pool.vms.get(VmRef(ref)), None

@@ -31,6 +31,7 @@ from shared.settings.definitions import (
     READY_ADDRESS,
     RTO,
     START_AT,
+    STATIC_ADDRESS,
     STOP_AT,
     VM_BALANCE,
 )
@@ -68,6 +69,7 @@ MAC: Final = "VIF.MAC"
 PREFERRED: Final = f"other_config:{PREFERRED_HOSTS.key}"
 ALLOWED: Final = f"other_config:{ALLOWED_HOSTS.key}"
 ADDRESS: Final = f"other_config:{READY_ADDRESS.key}"
+STATIC: Final = f"other_config:{STATIC_ADDRESS.key}"
 PCI_LIST: Final = f"other_config:{PCI_ADDRESSES.key}"
 PCI_GROUP_LIST: Final = f"other_config:{PCI_GROUPS.key}"
 START: Final = f"other_config:{START_AT.key}"
@@ -88,6 +90,7 @@ TABLE: Final[Mapping[str, str]] = {
     "platform:cloud-init":           "new   kept  kept  new   kept  kept  kept  kept",
     "generation_id":                 "new   kept  new   new   new   new   kept  kept",
     ADDRESS:                         "none  kept  kept  none  kept  none  kept  kept",
+    STATIC:                          "none  kept  kept  none  kept  kept  kept  kept",
     "VTPM":                          "none  kept  kept  kept  kept  kept  kept  kept",
     # The RTC offset matches the time zone state on the guest's disks, so it stays with them.
     "platform:timeoffset":           "kept  kept  kept  kept  kept  kept  kept  kept",

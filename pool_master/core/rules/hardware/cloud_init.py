@@ -7,15 +7,27 @@ VM.platform. A VM keeps it for as long as it is the same VM, and a clone or copy
 systemd-networkd derives its DHCP client ID from /etc/machine-id, which a clone shares with the
 original, so both would get the same lease. The seed's vendor data therefore makes networkd identify
 by MAC address (ADR 84).
+
+The user, the password and the installation of the guest agent are vendor data too. The user data
+thus reaches the guest unchanged, and overrides them (ADR 166).
 """
 
 import json
 import re
 import unicodedata
+from collections.abc import Callable
+from contextlib import suppress
+from ipaddress import ip_address, ip_interface
 from typing import Any, Final
 
 from msgspec import Struct
 
+from shared.limits.names import is_guest_address
+from shared.xenapi.errors import InvalidValue
+
+USER_NAME: Final = re.compile(r"[a-z_][a-z0-9_.-]{0,31}")
+PASSWORD_BYTES_MAX: Final = 256
+DNS_SERVERS_MAX: Final = 3
 _HOST_NAME: Final = re.compile(
     r"(?!.{65})[a-z\d]([a-z\d-]{0,61}[a-z\d])?(\.[a-z\d]([a-z\d-]{0,61}[a-z\d])?)*", re.IGNORECASE
 )
@@ -73,17 +85,84 @@ timeout 60 systemctl try-restart systemd-networkd
 /lib/systemd/systemd-networkd-wait-online --any --ipv4 --timeout=30
 exit 0
 """
+# A script, because a list of packages in the user data would replace that of the vendor data.
+_INSTALL_GUEST_AGENT: Final = rb"""#!/bin/sh
+if ! command -v qemu-ga >/dev/null; then
+    if command -v apt-get >/dev/null; then
+        export DEBIAN_FRONTEND=noninteractive
+        apt-get -q -o Acquire::Retries=3 update
+        apt-get -qy -o Acquire::Retries=3 -o DPkg::Lock::Timeout=300 install qemu-guest-agent
+    elif command -v zypper >/dev/null; then
+        zypper --non-interactive install qemu-guest-agent
+    else
+        dnf -y install qemu-guest-agent
+    fi || exit
+fi
+systemctl --no-block start qemu-guest-agent
+"""
+_BOUNDARY: Final = b"vmpool-vendor-data"
 
 
 class CloudInit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """A VM's cloud-init settings.
 
     `user_data` and `network_config` are base64-encoded in JSON. `ssh_keys` are public keys.
+    `user` replaces the image's default user. `address` has a prefix length, and replaces DHCP on
+    the first NIC. `guest_agent` installs the QEMU guest agent if the image lacks it.
     """
 
     user_data: bytes = b""
     network_config: bytes = b""
     ssh_keys: tuple[str, ...] = ()
+    user: str = ""
+    password: str = ""
+    address: str = ""
+    gateway: str = ""
+    dns: tuple[str, ...] = ()
+    guest_agent: bool = False
+
+
+def validate_cloud_init(settings: CloudInit) -> None:
+    """Raise InvalidValue for settings that a guest could not apply. No error quotes a secret."""
+    password = settings.password
+    if any("PRIVATE KEY" in key for key in settings.ssh_keys):
+        raise InvalidValue("cloud_init.ssh_keys", "a private key (use the public key)")
+    if not password.isprintable() or len(password.encode()) > PASSWORD_BYTES_MAX:
+        reason = f"longer than {PASSWORD_BYTES_MAX} bytes, or contain control characters"
+        raise InvalidValue("cloud_init.password", reason)
+    _check("user", settings.user, USER_NAME.fullmatch, "a Linux user name in lower case")
+    _check("address", settings.address, _is_host_address, "a host address such as 192.0.2.10/24")
+    if not settings.address and (settings.gateway or settings.dns):
+        raise InvalidValue("cloud_init.address", "empty if a gateway or a DNS server is given")
+    if settings.address and settings.network_config:
+        raise InvalidValue("cloud_init.address", "combined with a network configuration")
+
+    def is_neighbor(text: str) -> bool:
+        own, other = ip_interface(settings.address), ip_address(text)
+        is_on_link = other in own.network or (other.is_link_local and other.version == own.version)
+        return is_on_link and other != own.ip and "%" not in text
+
+    _check("gateway", settings.gateway, is_neighbor, f"another address in {settings.address}")
+    if len(settings.dns) > DNS_SERVERS_MAX:
+        raise InvalidValue("cloud_init.dns", f"more than {DNS_SERVERS_MAX} servers")
+    for server in settings.dns:
+        _check("dns", server or "empty", is_guest_address, "an IP address")
+
+
+def _check(key: str, value: str, is_valid: Callable[[str], object], expected: str) -> None:
+    with suppress(ValueError):
+        if not value or is_valid(value):
+            return
+    raise InvalidValue(f"cloud_init.{key}", f"{value[:80]!r} (expected {expected})")
+
+
+def _is_host_address(text: str) -> bool:
+    interface = ip_interface(text)
+    ends = (interface.network.network_address, interface.network.broadcast_address)
+    is_reserved = interface.network.num_addresses > 2 and interface.ip in ends
+    return (
+        "/" in text and "%" not in text and is_guest_address(str(interface.ip)) and not is_reserved
+    )
 
 
 def host_name(name_label: str, vm_uuid: str) -> str:
@@ -102,12 +181,19 @@ def cloud_identity(name_label: str, vm_uuid: str) -> str:
 
 
 def seed_files(
-    settings: CloudInit, instance: str, host_name: str, *, identifies_by_mac: bool = True
+    settings: CloudInit,
+    instance: str,
+    host_name: str,
+    *,
+    identifies_by_mac: bool = True,
+    mac: str = "",
+    password_hash: str = "",
 ) -> dict[str, bytes]:
     """Return the content of the NoCloud seed files, by file name.
 
     `instance` is the instance ID. A new ID makes cloud-init run as on a first boot.
-    `identifies_by_mac` adds the vendor data that changes the guest's DHCP client ID.
+    `identifies_by_mac` adds the vendor data that changes the guest's DHCP client ID. `mac` is
+    that of the NIC with the static address. Only `password_hash` is written, never the password.
     """
     meta_data: dict[str, Any] = {"instance-id": instance, "local-hostname": host_name}
     if settings.ssh_keys:
@@ -116,7 +202,49 @@ def seed_files(
         "meta-data": json.dumps(meta_data, indent=1).encode(),  # JSON is YAML, too.
         "user-data": settings.user_data or NO_USER_DATA,
     }
+    parts = {}
     if identifies_by_mac:
         default_network = b"" if settings.network_config else _BOOTHOOK_DEFAULT_NETWORK
-        files["vendor-data"] = _BOOTHOOK_START + default_network + _BOOTHOOK_END
-    return files | ({"network-config": settings.network_config} if settings.network_config else {})
+        parts["cloud-boothook"] = _BOOTHOOK_START + default_network + _BOOTHOOK_END
+    if account := _account_config(settings, password_hash):
+        parts["cloud-config"] = b"#cloud-config\n%s\n" % json.dumps(account, indent=1).encode()
+    if settings.guest_agent:
+        parts["x-shellscript"] = _INSTALL_GUEST_AGENT
+    network = _static_network(settings, mac) if settings.address else settings.network_config
+    optional = {"vendor-data": _join_parts(parts), "network-config": network}
+    return files | {name: content for name, content in optional.items() if content}
+
+
+def _account_config(settings: CloudInit, password_hash: str) -> dict[str, Any]:
+    """Return the cloud-config for the default user. SSH accepts a password only without a key."""
+    config: dict[str, Any] = {"user": {"name": settings.user}} if settings.user else {}
+    if settings.user == "root":
+        config["disable_root"] = False
+    if password_hash:
+        config |= {"password": password_hash, "chpasswd": {"expire": False}}
+        config |= {} if settings.ssh_keys else {"ssh_pwauth": True}
+    return config
+
+
+def _static_network(settings: CloudInit, mac: str) -> bytes:
+    """Return the network configuration, in version 2. A clone's NIC does not match it."""
+    address = ip_interface(settings.address)
+    nic: dict[str, Any] = {"match": {"macaddress": mac}, "addresses": [address.with_prefixlen]}
+    if settings.gateway:
+        everywhere = "0.0.0.0/0" if address.version == 4 else "::/0"
+        nic["routes"] = [{"to": everywhere, "via": settings.gateway}]
+    if settings.dns:
+        nic["nameservers"] = {"addresses": list(settings.dns)}
+    return json.dumps({"version": 2, "ethernets": {"eth0": nic}}, indent=1).encode()
+
+
+def _join_parts(parts: dict[str, bytes]) -> bytes:
+    """Return one part as it is, and several as a MIME archive. The keys are subtypes of text."""
+    if len(parts) < 2:
+        return b"".join(parts.values())
+    head = b'Content-Type: multipart/mixed; boundary="%s"\nMIME-Version: 1.0\n' % _BOUNDARY
+    members = (
+        b"\n--%s\nContent-Type: text/%s\n\n%s" % (_BOUNDARY, kind.encode(), content)
+        for kind, content in parts.items()
+    )
+    return head + b"".join(members) + b"\n--%s--\n" % _BOUNDARY

@@ -1,15 +1,24 @@
 """Resolves the parameters of VM.install against the template and the pool's defaults."""
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from heapq import nlargest
 from typing import Any, Final
 
 from pool_master.core.ha.planner import PRIORITIES
 from pool_master.core.rules.access.scopes import settings_selectors
+from pool_master.core.rules.capacity.placement import memory_available
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.core.rules.lookup import sr_of, vm_of
 from pool_master.core.rules.networks.vifs import DEVICES
-from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, hosts_with_sr, vdi_in
+from pool_master.core.rules.storage.disks import (
+    DISKS_MAX,
+    disks_of,
+    hosts_with_access,
+    hosts_with_sr,
+    vdi_in,
+)
 from pool_master.core.rules.storage.sr_choice import choose_srs
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.schema.datamodel import STRING, fields_of, map_of, set_of
@@ -30,7 +39,7 @@ from pool_master.core.vm.installation.request import (
     parse_vif,
 )
 from shared.xenapi.enums import VdiType
-from shared.xenapi.errors import InvalidValue, ValueNotSupported
+from shared.xenapi.errors import InvalidValue, ValueNotSupported, XenApiError
 from shared.xenapi.installation import IMPORT_FILE, UPLOAD
 from shared.xenapi.refs import (
     NULL_SR,
@@ -47,6 +56,8 @@ from shared.xenapi.refs import (
 # The field of the seed disk, and the field of the call that creates the VM.
 SEED: Final = "cloud_init"
 RECORD: Final = "record"
+# The number of hosts on which a copy is tried if a clone could not start.
+OTHER_HOSTS_MAX: Final = 3
 _VM_FIELDS: Final = frozenset(x.name for x in (*fields_of(Vm), *fields_of(VmConfig)))
 # The fields that follow another field unless the record has them.
 _FOLLOWERS: Final = {
@@ -218,6 +229,23 @@ def _with_copy_if_needed(
         return options
     sr = options.SR if options.SR != NULL_SR else choose_srs(pool, disks, affinity)[disks[0].ref]
     return replace(options, SR=sr, full_copy=True)
+
+
+def copies_on_other_hosts(pool: Pool, plan: Plan) -> Iterator[dict[str, str]]:
+    """Yield the `options` for a full copy on each of the other hosts with the most free memory.
+
+    There are none unless the VM must be able to start, and the caller has left its place open.
+    """
+    template = pool.vms.get(plan.template)
+    is_placed = plan.options.SR != NULL_SR or str(plan.record.get("affinity")) in pool.hosts
+    if template is None or is_placed or not plan.options.assert_can_start:
+        return
+    disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, template)]
+    own = hosts_with_access(pool, [disk.config.SR for disk in disks])
+    others = [x for x in hosts_with_access(pool, []) if x not in own and pool.hosts[x].enabled]
+    for host in nlargest(OTHER_HOSTS_MAX, others, key=lambda x: memory_available(pool, x)):
+        with suppress(XenApiError):
+            yield {"SR": choose_srs(pool, disks, host)[disks[0].ref], "full_copy": "true"}
 
 
 def _choose_sr(pool: Pool, field: str, *candidates: SrRef) -> SrRef:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final, TypeVar
 
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.hardware.cloud_init import CloudInit
+from pool_master.core.rules.hardware.cloud_init import CloudInit, validate_cloud_init
 from pool_master.core.schema.datamodel import (
     StringMap,
     parameters_of,
@@ -100,6 +100,12 @@ class _CloudInitEntry:
     user_data: str = ""
     network_config: str = ""
     ssh_keys: str = ""
+    user: str = ""
+    password: str = ""
+    address: str = ""
+    gateway: str = ""
+    dns: str = ""
+    guest_agent: bool = False
 
 
 def parse_entry(kind: type[Entry], members: Mapping[str, str], name: str) -> Entry:
@@ -133,7 +139,7 @@ def parse_options(members: Mapping[str, str]) -> Options:
 
 
 def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
-    """Convert the parameter `cloud_init`; None if it is empty. No error quotes a value."""
+    """Convert the parameter `cloud_init`; None if it is empty. No error quotes a secret."""
     if not members:
         return None
     entry = parse_entry(_CloudInitEntry, members, "cloud_init")
@@ -145,11 +151,19 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
             raise errors.InvalidValue(f"cloud_init.{key}", "text that is not base64") from None
 
     assert_storable(entry.ssh_keys, "cloud_init.ssh_keys")
-    return CloudInit(
+    settings = CloudInit(
         user_data=decode("user_data"),
         network_config=decode("network_config"),
         ssh_keys=tuple(filter(None, map(str.strip, entry.ssh_keys.splitlines()))),
+        user=entry.user,
+        password=entry.password,
+        address=entry.address,
+        gateway=entry.gateway,
+        dns=tuple(entry.dns.replace(",", " ").split()),
+        guest_agent=entry.guest_agent,
     )
+    validate_cloud_init(settings)
+    return settings
 
 
 # The names by which ordinary calls refer to a member of a record or map, where they differ.

@@ -44,6 +44,7 @@ from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import VmConfig
 from pool_master.core.vm.cloning import DISKS_KEY
+from pool_master.core.vm.installation.login import login_calls
 from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan
 from pool_master.core.vm.installation.request import VifEntry, naming_field
 from shared.xenapi.enums import VbdMode, VbdType, VmOperation
@@ -148,6 +149,9 @@ def finish(plan: Plan, calls: Calls) -> None:
         else:
             _add_vif(plan, entry, f"VIFs[{number}]", calls)
     _add_tpm(plan, calls)
+    if plan.cloud_init:
+        for method, *values in login_calls(calls.pool, calls.pool.vms[plan.vm], plan.cloud_init):
+            calls.call(f"{SEED}[{values[0]}]", method, plan.vm, *values)
 
 
 # --- disks

@@ -1,8 +1,10 @@
 """VM.install creates a complete VM, or leaves nothing (I55)."""
 
 import asyncio
+import json
 from base64 import b64encode
 from collections.abc import Callable, Iterator
+from email import message_from_bytes
 from itertools import product
 from typing import Any, Final
 
@@ -13,6 +15,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.vm.installation import steps
 from pool_master.shell.http.calls import Call
 from pool_master.shell.log.writer import Commit
+from pool_master.shell.transfers import cloud_init as seeds
 from pool_master.shell.transfers.http import IMPORT_PATH
 from shared.protocol.codec import encode
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
@@ -205,6 +208,17 @@ BAD_INPUTS: Final[list[tuple[str, dict[str, Any]]]] = [
     ("options.SR", {"options": {"SR": NOTHING}}),
     ("options.TPM", {"options": {"TPM": "yes"}}),
     ("cloud_init.user_data", {"cloud_init": {"user_data": f"{PASSWORD}!"}}),
+    ("cloud_init.password", {"cloud_init": {"password": f"{PASSWORD}\n"}}),
+    ("cloud_init.ssh_keys", {"cloud_init": {"ssh_keys": f"BEGIN PRIVATE KEY {PASSWORD}"}}),
+    ("cloud_init.user", {"cloud_init": {"user": "-oProxyCommand=x"}}),
+    *(
+        ("cloud_init.address", {"cloud_init": {"address": address}})
+        for address in ("192.0.2.9", "192.0.2.0/24", "127.0.0.2/8", "web/24")
+    ),
+    ("cloud_init.address", {"cloud_init": {"address": "192.0.2.9/24"}}),  # The VM has no NIC.
+    ("cloud_init.address", {"cloud_init": {"gateway": "192.0.2.1"}}),
+    ("cloud_init.gateway", {"cloud_init": {"address": "192.0.2.9/24", "gateway": "192.0.3.1"}}),
+    ("cloud_init.dns", {"cloud_init": {"address": "192.0.2.9/24", "dns": "ns.example.org"}}),
 ]
 
 
@@ -243,6 +257,40 @@ def test_user_data_never_reaches_the_event_log(teams: Teams) -> None:
     assert ended(teams, task)["status"] == "success"
     for secret in (PASSWORD, CLOUD_INIT["user_data"]):
         assert secret.encode() not in encode(recorded)
+
+
+def test_the_seed_has_the_static_address_and_only_the_hash_of_the_password(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    recorded, files = list[ev.RecordedEvent](), dict[str, bytes]()
+    listen(teams, recorded.append)
+
+    def build_image(given: dict[str, bytes]) -> bytes:
+        files.update(given)
+        return bytes(2048)
+
+    monkeypatch.setattr(seeds, "build_seed_image", build_image)
+    settings = {"user": "anna", "password": PASSWORD, "guest_agent": "true"}
+    settings |= {"address": "192.0.2.9/24", "gateway": "192.0.2.1", "dns": "192.0.2.2, 192.0.2.3"}
+    vifs = [{"network": teams.network}] * 2
+    vm = install(teams, default_template(teams), VIFs=vifs, cloud_init=settings)
+
+    (nic,) = json.loads(files["network-config"])["ethernets"].values()
+    assert nic == {
+        "match": {"macaddress": devices(teams, vm, "VIF", "device")[0]["MAC"]},
+        "addresses": ["192.0.2.9/24"],
+        "routes": [{"to": "0.0.0.0/0", "via": "192.0.2.1"}],
+        "nameservers": {"addresses": ["192.0.2.2", "192.0.2.3"]},
+    }
+    parts = {x.get_content_type(): x for x in message_from_bytes(files["vendor-data"]).walk()}
+    assert "install qemu-guest-agent" in parts["text/x-shellscript"].get_payload()
+    config = json.loads(str(parts["text/cloud-config"].get_payload()).partition("\n")[2])
+    assert (config["user"], config["ssh_pwauth"]) == ({"name": "anna"}, True)
+    assert config["password"].startswith("$6$rounds=")
+    assert PASSWORD.encode() not in b"".join(files.values()) + encode(recorded)
+    assert config["password"].encode() not in encode(recorded)
+    shown = vm["other_config"]
+    assert (shown["login-user"], shown["static-address"]) == ("anna", "192.0.2.9")
 
 
 def test_a_repeated_key_gives_one_vm(teams: Teams) -> None:

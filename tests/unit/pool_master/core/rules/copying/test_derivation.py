@@ -61,6 +61,7 @@ VALUES: Final[dict[str, Any]] = {
     "shutdown_delay": 5,
     "other_config:needs": derive("db", "VM"),
     "other_config:ready-address": "192.0.2.7",
+    "other_config:static-address": "192.0.2.7",
     "other_config:start-at": "07:00",
     "other_config:stop-at": "19:00",
     "blocked_operations": {"clean_reboot": "not now"},

@@ -1,0 +1,193 @@
+"""Executes VM.download_image, which turns a catalog image into a template (ADR 165).
+
+The download is an installation (installation.py), so a failure or a leader change leaves nothing.
+The commit that creates the template also marks it, and follows the verification of the checksum.
+
+The user's scope does not apply. The disk is thus in no scope while it is written, and a scoped user
+cannot change an image that other users will boot.
+"""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Final
+
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.rules.access.rights import pool_wide_role
+from pool_master.core.state.pool import Pool
+from pool_master.core.vm.installation.images import (
+    DOWNLOAD_IMAGE,
+    CatalogEntry,
+    DownloadImage,
+    mark_template,
+    template_request,
+    usable_template,
+)
+from pool_master.core.vm.installation.plan import installed_vm
+from pool_master.core.vm.installation.request import INSTALL
+from pool_master.core.vm.installation.steps import disk_steps
+from pool_master.core.vm.interrupted_transfers import active_task
+from pool_master.shell.api.caller import Caller, InstallHandler, LeaderServices
+from pool_master.shell.api.image_catalog import read_catalog
+from pool_master.shell.http.outbound import (
+    allow_any_address,
+    external_address_filter,
+    machines_of,
+    open_download,
+)
+from pool_master.shell.transfers.access import ClientTask, TransferAccess
+from pool_master.shell.transfers.checksums import (
+    CHECKSUM_FILE_BYTES_MAX,
+    VerifiedFile,
+    find_checksum,
+)
+from pool_master.shell.transfers.installation import (
+    Installations,
+    Installer,
+    installer_for,
+    run_installer,
+)
+from pool_master.shell.transfers.new_disk import fill_disk, peek_image_header
+from pool_master.shell.transfers.streamed_file import StreamedFile
+from shared.xenapi import errors
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import TaskRef, VmRef
+
+QUEUE_POLL_INTERVAL_S: Final = 0.5
+UPLOAD_ADVICE: Final = (
+    "If the pool has no internet access, set a proxy with `vmpool pool proxy`, or download the image "
+    "elsewhere, upload it with `vmpool vm import FILE --template --name my-image`, and use that "
+    "template"
+)
+
+
+@dataclass(slots=True)
+class ImageDownloads:
+    """The implementation of VM.download_image for the API's dispatcher.
+
+    `catalog_file` is the path of the site's catalog.
+    """
+
+    access: TransferAccess
+    catalog_file: str = ""
+    # The task that is downloading each image.
+    _running: dict[str, TaskRef] = field(default_factory=dict)
+
+    async def check(self, caller: Caller, request: DownloadImage, services: LeaderServices) -> None:
+        """Raise the error with which the download would be refused now."""
+        grants = caller.session.grants
+        if request.refresh and grants and not _may_manage_all_vms(pool_wide_role(grants)):
+            reason = f"refreshing an image requires the role {Role.VM_ADMIN} for the whole pool"
+            raise errors.PermissionDenied(DOWNLOAD_IMAGE, reason)
+        entry, _ = await self._find(request.name)
+        if request.refresh or not usable_template(services.writer.pool, request.name):
+            installer = installer_for(self.access, _without_scope(caller), services)
+            installer.plan(template_request(request, entry))
+
+    async def run(self, caller: Caller, request: DownloadImage, services: LeaderServices) -> None:
+        """Provide the template under the call's task, which exists. On any error, abandon it."""
+        work = partial(self._provide, request=request)
+        await run_installer(self.access, _without_scope(caller), services, work)
+
+    def result(self, pool: Pool, request: DownloadImage, identity: str) -> VmRef:
+        """Return the template after the task of the call with the ID `identity` has succeeded."""
+        template = usable_template(pool, request.name)
+        return template.ref if template else installed_vm(identity)
+
+    async def _find(self, name: str) -> tuple[CatalogEntry, bool]:
+        """Return an image's entry, and whether it is from the site's catalog."""
+        catalog = await read_catalog(self.catalog_file)
+        if name not in catalog.entries:
+            names = ", ".join(catalog.entries) or "no images"
+            raise errors.ValueNotSupported("name", name, f"the image catalog has {names}")
+        return catalog.entries[name], catalog.is_from_site
+
+    async def _provide(self, installer: Installer, request: DownloadImage) -> None:
+        async with self._exclusively(installer, request.name):
+            template = usable_template(installer.caller.pool, request.name)
+            if template and not request.refresh:
+                await installer.succeed(template.ref)
+                return
+            entry, is_from_site = await self._find(request.name)
+            download = partial(self._open, installer.caller.pool, is_trusted=is_from_site)
+            async with download(entry.checksum_url, "the checksum file") as listing:
+                if listing.length > CHECKSUM_FILE_BYTES_MAX:
+                    raise errors.ImportFailed(f"the checksum file of {request.name} is too large")
+                checksum = find_checksum(await listing.read(listing.length), entry.file_name)
+            if template and template.catalog_checksum == checksum:
+                await installer.succeed(template.ref)
+                return
+            async with download(entry.url, entry.file_name) as source:
+                file = VerifiedFile(source, checksum, self.access.sources)
+                await _install_template(installer, request, entry=entry, file=file)
+
+    @asynccontextmanager
+    async def _exclusively(self, installer: Installer, name: str) -> AsyncIterator[None]:
+        """Wait until no other task is downloading the image, and report that task's progress."""
+        caller, task = installer.caller, ClientTask(installer.caller, installer.task)
+        while other := self._running.get(name):
+            active_task(caller.pool, installer.task)
+            if caller.services.changes.has_ended:
+                raise errors.HostStillBooting
+            if record := caller.pool.tasks.get(other):
+                await task.report_progress(record.progress)
+            await caller.services.changes.wait(other, QUEUE_POLL_INTERVAL_S)
+        self._running[name] = installer.task
+        try:
+            yield
+        finally:
+            del self._running[name]
+
+    @asynccontextmanager
+    async def _open(
+        self, pool: Pool, url: str, name: str, *, is_trusted: bool
+    ) -> AsyncIterator[StreamedFile]:
+        """Start a download. A trusted URL may name a mirror on one of the pool's machines."""
+        api = self.access.api
+        machines = machines_of(pool, api.master_addresses())
+        is_allowed = allow_any_address if is_trusted else await external_address_filter(machines)
+        async with AsyncExitStack() as stack:
+            try:
+                download = open_download(url, is_allowed, proxy=await api.proxy())
+                length, content = await stack.enter_async_context(download)
+            except errors.ImportFailed as error:
+                reason = error.parameters[0].replace(url, url.partition("?")[0])
+                text = f"{name} cannot be downloaded ({reason}). {UPLOAD_ADVICE}"
+                raise errors.ImportFailed(text) from error
+            yield StreamedFile(name, length, content)
+
+
+async def _install_template(
+    installer: Installer,
+    request: DownloadImage,
+    *,
+    entry: CatalogEntry,
+    file: VerifiedFile,
+) -> None:
+    """Create the marked template whose disk has the content of `file`, and end the task."""
+    image, caller = await peek_image_header(file), installer.caller
+    plan, _ = installer.plan(template_request(request, entry, image.virtual_size))
+    await installer.commit_each(plan, disk_steps(plan))
+    (vdi,) = plan.uploads
+    await fill_disk(caller, file, image, vdi=vdi, task=ClientTask(caller, installer.task))
+    await file.assert_verified()
+
+    def mark(draft: Draft) -> None:
+        now, name = draft.context.now, request.name
+        draft.add(*mark_template(draft.pool, plan.vm, name=name, checksum=file.checksum, now=now))
+
+    await installer.finish(plan, plan.vm, mark)
+
+
+def _without_scope(caller: Caller) -> Caller:
+    return replace(caller, session=replace(caller.session, grants=()))
+
+
+def _may_manage_all_vms(role: Role | None) -> bool:
+    return role is not None and role.includes(Role.VM_ADMIN)
+
+
+def install_handlers(access: TransferAccess, catalog_file: str = "") -> dict[str, InstallHandler]:
+    """Return the handlers of the methods that run as installations, for `Api.installers`."""
+    return {INSTALL: Installations(access), DOWNLOAD_IMAGE: ImageDownloads(access, catalog_file)}
