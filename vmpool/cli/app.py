@@ -62,6 +62,7 @@ COMPLETION_VARIABLE: Final = "_VMPOOL_COMPLETE"
 # is imported, because importing all of them takes longer than most commands run.
 GROUPS: Final = {
     "vm": "vm.command:app",
+    "image": "commands.image:app",
     "vdi": "disks.vdi:app",
     "sr": "commands.sr:app",
     "backup": "backup.command:app",

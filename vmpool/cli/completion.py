@@ -49,6 +49,10 @@ def _isos(client: PoolClient, given: Mapping[str, Any]) -> Iterable[str]:
     return [name for name in SOURCES["VDI"](client, given) if name.lower().endswith(".iso")]
 
 
+def _images(client: PoolClient, _given: Mapping[str, Any]) -> Iterable[str]:
+    return [image["name"] for image in client.call("VM.get_images")]
+
+
 def _disks(client: PoolClient, given: Mapping[str, Any], *, kind: str) -> Iterable[str]:
     """Yield the device numbers and the names of the disks or CDs of the VM on the command line."""
     for ref in client.call("VM.get_VBDs", find(client, "VM", given["vm"])):
@@ -107,6 +111,8 @@ SOURCES: Final[dict[str, Source]] = {
     "SITE": lambda client, _: _pool_field(client, "other_config").get("site-accounts", "").split(),
     "HOST|VM": _union("HOST", "VM"),
     "OBJECT": _union("HOST", "SR", "NETWORK", "VM", "VDI"),
+    "image IMAGE": _images,
+    "vm IMAGE": _images,
     "pci ADDRESS": _values("PCI", "pci_id"),
     "token TOKEN": partial(_subjects, is_token=True),
     "backup SCHEDULE": lambda client, _: _pool_field(client, "backup_schedules"),

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from threading import Event, Thread
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from vmpool.client.errors import ApiError, ClientError, Interrupted, is_leader_u
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Notice, Progress
 from vmpool.client.retry import LEADER_CHANGES_MAX, retry_on_leader_change
-from vmpool.client.tasks import start_task, wait_for_task
+from vmpool.client.tasks import run_task, start_task, wait_for_task
 
 LEADER_CHANGED: Final = "INSTALLATION_INTERRUPTED"
 POLL_INTERVAL_S: Final = 0.1
@@ -93,6 +94,29 @@ def install_vms(client: PoolClient, progress: Progress, *installations: Installa
                 progress.notify(
                     f"Only some VMs were created, including {each.name}.", Notice.WARNING
                 )
+
+
+def download_image(
+    client: PoolClient, progress: Progress, name: str, *, sr: str = "", refresh: bool = False
+) -> str:
+    """Return the template of a catalog image, which the pool downloads if necessary.
+
+    A download that a leader change has failed is repeated, up to LEADER_CHANGES_MAX times.
+
+    Raises:
+        ApiError: The pool has refused the download, or it has failed.
+        Interrupted: The user pressed Ctrl-C. The download continues.
+    """
+    call = ("VM.download_image", name, sr or NULL, refresh)
+    download = partial(run_task, client, progress, *call, label=f"Downloading {name}")
+    for _ in range(LEADER_CHANGES_MAX):
+        try:
+            return download().value
+        except ApiError as error:
+            if error.code != LEADER_CHANGED:
+                raise
+            progress.notify("The leader has changed, so the download starts again.")
+    return download().value
 
 
 class _Run:

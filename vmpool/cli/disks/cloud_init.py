@@ -2,16 +2,17 @@
 
 import base64
 import io
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import typer
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from shared.xenapi.paths import CLOUD_INIT_PATH
-from vmpool.client.errors import OperationError, wrap_os_error
-from vmpool.client.output.render import Terminal
+from vmpool.client.errors import OperationError, UsageError, wrap_os_error
+from vmpool.client.output.render import Terminal, read_secret
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.transfers import upload
 
@@ -28,9 +29,38 @@ SshKeysOption = Annotated[
     typer.Option(
         "--ssh-key",
         metavar="FILE",
-        help="Public SSH key for the image's default user (repeatable).",
+        help="Public SSH key for the guest's user, or a file with such keys (repeatable).",
     ),
 ]
+GuestUserOption = Annotated[
+    str, typer.Option(metavar="NAME", help="User to create in the guest. Default: the image's.")
+]
+GuestPasswordFlag = Annotated[
+    bool,
+    typer.Option(
+        "--guest-password", help="Ask for that user's password, or read it from standard input."
+    ),
+]
+IpOption = Annotated[
+    str,
+    typer.Option(
+        "--ip", metavar="CIDR", help="Static address, such as 192.0.2.10/24. Default: DHCP."
+    ),
+]
+GatewayOption = Annotated[str, typer.Option(metavar="IP", help="Default gateway, with --ip.")]
+DnsOption = Annotated[
+    list[str] | None,
+    typer.Option("--dns", metavar="IP", help="DNS server, with --ip (repeatable)."),
+]
+GuestAgentFlag = Annotated[
+    bool | None,
+    typer.Option(
+        "--guest-agent/--no-guest-agent",
+        show_default=False,
+        help="Install the QEMU guest agent at the first boot. This is the default with --image.",
+    ),
+]
+_KEY_TYPES: Final = ("ssh-", "ecdsa-", "sk-")
 # cloud-init ignores user data that starts with none of these prefixes. Other tools that read seed
 # disks have their own formats, so a different prefix causes only a warning.
 USER_DATA_HEADERS: Final = (
@@ -45,21 +75,36 @@ USER_DATA_HEADERS: Final = (
 )
 
 
-def cloud_init(
-    terminal: Terminal, user_data: str, network_config: str, ssh_keys: list[str] | None
-) -> CloudInit:
-    """Read the files that the cloud-init options name. Empty paths are skipped.
+def read_cloud_init(terminal: Terminal, options: Mapping[str, Any]) -> CloudInit:
+    """Return the settings for a command's cloud-init options, which are its `context.params`.
+
+    The files that the options name are read, and so is the password.
 
     Raises:
         OperationError: A file is unreadable, or a key file does not contain a public SSH key.
+        UsageError: The password is empty.
     """
     settings = CloudInit(
-        user_data=_read_file(user_data),
-        network_config=_read_file(network_config),
-        ssh_keys=tuple(_public_key(name) for name in ssh_keys or ()),
+        user_data=_read_file(options["cloud_init"]),
+        network_config=_read_file(options["network_config"]),
+        ssh_keys=tuple(_public_key(name) for name in options["ssh_key"] or ()),
+        user=options["guest_user"],
+        password=_read_password() if options["guest_password"] else "",
+        address=options["ip"],
+        gateway=options["gateway"],
+        dns=tuple(x for each in options["dns"] or () for x in each.replace(",", " ").split()),
+        guest_agent=bool(options["guest_agent"]),
     )
     _warn_of_missing_header(terminal, settings)
+    if settings.address and not settings.dns:
+        terminal.print_note("Without --dns, the guest cannot resolve names or install packages.")
     return settings
+
+
+def _read_password() -> str:
+    if password := read_secret("Password of the guest's user: "):
+        return password
+    raise UsageError("the guest's password is empty: type it, or pipe it to the command")
 
 
 def _read_file(name: str) -> bytes:
@@ -70,6 +115,8 @@ def _read_file(name: str) -> bytes:
 
 
 def _public_key(name: str) -> str:
+    if name.startswith(_KEY_TYPES) and " AAAA" in name:
+        return name.strip()
     text = _read_file(name).decode(errors="replace").strip()
     if "PRIVATE KEY" in text or len(text.split()) < 2:
         raise OperationError(
@@ -92,6 +139,12 @@ def encode_cloud_init(settings: CloudInit) -> dict[str, str]:
         "user_data": base64.b64encode(settings.user_data).decode(),
         "network_config": base64.b64encode(settings.network_config).decode(),
         "ssh_keys": "\n".join(settings.ssh_keys),
+        "user": settings.user,
+        "password": settings.password,
+        "address": settings.address,
+        "gateway": settings.gateway,
+        "dns": " ".join(settings.dns),
+        "guest_agent": "true" if settings.guest_agent else "",
     }
     return {key: value for key, value in entries.items() if value}
 

@@ -33,18 +33,17 @@ XVA_PATH: Final = "/import"
 REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]+")
 
 
-def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> None:
+def show_new_vm(client: PoolClient, terminal: Terminal, vm: str) -> dict[str, str]:
     """Print a new VM's UUID, after any alerts about omitted or adjusted settings.
 
-    The JSON output also has the VM's reference and name.
+    The JSON result, which is returned, also has the VM's reference and name.
     """
     record = client.call("VM.get_record", vm)
     print_import_notes(client, terminal, record["uuid"])
-    if terminal.is_json:
-        fields = {name: record[name] for name in ("uuid", "name_label")}
-        terminal.print_json({"ref": vm, **fields})
-    else:
-        terminal.print_text(record["uuid"])
+    result = {"ref": vm, "uuid": record["uuid"], "name_label": record["name_label"]}
+    terminal.print_json(result)
+    terminal.print_text(record["uuid"])
+    return result
 
 
 def print_import_notes(client: PoolClient, terminal: Terminal, uuid: str) -> None:

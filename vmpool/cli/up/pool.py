@@ -248,6 +248,7 @@ def _write_pool_files(
             "user": options.user,
             "password_file": str(password_file.absolute()),
             "ready_file": str(data / LEADER_FILE),
+            "image_catalog_file": str(data / "images.toml"),
         }
         return replace(layout, master=master)
 

@@ -1,6 +1,8 @@
 """Helpers for the `vmpool vm` commands, which run an operation and print the VM's state."""
 
-from collections.abc import Iterable, Mapping, Sequence
+import shlex
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from rich.text import Text
@@ -8,6 +10,7 @@ from rich.text import Text
 from shared.alerts import catalog
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.client.batch import Batch
+from vmpool.client.errors import ApiError
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
@@ -30,6 +33,19 @@ def run_vm_task(
     result = run_command_task(client, terminal, *call, label=label, is_waiting=is_waiting)
     if result is not None:
         show_state(client, call[1], terminal, seconds=result.seconds)
+
+
+@contextmanager
+def explaining_failed_start(terminal: Terminal, name: str) -> Iterator[None]:
+    """If the block fails to start a new VM, tell the user that the VM exists."""
+    try:
+        yield
+    except ApiError:
+        terminal.print_note(
+            f"{name} was created, but did not start. Remove the cause, and then run: "
+            f"vmpool vm start {shlex.quote(name)}"
+        )
+        raise
 
 
 def run_vm_tasks(

@@ -20,7 +20,7 @@ from vmpool.cli.vm.actions import (
     warn_of_pending_restarts,
 )
 from vmpool.cli.vm.devices import device_rows
-from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, guest_addresses, listed_vm
+from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, known_addresses, listed_vm
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.cli.vm.replicas import (
     describe_replication,
@@ -245,7 +245,7 @@ def _guest_rows(client: PoolClient, ref: str, record: dict[str, Any]) -> list[tu
         series = series_of(read_metrics(client, last_s=600, vm_uuid=uuid)).get(("vm", uuid), {})
         sources = client.call("VM.get_data_sources", ref) if series else []
         latest = {source["name_label"]: source["value"] for source in sources}
-    addresses = ", ".join(guest_addresses(networks))
+    addresses = ", ".join(known_addresses(record, networks))
     return [("addresses", addresses), *charts(series), *guest_usage(series, latest)]
 
 

@@ -1,6 +1,5 @@
 """`vmpool vm install`: creates a VM and boots it from an installation ISO."""
 
-import shlex
 from collections.abc import Collection
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -11,9 +10,9 @@ from shared.storage.drivers.directory import ISO_SUFFIX
 from shared.storage.sr_types import type_or_default
 from shared.xenapi.enums import VdiType
 from vmpool.cli.disks.vdi import SrOption
-from vmpool.cli.vm.actions import run_vm_task
+from vmpool.cli.vm.actions import explaining_failed_start, run_vm_task
 from vmpool.client.disks import default_sr
-from vmpool.client.errors import ApiError, NotFound, UsageError
+from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.interfaces import networks_for
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of, find
@@ -90,25 +89,14 @@ def install(
             options={"SR": sr_ref, "TPM": tpm, "assert_can_start": True},
         )
         (vm,) = install_vms(client, terminal, installation)
-        _start(client, terminal, vm, installation.name)
+        with explaining_failed_start(terminal, installation.name):
+            call, label = ("VM.start", vm, False, False), f"Starting {installation.name}"
+            run_vm_task(client, call, label, is_waiting=True, as_json=as_json)
         has_screen = GRAPHICAL_CONSOLE in consoles_of(client, vm)
     option = " --vnc" if has_screen else ""
     terminal.print_text(
         f"To open the installer, run: vmpool vm console {record['name_label']}{option}"
     )
-
-
-def _start(client: PoolClient, terminal: Terminal, vm: str, name: str) -> None:
-    """Start the new VM. If that fails, tell the user that the VM exists, and raise the error."""
-    call = ("VM.start", vm, False, False)
-    try:
-        run_vm_task(client, call, f"Starting {name}", is_waiting=True, as_json=terminal.is_json)
-    except ApiError:
-        terminal.print_note(
-            f"{name} was created, but did not start. Remove the cause, and then run: "
-            f"vmpool vm start {shlex.quote(name)}"
-        )
-        raise
 
 
 def _find_cds(client: PoolClient, iso: str, drivers: str, sr: str) -> list[str]:

@@ -4,6 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Final
 
+from shared.settings.definitions import STATIC_ADDRESS
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.tables import read_tables
@@ -18,6 +19,7 @@ TABLES: Final = {
         "memory_dynamic_max",
         "pending_changes",
         "tags",
+        "other_config",
     ),
     "vm_metrics": ("memory_actual", "VCPUs_number"),
     "vm_guest_metrics": ("networks",),
@@ -34,6 +36,7 @@ class ListedVm(VmRow):
             maximum.
         current_memory: the same for memory, in bytes. `memory` is the maximum.
         addresses: the IP addresses that the guest agent has last reported, without link-local ones.
+            If there are none, the static address from the VM's creation.
         pending_changes: the `memory` (bytes) and `VCPUs` that the VM gets at its next start.
         orphaned_disks: for a snapshot whose VM was deleted, the names of its disks; otherwise None.
     """
@@ -71,7 +74,7 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
         **{each.name: getattr(row, each.name) for each in fields(row)},
         current_vcpus=int(metrics.get("VCPUs_number", 0)) or int(vm["VCPUs_at_startup"]),
         current_memory=int(metrics.get("memory_actual", 0)) or boot_memory,
-        addresses=guest_addresses(guest.get("networks", {})),
+        addresses=known_addresses(vm, guest.get("networks", {})) if is_active else (),
         pending_changes={key: int(value) for key, value in pending.items()},
         tags=tuple(vm["tags"]),
     )
@@ -91,6 +94,12 @@ def fetch_orphans(client: PoolClient, vms: Records) -> dict[str, tuple[str, ...]
             if vbd["VM"] in orphans and vbd["type"] == "Disk" and vbd["VDI"] in tables["vdi"]:
                 orphans[vbd["VM"]] += (tables["vdi"][vbd["VDI"]]["name_label"],)
     return orphans
+
+
+def known_addresses(vm: Mapping[str, Any], networks: Mapping[str, Any]) -> tuple[str, ...]:
+    """Return the addresses that the guest agent reports, or else the VM's static address."""
+    static = STATIC_ADDRESS.value_in(vm.get("other_config", {}))
+    return guest_addresses(networks) or ((static,) if static else ())
 
 
 def guest_addresses(networks: Mapping[str, Any]) -> tuple[str, ...]:

@@ -1,5 +1,7 @@
 """`vmpool vm import`: creates VMs from a disk image, or from an XVA, OVA or OVF export."""
 
+import hashlib
+import re
 import tarfile
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
@@ -18,12 +20,18 @@ from shared.xenapi.installation import IMPORT_FILE, UPLOAD
 from shared.xenapi.xva import INDEX
 from vmpool.cli.disks.cloud_init import (
     CloudInitOption,
+    DnsOption,
+    GatewayOption,
+    GuestAgentFlag,
+    GuestPasswordFlag,
+    GuestUserOption,
+    IpOption,
     NetworkConfigOption,
     SshKeysOption,
     add_seed_disk,
     encode_cloud_init,
+    read_cloud_init,
 )
-from vmpool.cli.disks.cloud_init import cloud_init as read_cloud_init
 from vmpool.cli.disks.contents import (
     assert_image_fits,
     fill_disk,
@@ -113,10 +121,13 @@ class _ImportOptions:
     networks: tuple[str, ...]
     is_disconnected: bool
     cloud_init: CloudInit
+    is_template: bool
+    checksum: str
 
     def installation(self, record: dict[str, Any]) -> Installation:
         """Return the installation of a VM without disks and NICs."""
         cloud_init = encode_cloud_init(self.cloud_init)
+        record = record | {"is_a_template": True} if self.is_template else record
         return Installation(record=record, options={"SR": self.sr}, cloud_init=cloud_init)
 
     def image_installation(self, name: str, source: str, image_size: int = 0) -> Installation:
@@ -171,6 +182,14 @@ VcpusOption = Annotated[
 ]
 
 
+ChecksumOption = Annotated[
+    str,
+    typer.Option(
+        "--sha256", metavar="SUM", help="Refuse the disk image unless it has this SHA-256 checksum."
+    ),
+]
+
+
 def import_vm(
     context: typer.Context,
     file: FileArgument,
@@ -187,37 +206,55 @@ def import_vm(
     size: SizeOption = "",
     cloud_init: CloudInitOption = "",
     network_config: NetworkConfigOption = "",
+    template: Annotated[bool, typer.Option("--template", help="Import as a template.")] = False,
+    sha256: ChecksumOption = "",
     ssh_key: SshKeysOption = None,
+    guest_user: GuestUserOption = "",
+    guest_password: GuestPasswordFlag = False,
+    ip: IpOption = "",
+    gateway: GatewayOption = "",
+    dns: DnsOption = None,
+    guest_agent: GuestAgentFlag = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Import a disk image or exported VMs as halted VMs, and print their UUIDs."""
     terminal = Terminal(is_json=as_json)
-    settings = read_cloud_init(terminal, cloud_init, network_config, ssh_key)
+    settings = read_cloud_init(terminal, context.params)
     with ExitStack() as stack:
         source = None if is_url(file) else stack.enter_context(open_input(file))
         kind = detect_export_format(source) if source else ""
         _refuse_iso(source or file)
+        _check_checksum_option(sha256, kind)
         _check_url_options(file, given_options(context))
         hardware = memory or vcpus or firmware or secure_boot
         _check_options(kind, disk_options=size or network, hardware_options=hardware, only=only)
         with pool_session(context) as client:
-            options = _ImportOptions(
-                name=name,
-                only=tuple(only or ()),
-                memory=_capacity(memory),
-                vcpus=vcpus,
-                firmware=firmware,
-                has_secure_boot=secure_boot,
-                sr=find(client, "SR", sr) if sr else "",
-                size=_capacity(size),
-                networks=() if kind else networks_for(client, network),
-                is_disconnected=disconnected,
-                cloud_init=settings,
-            )
+            options = _resolve_options(client, context.params, settings, is_export=bool(kind))
             vms, kind = _import(client, terminal, source or file, options)
             _show_vms(client, terminal, vms, is_export=bool(kind))
     if source is None and kind:
         _fail_on_unapplied_options(given_options(context), vm_count=len(vms))
+
+
+def _resolve_options(
+    client: PoolClient, given: dict[str, Any], cloud_init: CloudInit, *, is_export: bool
+) -> _ImportOptions:
+    """Convert the command's parameters, which `given` has by name."""
+    return _ImportOptions(
+        name=given["name"],
+        only=tuple(given["only"] or ()),
+        memory=_capacity(given["memory"]),
+        vcpus=given["vcpus"],
+        firmware=given["firmware"],
+        has_secure_boot=given["secure_boot"],
+        sr=find(client, "SR", given["sr"]) if given["sr"] else "",
+        size=_capacity(given["size"]),
+        networks=() if is_export else networks_for(client, given["network"]),
+        is_disconnected=given["disconnected"],
+        cloud_init=cloud_init,
+        is_template=given["template"],
+        checksum=given["sha256"].lower(),
+    )
 
 
 def _show_vms(client: PoolClient, terminal: Terminal, vms: list[str], *, is_export: bool) -> None:
@@ -260,6 +297,24 @@ def _fail_on_unapplied_options(given: list[str], *, vm_count: int) -> None:
         raise OperationError(
             f"the import has finished without {', '.join(unapplied)}, because the URL contains "
             "exported VMs instead of a disk image. Change the VMs with `vmpool vm set`."
+        )
+
+
+def _check_checksum_option(checksum: str, kind: str) -> None:
+    if checksum and not re.fullmatch(r"[0-9a-fA-F]{64}", checksum):
+        raise UsageError("--sha256 needs 64 hexadecimal digits, as sha256sum prints them")
+    if checksum and kind:
+        raise UsageError("--sha256 applies only to disk images, not to exported VMs")
+
+
+def _verify_checksum(source: InputFile, expected: str) -> None:
+    """Raise an `OperationError` unless a seekable file has this SHA-256 checksum."""
+    actual = hashlib.file_digest(source.file, "sha256").hexdigest()  # type: ignore[call-overload]
+    source.file.seek(0)
+    if actual != expected:
+        raise OperationError(
+            f"{source.name} has the sha256 checksum {actual} instead of {expected}, so it is damaged "
+            "or has been replaced: check its source, and try again"
         )
 
 
@@ -326,6 +381,8 @@ def _import_image(
     client: PoolClient, terminal: Terminal, source: InputFile, options: _ImportOptions
 ) -> list[str]:
     with source.as_seekable() as seekable:
+        if options.checksum:
+            _verify_checksum(seekable, options.checksum)
         image = identify_disk_file(seekable)
         assert_image_fits(source.name, image.header.virtual_size, options.size)
 
@@ -356,7 +413,8 @@ def _import_from_url(
     name = url_file_name(url)
 
     def download(task: str, vdis: list[str]) -> None:
-        refs = import_url(client, terminal, url, sr_id=options.sr, installation=task)
+        query = {"sr_id": options.sr, "installation": task, "sha256": options.checksum}
+        refs = import_url(client, terminal, url, **query)
         if refs != vdis:
             raise _ExportedVms(*refs)
         assert_image_fits(name, client.call("VDI.get_virtual_size", *vdis), options.size)
@@ -369,13 +427,15 @@ def _import_from_url(
 
 
 def _adjust_exported_vms(client: PoolClient, vms: list[str], options: _ImportOptions) -> list[str]:
-    """Apply --name, --disconnected and cloud-init to VMs that the pool imported, and return them."""
+    """Apply the options that leave the hardware unchanged to imported VMs, and return the VMs."""
     if options.name and len(vms) == 1:
         client.call("VM.set_name_label", *vms, options.name)
     for vm in vms:
         if options.is_disconnected:
             disconnect_vifs(client, vm)
         add_seed_disk(client, vm, options.cloud_init)
+        if options.is_template:
+            client.call("VM.set_is_a_template", vm, True)
     return vms
 
 

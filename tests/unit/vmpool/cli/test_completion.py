@@ -21,6 +21,7 @@ PLAIN_VALUES = {
     *("MAC", "MAXIMUM", "NAME|FILE|all", "ORDER", "OUTCOME", "PATH", "PORTALS", "PRIORITY", "RATE"),
     *("REASON", "REGEX", "REPOSITORY", "SCSI_ID", "SELECTOR", "SERVER:/PATH", "SERVER:/PATH|DIR"),
     *("SHELL", "SIZE", "STATE", "TARGET", "TEXT", "TIME", "TYPE", "URL", "URLS", "UUID", "VERB"),
+    *("CIDR", "IP", "SUM"),
     *("ZONE", "bios|uefi", "migrate|suspend|shutdown"),
 }
 # The parameters for a new name, or for a name outside the pool. --name is always one of them, and so
@@ -33,6 +34,7 @@ OTHER_NAMES = {
     *("sr create --ceph", "sr create --ceph-pool", "sr create --ceph-user"),
     *("directory enable --bind-user", "directory enable --group-attribute"),
     *("sr relocate location", "sr relocate --ceph-pool", "host accept-change bridge"),
+    *("vm create --guest-user", "vm import --guest-user"),
     *("pci create-group name", "pool proxy --as"),
 }
 
