@@ -62,7 +62,8 @@ function steps(): Step[] {
     },
     {
       title: "Create the first VM",
-      detail: "Install from an ISO file, or copy a cloud image. Import these files under Storage.",
+      detail:
+        "Choose a cloud image, or install from an ISO file that you have imported under Storage.",
       isDone: false,
       label: "Create VM",
       action: { method: "VM.install", run: () => (isCreating.value = true) },

@@ -3,6 +3,7 @@
 import { computed, signal } from "@preact/signals";
 import { records } from "../api/live";
 import type { Vm } from "../api/records";
+import { addressesOf } from "../model/addresses";
 import { Checkbox } from "../form";
 import { hasVmLoads, loadOfVm } from "../model/load";
 import {
@@ -188,12 +189,9 @@ function describeProtection(vm: Vm): string {
 const formatLoad = (load: number | undefined) =>
   load === undefined ? "" : `${Math.round(100 * load)} %`;
 
-/** Return the first IP address that the guest reported, preferring IPv4, or "" if there is none. */
+/** Return the VM's first IP address, or "" if none is known. */
 function addressOf(vm: Vm): string {
-  const addresses = Object.values(
-    records.vm_guest_metrics.value.get(vm.guest_metrics)?.networks ?? {},
-  );
-  return addresses.find((address) => !address.includes(":")) ?? addresses[0] ?? "";
+  return addressesOf(vm)[0] ?? "";
 }
 
 /**

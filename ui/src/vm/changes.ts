@@ -1,10 +1,9 @@
 // Creates and modifies VMs, and adds devices to them.
 
-import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { setOtherConfig, runTask, completeOrUndo, showNotice, waitForTask } from "../api/tasks";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
-import { memoryOf, pool } from "../model/view";
+import { pool } from "../model/view";
 import { hasDeletionProtection } from "./protection";
 
 const GIB = 2 ** 30;
@@ -21,7 +20,7 @@ export interface Settings {
 
 export interface NewVm extends Settings {
   template: Ref;
-  /** The disk size, if the template does not include its own disks. */
+  /** The size of the template's first disk, or 0 to keep it. A `memoryGib` of 0 keeps the memory. */
   diskGib: number;
   /** The SR for the disk. */
   sr: Ref;
@@ -31,8 +30,11 @@ export interface NewVm extends Settings {
   drivers: Ref;
   /** The disk to copy instead of creating an empty one, or "". */
   image: Ref;
-  /** The public SSH key that cloud-init installs in a cloud image, or "". */
-  sshKey: string;
+  /** Whether the template's disks are copied to `sr` instead of cloned. */
+  isFullCopy: boolean;
+  /** Whether the pool must place the disks where the VM can start. */
+  mustStart: boolean;
+  cloudInit: Record<string, string>;
   /** The network to connect to, or "". */
   network: Ref;
 }
@@ -53,9 +55,24 @@ export const createVm = (desired: NewVm, onTask: (task: Ref) => void): Promise<R
  * the task fails. The installation is therefore repeated if a leader change has failed it, at most LEADER_CHANGES_MAX
  * times. `onTask` receives the task of each attempt.
  */
-export async function installVm(parameters: unknown[], onTask?: (task: Ref) => void): Promise<Ref> {
+export const installVm = (parameters: unknown[], onTask?: (task: Ref) => void): Promise<Ref> =>
+  runInstallation("VM.install", parameters, onTask);
+
+/** Return the template of a catalog image, which the pool downloads to `sr` if necessary. */
+export const downloadImage = (
+  name: string,
+  sr: Ref,
+  refresh: boolean,
+  onTask: (task: Ref) => void,
+): Promise<Ref> => runInstallation("VM.download_image", [name, sr || NULL_REF, refresh], onTask);
+
+async function runInstallation(
+  method: string,
+  parameters: unknown[],
+  onTask?: (task: Ref) => void,
+): Promise<Ref> {
   for (let changes = 0; ; changes++) {
-    const task = await call<Ref>("Async.VM.install", ...parameters);
+    const task = await call<Ref>(`Async.${method}`, ...parameters);
     onTask?.(task);
     try {
       return await waitForTask(task);
@@ -69,18 +86,14 @@ export async function installVm(parameters: unknown[], onTask?: (task: Ref) => v
 
 /** Return the parameters of VM.install. */
 function installParameters(desired: NewVm): unknown[] {
-  const template = records.vm.peek().get(desired.template);
-  // The dialog shows a rounded size, and a role that may create VMs may not be allowed to change their memory.
-  const keepsMemory =
-    !!template && desired.memoryGib === Number((memoryOf(template) / GIB).toFixed(2));
   const record = {
     name_label: desired.name,
     name_description: desired.description,
     VCPUs_max: desired.cpus,
-    ...(!keepsMemory && { memory_static_max: Math.round(desired.memoryGib * GIB) }),
+    ...(desired.memoryGib > 0 && { memory_static_max: Math.round(desired.memoryGib * GIB) }),
   };
   const disk = {
-    ...(getsNewDisk(template) && {
+    ...(desired.diskGib > 0 && {
       template_disk: "0",
       virtual_size: String(Math.round(desired.diskGib * GIB)),
     }),
@@ -92,8 +105,11 @@ function installParameters(desired: NewVm): unknown[] {
     Object.keys(disk).length > 0 ? [disk] : [],
     [desired.iso, desired.drivers].filter(Boolean),
     desired.network ? [{ network: desired.network }] : [],
-    desired.sr ? { SR: desired.sr, full_copy: String(!getsNewDisk(template)) } : {},
-    desired.sshKey ? { ssh_keys: desired.sshKey } : {},
+    {
+      ...(desired.sr && { SR: desired.sr, full_copy: String(desired.isFullCopy) }),
+      ...(desired.mustStart && { assert_can_start: "true" }),
+    },
+    desired.cloudInit,
   ];
 }
 

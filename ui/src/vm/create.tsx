@@ -2,11 +2,12 @@
 
 import { useSignal, type Signal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
+import { errorMessage } from "../api/errors";
 import { watchDetails, records } from "../api/live";
 import { isFullyLoaded, type Ref, type Sr, type Vdi, type Vm } from "../api/records";
-import { permissionError } from "../api/role";
+import { isScoped, permissionError } from "../api/role";
 import { runAndReport, guardUnload } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { ApiError, call } from "../api/xenapi";
 import { useDialog } from "../dialog";
 import {
   Checkbox,
@@ -20,75 +21,165 @@ import {
 } from "../form";
 import { NumberField } from "../number-field";
 import { formatNames, navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
+import { Notice } from "../severity";
 import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
-import { createVm, templateDiskSize, getsNewDisk } from "./changes";
+import { createVm, downloadImage, templateDiskSize, getsNewDisk } from "./changes";
+import { CloudInitFields, cloudInitOf } from "./cloud-init";
 
 const GIB = 2 ** 30;
+const COUNT_MAX = 100;
+/** The sizes that the pool gives a catalog image. */
+const IMAGE_MEMORY_GIB = 2;
+const IMAGE_DISK_GIB = 10;
+/** Precedes the name of a catalog image in the value of the template selector. */
+const IMAGE_PREFIX = "image:";
+
+/** An entry of VM.get_images. `template` is "" until the image has been downloaded. */
+interface CatalogImage {
+  name: string;
+  description: string;
+  user: string;
+  template: Ref;
+}
 
 export function CreateVm() {
   const dialog = useDialog(() => (isCreating.value = false));
   const selected = useSignal("");
   const source = useSignal("");
   const task = useSignal("");
+  const activity = useSignal("");
+  const name = useSignal("");
+  const count = useSignal(1);
+  const catalog = useSignal<CatalogImage[]>([]);
+  const catalogError = useSignal("");
   const { runAction, isBusy, errorAlert } = useFormAction();
+  const image = catalog.value.find((each) => IMAGE_PREFIX + each.name === selected.value);
+  const ownTemplates = templates.value.filter(
+    (vm) => !catalog.value.some((each) => each.template === vm.ref),
+  );
   // The default template, because most users install from an ISO.
   const defaultTemplate =
-    templates.value.find((vm) => vm.name_label === "Other install media") ?? templates.value[0];
-  const template = records.vm.value.get(selected.value) ?? defaultTemplate;
+    ownTemplates.find((vm) => vm.name_label === "Other install media") ?? ownTemplates[0];
+  const template = image
+    ? records.vm.value.get(image.template)
+    : (records.vm.value.get(selected.value) ?? defaultTemplate);
+  const isDiskImage = !image && images().some((vdi) => vdi.ref === source.value);
+  const isCloned = !getsNewDisk(template);
+  const memoryGib = round(template ? memoryOf(template) / GIB : image ? IMAGE_MEMORY_GIB : 1);
+  const diskGib =
+    round((isCloned ? firstDiskSize(template) : templateDiskSize(template)) / GIB) ||
+    (image ? IMAGE_DISK_GIB : 0);
 
   useEffect(watchDetails, []);
+  useEffect(() => {
+    call<CatalogImage[]>("VM.get_images").then(
+      (entries) => (catalog.value = entries),
+      (error) => (catalogError.value = errorMessage(error)),
+    );
+  }, []);
 
   async function create(form: FormValues) {
-    const isImage = images().some((vdi) => vdi.ref === source.value);
-    const vm = await guardUnload(
-      createVm(
-        {
-          name: form.text("name"),
-          description: form.text("description"),
-          template: template?.ref ?? "",
-          memoryGib: Number(form.text("memory")),
-          cpus: Number(form.text("cpus")),
-          diskGib: Number(form.text("disk")),
-          sr: form.text("sr"),
-          iso: isImage ? "" : source.value,
-          drivers: form.text("drivers"),
-          image: isImage ? source.value : "",
-          sshKey: form.text("ssh-key"),
-          network: form.text("network"),
-        },
-        (ref) => (task.value = ref),
-      ),
-    );
+    const onTask = (ref: Ref) => (task.value = ref);
+    const sr = form.text("sr");
+    const iso = image || isDiskImage ? "" : source.value;
+    // The dialog shows rounded sizes, and a role that may create VMs may not be allowed to change their memory.
+    const changed = (field: string, shown: number) =>
+      Number(form.text(field)) === shown ? 0 : Number(form.text(field));
+    activity.value = "Downloading…";
+    const ref = image
+      ? await downloadImage(image.name, sr, form.has("refresh"), onTask)
+      : (template?.ref ?? "");
+    activity.value = "Creating…";
+    const desired = {
+      description: form.text("description"),
+      template: ref,
+      memoryGib: changed("memory", ref ? memoryGib : 0),
+      cpus: Number(form.text("cpus")),
+      diskGib: changed("disk", isCloned ? diskGib : 0),
+      sr,
+      isFullCopy: isCloned && !(image && sr && (await isStoredIn(ref, sr))),
+      mustStart: isCloned && diskGib > 0 && form.has("start"),
+      iso,
+      drivers: form.text("drivers"),
+      image: isDiskImage ? source.value : "",
+      cloudInit: cloudInitOf(form, !!image),
+      network: form.text("network"),
+    };
+    const names = numberedNames(form.text("name"), Number(form.text("count")));
+    if (names.length > 1 && desired.cloudInit.address)
+      throw new ApiError("INVALID_VALUE", [
+        "cloud_init.address",
+        "several VMs cannot share a static address",
+      ]);
+    let vm = "";
+    for (const each of names) {
+      vm = await createVm({ ...desired, name: each }, onTask);
+      const start =
+        form.has("start") && runAndReport(`Start ${each}`, "VM.start", vm, false, false);
+      // The place of the next VM depends on the memory that this one takes.
+      if (names.length > 1) await start;
+    }
     isCreating.value = false;
-    navigate({
-      vm: await call<string>("VM.get_uuid", vm),
-      tab: source.value && !isImage ? "console" : "",
-    });
-    if (form.has("start"))
-      void runAndReport(`Start ${form.text("name")}`, "VM.start", vm, false, false);
+    navigate({ vm: await call<string>("VM.get_uuid", vm), tab: iso ? "console" : "" });
   }
 
   return (
     <dialog ref={dialog} aria-labelledby="create-title" onClose={() => (isCreating.value = false)}>
-      <Form onValues={(values) => runAction(create(values))}>
+      <Form onValues={(values) => runAction(guardUnload(create(values)))}>
         <h2 id="create-title">New VM</h2>
-        <Field label="Name" name="name" required autofocus maxLength={255} />
-        <Select
-          label="Template"
-          aria-describedby="template-description"
-          value={template?.ref}
-          options={optionsOf(templates.value)}
-          onPick={(vm) => (selected.value = vm)}
+        <Field
+          label="Name"
+          name="name"
+          required
+          autofocus
+          maxLength={255}
+          onInput={(event) => (name.value = event.currentTarget.value)}
         />
+        {!isBusy && <DuplicateWarning name={name} count={count} />}
+        <label>
+          Template
+          <select
+            aria-describedby="template-description"
+            value={image ? selected.value : template?.ref}
+            onChange={(event) => (selected.value = event.currentTarget.value)}
+          >
+            {catalog.value.length > 0 && (
+              <optgroup label="Cloud images">
+                <Options
+                  of={catalog.value.map((each) => [
+                    IMAGE_PREFIX + each.name,
+                    each.description || each.name,
+                  ])}
+                />
+              </optgroup>
+            )}
+            <optgroup label="Templates">
+              <Options of={optionsOf(ownTemplates)} />
+            </optgroup>
+          </select>
+        </label>
         <p id="template-description" class="detail">
-          {template?.name_description}
+          {image
+            ? `The cloud image ${image.name}. The pool ${image.template ? "has downloaded it" : "downloads it first"}.`
+            : template?.name_description}
+          {catalogError.value && ` No cloud images are available. ${catalogError.value}`}
         </p>
-        <Source selected={source} />
-        <div class="fields" key={template?.ref}>
+        {image?.template && !isScoped.value && (
+          <Checkbox name="refresh">Check for a newer image first</Checkbox>
+        )}
+        {!image && <Source selected={source} />}
+        {(image || isDiskImage) && <CloudInitFields user={image?.user ?? ""} />}
+        {!image && !isDiskImage && isCloned && diskGib > 0 && (
+          <details>
+            <summary>Cloud-init</summary>
+            <CloudInitFields user={template?.other_config["login-user"] ?? ""} />
+          </details>
+        )}
+        <div class="fields" key={image?.name ?? template?.ref}>
           <NumberField
             label="Memory (GiB)"
             name="memory"
-            value={template ? memoryOf(template) / GIB : 1}
+            value={memoryGib}
             min={0.1}
             disabledReason={permissionError("VM.set_memory")}
           />
@@ -99,18 +190,33 @@ export function CreateVm() {
             min={1}
             step="1"
           />
-          {getsNewDisk(template) && (
+          {diskGib > 0 && (
             <NumberField
               label="Disk (GiB)"
               name="disk"
-              value={templateDiskSize(template) / GIB}
-              min={0.1}
+              value={diskGib}
+              min={isCloned ? diskGib : 0.1}
             />
           )}
         </div>
-        <StorageSelect source={source.value} isCloned={!getsNewDisk(template)} />
-        <NetworkSelect template={template} />
-        <Field label="Description" name="description" />
+        <StorageSelect
+          source={image ? "" : source.value}
+          inherited={image ? "Automatic" : isCloned ? "Same as the template" : ""}
+        />
+        <NetworkSelect template={template} isImage={!!image} />
+        <div class="fields">
+          <Field label="Description" name="description" isWide />
+          <Field
+            label="Number of VMs"
+            name="count"
+            type="number"
+            defaultValue="1"
+            min={1}
+            max={COUNT_MAX}
+            required
+            onInput={(event) => (count.value = Number(event.currentTarget.value))}
+          />
+        </div>
         <Checkbox name="start" defaultChecked>
           Start after creation
         </Checkbox>
@@ -121,12 +227,48 @@ export function CreateVm() {
             Cancel
           </button>
           <button type="submit" class="primary" disabled={isBusy}>
-            {isBusy ? "Creating…" : "Create"}
+            {isBusy ? activity.value : "Create"}
           </button>
         </div>
       </Form>
     </dialog>
   );
+}
+
+/** Round a size as NumberField does. */
+const round = (gib: number) => Number(gib.toFixed(2));
+
+const numberedNames = (name: string, count: number): string[] =>
+  count > 1
+    ? Array.from({ length: Math.min(count, COUNT_MAX) }, (_, index) => `${name}-${index + 1}`)
+    : [name];
+
+/** Return the size of the template's disk with the lowest device number, in bytes, or 0 if it has no disk. */
+function firstDiskSize(template: Vm | undefined): number {
+  const [first] = (template?.VBDs ?? [])
+    .flatMap((ref) => records.vbd.value.get(ref) ?? [])
+    .filter((vbd) => vbd.type === "Disk")
+    .sort((a, b) => Number(a.userdevice) - Number(b.userdevice));
+  return Number(records.vdi.value.get(first?.VDI ?? "")?.virtual_size ?? 0);
+}
+
+/** Return whether the disk of a catalog image is in an SR. The records of a new image may not have arrived yet. */
+async function isStoredIn(template: Ref, sr: Ref): Promise<boolean> {
+  const [vbd] = await call<Ref[]>("VM.get_VBDs", template);
+  return (await call<Ref>("VDI.get_SR", await call<Ref>("VBD.get_VDI", vbd))) === sr;
+}
+
+/** A warning if a new VM would get the name of an existing one. */
+function DuplicateWarning({ name, count }: { name: Signal<string>; count: Signal<number> }) {
+  const names = new Set(numberedNames(name.value, count.value));
+  const other =
+    name.value &&
+    [...records.vm.value.values()].find((vm) => !vm.is_a_snapshot && names.has(vm.name_label));
+  return other ? (
+    <Notice role="status" tone="warning">
+      Another VM is already named {other.name_label}.
+    </Notice>
+  ) : null;
 }
 
 /** The progress of the installation. The dialog covers the list of running tasks. */
@@ -138,8 +280,7 @@ function Progress({ task }: { task: Ref }) {
 
 /**
  * The selector for the installation source: an ISO in the CD drive, or a copy of a disk such as a
- * cloud image. It includes a button that rescans the ISO libraries, a selector for a second CD
- * and, if a disk is selected, a field for an SSH key.
+ * cloud image. It includes a button that rescans the ISO libraries, and a selector for a second CD.
  */
 function Source({ selected }: { selected: Signal<string> }) {
   const libraries = [...records.sr.value.values()].filter((sr) => sr.content_type === "iso");
@@ -152,7 +293,11 @@ function Source({ selected }: { selected: Signal<string> }) {
       <label>
         Install from
         <span class="row">
-          <select name="source" onChange={(event) => (selected.value = event.currentTarget.value)}>
+          <select
+            name="source"
+            value={selected.value}
+            onChange={(event) => (selected.value = event.currentTarget.value)}
+          >
             <option value="">No media</option>
             <optgroup label="ISO files">
               <Options of={optionsOf(isos())} />
@@ -189,25 +334,18 @@ function Source({ selected }: { selected: Signal<string> }) {
           options={[["", "None"], ...optionsOf(otherIsos)]}
         />
       )}
-      {images().some((vdi) => vdi.ref === selected.value) && (
-        <Field
-          label="Public SSH key (for cloud images)"
-          name="ssh-key"
-          placeholder="ssh-ed25519 …"
-        />
-      )}
     </>
   );
 }
 
 /**
- * The network selector. A VM keeps the interfaces of its template. Only a built-in template
- * preselects a network, because another template may contain a guest that must not reach it.
+ * The network selector. A VM keeps the interfaces of its template. Only a built-in template or a catalog
+ * image preselects a network, because another template may contain a guest that must not reach it.
  */
-function NetworkSelect({ template }: { template: Vm | undefined }) {
+function NetworkSelect({ template, isImage }: { template: Vm | undefined; isImage: boolean }) {
   const networks = optionsOf(records.network.value.values());
   const hasInterfaces = !!template?.VIFs.length;
-  const isBare = !!template && isFullyLoaded(template) && template.is_default_template;
+  const isBare = isImage || (!!template && isFullyLoaded(template) && template.is_default_template);
   const none: [string, string] = ["", hasInterfaces ? "None" : "No network"];
   const inherited = (template?.VIFs ?? []).flatMap((ref) => {
     const network = records.network.value.get(records.vif.value.get(ref)?.network ?? "");
@@ -230,9 +368,9 @@ function NetworkSelect({ template }: { template: Vm | undefined }) {
 /**
  * The storage selector. It offers the disk SRs that share a host with the installation source, or
  * all disk SRs if there is no source. An image's own SR comes first, because copying within an SR
- * is fast. The disks of a template (`isCloned`) stay in their SR by default.
+ * is fast. For a template with disks, `inherited` is the text of the default, which leaves the choice to the pool.
  */
-function StorageSelect({ source, isCloned }: { source: Ref; isCloned: boolean }) {
+function StorageSelect({ source, inherited }: { source: Ref; inherited: string }) {
   const sourceSr = records.vdi.value.get(source)?.SR;
   const isImageSr = (sr: Sr) =>
     Number(sr.ref === sourceSr && images().some((vdi) => vdi.ref === source));
@@ -243,10 +381,8 @@ function StorageSelect({ source, isCloned }: { source: Ref; isCloned: boolean })
     <Select
       label="Storage"
       name="sr"
-      key={[isCloned, ...candidates.map((sr) => sr.ref)].join()}
-      options={
-        isCloned ? [["", "Same as the template"], ...srOptions(candidates)] : srOptions(candidates)
-      }
+      key={[inherited, ...candidates.map((sr) => sr.ref)].join()}
+      options={inherited ? [["", inherited], ...srOptions(candidates)] : srOptions(candidates)}
     />
   );
 }
