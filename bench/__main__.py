@@ -15,6 +15,7 @@ from bench import (
     agents,
     append,
     balancing,
+    cloud_images,
     commands,
     disk_moves,
     disks,
@@ -41,7 +42,7 @@ def main() -> None:
     # Use short names, because the path of QEMU's socket is limited to 107 characters.
     with tempfile.TemporaryDirectory(prefix="v") as directory:
         data = Path(directory)
-        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abdfmps"):
+        for name in ("log", "simulated", "large", "disks", "copied", "commands", *"abdfimps"):
             (data / name).mkdir()
         console.print("append…")
         results.append(append.measure_append(data / "log"))
@@ -55,6 +56,8 @@ def main() -> None:
         results += large_pool.measure_large_pool(data / "large")
         console.print("disk import and export…")
         results += disks.measure_disks(data / "disks")
+        console.print("cloud images…")
+        results += cloud_images.measure_cloud_images(data / "i")
         console.print("backups…")
         results += measure_backups(data / "b")
         console.print("migrations…")

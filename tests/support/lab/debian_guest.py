@@ -132,7 +132,9 @@ class GuestNetwork:
         by_client = {words[-1]: words[2] for words in lines if words[0] != "duid"}
         return by_client.get(f"01:{mac}", ""), by_client.get(f"00:03:00:01:{mac}", "")
 
-    def run(self, address: str, script: str) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, address: str, script: str, *, user: str = "debian"
+    ) -> subprocess.CompletedProcess[str]:
         """Run a shell script as root in a guest. The exit code is 255 if the connection fails."""
         options = (
             *("StrictHostKeyChecking=no", "UserKnownHostsFile=/dev/null", "LogLevel=ERROR"),
@@ -141,7 +143,7 @@ class GuestNetwork:
         )
         argv = ["ssh", "-F", "none", "-i", str(self.key), *(f"-o{each}" for each in options)]
         return subprocess.run(
-            [*argv, f"debian@{address}", "sudo sh -e"],
+            [*argv, f"{user}@{address}", "sudo sh -e"],
             input=script,
             capture_output=True,
             text=True,
