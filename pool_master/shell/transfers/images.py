@@ -7,6 +7,7 @@ The user's scope does not apply. The disk is thus in no scope while it is writte
 cannot change an image that other users will boot.
 """
 
+import re
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -55,11 +56,6 @@ from shared.xenapi.enums import Role
 from shared.xenapi.refs import TaskRef, VmRef
 
 QUEUE_POLL_INTERVAL_S: Final = 0.5
-UPLOAD_ADVICE: Final = (
-    "If the pool has no internet access, set a proxy with `vmpool pool proxy`, or download the image "
-    "elsewhere, upload it with `vmpool vm import FILE --template --name my-image`, and use that "
-    "template"
-)
 
 
 @dataclass(slots=True)
@@ -110,15 +106,17 @@ class ImageDownloads:
                 await installer.succeed(template.ref)
                 return
             entry, is_from_site = await self._find(request.name)
-            download = partial(self._open, installer.caller.pool, is_trusted=is_from_site)
-            async with download(entry.checksum_url, "the checksum file") as listing:
+            download = partial(
+                self._open, installer.caller.pool, entry=entry, is_trusted=is_from_site
+            )
+            async with download(entry.checksum_url) as listing:
                 if listing.length > CHECKSUM_FILE_BYTES_MAX:
                     raise errors.ImportFailed(f"the checksum file of {request.name} is too large")
                 checksum = find_checksum(await listing.read(listing.length), entry.file_name)
             if template and template.catalog_checksum == checksum:
                 await installer.succeed(template.ref)
                 return
-            async with download(entry.url, entry.file_name) as source:
+            async with download(entry.url) as source:
                 file = VerifiedFile(source, checksum, self.access.sources)
                 await _install_template(installer, request, entry=entry, file=file)
 
@@ -141,9 +139,12 @@ class ImageDownloads:
 
     @asynccontextmanager
     async def _open(
-        self, pool: Pool, url: str, name: str, *, is_trusted: bool
+        self, pool: Pool, url: str, *, entry: CatalogEntry, is_trusted: bool
     ) -> AsyncIterator[StreamedFile]:
-        """Start a download. A trusted URL may name a mirror on one of the pool's machines."""
+        """Start to download an entry's image or checksum file.
+
+        A trusted URL may name a mirror on one of the pool's machines.
+        """
         api = self.access.api
         machines = machines_of(pool, api.master_addresses())
         is_allowed = allow_any_address if is_trusted else await external_address_filter(machines)
@@ -152,10 +153,8 @@ class ImageDownloads:
                 download = open_download(url, is_allowed, proxy=await api.proxy())
                 length, content = await stack.enter_async_context(download)
             except errors.ImportFailed as error:
-                reason = error.parameters[0].replace(url, url.partition("?")[0])
-                text = f"{name} cannot be downloaded ({reason}). {UPLOAD_ADVICE}"
-                raise errors.ImportFailed(text) from error
-            yield StreamedFile(name, length, content)
+                raise _unreachable_error(entry, error.parameters[0]) from error
+            yield StreamedFile(entry.file_name, length, content)
 
 
 async def _install_template(
@@ -178,6 +177,16 @@ async def _install_template(
         draft.add(*mark_template(draft.pool, plan.vm, name=name, checksum=file.checksum, now=now))
 
     await installer.finish(plan, plan.vm, mark)
+
+
+def _unreachable_error(entry: CatalogEntry, reason: str) -> errors.ImportFailed:
+    """Return the error for a failed request. It omits queries, which may contain credentials."""
+    url, reason = (re.sub(r"\?\S*", "", text) for text in (entry.url, reason))
+    return errors.ImportFailed(
+        f"{reason}. If the pool has no internet access, set a proxy with `vmpool pool proxy`. Or "
+        f"download {url} elsewhere, upload it with `vmpool vm import FILE --template --name "
+        "my-image`, and use that template"
+    )
 
 
 def _without_scope(caller: Caller) -> Caller:

@@ -124,7 +124,7 @@ def usable_template(pool: Pool, name: str) -> Vm | None:
 
 
 def list_images(pool: Pool, catalog: Mapping[str, CatalogEntry]) -> list[dict[str, str]]:
-    """Return the result of VM.get_images. It omits the URLs, which may contain credentials."""
+    """Return the result of VM.get_images."""
     return [
         {
             "name": name,
