@@ -35,8 +35,10 @@ class Fault:
         text: A clause for people.
         steps: The repair, which ends at the first failure. Empty if the agent must not repair it.
         is_lapse: A guest is less isolated or limited than it should be.
+        has_lasted: A host condition has already waited for the fault to end, so the report does not.
     """
 
     text: str
     steps: Sequence[Step] = ()
     is_lapse: bool = False
+    has_lasted: bool = False

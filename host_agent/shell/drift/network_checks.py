@@ -25,6 +25,7 @@ from host_agent.shell.networks.bridges import (
 from host_agent.shell.networks.enforcement import ignore_router_advertisements
 from host_agent.shell.networks.forwarding import missing_forwarding_rules
 from host_agent.shell.networks.interfaces import assert_unused, parse_connection
+from host_agent.shell.networks.link_checks import has_carrier
 from shared.protocol.devices import NicConfig
 
 _FORWARDING: Final = {4: "net.ipv4.ip_forward", 6: "net.ipv6.conf.all.forwarding"}
@@ -119,9 +120,9 @@ def check_uplink(host: Snapshot, bridge: Bridge) -> Iterator[Fault]:
             yield Fault(text, steps)
     # The condition tells whether the bridge is meant to have an uplink, but outlasts its cause.
     is_local = name in host.pool_bridges.internal or _virtual_network(host, bridge)
-    has_carrier = any("LOWER_UP" in x["flags"] for x in uplinks.values())
-    if name in host.degraded_bridges and not (is_local or has_carrier):
-        yield Fault(f"the bridge {name} has no uplink with a carrier")
+    is_suspect = name in host.degraded_bridges and not is_local
+    if is_suspect and not any(has_carrier(INTERFACES / port) for port in uplinks):
+        yield Fault(f"the bridge {name} has no uplink with a carrier", has_lasted=True)
 
 
 def _connection_faults(host: Snapshot, connection: Connection) -> Iterator[Fault]:

@@ -135,7 +135,7 @@ class DriftWatch:
         self._reloads = {key: x for key, x in self._reloads.items() if key in ages}
         self._informed_rounds += is_informed
         if self._informed_rounds >= ROUNDS_TO_REPORT:
-            lasting = (x for x in findings if ages[x[:2]] >= ROUNDS_TO_REPORT)
+            lasting = filter(self._has_lasted, findings)
             self._unrepaired = _merge(map(self._describe, lasting))
         lapses = [
             Drift(item=x.item, vms=tuple(x.vms), detail=fault.text)
@@ -163,6 +163,10 @@ class DriftWatch:
         for finding in idle:
             ages[finding[:2]] += 1
         return [x for x in idle if ages[x[:2]] == ROUNDS_TO_REPAIR]
+
+    def _has_lasted(self, finding: Finding) -> bool:
+        is_old = self._ages[finding[:2]] >= ROUNDS_TO_REPORT
+        return is_old or any(x.has_lasted for x in finding.faults)
 
     def _is_changing(self, owner: Owner) -> bool:
         return bool(owner.vm_uuid) and self._domains.command_lock(owner.vm_uuid).locked()

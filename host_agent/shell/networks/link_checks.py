@@ -54,16 +54,9 @@ class LinkChecks:
         if not int(read_attribute(bridge / "flags") or "0", 16) & _IFF_UP:
             return f"the bridge {name} is down"
         if uplinks := uplinks_of(bridge):
-            is_up = any(map(self._has_carrier, uplinks))
+            is_up = any(has_carrier(self._interfaces / x) for x in uplinks)
             return "" if is_up else f"the uplink {', '.join(uplinks)} of {name} has no carrier"
         return f"the bridge {name} has lost its uplink" if network.device else ""
-
-    def _has_carrier(self, name: str) -> bool:
-        """Return whether a link is up. A bond without link monitoring is up regardless of its NICs."""
-        link = self._interfaces / name
-        lower = [path.name.removeprefix("lower_") for path in link.glob("lower_*")]
-        is_up = read_attribute(link / "carrier") == "1"
-        return is_up and (not lower or any(map(self._has_carrier, lower)))
 
     def _dhcp_problem(self, libvirt_network: str) -> str:
         """Detect a dnsmasq that has died. A network that needs none has no PID file."""
@@ -71,3 +64,13 @@ class LinkChecks:
         if pid.isdigit() and not Path("/proc", pid).exists():
             return f"dnsmasq, the DHCP server of libvirt's network {libvirt_network}, has exited"
         return ""
+
+
+def has_carrier(link: Path) -> bool:
+    """Return whether the link with this sysfs directory is up, and so is one of its lower links.
+
+    A bond without link monitoring has a carrier regardless of its NICs.
+    """
+    lower = [link.with_name(path.name.removeprefix("lower_")) for path in link.glob("lower_*")]
+    is_up = read_attribute(link / "carrier") == "1"
+    return is_up and (not lower or any(map(has_carrier, lower)))

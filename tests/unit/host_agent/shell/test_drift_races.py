@@ -41,12 +41,15 @@ class Rounds:
         frames = Mock(take_lapse=bool, synchronize=AsyncMock(return_value=FilterReport()))
         self._watch = watch.DriftWatch(directory, Mock(command_lock=lambda _: self.lock), frames)
 
-    async def lapses_after(self, fault: Fault) -> list[str]:
-        found = [Finding(Owner(GUEST.uuid), Item.TAP, [GUEST.uuid], [fault])]
+    async def report_after(self, faults: list[Fault], rounds: int) -> FilterReport:
+        found = [Finding(Owner(GUEST.uuid), Item.TAP, [GUEST.uuid], [x]) for x in faults]
         self._monkeypatch.setattr(watch, "find_drift", lambda _: found)
-        for _ in range(watch.ROUNDS_TO_REPAIR):
+        for _ in range(rounds):
             await self._watch.compare()
-        report = await self._watch.synchronize(SyncFrameFilter())
+        return await self._watch.synchronize(SyncFrameFilter(pool_bridges=PoolBridges()))
+
+    async def lapses_after(self, fault: Fault) -> list[str]:
+        report = await self.report_after([fault], watch.ROUNDS_TO_REPAIR)
         return [x.detail for x in report.lapses.values()]
 
 
@@ -109,3 +112,14 @@ def test_a_network_that_has_returned_since_the_check_is_not_restarted(
 def test_a_bridge_that_has_outlasted_its_libvirt_network_belongs_to_the_machine() -> None:
     (fault,) = network_checks.check_bridge(a_host(virbr0={"flags": []}), BRIDGE)
     assert not fault.steps
+
+
+async def test_the_vms_of_a_dead_uplink_are_named_in_the_round_after_its_condition(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rounds, host = Rounds(tmp_path, monkeypatch), a_host(virbr0={"flags": ["UP"]})
+    await rounds.report_after([], 0)
+    assert (await rounds.report_after([], watch.ROUNDS_TO_REPORT)).unrepaired == ()
+    host.degraded_bridges = {BRIDGE.name}
+    report = await rounds.report_after([*network_checks.check_uplink(host, BRIDGE)], 1)
+    assert [x.vms for x in report.unrepaired or ()] == [(GUEST.uuid,)]
