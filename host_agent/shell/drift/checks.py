@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from host_agent.shell.drift import guest_checks, network_checks
 from host_agent.shell.drift.faults import Fault
-from host_agent.shell.drift.snapshot import Snapshot
+from host_agent.shell.drift.snapshot import READ_ERRORS, Snapshot, process_uuid
 from shared.protocol.requests.drift import Item
 from shared.xenapi.errors import InvalidValue
 
@@ -51,16 +51,20 @@ def find_drift(host: Snapshot, only: Owner | None = None) -> list[Finding]:
     """Run all checks, or `only` those of one owner. State that cannot be read counts as a fault.
 
     Raises:
-        OSError: libvirt's status files cannot be read.
+        OSError: The directory of libvirt's status files cannot be read.
     """
     findings = []
     for owner, item, vms, check in _checks(host):
         try:
             faults = [*check()] if only in (None, owner) else []
-        except (OSError, InvalidValue) as error:
+        except (*READ_ERRORS, InvalidValue) as error:
             faults = [Fault(f"the item {item} cannot be checked: {error}")]
         if faults:
             findings.append(Finding(owner, item, vms, faults))
+    for domain, why in host.unreadable.items():
+        if (vm := process_uuid(domain)) and only in (None, Owner(vm)):
+            text = f"libvirt's status file cannot be read, so no NIC or limit is checked: {why}"
+            findings.append(Finding(Owner(vm), Item.TAP, (vm,), [Fault(text)]))
     return findings
 
 

@@ -23,7 +23,7 @@ from host_agent.shell.networks.bridges import (
     read_attribute,
 )
 from host_agent.shell.networks.enforcement import ignore_router_advertisements
-from host_agent.shell.networks.forwarding import missing_forwarding_rules
+from host_agent.shell.networks.forwarding import TOOLS, missing_forwarding_rules
 from host_agent.shell.networks.interfaces import assert_unused, parse_connection
 from host_agent.shell.networks.link_checks import has_carrier
 from shared.protocol.devices import NicConfig
@@ -189,8 +189,12 @@ def check_ip_forwarding(host: Snapshot, bridge: Bridge) -> Iterator[Fault]:
 
 def check_bridge_forwarding(host: Snapshot) -> Iterator[Fault]:
     """Check that an iptables policy does not drop the frames within the bridges of VMs."""
-    if commands := missing_forwarding_rules(host.firewall):
-        yield Fault("the FORWARD policy of iptables drops bridged frames", commands)
+    for tool in TOOLS:
+        try:
+            if commands := missing_forwarding_rules(tool, host.firewall):
+                yield Fault(f"the FORWARD policy of {tool} drops bridged frames", commands)
+        except OSError as error:
+            yield Fault(f"the FORWARD policy of {tool} may drop bridged frames: {error}")
 
 
 def check_frame_filter(host: Snapshot) -> Iterator[Fault]:

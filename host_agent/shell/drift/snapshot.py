@@ -32,6 +32,7 @@ DOMAIN_DIRECTORY: Final = Path("/run/libvirt/qemu")
 NETWORK_DIRECTORY: Final = Path("/run/libvirt/network")
 BRIDGES_FILE: Final = "pool_bridges.json"
 COMMAND_TIMEOUT_S: Final = 10.0
+READ_ERRORS: Final = (OSError, ValueError, ParseError, msgspec.DecodeError)
 
 
 @dataclass(slots=True)
@@ -70,12 +71,13 @@ class Bridge:
 
 @dataclass(kw_only=True)
 class Snapshot:
-    """The state of the host at about one moment. Its methods raise OSError if a source fails.
+    """The state of the host at about one moment. Its methods can raise the READ_ERRORS.
 
     Attributes:
         degraded_bridges: The bridges that have a host condition.
         frame_filter_error: The reason why the frame filter could not be loaded, or "".
         has_migration_firewall: The agent restricts the migration ports.
+        unreadable: By domain name, why its status file cannot be read. `guests` fills this in.
     """
 
     cache: Cache = field(default_factory=Cache)
@@ -83,6 +85,7 @@ class Snapshot:
     degraded_bridges: frozenset[str] = frozenset()
     frame_filter_error: str = ""
     has_migration_firewall: bool = False
+    unreadable: dict[str, str] = field(default_factory=dict)
     _outputs: dict[tuple[str, ...], str | OSError] = field(default_factory=dict)
 
     @cached_property
@@ -91,13 +94,17 @@ class Snapshot:
         known, found = self.cache.guests, {}
         for name in sorted(os.listdir(DOMAIN_DIRECTORY)) if DOMAIN_DIRECTORY.exists() else ():
             if name.endswith(".xml"):
-                with suppress(FileNotFoundError, ParseError):
+                try:
                     path = DOMAIN_DIRECTORY / name
                     stat = path.stat()
                     key = name, stat.st_ino, stat.st_mtime_ns
                     found[key] = (
                         known[key] if key in known else parse_guest(path.read_text("utf-8"))
                     )
+                except FileNotFoundError:
+                    pass  # The domain has stopped.
+                except READ_ERRORS as error:
+                    self.unreadable[name.removesuffix(".xml")] = str(error)
         self.cache.guests = found
         guests = [x for x in found.values() if x and os.access(f"/proc/{x.pid}", os.F_OK)]
         for binding in {*self.cache.locks} - {nic.binding for x in guests for nic in x.nics}:
@@ -165,6 +172,15 @@ class Snapshot:
         if isinstance(output := self._outputs[command], OSError):
             raise output
         return output
+
+
+def process_uuid(domain: str) -> str:
+    """Return the UUID in the command line of a domain's QEMU process, or "" if it has none."""
+    with suppress(OSError, ValueError):
+        pid = int((DOMAIN_DIRECTORY / f"{domain}.pid").read_bytes())
+        words = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+        return words[words.index(b"-uuid") + 1].decode()
+    return ""
 
 
 def uses_nftables(tool: str) -> bool:

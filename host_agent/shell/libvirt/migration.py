@@ -3,6 +3,7 @@
 commands/migration.py describes the hand-over (ADR 22). The conventions of actions.py apply.
 """
 
+import errno
 import os
 import stat
 import time
@@ -30,6 +31,7 @@ from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import KIB, run_qmp
 from host_agent.shell.libvirt.settings import MigrationTarget
+from shared.xenapi.errors import VmMigrateFailed
 
 # PAUSED prevents split brain. libvirt resumes the guest on the source if the destination's
 # confirmation is lost, so only the pool may resume the destination's copy.
@@ -49,6 +51,8 @@ _UNLIMITED_MIB: Final = (2**63 - 1) >> 20
 _MIRROR_GRANULARITY_BYTES: Final = 65_536
 # The extended attribute in which libvirt records the owner that an image had before its guest.
 _REMEMBERED_OWNER: Final = "trusted.libvirt.security.dac"
+# The errors for an image without that attribute, also on Ceph or behind NFS with root_squash.
+_NO_RECORD: Final = (errno.ENODATA, errno.ENOTSUP, errno.ENOENT, errno.EACCES)
 
 
 def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
@@ -69,7 +73,7 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
     flags |= _disk_copy_flag(domain.XMLDesc(0), target)
     live_xml = domain.XMLDesc(libvirt.VIR_DOMAIN_XML_SECURE | libvirt.VIR_DOMAIN_XML_MIGRATABLE)
     parameters = migration_parameters(live_xml, domain.name(), vm_uuid, target)
-    keep_image_owners(live_xml)
+    keep_image_owners(live_xml, vm_uuid)
     try:
         domain.migrateToURI3(target.destination_uri, parameters, flags)
     except libvirt.libvirtError:
@@ -80,20 +84,39 @@ def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
         raise
 
 
-def keep_image_owners(xml: str) -> None:
+def keep_image_owners(xml: str, vm_uuid: str) -> None:
     """Keep libvirt from returning a domain's shared images to root after its migration.
 
     libvirt does that on every file system that it considers local. If this host exports the
     directory, its NFS server would then refuse the writes of the destination's QEMU. The images
     on an NFS client have no such attribute, and libvirt leaves them alone.
+
+    Raises:
+        VmMigrateFailed: An image has the attribute, but it cannot be changed.
     """
     shared = {disk.device for disk in pool_disks(xml) if disk.is_shared}
     for disk in read_disks(xml):
-        if disk.device in shared:
-            with suppress(OSError):
-                if stat.S_ISREG((status := os.stat(disk.source)).st_mode):
-                    owner = f"+{status.st_uid}:+{status.st_gid}".encode()
-                    os.setxattr(disk.source, _REMEMBERED_OWNER, owner, os.XATTR_REPLACE)
+        try:
+            if disk.device in shared and (owner := _owner_to_record(disk.source)):
+                os.setxattr(disk.source, _REMEMBERED_OWNER, owner, os.XATTR_REPLACE)
+        except OSError as error:
+            text = (
+                f"the owner of {disk.source} cannot be recorded ({error.strerror}), so the guest "
+                "could lose its write access. Check that this file system is writable and not full"
+            )
+            raise VmMigrateFailed(vm_uuid, "", "", text) from error
+
+
+def _owner_to_record(image: str) -> bytes:
+    """Return the owner of an image file if libvirt has recorded another one, or else b""."""
+    try:
+        status, recorded = os.stat(image), os.getxattr(image, _REMEMBERED_OWNER)
+    except OSError as error:
+        if error.errno in _NO_RECORD:
+            return b""
+        raise
+    owner = f"+{status.st_uid}:+{status.st_gid}".encode()
+    return owner if stat.S_ISREG(status.st_mode) and owner != recorded else b""
 
 
 def shares_bandwidth(target: MigrationTarget) -> bool:

@@ -301,6 +301,14 @@ async def every_kind_of_lock_is_restored_without_libvirt(stage: Stage) -> None:
     await stage.update(LOCKED)
 
 
+async def a_damaged_status_file_is_reported_until_a_pause_replaces_it(stage: Stage) -> None:
+    sh("truncate --size 100 /run/libvirt/qemu/vmpool*.xml")
+    assert "status file" in (await stage.unrepaired())[Item.TAP]
+    await stage.host.hypervisor.unpause(stage.vm, 1)
+    await stage.host.hypervisor.pause(stage.vm, 1)
+    assert not await stage.settle()
+
+
 STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
     story.__name__: story
     for story in (
@@ -311,6 +319,7 @@ STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
         a_hanging_libvirtd_delays_no_reconnection,
         an_additional_address_in_a_lock_is_removed,
         every_kind_of_lock_is_restored_without_libvirt,
+        a_damaged_status_file_is_reported_until_a_pause_replaces_it,
     )
 }
 

@@ -32,9 +32,9 @@ ip -netns $1 link set eth0 up
 LEAVES = "from vmpool.machine.doctor.firewall import forwards_guest_frames as test; print(test('br0', 'eth0'))"
 LET_THROUGH = """
 import subprocess
-from host_agent.shell.networks.forwarding import missing_forwarding_rules
-for _ in range(2):
-    for command in missing_forwarding_rules(lambda *x: subprocess.check_output(x, text=True)):
+from host_agent.shell.networks.forwarding import TOOLS, missing_forwarding_rules
+for tool in [*TOOLS] * 2:
+    for command in missing_forwarding_rules(tool, lambda *x: subprocess.check_output(x, text=True)):
         subprocess.check_call(command)
 """
 

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Final
 
 from host_agent.shell.drift.checks import find_drift
-from host_agent.shell.drift.snapshot import Snapshot, read_pool_bridges
+from host_agent.shell.drift.snapshot import Snapshot, process_uuid, read_pool_bridges
 from pool_master.core.rules.formatting import join_truncated
 from vmpool.machine.doctor.findings import Finding
 
@@ -36,6 +36,7 @@ def _affected_guests(data_directory: Path) -> dict[str, set[str]]:
     """Return the names of the affected guests, by the text of the fault."""
     host, found = Snapshot(pool_bridges=read_pool_bridges(data_directory)), dict[str, set[str]]()
     names = {guest.uuid: guest.name for guest in host.guests}
+    names |= {process_uuid(domain): domain for domain in host.unreadable}
     for finding in find_drift(host) if names else ():
         for fault in finding.faults if finding.vms else ():
             found.setdefault(fault.text, set()).update(names[x] for x in finding.vms)

@@ -1,20 +1,24 @@
 """Repairs and lapses of host state while commands, migrations and administrators change it."""
 
 import asyncio
+import shutil
+import subprocess
 from pathlib import Path
 from typing import Final
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 
 from host_agent.core.networks.desired_state import Guest, Nic
-from host_agent.shell.drift import network_checks, watch
-from host_agent.shell.drift.checks import Finding, Owner
+from host_agent.shell.drift import network_checks, snapshot, watch
+from host_agent.shell.drift.checks import Finding, Owner, find_drift
 from host_agent.shell.drift.faults import Fault, OnLibvirt
 from host_agent.shell.drift.guest_checks import check_vif_locks
 from host_agent.shell.drift.snapshot import Bridge, Cache
+from host_agent.shell.networks import forwarding
 from shared.protocol.requests.drift import Item, PoolBridges
 from shared.protocol.requests.frame_filter import FilterReport, SyncFrameFilter
+from vmpool.machine.doctor import host_state
 
 NIC: Final = Nic(
     tap="vnet0",
@@ -123,3 +127,53 @@ async def test_the_vms_of_a_dead_uplink_are_named_in_the_round_after_its_conditi
     host.degraded_bridges = {BRIDGE.name}
     report = await rounds.report_after([*network_checks.check_uplink(host, BRIDGE)], 1)
     assert [x.vms for x in report.unrepaired or ()] == [(GUEST.uuid,)]
+
+
+@pytest.mark.parametrize("status", [b"<domstatus", b"\xff"])
+def test_a_running_guest_with_a_damaged_status_file_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: bytes
+) -> None:
+    monkeypatch.setattr(snapshot, "DOMAIN_DIRECTORY", tmp_path)
+    monkeypatch.setattr(host_state, "RETRY_DELAY_S", 0.0)
+    (tmp_path / "shop.xml").write_bytes(status)
+    argv, pipe = ("sh", "-c", "echo; read x", "-uuid", "vm"), subprocess.PIPE
+    with subprocess.Popen(argv, stdin=pipe, stdout=pipe) as qemu:
+        assert qemu.stdout
+        qemu.stdout.readline()
+        (tmp_path / "shop.pid").write_text(str(qemu.pid))
+        assert [x.vms for x in find_drift(snapshot.Snapshot()) if x.vms] == [("vm",)]
+        assert "affects shop" in str([*host_state.check_host_state(tmp_path)])
+    assert not [*host_state.check_host_state(tmp_path)]
+
+
+def test_a_damaged_status_file_of_a_network_is_a_fault_of_its_guests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot, "NETWORK_DIRECTORY", tmp_path)
+    (tmp_path / "nat.xml").write_text("<networkstatus")
+    host = snapshot.Snapshot()
+    host.guests, host.links = [GUEST], {}
+    assert Item.DNSMASQ in {x.item for x in find_drift(host, Owner(bridge=BRIDGE.name))}
+
+
+@pytest.mark.parametrize(
+    ("error", "nft_policy", "is_reported"),
+    [
+        ("timed out", "accept", True),
+        ("Table does not exist", "", False),
+        ("table `filter' is incompatible, use 'nft' tool", "accept", False),
+        ("table `filter' is incompatible, use 'nft' tool", "drop", True),
+    ],
+)
+def test_an_unknown_forward_policy_is_a_fault(
+    tmp_path: Path, error: str, nft_policy: str, *, is_reported: bool
+) -> None:
+    def firewall(tool: str, *_: str) -> str:
+        if tool != "nft":
+            raise OSError(error)
+        return f"type filter hook forward priority filter; policy {nft_policy};"
+
+    (sysctl := tmp_path / "bridge-nf-call").write_text("1")
+    with patch.dict(forwarding.TOOLS, iptables=sysctl), patch.object(shutil, "which", str):
+        faults = [*network_checks.check_bridge_forwarding(Mock(firewall=firewall))]
+    assert bool(faults) == is_reported

@@ -1,8 +1,10 @@
 """The migration parameters for libvirt match what the destination host admits."""
 
+import errno
 import os
 from pathlib import Path
 from typing import Final
+from unittest.mock import Mock
 
 import libvirt
 import pytest
@@ -17,6 +19,7 @@ from host_agent.core.incoming_migration.definitions import assert_expected, with
 from host_agent.shell.libvirt.migration import keep_image_owners, migration_parameters
 from host_agent.shell.libvirt.settings import MigrationTarget
 from shared.protocol.storage import DiskConfig
+from shared.xenapi.errors import VmMigrateFailed
 from tests.support.lab.libvirt_calls import migration_call
 from tests.unit.host_agent.core.incoming_migration.arrivals import (
     ARRIVAL,
@@ -78,5 +81,19 @@ def test_libvirt_does_not_return_an_exported_image_to_root(
         pytest.skip("requires root and extended attributes")
     disk = DiskConfig(device="vda", source=str(image), format="qcow2", is_shared=is_shared)
     emulation = DomainEmulation(driver="qemu", accelerator="kvm")
-    keep_image_owners(domain_xml(replace(CONFIG, disks=(disk,)), emulation))
+    keep_image_owners(domain_xml(replace(CONFIG, disks=(disk,)), emulation), "vm")
     assert os.getxattr(image, attribute) == owner
+
+
+def test_a_migration_is_refused_only_if_libvirt_would_return_an_image_to_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (image := tmp_path / "a.qcow2").touch()
+    disk = DiskConfig(device="vda", source=str(image), format="qcow2", is_shared=True)
+    emulation = DomainEmulation(driver="qemu", accelerator="kvm")
+    xml = domain_xml(replace(CONFIG, disks=(disk,)), emulation)
+    monkeypatch.setattr(os, "setxattr", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
+    keep_image_owners(xml, "vm")
+    monkeypatch.setattr(os, "getxattr", lambda *_: b"+7:+8")
+    with pytest.raises(VmMigrateFailed, match="No space left"):
+        keep_image_owners(xml, "vm")
