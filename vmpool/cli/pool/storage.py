@@ -5,11 +5,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shared.storage.drivers.directory import LOCATION, share_config
-from shared.storage.sr_types import FILE, ISO, NFS
+from shared.storage.sr_types import FILE, ISO, NFS, type_named
 from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
-from vmpool.client.options import JsonFlag, pool_session
+from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
@@ -33,6 +33,7 @@ def storage(
     ],
     *,
     allow_local_disk: AllowLocalDiskFlag = False,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Change the shared storage for the disks of new VMs. Run this on a master.
@@ -48,7 +49,9 @@ def storage(
         sr_uuid = read_sr_uuid(location)
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        if _relocate_if_moved(client, terminal, plan, sr_uuid):
+        if moved := _confirm_relocation(client, plan, sr_uuid, yes=yes):
+            config = {LOCATION: plan.share or f"{plan.shared_directory}/storage"}
+            relocate_sr(client, terminal, moved, config=config, allow_missing=False)
             return
         disks = _ensure_sr(client, terminal, plan, "storage", location)
         _ensure_sr(client, terminal, plan, "iso", f"ISOs in {location}")
@@ -68,19 +71,31 @@ def storage(
     terminal.print_json({"ref": disks, "name_label": name})
 
 
-def _relocate_if_moved(client: PoolClient, terminal: Terminal, plan: "Plan", sr_uuid: str) -> bool:
-    """Relocate the SR with this UUID if the pool knows it elsewhere, and return whether it did."""
-    directory = f"{plan.shared_directory}/storage"
+def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: bool) -> str:
+    """Return the SR with this UUID if the pool knows it elsewhere, or else "".
+
+    The new location may be a stale copy. Without a terminal, the relocation therefore needs `yes`,
+    unless the SR is gone from its old location, so that there is no other copy to use.
+
+    Raises:
+        OperationError: The relocation was not confirmed.
+    """
+    from vmpool.machine.system.storage import still_holds_sr
+
     for ref, sr in client.call("SR.get_all_records").items():
         if sr["uuid"] != sr_uuid or not sr["PBDs"]:
             continue
-        if client.call("PBD.get_device_config", sr["PBDs"][0]).get(LOCATION) != directory:
-            warning = f"This storage holds {sr['name_label']}, which is relocated."
-            confirm(f"{warning} {STALE_COPY_WARNING}", is_confirmed=not is_interactive())
-            config = {LOCATION: plan.share or directory}
-            relocate_sr(client, terminal, ref, config=config, allow_missing=False)
-            return True
-    return False
+        old = client.call("PBD.get_device_config", sr["PBDs"][0])
+        if old.get(LOCATION) == f"{plan.shared_directory}/storage":
+            continue
+        warning = f"This storage holds {sr['name_label']}, which will be relocated."
+        if not (yes or is_interactive()):
+            with as_root():
+                yes = not still_holds_sr(type_named(sr["type"]).parse(old), sr_uuid)
+            warning += f" Its old location is {'unavailable' if yes else 'still available'}."
+        confirm(f"{warning} {STALE_COPY_WARNING}", is_confirmed=yes)
+        return str(ref)
+    return ""
 
 
 def _ensure_sr(
