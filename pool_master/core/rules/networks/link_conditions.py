@@ -38,7 +38,11 @@ def conditions_after_outage(pool: Pool, host: Host) -> tuple[RecordedCondition, 
     renews the other dependencies, and the SRs must be plugged again.
     """
     pifs = ((x, _pif_of(pool, host.ref, x)) for x in host.reported_conditions)
-    return tuple(x for x, pif in pifs if pif and not pool.pif_metrics[pif.metrics].carrier)
+    return tuple(
+        x
+        for x, pif in pifs
+        if pif and (pif.has_vanished or not pool.pif_metrics[pif.metrics].carrier)
+    )
 
 
 def _pif_of(pool: Pool, host: HostRef, condition: HostCondition) -> Pif | None:

@@ -98,11 +98,11 @@ def test_a_vlan_is_repaired_with_its_tag_even_if_an_older_leader_has_cleared_it(
     assert connection_of(example.pool, replace(pif, VLAN=-1), "xapi0").vlan == 5
 
 
-@pytest.mark.parametrize("bridge", [BARE, replace(CONNECTED, has_carrier=False)])
+@pytest.mark.parametrize("bridges", [(), (BARE,), (replace(CONNECTED, has_carrier=False),)])
 def test_a_dead_link_stays_a_condition_while_its_host_is_down_or_reboots(
-    bridge: HostNetwork,
+    bridges: tuple[HostNetwork, ...],
 ) -> None:
-    example = report(report(given(*a_pool(2)), CONNECTED), bridge).and_given(DOWN)
+    example = report(report(given(*a_pool(2)), CONNECTED), *bridges).and_given(DOWN)
     example.when_lost(HOST).then_apply()
     example.and_given(HostBootAccepted(host=HOST, machine=MachineIdentity(boot_id="next")))
     assert [x.subject for x in dependencies_of(example.pool, HOST).conditions] == ["br0"]
