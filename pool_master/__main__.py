@@ -51,6 +51,7 @@ from pool_master.shell.http.addresses import is_leader_at, netloc_of
 from pool_master.shell.http.forwarding import Forwarder
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.leader.alert_settings import AlertSettings
+from pool_master.shell.leader.certificate import announce_certificate
 from pool_master.shell.leader.channels import read_channels
 from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore, PoolSecrets
 from pool_master.shell.leader.log_check import LogCheck
@@ -278,7 +279,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 worker_heartbeats=calls.worker_heartbeats,
                 wait_for_complete_log=wait_for_log,
             )
-            await _run_with_tasks(parts, *_background_tasks(config, signer, parts))
+            await _run_with_tasks(parts, *_background_tasks(config, signer, parts, tls))
 
 
 def _transfer_access(
@@ -355,13 +356,13 @@ async def _run_with_tasks(
 
 
 def _background_tasks(
-    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts
+    config: MasterConfig, checkpoints: CheckpointLoop, parts: MasterParts, tls: ApiTls | None
 ) -> tuple[Callable[[PeriodicJobs], AbstractAsyncContextManager[None]], ...]:
     """Return the factories of the background tasks that every master runs.
 
     The tasks sign checkpoints, verify the event log against the checkpoints and the log replica,
-    update the audit index, free the cached past state, and write the state of the periodic jobs to
-    a file.
+    update the audit index, free the cached past state, announce the API's certificate, and write the
+    state of the periodic jobs to a file.
     """
     log_check = LogCheck(
         parts.event_log,
@@ -375,8 +376,9 @@ def _background_tasks(
         write_job_states = jobs.runner(jobs.write_states, Path(config.data_dir))
         update_index = jobs.runner(parts.audit.feed.maintain)
         expire_past = jobs.runner(parts.audit.past.expire)
+        announce = [jobs.runner(announce_certificate, tls, parts.master_registry)] if tls else []
         return in_background(
-            jobs.runner(log_check.check), update_index, expire_past, write_job_states
+            jobs.runner(log_check.check), update_index, expire_past, write_job_states, *announce
         )
 
     return partial(checkpoints.run_in_background, period_s=config.checkpoint_s), periodic_jobs

@@ -362,10 +362,11 @@ POOL_CA_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
 HOST_SERVER_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
     "HOST_SERVER_CERTIFICATE_EXPIRING",
     CRITICAL,
-    "The leader's API certificate expires within 30 days, is in the last sixth of its lifetime, "
+    "A master's API certificate expires within 30 days, is in the last sixth of its lifetime, "
     "and has not been "
-    "[renewed](../how-to/deploy.md#certificate-renewal).",
-    remedy="Check `journalctl -u vmpool-machine` on the leader.",
+    "[renewed](../how-to/deploy.md#certificate-renewal). The alert also reports a master that "
+    "cannot load your certificate.",
+    remedy="Run `vmpool doctor` on that master.",
     until="the hourly check finds a renewed certificate",
 )
 UPDATE_AVAILABLE: Final = _SYSTEM.condition(

@@ -52,6 +52,20 @@ class LogDamage(Struct, frozen=True, kw_only=True):
     check: int
 
 
+class ServedCertificate(Struct, frozen=True, kw_only=True):
+    """The state of a master's API certificate.
+
+    Attributes:
+        expires_at_us: the end of its validity (UTC, microseconds).
+        warn_at_us: the time from which it counts as expiring.
+        error: the reason why the master has not loaded an administrator's certificate, or "".
+    """
+
+    expires_at_us: int
+    warn_at_us: int
+    error: str = ""
+
+
 class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One master's entry in the registry.
 
@@ -67,6 +81,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         time_us: its wall clock at the update (UTC, microseconds); 0 if it has not sent one.
         log_damage: the damage that its latest verification of the event log has found, if any.
         is_log_intact: whether that verification has found none. False before the first one.
+        certificate: None without TLS, in 0.2.0, and until the master has read its certificate.
     """
 
     name: str
@@ -79,6 +94,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     time_us: int = 0
     log_damage: LogDamage | None = None
     is_log_intact: bool = False
+    certificate: ServedCertificate | None = None
 
 
 class _RegistryValue(Struct, frozen=True):

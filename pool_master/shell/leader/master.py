@@ -512,7 +512,7 @@ class Master:
             jobs.runner(check_filesystems, writer, hosts),
             jobs.runner(check_addresses, writer),
             jobs.runner(record_certificate, writer, parts.certificate),
-            jobs.runner(report_expiry, writer, parts.host_ca, parts.certificate),
+            jobs.runner(report_expiry, writer, parts.host_ca, parts.master_registry),
             jobs.runner(report_foreign_records, parts.event_log, writer, self._follower.foreign),
             jobs.runner(report_log_damage, writer, parts.master_registry, {}),
             jobs.runner(report_floods, writer, parts.flooding),

@@ -112,6 +112,11 @@ class AdminCertificate:
         """The validity period and fingerprints of the certificate that is being served."""
         return self._loaded.info if self._loaded else None
 
+    @property
+    def error(self) -> str:
+        """The reason why no certificate is being served, or ""."""
+        return "" if self._loaded else self._error
+
     def has_name(self, name: str) -> bool:
         """Return whether the certificate is valid for a DNS name."""
         name, names = name.lower().removesuffix("."), self._loaded.names if self._loaded else []

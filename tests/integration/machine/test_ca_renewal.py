@@ -9,6 +9,7 @@ import time
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -19,6 +20,7 @@ from msgspec.structs import replace
 from starlette.applications import Starlette
 
 from pool_master.core.log.hash_chain import EMPTY_TAIL
+from pool_master.shell.election.registry import MasterEntry, MasterRegistry
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.server.authority import authority_route
@@ -300,8 +302,9 @@ async def test_a_ca_that_was_not_renewed_is_reported(
         log, a_pool().pool, EMPTY_TAIL, term=1, wall_clock_us=lambda: time.time_ns() // 1_000
     )
     writing = asyncio.create_task(writer.run())
+    registry = MasterRegistry(Mock(), MasterEntry(name="n1", address="", reads=1))
     for _ in range(2):
-        await report_expiry(writer, lambda: HostCa(certificate=pem), lambda: None)
+        await report_expiry(writer, lambda: HostCa(certificate=pem), registry)
     assert [alert.name for alert in writer.pool.alerts.values()] == [
         "POOL_CA_CERTIFICATE_EXPIRING"
     ] * is_reported

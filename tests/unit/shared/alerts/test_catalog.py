@@ -51,7 +51,6 @@ from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.clock import ClockComparison
-from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation
@@ -60,7 +59,12 @@ from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
 from pool_master.core.vm.readiness import decide_readiness, vms_awaiting_readiness
 from pool_master.core.vm.time_zones import decide_unknown_zones
-from pool_master.shell.election.registry import LogDamage, MasterEntry, MasterRegistry
+from pool_master.shell.election.registry import (
+    LogDamage,
+    MasterEntry,
+    MasterRegistry,
+    ServedCertificate,
+)
 from pool_master.shell.leader.backups import run_backup_schedules
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
@@ -691,12 +695,12 @@ def a_clock_is_corrected() -> Steps:
 @scenario(catalog.POOL_CA_CERTIFICATE_EXPIRING, catalog.HOST_SERVER_CERTIFICATE_EXPIRING)
 def the_certificates_are_renewed() -> Steps:
     def check(ca: str, server_days: int) -> Example:
-        expiry = now(example) + timedelta(days=server_days)
-        server = TlsCertificate(
-            not_before=EPOCH, not_after=expiry, fingerprint_sha256="", fingerprint_sha1=""
-        )
+        end_us = example.now_us + server_days * DAY_S * 10**6
+        server = ServedCertificate(expires_at_us=end_us, warn_at_us=end_us - 30 * DAY_S * 10**6)
+        me = MasterEntry(name="n1", address="", reads=1, certificate=server)
+        registry = MasterRegistry(cast("Any", None), me)
         return run_job(
-            example, lambda x: report_expiry(x, lambda: HostCa(certificate=ca), lambda: server)
+            example, lambda x: report_expiry(x, lambda: HostCa(certificate=ca), registry)
         )
 
     example, old = given(*a_pool(1)), authority().certificate
