@@ -6,7 +6,7 @@ strings whose `kind` selects one of the classes here.
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -43,6 +43,19 @@ class JobStatus(StrEnum):
     WAITING = "waiting"  # The job is due, but other jobs are ahead of it.
     SCHEDULED = "scheduled"  # The job is not due yet.
     CANCELLING = "cancelling"  # The job's worker must be stopped.
+
+
+class WorkerHeartbeat(NamedTuple):
+    """The leader's last sign of life from a job's worker. The times are those of its event loop.
+
+    Attributes:
+        busy_at: The last heartbeat before which the worker had read or written data.
+        is_serial: The worker is `vmpool site run-jobs`, for which all other site jobs wait.
+    """
+
+    at: float
+    busy_at: float = 0.0
+    is_serial: bool = False
 
 
 class QueuedJob(Struct, frozen=True, kw_only=True, tag_field="kind", tag=True):
@@ -194,6 +207,7 @@ class ValidationJob(QueuedJob, frozen=True, kw_only=True, tag="validation"):
     attempts: int = 0
 
 
+SiteJob = SiteReplicationJob | FailoverJob
 AnyJob = (
     BackupTargetJob
     | SiteReplicationJob

@@ -1,13 +1,17 @@
-"""Reads the pool's job queue, and reports the outcome of a job.
+"""Reads the pool's job queue, and reports the activity and the outcome of a job.
 
 A job that is interrupted, because its process is stopped or the leader is unavailable, is not
 reported as finished. It stays in the queue and starts again.
 """
 
-from collections.abc import Callable
-from typing import TypeVar
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from threading import Event, Thread
+from typing import Final, TypeVar
 
-from shared.xenapi.jobs import AnyJob, QueuedJob, decode_job
+from shared.xenapi.jobs import WORKER_HEARTBEAT_INTERVAL_S, AnyJob, QueuedJob, decode_job
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import (
     ApiError,
@@ -20,6 +24,56 @@ from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 
 JobT = TypeVar("JobT", bound=QueuedJob)
+# The data of a busy worker between two heartbeats. A worker that only waits or polls moves less.
+BUSY_BYTES_MIN: Final = 256 << 10
+
+
+class ActivityMeter:
+    """Detects that a worker process, with its descendants, reads or writes data."""
+
+    def __init__(self, pid: int) -> None:
+        self._pid, self._counted = pid, 0
+
+    def was_busy(self) -> bool:
+        """Return whether it has moved BUSY_BYTES_MIN since the previous call. The call blocks."""
+        before, self._counted = self._counted, _moved_bytes(self._pid)
+        return self._counted - before >= BUSY_BYTES_MIN
+
+
+def _moved_bytes(pid: int) -> int:
+    """Return the bytes that a process tree has read and written, including its ended processes."""
+    total = 0
+    with suppress(OSError):  # The process has exited.
+        counters = Path(f"/proc/{pid}/io").read_text().split()
+        total = int(counters[1]) + int(counters[3])
+        for children in Path(f"/proc/{pid}/task").glob("*/children"):
+            total += sum(_moved_bytes(int(child)) for child in children.read_text().split())
+    return total
+
+
+@contextmanager
+def sending_heartbeats(target: Target, job_id: str) -> Iterator[None]:
+    """Report a job as running during the block, as the dispatcher does for its workers."""
+    has_ended, meter = Event(), ActivityMeter(os.getpid())
+
+    def send() -> None:
+        # A master with 0.2.0 refuses the parameters.
+        with (
+            suppress(ClientError),
+            open_client(target, response_timeout_s=WORKER_HEARTBEAT_INTERVAL_S) as client,
+        ):
+            client.call("task.get_jobs", [job_id], [job_id] if meter.was_busy() else [])
+
+    def repeat() -> None:
+        while not has_ended.wait(WORKER_HEARTBEAT_INTERVAL_S):
+            send()
+
+    send()
+    Thread(target=repeat, daemon=True).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
 
 
 def list_jobs(client: PoolClient) -> list[AnyJob]:

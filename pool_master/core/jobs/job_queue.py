@@ -100,10 +100,12 @@ class GetJobs:
     """vmpool extension: return the running and pending jobs of the leader's machine.
 
     Each job has an id, kind, name, status and further keys that depend on its kind. The machine
-    service lists the jobs whose workers are running in `workers`, which is ignored for others.
+    service, or a pool-admin who runs site jobs one at a time, lists the running jobs in `workers`,
+    and those that have recently read or written data in `busy`. Both are ignored for other users.
     """
 
     workers: tuple[str, ...] = ()
+    busy: tuple[str, ...] = ()
 
 
 def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:

@@ -90,12 +90,13 @@ from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.event_loop import loop_time
 from shared.protocol.version import EARLIER_BUILD_ORIGINATOR, earlier_build_error
+from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
     OperationNotAllowed,
     UuidInvalid,
 )
-from shared.xenapi.jobs import encode_job
+from shared.xenapi.jobs import SiteJob, WorkerHeartbeat, encode_job
 from shared.xenapi.refs import SessionRef, VmRef
 
 LOGIN: Final = next(m for m in SESSION_MODEL.methods if m.name == "login_with_password")
@@ -149,7 +150,7 @@ class ShellCalls:
             lambda: asyncio.get_running_loop().time()
         )
         # The loop time of the last login or heartbeat of each job worker, by job ID.
-        self.worker_heartbeats: dict[str, float] = {}
+        self.worker_heartbeats: dict[str, WorkerHeartbeat] = {}
         self._token_creators = JoinTokenCreators()
         sessions.revocation_listeners.append(self._token_creators.revoke)
 
@@ -166,7 +167,7 @@ class ShellCalls:
             writer=services.writer,
         )
         if (session := self._sessions.get(ref)) and (job := actor_of(session).job):
-            self.worker_heartbeats[job] = loop_time()
+            self.worker_heartbeats[job] = WorkerHeartbeat(loop_time())
         return ref
 
     async def execute(self, caller: Caller, services: LeaderServices) -> Any:  # noqa: PLR0911 - one per class
@@ -249,10 +250,14 @@ class ShellCalls:
         self, caller: Caller, request: GetJobs, services: LeaderServices
     ) -> list[dict[str, str]]:
         """Return the job queue, and record the heartbeats of the workers that have logged in."""
-        if caller.actor.kind is ActorKind.MACHINE:
-            started = self.worker_heartbeats.keys() & request.workers
-            self.worker_heartbeats.update(dict.fromkeys(started, loop_time()))
-        return list(map(encode_job, current_jobs(services.writer.pool, services.now)))
+        queue, known = current_jobs(services.writer.pool, services.now), self.worker_heartbeats
+        is_serial, now = caller.actor.kind is not ActorKind.MACHINE, loop_time()
+        started = {x.id for x in queue if isinstance(x, SiteJob)} if is_serial else {*known}
+        if caller.session.role is Role.POOL_ADMIN:
+            for job in started.intersection(request.workers):
+                busy_at = now if job in request.busy or job not in known else known[job].busy_at
+                known[job] = WorkerHeartbeat(now, busy_at, is_serial)
+        return list(map(encode_job, queue))
 
     async def _handle_host_query(
         self, caller: Caller, request: object, services: LeaderServices

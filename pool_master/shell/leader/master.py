@@ -93,6 +93,7 @@ from shared.process.event_loop import loop_time
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.protocol.certificate import HostCa
 from shared.xenapi.errors import XenApiError
+from shared.xenapi.jobs import WorkerHeartbeat
 from shared.xenapi.refs import PoolRef, derive, derive_ref
 
 log = structlog.get_logger(__name__)
@@ -148,7 +149,7 @@ class MasterParts:
     # Additional periodic jobs that run only while this master leads.
     leader_jobs: tuple[Callable[[], Awaitable[float | None]], ...] = ()
     # `ShellCalls.worker_heartbeats`; None in simulations, which run no queued jobs.
-    worker_heartbeats: dict[str, float] | None = None
+    worker_heartbeats: dict[str, WorkerHeartbeat] | None = None
     host_ca: Callable[[], HostCa] = HostCa
     # The UUIDs of the hosts that have exceeded the rate limit, until an alert is raised for them.
     flooding: set[str] = field(default_factory=set)

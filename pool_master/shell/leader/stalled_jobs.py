@@ -3,7 +3,7 @@
 The machine service starts the jobs, but cannot report that it is dead or unable to log in. The
 leader therefore looks only at the result: a job's worker logs in, and the dispatcher then sends
 heartbeats for it. A job that should run but has neither is reported, whatever the cause. A job that
-waits for other jobs is reported if these make no progress.
+waits for other jobs is reported if these neither report progress nor move data.
 
 The observations are only in memory. A new leader resolves an alert only when all the jobs that it
 found stalled at its first check have advanced.
@@ -25,10 +25,13 @@ from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.jobs import (
     FAILOVER_WAIT_S_MAX,
+    SCAN,
     WORKER_HEARTBEAT_INTERVAL_S,
     AnyJob,
     BackupTargetJob,
     JobStatus,
+    SiteJob,
+    WorkerHeartbeat,
 )
 from shared.xenapi.refs import TaskRef
 
@@ -84,13 +87,13 @@ class _Cause:
 class StalledJobs:
     """Compares the job queue with the heartbeats of the job workers, during one term.
 
-    `heartbeats` has the time of the last heartbeat by job ID. Finished jobs are removed here.
+    `heartbeats` has the last heartbeat by job ID. Finished jobs are removed here.
     """
 
     def __init__(
         self,
         master: str,
-        heartbeats: dict[str, float],
+        heartbeats: dict[str, WorkerHeartbeat],
         *,
         clock: Callable[[], float] = loop_time,
     ) -> None:
@@ -104,20 +107,24 @@ class StalledJobs:
     async def report(self, writer: Writer) -> None:
         """Raise and resolve JOB_CANNOT_START."""
         now = self._clock()
-        alive = {x for x, at in self._heartbeats.items() if now - at <= HEARTBEAT_TIMEOUT_S}
+        alive = {x: y for x, y in self._heartbeats.items() if now - y.at <= HEARTBEAT_TIMEOUT_S}
         queue = current_jobs(writer.pool, datetime_from_us(writer.now_us()))
         due = [job for job in queue if job.status is not JobStatus.SCHEDULED]
-        for job_id in self._heartbeats.keys() - alive - {job.id for job in due}:
+        for job_id in self._heartbeats.keys() - alive.keys() - {job.id for job in due}:
             del self._heartbeats[job_id]
-        progress = defaultdict[str, tuple[str, ...]](tuple)
+        progress = defaultdict[str, tuple[object, ...]](tuple)
         for job in (x for x in due if x.id in alive):
-            progress[job.lane] += (job.id, _progress_of(writer.pool, job))
+            progress[job.lane] += (job.id, _progress_of(writer.pool, job), alive[job.id].busy_at)
+        serial = tuple((x, y.busy_at) for x, y in alive.items() if y.is_serial)
         # The worker of a job that was set back to waiting still occupies its slot.
         occupied = {x.lane for x in due if x.status is JobStatus.WAITING and x.id in alive}
         unstarted, waiting = dict[object, AnyJob](), dict[object, AnyJob]()
         for job in (x for x in due if x.id not in alive):
-            if job.status is JobStatus.WAITING or job.lane in occupied:
-                waiting[job.id, progress[job.lane]] = job
+            if serial and isinstance(job, SiteJob):
+                waiting[job.id, progress[job.lane], serial] = job
+            elif job.status is JobStatus.WAITING or job.lane in occupied:
+                scan = f"{SCAN} {job.schedule}" if isinstance(job, BackupTargetJob) else ""
+                waiting[job.id, progress[job.lane], progress[scan]] = job
             else:
                 unstarted[job.id] = job
         await self._no_worker.report(writer, unstarted, master=self._master, now=now)

@@ -12,7 +12,12 @@ from typing import Final
 from shared.alerts import catalog
 from shared.settings.definitions import SITE_REPLICATION_RATE
 from shared.xenapi.enums import AlertStatus
-from shared.xenapi.jobs import FailoverJob, JobStatus, SiteReplicationJob
+from shared.xenapi.jobs import (
+    FailoverJob,
+    JobStatus,
+    SiteJob,
+    SiteReplicationJob,
+)
 from vmpool.backup.errors import SiteError
 from vmpool.backup.jobs.failover import run_failover_job
 from vmpool.backup.site.accounts import lookup_site
@@ -23,7 +28,7 @@ from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import create_alert, describe_error, resolve_alert
 from vmpool.client.api import api
 from vmpool.client.errors import ClientError, is_leader_unavailable
-from vmpool.client.job_queue import find_job, list_jobs, run_and_report
+from vmpool.client.job_queue import find_job, list_jobs, run_and_report, sending_heartbeats
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress
@@ -33,8 +38,6 @@ POLL_INTERVAL_S: Final = 10.0
 # Only snapshots take longer than this, and they are awaited as tasks.
 RESPONSE_TIMEOUT_S: Final = 120.0
 CLOCK_ALERT_INTERVAL: Final = timedelta(days=1)
-
-SiteJob = SiteReplicationJob | FailoverJob
 
 
 def run_due_site_jobs(target: Target, *, retries_failed: bool) -> None:
@@ -53,7 +56,8 @@ def run_due_site_jobs(target: Target, *, retries_failed: bool) -> None:
         with _open_client(target) as client:
             job = find_job(client, job_id)
         if isinstance(job, SiteJob):
-            run_and_report(target, job, run_site_job)
+            with sending_heartbeats(target, job_id):
+                run_and_report(target, job, run_site_job)
 
 
 def _open_client(target: Target) -> AbstractContextManager[PoolClient]:

@@ -41,6 +41,7 @@ from shared.xenapi.jobs import (
     ForecastJob,
     JobStatus,
     QueuedJob,
+    SiteReplicationJob,
     ValidationJob,
 )
 from shared.xenapi.product import PRODUCT
@@ -48,7 +49,7 @@ from vmpool.backup.file_restore.helper_vms import HELPER_VMS_VARIABLE, stop_help
 from vmpool.backup.targets.shares import share_and_location
 from vmpool.client.alerts import alert_schedule_failure, create_alert
 from vmpool.client.errors import ClientError
-from vmpool.client.job_queue import list_jobs
+from vmpool.client.job_queue import ActivityMeter, list_jobs
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 
@@ -87,8 +88,8 @@ class JobDispatcher:
     _queued: dict[str, QueuedJob] = field(default_factory=dict)
     _running: dict[str, str] = field(default_factory=dict)
     _attempts: dict[str, int] = field(default_factory=dict)
-    # The IDs of the jobs for whose workers a heartbeat is due.
-    _heartbeats: set[str] = field(default_factory=set)
+    # By the ID of each job whose heartbeat is due: whether its worker has moved data.
+    _heartbeats: dict[str, bool] = field(default_factory=dict)
     # The kinds of job with an alert since their last successful worker. Retries add no alerts.
     _alerted: set[type[QueuedJob]] = field(default_factory=set)
     # Helper VMs outlive the process that starts them, but not their sockets in this directory.
@@ -155,9 +156,10 @@ class JobDispatcher:
                 self._running[job.id] = job.lane
                 group.create_task(self._dispatch(job))
         if self._heartbeats:
-            workers, self._heartbeats = sorted(self._heartbeats), set()
+            due, self._heartbeats = self._heartbeats, {}
+            busy = [job_id for job_id, was_busy in due.items() if was_busy]
             with suppress(ClientError):  # A master with 0.2.0 refuses the parameter.
-                await asyncio.to_thread(client.call, "task.get_jobs", workers)
+                await asyncio.to_thread(client.call, "task.get_jobs", [*due], busy)
         is_any_waiting = any(job.status is JobStatus.WAITING for job in self._queued.values())
         return BUSY_POLL_INTERVAL_S if is_any_waiting else None
 
@@ -272,13 +274,19 @@ class JobDispatcher:
         """
         clock = asyncio.get_running_loop().time
         queued_at = heartbeat_at = clock()
+        # The other kinds of job poll large records while they wait.
+        meter, moves_data = (
+            ActivityMeter(process.pid),
+            isinstance(job, BackupTargetJob | SiteReplicationJob),
+        )
         while clock() - queued_at < GRACE_PERIOD_S:
             with suppress(TimeoutError):
                 async with asyncio.timeout(BUSY_POLL_INTERVAL_S):
                     return await process.wait()
             if clock() - heartbeat_at >= WORKER_HEARTBEAT_INTERVAL_S:
                 heartbeat_at = clock()
-                self._heartbeats.add(job.id)
+                was_busy = moves_data and await asyncio.to_thread(meter.was_busy)
+                self._heartbeats[job.id] = was_busy
             if queued := self._queued.get(job.id):
                 queued_at = clock()
                 if queued.status is JobStatus.CANCELLING and job.status is not queued.status:

@@ -1,6 +1,7 @@
 """The processes that execute the pool's job queue."""
 
 import asyncio
+import os
 import signal
 import sys
 import tempfile
@@ -13,6 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from shared.xenapi.jobs import BackupTargetJob, JobStatus, QueuedJob, ValidationJob, encode_job
+from vmpool.client import job_queue
 from vmpool.client.errors import Unreachable
 from vmpool.client.settings import Target
 from vmpool.machine.jobs import dispatcher
@@ -45,6 +47,7 @@ class Pool:
         self.ended: dict[str, tuple[str, list[str]]] = {}
         self.alerts: list[str] = []
         self.heartbeats: list[str] = []
+        self.busy: list[str] = []
         self.leaders = JobDispatcher(TARGET, (sys.executable, "-c", STUBBORN, str(folder)))
         self._group = asyncio.TaskGroup()
 
@@ -57,6 +60,7 @@ class Pool:
             self.queue = [work for work in self.queue if work.id != told[0]]
         if method == "task.get_jobs" and told:
             self.heartbeats += told[0]
+            self.busy += told[1]
             raise Unreachable("as in 0.2.0, the call fails")
         if method == "message.create":
             self.alerts.append(told[4])
@@ -150,6 +154,21 @@ async def test_a_running_worker_gets_heartbeats_even_if_they_fail(
     async with pool.served(a_work("first"), a_work("second", JobStatus.WAITING)):
         await pool.until(lambda: len(pool.heartbeats) > 1)
     assert {*pool.heartbeats} == {"first"}
+
+
+async def test_a_worker_is_busy_only_while_it_or_its_child_moves_data(
+    pool: Pool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dispatcher, "WORKER_HEARTBEAT_INTERVAL_S", 0)
+    os.mkfifo(pipe := pool.folder / "pipe")
+    pool.leaders.command = ("sh", "-c", f"cat '{pipe}' >/dev/null; true")
+    async with pool.served(a_work("first")):
+        with pipe.open("r+b", buffering=0) as data:
+            await pool.until(lambda: len(pool.heartbeats) > 2)
+            assert not pool.busy
+            monkeypatch.setattr(job_queue, "BUSY_BYTES_MIN", 20_000)
+            await asyncio.to_thread(data.write, bytes(1 << 20))
+            await pool.until(lambda: pool.busy)
 
 
 async def test_a_job_does_not_fail_while_another_version_is_installed(
