@@ -158,6 +158,8 @@ class ReplicationChecks:
                 )
             if domain.config.has_vtpm:
                 self._check_tpm(host, domain.config.vm_uuid, max(map(number_in, found), default=0))
+                # A real start also leaves a copy, even if the guest never writes.
+                self._cluster.vtpms.save(host, domain.config.vm_uuid, domain.config.incarnation)
 
     def _check_tpm(self, host: str, vm_uuid: str, number: int) -> None:
         """Check that a starting guest has its own TPM state, which is not older than its disks.

@@ -60,8 +60,8 @@ class MemoryVtpms:
         self.stores = defaultdict[str, MemoryVtpmStore](lambda: MemoryVtpmStore(self.in_guests))
 
     def save(self, host: str, vm_uuid: str, incarnation: int) -> None:
-        """Copy a guest's state to its host's store, if it has any."""
-        if state := self.in_guests.get(vm_uuid):
+        """Copy a guest's state to its host's store, if it is one of the writers."""
+        if (state := self.in_guests.get(vm_uuid)) is not None:
             store = self.stores[host]
             generation = max(store.latest(vm_uuid)[0], incarnation * GENERATIONS_PER_INCARNATION)
             store.write(vm_uuid, generation, state)
