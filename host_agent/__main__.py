@@ -92,7 +92,7 @@ from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
 from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
-from host_agent.shell.request_router import serving_requests
+from host_agent.shell.request_router import RequestRouter, serving_requests
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
@@ -356,23 +356,21 @@ async def _serve_requests(
             accepts_plain=not tls.certificate,
         ) as exports,
     ):
-        async with (
-            streaming,
-            serving_requests(
-                bus,
-                Topics(config.pool).requests(config.host_uuid),
-                *(consoles.handle_request, logs.read, logs.sweep),
-                *(backends.probe_storage, backends.probe_port),
-                *(backends.hypervisor.find_domains, agent.transfers.handle),
-                *(collector.query, exports.handle, backends.vtpms.handle_request),
-                *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
-                *(machine_requests.restart, agent.supervisor.restart, machine_requests.forward_log),
-                *([store.inspect] if (store := agent.heartbeat_location) else ()),
-                *([backends.luns.probe] if backends.luns else ()),
-                *([backends.migration_checks] if backends.migration_checks else ()),
-                *([x.synchronize] if (x := backends.drift or backends.frame_filter) else ()),
-            ),
-        ):
+        router = RequestRouter(
+            *(consoles.handle_request, logs.read, logs.sweep),
+            *(backends.probe_storage, backends.probe_port),
+            *(backends.hypervisor.find_domains, agent.transfers.handle),
+            *(collector.query, exports.handle, backends.vtpms.handle_request),
+            *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
+            *(machine_requests.restart, agent.supervisor.restart, machine_requests.forward_log),
+            *([store.inspect] if (store := agent.heartbeat_location) else ()),
+            *([backends.luns.probe] if backends.luns else ()),
+            *([backends.migration_checks] if backends.migration_checks else ()),
+            *([x.synchronize] if (x := backends.drift or backends.frame_filter) else ()),
+            is_refused=lambda: agent.is_identity_refused,
+        )
+        topic = Topics(config.pool).requests(config.host_uuid)
+        async with streaming, serving_requests(bus, topic, router):
             yield [collector.run, logs.trim_periodically, _facts_loop(config, backends, agent)]
 
 

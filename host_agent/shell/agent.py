@@ -77,7 +77,9 @@ from shared.process.threads import is_thread_shortage
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
+    OTHER_BOOT,
     OTHER_MACHINE,
+    REPLACED,
     CommandFailed,
     CommandProgressed,
     DomainChange,
@@ -131,10 +133,12 @@ class Agent:
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
             must start a new one.
+        is_identity_refused: the leader has taken another machine or boot for this host, and has
+            not granted a lease since.
         conditions: the host's conditions. Other parts of the agent can add their probes to it.
     """
 
-    has_old_journal = _has_opened_hypervisor = False
+    has_old_journal = is_identity_refused = _has_opened_hypervisor = False
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
     _vm_queues: VmQueues | None = None
@@ -714,8 +718,11 @@ class Agent:
         had arrived for longer than the lease time. The agent stops if the leader has rejected its
         machine or its command journal.
         """
-        if isinstance(reply, LeaseRefused) and reply.reason in {OTHER_MACHINE, OLD_JOURNAL}:
-            self.has_old_journal = reply.reason == OLD_JOURNAL
+        refusal = reply.reason if isinstance(reply, LeaseRefused) else ""
+        if refusal in {"", OTHER_MACHINE, OTHER_BOOT, REPLACED}:
+            self.is_identity_refused = bool(refusal)
+        if refusal in {OTHER_MACHINE, OLD_JOURNAL}:
+            self.has_old_journal = refusal == OLD_JOURNAL
             self.stop()
         if isinstance(reply, LeaseGranted) and reply.dependencies is not None:
             with self.internal_errors.isolate("the list of dependencies"):

@@ -2,6 +2,10 @@
 
 Each request type has one handler. Requests are answered directly, without the command queues. A
 request of an unknown type, for example from a newer master, gets no response.
+
+A clone of the host's disk receives the same requests, and a master accepts the first response. The
+clone could supply outdated TPM state, or confirm a write that the host has not made. A machine
+therefore ignores all requests while the leader refuses its identity.
 """
 
 import asyncio
@@ -25,12 +29,12 @@ log = structlog.get_logger(__name__)
 
 
 @asynccontextmanager
-async def serving_requests(bus: Bus, topic: str, *handlers: RequestHandler) -> AsyncIterator[None]:
-    """Serve the masters' requests on `topic` with `handlers` while the block runs.
+async def serving_requests(bus: Bus, topic: str, router: "RequestRouter") -> AsyncIterator[None]:
+    """Serve the masters' requests on `topic` while the block runs.
 
     The block does not wait for the subscription, which is retried until the bus is connected.
     """
-    dispatch = RequestRouter(*handlers).dispatch
+    dispatch = router.dispatch
     serving = asyncio.create_task(
         serve_until_cancelled(bus, topic, dispatch, failure_event="requests.subscription_failed")
     )
@@ -43,9 +47,16 @@ async def serving_requests(bus: Bus, topic: str, *handlers: RequestHandler) -> A
 
 
 class RequestRouter:
-    """Decodes each request, and dispatches it to the handler for its type."""
+    """Decodes each request, and dispatches it to the handler for its type.
 
-    def __init__(self, *handlers: RequestHandler) -> None:
+    Args:
+        is_refused: returns whether the leader takes another machine or boot for this host.
+    """
+
+    def __init__(
+        self, *handlers: RequestHandler, is_refused: Callable[[], bool] = lambda: False
+    ) -> None:
+        self._is_refused = is_refused
         self._handlers: Final = {
             kind: handler for handler in handlers for kind in _request_types(handler)
         }
@@ -54,9 +65,12 @@ class RequestRouter:
     async def dispatch(self, topic: str, data: bytes) -> bytes | None:
         """Pass a request to its handler, and return the encoded response.
 
-        The result is None, with a logged warning, if the request cannot be decoded or the handler
-        raises XenApiError or HypervisorUnavailable. Other errors propagate.
+        The result is None if the machine's identity is refused. It is also None, with a logged
+        warning, if the request cannot be decoded or the handler raises XenApiError or
+        HypervisorUnavailable. Other errors propagate.
         """
+        if self._is_refused():
+            return None
         try:
             request: Any = decode(data, self._request_type)
             return encode(await self._handlers[type(request)](request))

@@ -17,7 +17,7 @@ from host_agent.shell.host_console.process import HostConsole
 from host_agent.shell.ports.consoles import Consoles
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.qemu.consoles import LocalConsoles
-from host_agent.shell.request_router import serving_requests
+from host_agent.shell.request_router import RequestRouter, serving_requests
 from host_agent.shell.simulated.actions import HAS_AGENT
 from host_agent.shell.simulated.consoles import SimulatedConsoles
 from host_agent.shell.simulated.fabric import SimulatedFabric
@@ -105,7 +105,9 @@ async def stage(kind: str) -> AsyncIterator[Stage]:
             contextlib.closing(ConsoleService(hypervisor, consoles, HostConsole("cat", "here")))
         )
         await stack.enter_async_context(
-            serving_requests(agent, SUBJECT, service.handle_request, hypervisor.find_domains)
+            serving_requests(
+                agent, SUBJECT, RequestRouter(service.handle_request, hypervisor.find_domains)
+            )
         )
         yield Stage(master, hypervisor, vm_uuid)
         assert broker.internal_errors == []

@@ -6,7 +6,8 @@ from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import SimulationConfig
 
 # In 117 and 138, the destination of a live migration died before it had stored the TPM state.
-NIGHTLY_SEEDS = [pytest.param(x, marks=pytest.mark.nightly) for x in (2, 3, 117, 138)]
+# In 256, a guest with a TPM never ran. In 276, a clone of a host accepted TPM state.
+NIGHTLY_SEEDS = [pytest.param(x, marks=pytest.mark.nightly) for x in (2, 3, 117, 138, 256, 276)]
 
 
 @pytest.mark.parametrize("seed", [1, *NIGHTLY_SEEDS])

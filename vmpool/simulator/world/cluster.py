@@ -566,7 +566,8 @@ class Cluster:
 
         vtpms = self.vtpms.stores[host.name].handle_request
         handlers = agent.transfers.handle, agent.supervisor.restart, probe_port, vtpms
-        return RequestRouter(*handlers, *(self.extra_handlers(host) if self.extra_handlers else ()))
+        extra = self.extra_handlers(host) if self.extra_handlers else ()
+        return RequestRouter(*handlers, *extra, is_refused=lambda: agent.is_identity_refused)
 
     def _poll_guest_agents(self, name: str) -> None:
         """Make a host query its guest agents now.

@@ -31,3 +31,8 @@ async def test_an_unknown_or_failing_request_gets_no_response() -> None:
     assert await ASKED.dispatch("", b"") is None
     assert await ASKED.dispatch("", encode(MetricRows())) is None
     assert await ASKED.dispatch("", encode(WriteVtpm(vm_uuid="vm", contents=b""))) is None
+
+
+async def test_a_machine_whose_identity_is_refused_handles_no_request() -> None:
+    clone = RequestRouter(about_vtpm, is_refused=lambda: True)
+    assert await clone.dispatch("", encode(ReadVtpm(vm_uuid="vm"))) is None
