@@ -60,7 +60,8 @@ class VtpmStateMissingError(OSError):
     def __init__(self, storage: StorageConfig | None) -> None:
         location = f"the SR {storage.sr_uuid}" if storage else "this host's VTPM directory"
         super().__init__(
-            f"the state is missing in {location}; restore it from a snapshot or a backup, or call "
+            f"the state is missing in {location}; after a failed migration, try again when its "
+            "source host is live; otherwise restore the state from a snapshot or a backup, or call "
             "VTPM.destroy and VTPM.create for a new TPM, which cannot unlock encrypted disks"
         )
 

@@ -58,12 +58,12 @@ def _(pool: Pool, event: vev.VtpmCopyAbandoned, recorded: RecordedEvent, vm: Vm)
 
 @applies
 def _(pool: Pool, event: vev.VtpmStateStranded, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
-    return pool.put(with_changes(vtpm, stranded_on=event.host))
+    return pool.put(with_changes(vtpm, stranded_on=event.host, stranded_for=event.destination))
 
 
 @applies
 def _(pool: Pool, _event: vev.VtpmStateRecovered, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
-    return pool.put(with_changes(vtpm, stranded_on=NULL_HOST))
+    return pool.put(with_changes(vtpm, stranded_on=NULL_HOST, stranded_for=NULL_HOST))
 
 
 @applies

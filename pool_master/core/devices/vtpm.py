@@ -214,6 +214,7 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
             target_storage=vtpm_sr_config(
                 pool, vtpm_sr_of(pool, vm), operation.host, derive(operation.identity, "VTPM")
             ),
+            has_state=has_vtpm_state(pool, vm),
         )
     if isinstance(arguments, args.Revert) and (snapshot := pool.vms[arguments.snapshot]).VTPMs:
         # A checkpoint's memory image includes the state, but the guest may never be resumed.

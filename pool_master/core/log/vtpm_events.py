@@ -1,7 +1,7 @@
 """Events about virtual TPMs. The rules in events.py apply."""
 
 from pool_master.core.schema.event import Event
-from shared.xenapi.refs import NULL_VM, HostRef, VmRef, VtpmRef
+from shared.xenapi.refs import NULL_HOST, NULL_VM, HostRef, VmRef, VtpmRef
 
 
 class VtpmCreated(Event, frozen=True, kw_only=True):
@@ -48,6 +48,7 @@ class VtpmStateStranded(Event, frozen=True, kw_only=True):
 
     vtpm: VtpmRef
     host: HostRef
+    destination: HostRef = NULL_HOST
 
 
 class VtpmStateRecovered(Event, frozen=True, kw_only=True):

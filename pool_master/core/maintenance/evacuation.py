@@ -37,6 +37,7 @@ from pool_master.core.rules.sr_contents import (
     describe_content,
     describe_vm,
     local_srs_of,
+    stranded_contents,
     unlocated_contents,
 )
 from pool_master.core.rules.storage.disks import vdi_in
@@ -311,7 +312,8 @@ def preview_removal(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[Str
     elif pool.is_reachable(self.ref) and moved_disks is MovedDisks.RUNNING:
         moving = set(guests_with_local_disks(pool, self.ref))
     lost = (describe_content(pool, x) for x in contents if mover_of(pool, x) not in moving)
-    doubtful = (describe_content(pool, x) for x in unlocated_contents(pool))
+    outside_srs = dict.fromkeys((*stranded_contents(pool, self.ref), *unlocated_contents(pool)))
+    doubtful = (describe_content(pool, x) for x in outside_srs)
     return (*lost, *(x | {"text": f"{x['text']}, if this host has it"} for x in doubtful))
 
 

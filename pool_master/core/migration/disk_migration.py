@@ -24,6 +24,7 @@ from pool_master.core.migration.acceptance import (
     guard_migration_failover_plan,
     is_forced,
 )
+from pool_master.core.migration.stranded_vtpms import assert_no_stranded_vtpm
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import (
@@ -232,6 +233,7 @@ def _validate_disks(pool: Pool, request: Relocation) -> tuple[Vm, HostRef, DiskM
         vtpm_target = _live_vtpm_target(pool, vm, host, moves)
         if has_local_vtpm(pool, vm):
             assert_no_obsolete_vtpm_state(pool, vm, host)
+            assert_no_stranded_vtpm(pool, vm, host)
         check_destination(
             pool, vm, host, options=request.all_options, srs=tuple(srs), vtpm_target=vtpm_target
         )
@@ -490,6 +492,7 @@ def _vtpm_steps(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef, SrRef])
         source = choose_vtpm_host(pool, local, vtpm_sr_of(pool, owner)).ref
         if target or source != host:
             assert_no_obsolete_vtpm_state(pool, owner, host)
+            assert_no_stranded_vtpm(pool, owner, host)
             if error := vtpm_error(pool, owner, host, after, target):
                 raise error
             steps.append(VtpmStep(vm=owner.ref, source=source, sr_uuid=target))

@@ -78,6 +78,12 @@ def unlocated_contents(pool: Pool) -> list[Content]:
     return [x for x in found if all(pool.srs[sr].shared for sr in srs_of(VmRef(x.ref)))]
 
 
+def stranded_contents(pool: Pool, host: HostRef) -> list[Content]:
+    """Return the TPM states that failed live migrations have left on the host."""
+    owners = (pool.vms[x.VM] for x in pool.vtpms.values() if x.stranded_on == host)
+    return [Content(ContentKind.TPM, x.ref) for x in owners if not has_shared_vtpm_state(pool, x)]
+
+
 def _is_in_suspend_directory(vm: Vm) -> bool:
     return bool(vm.suspend_image)
 

@@ -36,6 +36,8 @@ class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     has_state: bool = False
     # The source of a failed live migration, which may have the only copy (stranded_vtpms.py).
     stranded_on: HostRef = NULL_HOST
+    # The destination of that migration.
+    stranded_for: HostRef = NULL_HOST
 
 
 INERT_VTPM_FIELDS: Final = (

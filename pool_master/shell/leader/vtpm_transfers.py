@@ -75,12 +75,12 @@ class VtpmTransfers:
 
     async def _recover(self, stranded: StrandedVtpm) -> None:
         """Copy stranded state to the host of the VM's disks if it has none, and record that."""
-        (vtpm, vm, host), pool = stranded, self._writer.pool
+        (vtpm, vm, host, has_state), pool = stranded, self._writer.pool
         read, send = ReadVtpm(vm_uuid=vm.uuid), partial(send_vtpm_request, self._hosts)
         context = self._writer.context(f"vtpm/{vtpm.ref}/{pool.sequence}", "migration")
         try:
             contents = await send(host_of(pool, vtpm.stranded_on), read)
-            is_needed = contents and vtpm.has_state and not await send(host_of(pool, host), read)
+            is_needed = contents and has_state and not await send(host_of(pool, host), read)
             if is_needed and stranded not in recoverable_vtpms(pool):
                 return  # A revert may be writing other state.
             if is_needed:
