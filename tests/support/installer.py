@@ -34,11 +34,16 @@ def installer_iso() -> bytes:
         + _little_endian(_CD_SECTOR // _SECTOR, 2)
         + _little_endian(_IMAGE, 4)
     )
-    image = _program(INSTALLING, _WRITE + _RESET) + _program(INSTALLED, _HALT)
+    image = _program(INSTALLING, _WRITE + _RESET) + boot_sector(INSTALLED)
     sectors = {_RECORD: record, _CATALOG: validation + entry, _IMAGE: image}
     return b"".join(
         sectors.get(number, b"").ljust(_CD_SECTOR, b"\0") for number in range(_IMAGE + 1)
     )
+
+
+def boot_sector(text: bytes) -> bytes:
+    """Return a boot sector that prints `text` on the first serial port, and halts the CPU."""
+    return _program(text, _HALT)
 
 
 def _program(text: bytes, then: bytes) -> bytes:

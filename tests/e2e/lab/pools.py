@@ -129,3 +129,11 @@ def agent_versions(master: BootedMachine) -> set[str]:
     with client_of([master]) as client:
         hosts = client.call("host.get_all_records").values()
     return {host["software_version"]["vmpool"] for host in hosts}
+
+
+def agent_starts(machine: CleanMachine) -> set[tuple[str, str]]:
+    """Return the uuid of each responsive host, with the start time of its agent."""
+    with client_of([machine]) as client:
+        hosts = client.call("host.get_all_records").values()
+    responsive = (host for host in hosts if not host["is_unresponsive"])
+    return {(host["uuid"], host["other_config"]["agent_start_time"]) for host in responsive}

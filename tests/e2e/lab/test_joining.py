@@ -20,6 +20,7 @@ from shared.xenapi.refs import role_ref
 from tests.e2e.lab.marks import NEEDS_MACHINES
 from tests.e2e.lab.pools import (
     START_S_MAX,
+    agent_starts,
     answers,
     client_of,
     creates,
@@ -336,11 +337,3 @@ def change_storage(machine: CleanMachine, share: str) -> None:
         what="both agents have restarted",
         timeout_s=START_S_MAX,
     )
-
-
-def agent_starts(machine: CleanMachine) -> set[tuple[str, str]]:
-    """Return the uuid of each responsive host, with the start time of its agent."""
-    with client_of([machine]) as client:
-        hosts = client.call("host.get_all_records").values()
-    responsive = (host for host in hosts if not host["is_unresponsive"])
-    return {(host["uuid"], host["other_config"]["agent_start_time"]) for host in responsive}
