@@ -40,6 +40,8 @@ GUEST_METRICS: Final = (
     *("cpu_usage", "memory", "memory_used", "memory_internal_free"),
     *(f"cpu{number}" for number in range(4)),
     *(f"vbd_xvd{disk}_{kind}" for disk in "ab" for kind in ("read", "write")),
+    *(f"vbd_xvd{disk}_iops_{kind}" for disk in "ab" for kind in ("read", "write")),
+    *(f"vbd_xvd{disk}_{kind}_latency" for disk in "ab" for kind in ("read", "write")),
     *(f"vif_{nic}_{kind}" for nic in "01" for kind in ("rx", "tx")),
 )
 HOST_METRICS: Final = ("cpu_avg", *(f"cpu{number}" for number in range(HOST_CPUS)))

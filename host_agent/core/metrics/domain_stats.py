@@ -5,6 +5,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
+from host_agent.core.metrics.disk_traffic import Traffic, traffic_counts
+
 _VCPU_TIME: Final = re.compile(r"vcpu\.(\d+)\.time")
 _KIB: Final = 1024
 # QEMU retains the last statistics of a guest that is paused or hangs. It requests them every 5 s.
@@ -20,8 +22,8 @@ class DiskStats:
             write has ended, even if that write has failed.
     """
 
-    read_bytes: int
-    written_bytes: int
+    read: Traffic
+    write: Traffic
     write_end: int
 
 
@@ -37,18 +39,23 @@ def disk_stats(
             file = file["parent"]
         if alias in aliases:
             found[aliases[alias]] = DiskStats(
-                read_bytes=device["stats"]["rd_bytes"],
-                written_bytes=device["stats"]["wr_bytes"],
+                read=_traffic(device["stats"], "rd"),
+                write=_traffic(device["stats"], "wr"),
                 write_end=file["stats"]["wr_highest_offset"],
             )
     return found
 
 
-def guest_counts(stats: Mapping[str, Any], disks: Mapping[str, DiskStats]) -> dict[str, float]:
-    """Return a guest's counters: CPU time in seconds per VCPU, and bytes per disk and NIC.
+def _traffic(stats: Mapping[str, int], prefix: str) -> Traffic:
+    duration_us = stats[f"{prefix}_total_time_ns"] / 1e3
+    return Traffic(stats[f"{prefix}_bytes"], stats[f"{prefix}_operations"], duration_us)
 
-    The keys have XenServer's form: `cpu0`, `vif_0_rx`, `vif_0_tx`, `vbd_xvda_read` and
-    `vbd_xvda_write`. Interfaces are numbered in their order in the domain. A counter that `stats`
+
+def guest_counts(stats: Mapping[str, Any], disks: Mapping[str, DiskStats]) -> dict[str, float]:
+    """Return a guest's counters: CPU time in seconds per VCPU, and the traffic of disks and NICs.
+
+    The keys have XenServer's form: `cpu0`, `vif_0_rx`, `vif_0_tx`, and those of `traffic_counts`
+    for `vbd_xvda`. Interfaces are numbered in their order in the domain. A counter that `stats`
     lacks is left out.
     """
     counts = {
@@ -60,7 +67,7 @@ def guest_counts(stats: Mapping[str, Any], disks: Mapping[str, DiskStats]) -> di
                 counts[f"vif_{number}_{direction}"] = moved
     for device, disk in disks.items():
         name = f"x{device}" if device.startswith("vd") else device
-        counts |= {f"vbd_{name}_read": disk.read_bytes, f"vbd_{name}_write": disk.written_bytes}
+        counts |= traffic_counts(f"vbd_{name}", read=disk.read, write=disk.write)
     return counts
 
 

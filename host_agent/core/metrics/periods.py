@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from host_agent.core.metrics.disk_traffic import iops_name_of
 from shared.protocol.requests.metrics import ARCHIVE_ROWS
 
 
@@ -46,15 +47,21 @@ def completed_periods(last_s: int, now_s: int) -> Iterator[CompletedPeriod]:
 def consolidate(rows: Iterable[Mapping[str, Span]]) -> dict[str, Span]:
     """Merge rows into one, computing each metric from the rows that contain it.
 
-    A metric gets the mean of its averages, its lowest minimum and its highest maximum.
+    A metric gets the mean of its averages, its lowest minimum and its highest maximum. The mean
+    of a latency is weighted by the number of requests, because idle periods would otherwise hide a
+    slow disk.
     """
     spans: dict[str, list[Span]] = {}
+    weights: dict[str, list[float]] = {}
     for row in rows:
         for name, span in row.items():
             spans.setdefault(name, []).append(span)
+            iops = row.get(iops_name_of(name) or "")
+            weights.setdefault(name, []).append(1.0 if iops is None else iops.average)
     return {
         name: Span(
-            sum(span.average for span in found) / len(found),
+            sum(x.average * weight for x, weight in zip(found, weights[name], strict=True))
+            / (sum(weights[name]) or 1.0),
             min(span.lowest for span in found),
             max(span.highest for span in found),
         )

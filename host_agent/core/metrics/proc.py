@@ -3,6 +3,8 @@
 from collections.abc import Collection
 from typing import Final
 
+from host_agent.core.metrics.disk_traffic import Traffic, traffic_counts
+
 _SECTOR_BYTES: Final = 512
 
 
@@ -31,7 +33,7 @@ def interface_counts(net_dev: str, interfaces: Collection[str]) -> dict[str, flo
 
 
 def disk_counts(diskstats: str, disks: Collection[str]) -> dict[str, float]:
-    """Return the byte counters `disk_NAME_read` and `disk_NAME_write` from /proc/diskstats.
+    """Return the `traffic_counts` of each `disk_NAME` from /proc/diskstats.
 
     `diskstats` is the text of that file. Only the listed `disks` are included.
     """
@@ -39,6 +41,11 @@ def disk_counts(diskstats: str, disks: Collection[str]) -> dict[str, float]:
     for words in (line.split() for line in diskstats.splitlines()):
         name = words[2]
         if name in disks:
-            counts[f"disk_{name}_read"] = int(words[5]) * _SECTOR_BYTES
-            counts[f"disk_{name}_write"] = int(words[9]) * _SECTOR_BYTES
+            read, write = _traffic(words[3:7]), _traffic(words[7:11])
+            counts |= traffic_counts(f"disk_{name}", read=read, write=write)
     return counts
+
+
+def _traffic(words: list[str]) -> Traffic:
+    requests, _merged, sectors, duration_ms = map(int, words)
+    return Traffic(sectors * _SECTOR_BYTES, requests, 1_000 * duration_ms)

@@ -1,12 +1,14 @@
 """Derives metrics from two readings of a host's counters: CPU utilization, rates and gauges.
 
 Metrics have XenServer's names and units: `cpu0`, `memory` (bytes), `memory_free_kib`,
-`vbd_xvda_read` (bytes/s).
+`vbd_xvda_read` (bytes/s), `vbd_xvda_iops_read` (requests/s), `vbd_xvda_read_latency` (microseconds).
 """
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
+
+from host_agent.core.metrics.disk_traffic import iops_name_of
 
 # Values by the guest's UUID (HOST for the host), and then by metric name.
 MetricValues = Mapping[str, Mapping[str, float]]
@@ -31,6 +33,7 @@ def metrics_between(before: Reading | None, now: Reading) -> MetricValues:
 
     `cpu_avg` is added as the mean of the CPU rates. Without an earlier reading, only the gauges are
     returned. A counter that is new or has decreased gets no rate, and a CPU's rate is capped at 1.
+    A latency is the mean duration of the requests in between, or 0 without any, as in XenServer.
     """
     found = {key: dict(levels) for key, levels in now.levels.items()}
     elapsed_s = 0.0 if before is None else now.at_s - before.at_s
@@ -55,4 +58,8 @@ def _rates(
         if name in before and count >= before[name]:
             rate = (count - before[name]) / elapsed_s
             rates[name] = min(rate, 1.0) if name.startswith(CPU) else rate
+    for name, rate in rates.items():
+        if iops_name := iops_name_of(name):
+            iops = rates.get(iops_name)
+            rates[name] = round(rate / iops) if iops else 0
     return rates

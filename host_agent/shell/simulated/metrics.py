@@ -18,6 +18,8 @@ from shared.protocol.requests.metrics import HOST
 
 _KIB: Final = 1024
 _BYTES_PER_S: Final = 20e6
+_IOPS: Final = 1_000
+_LATENCY_US: Final = 4_000
 
 
 class SimulatedMeter:
@@ -101,7 +103,8 @@ def _guest_metrics(domain: SimulatedDomain, now: float, cpu_share: float) -> dic
             metrics[f"vif_{number}_{direction}"] = load(f"vif {number} {direction}") * _BYTES_PER_S
     for disk in config.disks:
         for direction in ("read", "write"):
-            metrics[f"vbd_{disk.device}_{direction}"] = (
-                load(f"{disk.device} {direction}") * _BYTES_PER_S
-            )
+            name, share = f"vbd_{disk.device}", load(f"{disk.device} {direction}")
+            metrics[f"{name}_{direction}"] = share * _BYTES_PER_S
+            metrics[f"{name}_iops_{direction}"] = share * _IOPS
+            metrics[f"{name}_{direction}_latency"] = round(share * _LATENCY_US)
     return metrics

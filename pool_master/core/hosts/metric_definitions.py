@@ -33,6 +33,33 @@ def _define(name: str, doc: str, units: str, metric: str, scale: float = 1.0) ->
 FRACTION: Final = "(fraction)"
 _RATE: Final = "B/s"
 
+
+def _define_disk(name: str, metric: str) -> tuple[MetricDefinition, ...]:
+    """Return the definitions for disks whose data sources and metrics have these prefixes."""
+    disk, direction = rf"{name}_(?P<device>.+)", "(?P<direction>read|write)"
+    return (
+        _define(
+            rf"{disk}(?<!_iops)_{direction}",
+            "Disk throughput in bytes per second",
+            _RATE,
+            f"{metric}_bytes_per_second",
+        ),
+        _define(
+            rf"{disk}_iops_{direction}",
+            "Disk requests per second (IOPS)",
+            "requests/s",
+            f"{metric}_requests_per_second",
+        ),
+        _define(
+            rf"{disk}_{direction}_latency",
+            "Average duration of a disk request; 0 while there are no requests",
+            "μs",
+            f"{metric}_latency_seconds",
+            1e-6,
+        ),
+    )
+
+
 GUEST_METRICS: Final = (
     _define(
         r"cpu_avg", "Average utilization of all vCPUs, 0 to 1", FRACTION, "vmpool_vm_cpu_ratio"
@@ -70,12 +97,7 @@ GUEST_METRICS: Final = (
         "B",
         "vmpool_vm_filesystem_size_bytes",
     ),
-    _define(
-        r"vbd_(?P<device>\w+)_(?P<direction>read|write)",
-        "Disk throughput in bytes per second",
-        _RATE,
-        "vmpool_vm_disk_bytes_per_second",
-    ),
+    *_define_disk("vbd", "vmpool_vm_disk"),
     _define(
         r"vif_(?P<device>\d+)_(?P<direction>rx|tx)",
         "Bytes per second received (rx) or sent (tx) by a network interface",
@@ -110,12 +132,7 @@ HOST_METRICS: Final = (
         _RATE,
         "vmpool_host_network_bytes_per_second",
     ),
-    _define(
-        r"disk_(?P<device>.+)_(?P<direction>read|write)",
-        "Disk throughput in bytes per second",
-        _RATE,
-        "vmpool_host_disk_bytes_per_second",
-    ),
+    *_define_disk("disk", "vmpool_host_disk"),
 )
 
 

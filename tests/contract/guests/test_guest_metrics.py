@@ -40,6 +40,10 @@ async def test_metrics_agree_with_a_busy_guests_own_counters(tmp_path: Path, bri
         most = await moved(guest)
         for name in COUNTS:
             assert MIB <= least[name] <= first.counts[uuid][name] <= most[name], name
+        for direction in ("read", "write"):
+            counts = first.counts[uuid]
+            assert 0 < counts[f"vbd_xvda_iops_{direction}"] <= counts[f"vbd_xvda_{direction}"] / 512
+            assert counts[f"vbd_xvda_{direction}_latency"] > 0
         assert first.levels[uuid]["memory"] == guest.config.memory_target
         assert first.levels[HOST]["memory_free_kib"] < first.levels[HOST]["memory_total_kib"]
 

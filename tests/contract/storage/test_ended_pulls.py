@@ -41,3 +41,4 @@ async def test_the_metrics_are_read_without_a_crash(tmp_path: Path) -> None:
 
         assert await hypervisor.query_domain(guest.vm_uuid, 1, lambda x: run_qmp(x, "query-jobs"))
         assert {"vbd_xvda_read", "vbd_xvda_write", "vbd_hdc_read"} <= names
+        assert {"vbd_xvda_iops_read", "vbd_xvda_write_latency"} <= names

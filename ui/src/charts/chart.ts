@@ -24,8 +24,11 @@ export interface Chart {
   min?: number;
   /** The time range of the x-axis, regardless of how much data is available. */
   seconds?: number;
-  /** `isFromGuest` marks values that are missing whenever the guest does not report them. */
-  lines: { label: string; values: Values; isFromGuest?: boolean }[];
+  /**
+   * `isFromGuest` marks values that are missing whenever the guest does not report them. `weights` has the request
+   * rate behind each value of a latency.
+   */
+  lines: { label: string; values: Values; weights?: Values; isFromGuest?: boolean }[];
 }
 
 export interface ChartHandle {
@@ -81,7 +84,7 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
           stroke: colour(COLOURS[index]!),
           width: 1.5,
           fill: () => `color-mix(in srgb, ${colour(COLOURS[index]!)()} 12%, transparent)`,
-          points: { show: false },
+          points: { show: false, filter: isolatedPoints, size: 4, fill: colour(COLOURS[index]!) },
         })),
       ],
     },
@@ -101,6 +104,13 @@ export function drawChart(frame: HTMLElement, chart: Chart, times: number[]): Ch
       plot.destroy();
     },
   };
+}
+
+/** Return the indexes of the samples between two gaps, which a line cannot show. */
+function isolatedPoints(plot: uPlot, line: number): number[] {
+  const values = plot.data[line] as Values;
+  const has = (index: number) => typeof values[index] === "number";
+  return [...values.keys()].filter((index) => has(index) && !has(index - 1) && !has(index + 1));
 }
 
 /** Return the labels of the time axis. A label that would extend beyond the right edge is omitted. */

@@ -1,40 +1,61 @@
-// Performance charts of a VM or host. The chart library is loaded on demand.
+// Performance charts of a VM or host (ADR 168). The chart library is loaded on demand.
 
 import { useSignal } from "@preact/signals";
-import { useEffect, useRef } from "preact/hooks";
+import { useEffect, useMemo, useRef } from "preact/hooks";
 import { fetchMetrics, type Metrics } from "../api/metrics";
+import { session } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import { registerPreload } from "../lazy";
-import { formatBytes } from "../model/view";
+import { formatNames, hosts, type HostView } from "../model/view";
 import { themeChanges } from "../theme";
-import type { Chart, ChartHandle, Values } from "./chart";
+import { formatMoment } from "../time";
+import type { Chart, ChartHandle } from "./chart";
+import { averageOf, buildCharts, hasSamples, seriesAt } from "./series";
 
+/** Each range shows one of the hosts' archives (ARCHIVE_ROWS), whose points are `stepS` apart. */
 const TIME_RANGES = [
-  { label: "10 minutes", seconds: 600 },
-  { label: "2 hours", seconds: 7_200 },
-  { label: "1 week", seconds: 604_800 },
-  { label: "1 year", seconds: 31_536_000 },
+  { label: "10 minutes", seconds: 600, stepS: 5, step: "5 seconds" },
+  { label: "2 hours", seconds: 7_200, stepS: 60, step: "one minute" },
+  { label: "1 day", seconds: 86_400, stepS: 3_600, step: "one hour" },
+  { label: "1 week", seconds: 604_800, stepS: 3_600, step: "one hour" },
+  { label: "1 month", seconds: 2_678_400, stepS: 86_400, step: "one day" },
+  { label: "1 year", seconds: 31_536_000, stepS: 86_400, step: "one day" },
 ];
+type TimeRange = (typeof TIME_RANGES)[number];
 const POLL_INTERVAL_MS = 5_000;
-/** A value from the guest is unknown if it is missing from this many of the latest samples. */
+/** For the hourly and daily averages. Each request for a VM goes to all hosts. */
+const SLOW_POLL_INTERVAL_MS = 60_000;
+/** A value is not current if it is missing from this many of the latest samples. */
 const RECENT_SAMPLES = 2;
 const loadChart = registerPreload(() => import("./chart"));
 
-const percent = (value: number) => `${Math.round(100 * value)} %`;
-const rate = (value: number) => `${formatBytes(value)}/s`;
+interface Props {
+  kind: "vm" | "host";
+  uuid: string;
+  /** The reference of the host itself, or of the VM's host. It is a null reference if the VM is not on a host. */
+  host: string;
+}
 
-export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
-  const range = useSignal(TIME_RANGES[0]!);
-  const query: Record<string, string> =
-    kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" };
-  const metrics = useQuery(
-    () => fetchMetrics({ ...query, start: `-${range.value.seconds}` }),
-    [range.value],
-    POLL_INTERVAL_MS,
+export function Charts(props: Props) {
+  const { kind, uuid } = props;
+  const selected = useSignal(TIME_RANGES[0]!);
+  const range = selected.value;
+  const host = hosts.value.find(({ ref }) => ref === props.host);
+  const query = {
+    ...(kind === "vm" ? { vm_uuid: uuid } : { host_uuid: uuid, host: "true" }),
+    start: `-${range.seconds}`,
+    interval: String(range.stepS),
+  } as Record<string, string>;
+  const result = useQuery(
+    async () => ({ uuid, range, metrics: await fetchMetrics(query).catch(() => undefined) }),
+    [uuid, range, host?.ref, host?.live, session.value],
+    host && range.stepS <= 60 ? POLL_INTERVAL_MS : SLOW_POLL_INTERVAL_MS,
   );
+  // A VM's history is on the hosts where it has run.
+  const missing = hosts.value.filter((each) => !isResponding(each));
 
   return (
-    <section aria-label="Performance">
+    <section aria-label="Performance" aria-busy={result?.range !== range}>
       <div class="section-heading">
         <h3>Performance</h3>
         <div class="segments" role="group" aria-label="Time range">
@@ -42,112 +63,128 @@ export function Charts({ kind, uuid }: { kind: "vm" | "host"; uuid: string }) {
             <button
               type="button"
               key={each.label}
-              aria-pressed={each === range.value}
-              onClick={() => (range.value = each)}
+              aria-pressed={each === range}
+              onClick={() => (selected.value = each)}
             >
               {each.label}
             </button>
           ))}
         </div>
       </div>
-      <div class="charts">
-        {metrics &&
-          buildCharts(metrics, uuid, kind)
-            .filter(hasSamples)
-            .map((chart) => (
-              <ChartFrame
-                key={chart.label}
-                chart={{ ...chart, seconds: range.value.seconds }}
-                times={metrics.times}
-              />
-            ))}
+      <div class={host ? "charts" : "charts is-compact"}>
+        {result?.uuid === uuid &&
+          (result.metrics ? (
+            <ChartList
+              kind={kind}
+              uuid={uuid}
+              host={host}
+              range={result.range}
+              metrics={result.metrics}
+            />
+          ) : (
+            <p class="detail">The metrics could not be loaded from the pool. Retrying…</p>
+          ))}
+        {kind === "vm" && missing.length > 0 && (
+          <p class="detail">
+            No response from {formatNames(missing)}. If the VM has run there, those periods are
+            missing.
+          </p>
+        )}
       </div>
     </section>
   );
 }
 
-function buildCharts({ series, times }: Metrics, uuid: string, kind: "vm" | "host"): Chart[] {
-  const objectSeries = [...series].flatMap(([name, values]): [string, Values][] =>
-    name.startsWith(`${uuid} `) ? [[name.slice(uuid.length + 1), values]] : [],
-  );
-  const sum = (pattern: RegExp): Values => {
-    const matching = objectSeries.flatMap(([name, values]) => (pattern.test(name) ? [values] : []));
-    return times.map((_, index) => total(matching.map((values) => values[index] ?? null)));
-  };
-  const memoryLines = (): Chart["lines"] => {
-    if (kind === "vm")
-      return [
-        { label: "used", values: sum(/^memory_used$/), isFromGuest: true },
-        { label: "total", values: sum(/^memory$/) },
-      ];
-    const [all, free] = [sum(/^memory_total_kib$/), sum(/^memory_free_kib$/)];
-    return [
-      {
-        label: "used",
-        values: all.map((value, index) =>
-          value === null ? null : 1_024 * (value - (free[index] ?? 0)),
+const isResponding = (host: HostView) => host.live && !host.is_unresponsive;
+
+function ChartList({
+  kind,
+  uuid,
+  host,
+  range,
+  metrics,
+}: Omit<Props, "host"> & { host?: HostView; range: TimeRange; metrics: Metrics }) {
+  const { seconds, stepS } = range;
+  const isSampled = !!host && isResponding(host);
+  // `host` changes with each of its VMs, which must not redraw the charts.
+  const { times, charts } = useMemo(() => {
+    // While samples arrive, the axis does not depend on the browser's clock.
+    const nowS = isSampled ? 0 : Math.floor(Date.now() / 1_000 / stepS) * stepS;
+    const startS = Math.max(metrics.times.at(-1) ?? 0, nowS) - seconds;
+    const times = Array.from({ length: seconds / stepS + 1 }, (_, row) => startS + row * stepS);
+    const charts = buildCharts(seriesAt(metrics, uuid, times), times.length, kind);
+    return { times, charts: charts.map((chart) => ({ ...chart, seconds })) };
+  }, [metrics, isSampled]);
+  if (!charts.some(hasSamples)) return <p class="detail">{whyNoMetrics(host, range)}</p>;
+  const isCurrent = isSampled && range === TIME_RANGES[0];
+  return (
+    <>
+      {charts.map((chart) =>
+        hasSamples(chart) ? (
+          <ChartFrame key={chart.label} chart={chart} times={times} isCurrent={isCurrent} />
+        ) : (
+          <figure key={`no ${chart.label}`}>
+            <figcaption>{chart.label}</figcaption>
+            <p class="detail">{whyEmpty(chart, charts, host)}</p>
+          </figure>
         ),
-      },
-    ];
-  };
-  return [
-    { label: "CPU", format: percent, max: 1, lines: [{ label: "busy", values: sum(/^cpu_avg$/) }] },
-    {
-      label: "Memory",
-      format: formatBytes,
-      max: 1_024 * (sum(/^memory_total_kib$/).findLast((value) => value !== null) ?? 0),
-      min: 2 ** 20,
-      lines: memoryLines(),
-    },
-    {
-      label: "File systems",
-      format: percent,
-      max: 1,
-      lines: [{ label: "fullest", values: sum(/^fs_usage$/), isFromGuest: true }],
-    },
-    {
-      label: "Disks",
-      format: rate,
-      min: 1_024,
-      lines: [
-        { label: "read", values: sum(/^(vbd|disk)_.*_read$/) },
-        { label: "write", values: sum(/^(vbd|disk)_.*_write$/) },
-      ],
-    },
-    {
-      label: "Network",
-      format: rate,
-      min: 1_024,
-      lines: [
-        { label: "in", values: sum(/^(vif|pif)_.*_rx$/) },
-        { label: "out", values: sum(/^(vif|pif)_.*_tx$/) },
-      ],
-    },
-  ];
+      )}
+      {!isCurrent && (
+        <p class="detail">
+          Each point is the average of {range.step}. The numbers are averages of the whole period.
+        </p>
+      )}
+    </>
+  );
 }
 
-/** Return whether a chart has any samples. A VM without disks, for example, gets no disk chart. */
-const hasSamples = (chart: Chart) =>
-  chart.lines.some((line) => line.values.some((value) => value !== null));
-
-/** Return the sum of the samples that are present, or null if all are missing. */
-function total(values: Values): number | null {
-  const known = values.filter((value) => value !== null);
-  return known.length ? known.reduce((sum, value) => sum + value, 0) : null;
+/** Explain why a VM or host has no metrics at all in a time range. */
+function whyNoMetrics(host: HostView | undefined, { stepS, step }: TimeRange): string {
+  if (!host) return "No metrics in this period. They are recorded only while the VM runs.";
+  if (!isResponding(host))
+    return `No metrics: they are stored on ${host.name_label}, which does not respond.`;
+  if (stepS <= 60)
+    return `No metrics yet. If none appear within two minutes, ${host.name_label} cannot read them: check its System tab.`;
+  const next = new Date(1_000 * stepS * Math.ceil(Date.now() / 1_000 / stepS));
+  return `No metrics yet. Each point is the average of ${step}, and the next one is due on ${formatMoment(next)}. Choose a shorter period.`;
 }
 
-function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
+/** Explain why one chart is empty, although others have samples. */
+function whyEmpty({ label }: Chart, charts: Chart[], host: HostView | undefined): string {
+  const has = (name: string) => charts.some((each) => each.label === name && hasSamples(each));
+  if (label === "File systems")
+    return "No data from qemu-guest-agent, which must run in the guest.";
+  // Rates need two samples.
+  if (!has("CPU") || label === "Memory") return "No measurements in this period yet.";
+  if (label === "Network") return "No network interface was measured in this period.";
+  if (!has("Disk throughput")) return "No disk was measured in this period.";
+  if (has("Disk IOPS")) return "No disk requests in this period.";
+  return host?.software_version.vmpool?.startsWith("0.2.")
+    ? `${host.name_label} runs vmpool 0.2, which does not measure this. Update the pool.`
+    : "Not measured in this period: vmpool 0.2 did not record this.";
+}
+
+/** One chart. Its caption has the latest values if `isCurrent`, and otherwise the averages. */
+function ChartFrame({
+  chart,
+  times,
+  isCurrent,
+}: {
+  chart: Chart;
+  times: number[];
+  isCurrent: boolean;
+}) {
   const frame = useRef<HTMLDivElement>(null);
   const handle = useRef<ChartHandle | null>(null);
-  const latest = chart.lines.flatMap(({ label, values, isFromGuest }) => {
-    const last =
-      (isFromGuest ? values.slice(-RECENT_SAMPLES) : values).findLast((value) => value !== null) ??
-      null;
-    if (last === null && !isFromGuest) return [];
+  const captions = chart.lines.map((line) => {
+    const { label, values, weights, isFromGuest } = line;
+    const value = isCurrent
+      ? (values.slice(-RECENT_SAMPLES).findLast((each) => each !== null) ?? null)
+      : averageOf(line);
     const text =
-      last === null
-        ? `${label}: unknown`
-        : `${chart.format(last)} ${chart.lines.length > 1 || isFromGuest ? label : ""}`.trim();
+      value === null
+        ? `${label}: ${weights?.includes(0) ? "idle" : "unknown"}`
+        : `${chart.format(value)} ${chart.lines.length > 1 || isFromGuest ? label : ""}`.trim();
     return (
       <span key={label} class={chart.lines.length > 1 ? "line" : undefined}>
         {text}
@@ -166,7 +203,7 @@ function ChartFrame({ chart, times }: { chart: Chart; times: number[] }) {
   return (
     <figure>
       <figcaption>
-        {chart.label} {latest}
+        {chart.label} {captions}
       </figcaption>
       <div ref={frame} aria-hidden="true" />
     </figure>

@@ -1,5 +1,6 @@
 """Converts metrics to the rows of `vmpool top` and the sparklines of `vmpool vm show`."""
 
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
@@ -10,6 +11,9 @@ from vmpool.client.output.sizes import format_size
 BLOCKS: Final = "▁▂▃▄▅▆▇█"
 CHART_COLUMNS: Final = 40
 SORT_KEYS: Final = ("cpu", "memory", "disk", "network", "name")
+# The names of the metrics in bytes per second.
+_DISK_RATE: Final = re.compile(r"(vbd|disk)_.+(?<!_iops)_(read|write)")
+_NETWORK_RATE: Final = re.compile(r"(vif|pif)_.+_(rx|tx)")
 
 # The samples of one host or VM by metric name, oldest first.
 Series = Mapping[str, Sequence[float]]
@@ -89,11 +93,9 @@ def _row(kind: str, uuid: str, series: Series, names: Mapping[str, tuple[str, st
         memory=memory,
         memory_used=memory if kind == "host" else _latest_or_none(series, "memory_used"),
         filesystem_usage=_latest_or_none(series, FULLEST),
-        disk=sum(
-            latest_sample(series, name) for name in series if name.startswith(("vbd_", "disk_"))
-        ),
+        disk=sum(latest_sample(series, name) for name in series if _DISK_RATE.fullmatch(name)),
         network=sum(
-            latest_sample(series, name) for name in series if name.startswith(("vif_", "pif_"))
+            latest_sample(series, name) for name in series if _NETWORK_RATE.fullmatch(name)
         ),
     )
 
@@ -125,14 +127,14 @@ def guest_usage(series: Series, latest: Mapping[str, float]) -> list[tuple[str, 
     return [("memory used", memory), *(("file system", text) for text in filesystems)]
 
 
-def sum_series(series: Series, prefix: str) -> list[float]:
-    """Return the sample-by-sample sum of all metrics whose names start with `prefix`.
+def sum_series(series: Series, pattern: re.Pattern[str]) -> list[float]:
+    """Return the sample-by-sample sum of all metrics whose names match `pattern`.
 
     The result is as long as the shortest of these metrics.
     """
     return [
         sum(each)
-        for each in zip(*(x for name, x in series.items() if name.startswith(prefix)), strict=False)
+        for each in zip(*(x for name, x in series.items() if pattern.fullmatch(name)), strict=False)
     ]
 
 
@@ -145,8 +147,8 @@ def charts(series: Series) -> list[tuple[str, str]]:
         return []
     cpu = series.get("cpu_avg", ())
     lines = [("CPU", f"{sparkline(cpu, highest=1.0)} {latest_sample(series, 'cpu_avg'):.0%}")]
-    for name, prefix in (("disks", "vbd_"), ("network", "vif_")):
-        if rates := sum_series(series, prefix):
+    for name, pattern in (("disks", _DISK_RATE), ("network", _NETWORK_RATE)):
+        if rates := sum_series(series, pattern):
             lines.append((name, f"{sparkline(rates)} {format_size(round(rates[-1]))}/s"))
     return lines
 

@@ -44,6 +44,14 @@ def test_samples_become_averages_lows_and_highs_across_a_restart(tmp_path: Path)
                 assert row.values == pytest.approx((value,))
 
 
+def test_a_month_of_daily_averages_survives_a_restart_on_each_day(tmp_path: Path) -> None:
+    for day in range(32):
+        with kept(tmp_path) as measurements:
+            measurements.add(BEGIN_S + day * DAY_S + 5, {"vm": {"cpu0": day}})
+            rows = measurements.read(ReadMetrics(step_s=DAY_S)).rows
+        assert [row.values for row in rows] == [(past,) for past in range(day)]
+
+
 def test_each_archive_keeps_its_rows_and_no_more(tmp_path: Path) -> None:
     last_s = BEGIN_S + 3 * 3_600
     with kept(tmp_path) as measurements:

@@ -10,11 +10,13 @@ FOUND = {
             "AVERAGE:vm:b:cpu_avg",
             "AVERAGE:host:h:memory_total_kib",
             "AVERAGE:host:h:memory_free_kib",
+            "AVERAGE:vm:a:vbd_xvda_iops_read",
+            "AVERAGE:vm:a:vbd_xvda_read_latency",
         ]
     },
     "data": [
-        {"t": 10, "values": [0.5, 2_048, 0.75, 4, 1]},
-        {"t": 5, "values": [0.25, 1_024, "NaN", 4, 4]},
+        {"t": 10, "values": [0.5, 2_048, 0.75, 4, 1, 900, 7_000]},
+        {"t": 5, "values": [0.25, 1_024, "NaN", 4, 4, 900, 7_000]},
     ],
 }
 NAMES = {"a": ("web", "h1"), "b": ("db", "h1"), "h": ("h1", "")}
@@ -28,6 +30,7 @@ def test_rows_are_sorted_by_what_is_asked_and_hosts_are_apart() -> None:
         ("vm", "web", 0.5),
     ]
     assert rows[0].memory == 3_072
+    assert rows[2].disk == 2_048
     assert [row.name for row in load_rows(FOUND, NAMES, by="disk")] == ["h1", "web", "db"]
 
 
