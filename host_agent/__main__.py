@@ -109,6 +109,7 @@ from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import LeaseRequest
 from shared.protocol.requests.console_log import CONSOLE_LOG
+from shared.protocol.requests.diagnostics import HOST_REPORTS
 from shared.protocol.requests.frame_filter import FRAME_FILTER
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from shared.tls.contexts import GUESTS_CA_FILE, TlsSettings
@@ -341,8 +342,8 @@ async def _serve_requests(
     host_console = HostConsole(config.console_command, host_name())
     consoles = ConsoleService(backends.hypervisor, backends.consoles, host_console)
     logs = ConsoleLogService(backends.console_logs, backends.hypervisor)
-    agent.capabilities.append(CONSOLE_LOG)
-    certificate, diagnostics = HostCertificate(config), Diagnostics()
+    agent.capabilities += (CONSOLE_LOG, HOST_REPORTS)
+    certificate, diagnostics = HostCertificate(config), Diagnostics(Path(config.data_dir))
     is_installed = Path(config.data_dir) == INSTALLED_DATA_DIR
     machine_requests = MachineRequests(agent.stop, RSYSLOG_RULES if is_installed else None)
     with (
@@ -362,6 +363,7 @@ async def _serve_requests(
             *(backends.hypervisor.find_domains, agent.transfers.handle),
             *(collector.query, exports.handle, backends.vtpms.handle_request),
             *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),
+            *(diagnostics.read_package_status, diagnostics.read_service_log),
             *(machine_requests.restart, agent.supervisor.restart, machine_requests.forward_log),
             *([store.inspect] if (store := agent.heartbeat_location) else ()),
             *([backends.luns.probe] if backends.luns else ()),

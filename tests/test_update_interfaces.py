@@ -25,6 +25,7 @@ STARTED_DURING_UPDATES: Final = (
     "pool_master.shell.transfers.xva_index",
     "shared.process.launcher",
     "vmpool.backup.file_restore.helper_vm",
+    "vmpool.cli.log.host_report",
     "vmpool.machine.jobs.worker",
 )
 MAIN_GUARD: Final = 'if __name__ == "__main__":'

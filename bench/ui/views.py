@@ -217,6 +217,7 @@ VIEWS: Final[dict[str, tuple[dict[str, str], tuple[Step, ...]]]] = {
         ),
     ),
     "host-console": ({"host": "HOST", "tab": "console"}, ()),
+    "host-logs": ({"host": "HOST", "tab": "logs"}, (wait_for_data,)),
     "host-pci": ({"host": "HOST", "tab": "pci"}, (wait_for_data,)),
     "host-machine": ({"host": "HOST", "tab": "machine"}, (wait_for_data,)),
     "host-history": ({"host": "HOST", "tab": "history"}, ()),

@@ -106,7 +106,8 @@ VIEWS: Final = (
     ("button", "More", ".menu >> text=Preview failover"),
     ("button", "Preview failover", "[aria-label='Failover preview for host1']"),
     ("link", "PCI", "text=Simulated GPU"),
-    ("link", "System", "text=this machine is not in a pool"),
+    ("link", "System", "text=Pending updates"),
+    ("link", "Logs", "[aria-label='Log of vmpool-agent']"),
     ("button", "History", "text=Return to present"),
     ("button", "New VM", "dialog[open]"),
 )
@@ -546,11 +547,20 @@ def test_a_setting_of_the_pool_is_changed_by_its_name_and_a_wrong_one_refused(
     assert xenapi.pool.get_other_config(pool) == before | changed
 
 
-def test_problems_of_a_hosts_machine_are_shown(page: Any) -> None:
+def test_a_hosts_findings_updates_and_logs_are_shown_and_not_stored(page: Any, xenapi: Any) -> None:
     page.get_by_role("link", name="host1", exact=True).click()
     page.get_by_role("link", name="System", exact=True).click()
 
-    page.get_by_text("this machine is not in a pool").wait_for()
+    page.get_by_text("this host belongs to a trial pool").wait_for()
+    page.get_by_text("Pending updates").wait_for()
+    page.get_by_role("link", name="Logs", exact=True).click()
+    line = region(page, "Log of vmpool-agent").inner_text().splitlines()[0]
+    assert "timestamp" in line
+    (*_, read) = xenapi.event.get_log({"type": "HostLogsRead"})
+    assert "host.get_service_log" in str(read)
+    assert "timestamp" not in read["detail"]
+    page.get_by_label("Service", exact=True).select_option("libvirtd")
+    page.get_by_text("has only an agent").wait_for()
 
 
 def test_an_update_that_leaves_a_machine_out_is_refused_by_name(

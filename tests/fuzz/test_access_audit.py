@@ -49,6 +49,7 @@ METHOD_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "pool.create_join_token": (aev.SecretRead, ""),
     "host.migrate_receive": (aev.SecretRead, "host"),
     "session.begin_totp_enrolment": (aev.SecretRead, ""),
+    "host.get_service_log": (aev.HostLogsRead, "host"),
     "event.get_log": (aev.AuditLogRead, ""),
     "event.get_proof": (aev.AuditLogRead, ""),
     "event.get_reasons": (aev.AuditLogRead, ""),
@@ -248,6 +249,7 @@ def test_every_method_records_exactly_its_declared_events_for_every_role(
     # These need a password, a time or a reference as their string parameter.
     unreachable = {"session.begin_totp_enrolment", "session.create_historical", "event.get_reasons"}
     unreachable.add("event.get_proof")  # A simulated master has no Merkle tree.
+    unreachable.add("host.get_service_log")  # It needs the name of a service.
     assert disclosures - succeeded == unreachable
 
 

@@ -72,7 +72,7 @@ MISSING: Final = (
         },
         why="hosts are ordinary Linux machines with their own systemd, journald and iSCSI "
         "configuration",
-        instead="`systemctl`, `journalctl`, `vmpool support-bundle`",
+        instead="`systemctl`, `journalctl`, `host.get_service_log`, `vmpool support-bundle`",
     ),
     MissingMethods(
         names={

@@ -3,7 +3,16 @@
 import asyncio
 from typing import Any, Final
 
-from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
+from pool_master.core.hosts.doctor import (
+    GetFindings,
+    GetHostFindings,
+    GetPackageStatus,
+    GetServiceLog,
+    assert_can_report,
+    findings_of,
+    log_text,
+    package_status_record,
+)
 from pool_master.core.hosts.ha_probes import ReadStorageHeartbeat
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.host import Host
@@ -11,12 +20,17 @@ from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts.queries import HostQueries
 from shared.protocol.requests.diagnostics import (
     DIAGNOSTICS_TIMEOUT_S,
+    SERVICES,
     DiagnosticsResult,
     HeartbeatRead,
+    PackageStatus,
     ReadHeartbeat,
+    ReadPackageStatus,
+    ReadServiceLog,
     RunDiagnostics,
+    ServiceLog,
 )
-from shared.xenapi.errors import CannotContactHost, FeatureRestricted
+from shared.xenapi.errors import CannotContactHost, FeatureRestricted, InvalidValue
 
 # Each query starts a process on its host, but none on the master.
 _CONCURRENT_QUERIES_MAX: Final = 20
@@ -56,11 +70,42 @@ async def handle_findings_call(
 
 
 async def _run_diagnostics(hosts: HostQueries, host: Host) -> Findings:
-    return [
-        *(
-            await hosts.query(host, RunDiagnostics(), DiagnosticsResult, DIAGNOSTICS_TIMEOUT_S)
-        ).findings
-    ]
+    return findings_of(
+        await hosts.query(host, RunDiagnostics(), DiagnosticsResult, DIAGNOSTICS_TIMEOUT_S)
+    )
+
+
+async def fetch_package_status(
+    hosts: HostQueries, pool: Pool, request: GetPackageStatus
+) -> dict[str, Any]:
+    """Return a host's pending package updates, and its reasons for a reboot.
+
+    Raises:
+        HandleInvalid: the host does not exist.
+        CannotContactHost: the host does not respond.
+        OperationNotAllowed: the host runs an earlier release, or has failed to find out.
+    """
+    host = host_of(pool, request.host)
+    assert_can_report(host)
+    status = await hosts.query(host, ReadPackageStatus(), PackageStatus, DIAGNOSTICS_TIMEOUT_S)
+    return package_status_record(host, status)
+
+
+async def fetch_service_log(hosts: HostQueries, pool: Pool, request: GetServiceLog) -> str:
+    """Return the end of a service's log on a host.
+
+    Raises:
+        HandleInvalid: the host does not exist.
+        InvalidValue: the service is unknown.
+        CannotContactHost: the host does not respond.
+        OperationNotAllowed: the host runs an earlier release, or cannot read the log.
+    """
+    host = host_of(pool, request.host)
+    if request.service not in SERVICES:
+        raise InvalidValue("service", f"use one of {', '.join(SERVICES)}")
+    assert_can_report(host)
+    query = ReadServiceLog(service=request.service)
+    return log_text(host, await hosts.query(host, query, ServiceLog, DIAGNOSTICS_TIMEOUT_S))
 
 
 async def read_storage_heartbeat(

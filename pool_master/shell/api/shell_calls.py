@@ -39,7 +39,12 @@ from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, deci
 from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
-from pool_master.core.hosts.doctor import GetFindings, GetHostFindings
+from pool_master.core.hosts.doctor import (
+    GetFindings,
+    GetHostFindings,
+    GetPackageStatus,
+    GetServiceLog,
+)
 from pool_master.core.hosts.ha_probes import GetFenceStatus, ReadStorageHeartbeat
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
@@ -70,7 +75,12 @@ from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.data_sources import fetch_server_certificate, handle_metrics_call
 from pool_master.shell.api.disk_calls import NbdExports, handle_vtpm_call, list_changed_blocks
 from pool_master.shell.api.event_calls import EventCalls, event_batch
-from pool_master.shell.api.findings import handle_findings_call, read_storage_heartbeat
+from pool_master.shell.api.findings import (
+    fetch_package_status,
+    fetch_service_log,
+    handle_findings_call,
+    read_storage_heartbeat,
+)
 from pool_master.shell.api.image_catalog import read_catalog
 from pool_master.shell.api.join_token_creators import JoinTokenCreators
 from pool_master.shell.api.login_calls import REQUESTS as LOGIN_REQUESTS
@@ -107,6 +117,8 @@ _HOST_QUERY_HANDLERS: Final[tuple[tuple[Any, Callable[..., Awaitable[Any]]], ...
     (VtpmGetContents | VtpmSetContents, handle_vtpm_call),
     (MachineActionRequest, run_machine_action),
     (GetFindings | GetHostFindings, handle_findings_call),
+    (GetPackageStatus, fetch_package_status),
+    (GetServiceLog, fetch_service_log),
     (ReadStorageHeartbeat, read_storage_heartbeat),
     (GetServerCertificate, fetch_server_certificate),
 )

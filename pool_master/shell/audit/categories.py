@@ -100,7 +100,7 @@ _DISCLOSING_METHODS: Final = """
     VDI.get_nbd_info VTPM.get_contents VM.get_console_log VM.migrate_send
     VM_backup.run VM_backup.restore VM_backup.verify VM_backup.read_files
     pool.get_backup_secrets pool.get_site_account pool.create_join_token host.migrate_receive
-    pool.get_proxy_credentials
+    pool.get_proxy_credentials host.get_service_log
     session.begin_totp_enrolment session.create_historical event.get_log event.get_reasons event.get_proof
 """
 DATA_ACCESS_METHODS: Final = COPYING_METHODS.union(_DISCLOSING_METHODS.split())

@@ -1,4 +1,4 @@
-"""Administrative requests from a master to a host: diagnostics, logs, restart and syslog."""
+"""Administrative requests from a master to a host: diagnostics, updates, logs, restart and syslog."""
 
 from typing import Final
 
@@ -10,6 +10,16 @@ DIAGNOSTICS_TIMEOUT_S: Final = 40.0
 COLLECT_TIMEOUT_S: Final = 120.0
 # The largest archive that fits into a response, leaving room for the envelope.
 LOGS_BYTES_MAX: Final = 7 << 20
+# The capability of a host whose agent answers ReadPackageStatus and ReadServiceLog.
+HOST_REPORTS: Final = "host-reports"
+# The systemd units whose logs can be read.
+SERVICES: Final = (
+    *("vmpool-agent", "vmpool-machine", "vmpool-master", "vmpool-nats", "vmpool-arbiter"),
+    "libvirtd",
+)
+LOG_LINES_MAX: Final = 500
+LOG_CHARACTERS_MAX: Final = 256_000
+LINE_CHARACTERS_MAX: Final = 4_000
 
 
 class RunDiagnostics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -19,10 +29,51 @@ class RunDiagnostics(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=
 class DiagnosticsResult(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
     """Response to RunDiagnostics.
 
-    Each finding has a level (ok, open or wrong), a text, and advice if action is needed.
+    Each finding has a level (ok, warning or error), a text, and advice if action is needed.
     """
 
     findings: tuple[dict[str, str], ...] = ()
+
+
+class ReadPackageStatus(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Request the machine's pending package updates, and whether it needs a reboot."""
+
+
+class PendingUpdate(Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An installed package, with its version and the newer one that is available."""
+
+    package: str
+    installed: str
+    available: str
+    is_security: bool = False
+
+
+class PackageStatus(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Response to ReadPackageStatus.
+
+    Attributes:
+        lists_downloaded_s: The Unix time of the newest of apt's package lists; 0 without any.
+        reboot_reasons: Empty if no reboot is needed, and None if that is unknown.
+        error: Why the updates are unknown, or "".
+    """
+
+    updates: tuple[PendingUpdate, ...] = ()
+    lists_downloaded_s: int = 0
+    reboot_reasons: tuple[str, ...] | None = None
+    error: str = ""
+
+
+class ReadServiceLog(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Request the last LOG_LINES_MAX lines of the log of one of SERVICES."""
+
+    service: str
+
+
+class ServiceLog(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
+    """Response to ReadServiceLog, without secrets. `error` is why it is unreadable, or ""."""
+
+    text: str = ""
+    error: str = ""
 
 
 class CollectLogs(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

@@ -146,7 +146,7 @@ function whyNoMetrics(host: HostView | undefined, { stepS, step }: TimeRange): s
   if (stepS <= 60)
     return `No metrics yet. If none appear within two minutes, ${host.name_label} cannot read them: check its System tab.`;
   const next = new Date(1_000 * stepS * Math.ceil(Date.now() / 1_000 / stepS));
-  return `No metrics yet. Each point is the average of ${step}, and the next one is due on ${formatMoment(next)}. Choose a shorter period.`;
+  return `No metrics yet. Each point is the average of ${step}, and the next one is due on ${formatMoment(next)}.`;
 }
 
 /** Explain why one chart is empty, although others have samples. */

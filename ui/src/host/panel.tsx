@@ -31,6 +31,7 @@ import {
   confirmFence,
   confirmHypervisorRestart,
 } from "./recovery";
+import { LogsTab } from "./logs";
 import { SystemTab } from "./system";
 import { confirmDeclareDead, computePlan, EVACUATION_ACTIONS } from "./plan";
 import { RemovalProgress, Removal } from "./removal";
@@ -45,6 +46,7 @@ const LISTED_NAMES_MAX = 20;
 export const TABS: Record<string, Tab<{ host: HostView }>> = {
   "": { label: "Overview", Content: Overview },
   machine: { label: "System", Content: SystemTab },
+  logs: { label: "Logs", Content: LogsTab },
   pci: { label: "PCI", Content: PciTab },
   console: { label: "Console", Content: HostConsole },
   history: { label: "History", Content: ({ host }) => <AuditLog filter={{ ref: host.ref }} /> },
@@ -227,7 +229,7 @@ function Overview({ host }: { host: HostView }) {
         of={host.ref}
         stateKey={`${host.enabled} ${host.live} ${host.software_version.vmpool} ${pool.value?.software_update.version}`}
       />
-      {!pastRecords.value && host.live && <Charts kind="host" uuid={host.uuid} />}
+      {!pastRecords.value && <Charts kind="host" uuid={host.uuid} host={host.ref} />}
       <PropertyList
         properties={{
           VMs: host.vms.length > 0 && <VmLinks host={host} />,

@@ -1,15 +1,11 @@
-// The System tab of a host: software versions, CPUs, NICs, storage, and the findings of `vmpool doctor`.
+// The System tab of a host: the findings of `vmpool doctor`, package updates, hardware and software versions.
 
-import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
-import { pastRecords, records } from "../api/live";
-import { errorMessage } from "../api/errors";
-import { isPermitted } from "../api/role";
-import { call } from "../api/xenapi";
-import { Icon } from "../icon";
+import { records } from "../api/live";
 import { PropertyList } from "../panel";
 import { formatBytes, linkTo, type HostView } from "../model/view";
 import { TextWithCode } from "../text-with-code";
+import { HostReport, whyNoReports } from "./report";
+import { type PackageStatus, Updates } from "./updates";
 
 interface Finding {
   level: "ok" | "warning" | "error";
@@ -26,6 +22,7 @@ export function SystemTab({ host }: { host: HostView }) {
     .filter((pbd) => pbd.host === host.ref && pbd.currently_attached)
     .flatMap((pbd) => records.sr.value.get(pbd.SR) ?? []);
   const { cpu_count, socket_count, modelname } = host.cpu_info;
+  const obstacle = whyNoReports(host);
   const properties = {
     CPUs: [cpu_count, modelname].filter(Boolean).join(" × "),
     Sockets: socket_count,
@@ -51,8 +48,17 @@ export function SystemTab({ host }: { host: HostView }) {
   };
   return (
     <>
-      {!pastRecords.value && host.live && isPermitted("host.get_findings") && (
-        <Diagnostics host={host} />
+      {obstacle ? (
+        <p class="detail">Diagnostics and updates are not shown. {obstacle}</p>
+      ) : (
+        <>
+          <HostReport<Finding[]> title="Diagnostics" host={host} method="host.get_findings">
+            {(findings) => <Findings findings={findings} />}
+          </HostReport>
+          <HostReport<PackageStatus> title="Updates" host={host} method="host.get_package_status">
+            {(status) => <Updates status={status} />}
+          </HostReport>
+        </>
       )}
       <div class="section-heading">
         <h3>Hardware and software</h3>
@@ -70,42 +76,6 @@ function versionsOf({ software_version: { vmpool, libvirt, hypervisor } }: HostV
     .join(", ");
 }
 
-function Diagnostics({ host }: { host: HostView }) {
-  const findings = useSignal<Finding[] | null>(null);
-  const problem = useSignal("");
-
-  function runDiagnostics() {
-    findings.value = null;
-    problem.value = "";
-    call<Finding[]>("host.get_findings", host.ref).then(
-      (result) => (findings.value = result),
-      (error) => (problem.value = errorMessage(error)),
-    );
-  }
-  useEffect(runDiagnostics, [host.ref]);
-  const isRunning = !findings.value && !problem.value;
-
-  return (
-    <section aria-label={`Diagnostics for ${host.name_label}`}>
-      <div class="section-heading">
-        <h3>Diagnostics</h3>
-        <button type="button" disabled={isRunning} onClick={runDiagnostics}>
-          <Icon name="reboot" />
-          Run again
-        </button>
-      </div>
-      {isRunning && (
-        <p role="status" class="row detail">
-          <Icon name="spinner" />
-          Running diagnostics…
-        </p>
-      )}
-      {problem.value && <p class="problem">{problem}</p>}
-      {findings.value && <Findings findings={findings.value} />}
-    </section>
-  );
-}
-
 /**
  * Lists the errors and security exposures, followed in a collapsed section by the checks that
  * passed.
@@ -117,7 +87,7 @@ function Findings({ findings }: { findings: Finding[] }) {
       <ul class="findings">
         {issues.map(({ level, text, advice }) => (
           <li key={text} class={level === "error" ? "problem" : "attention"}>
-            {text}
+            <TextWithCode text={text} />
             {advice && (
               <p class="detail">
                 <TextWithCode text={advice.charAt(0).toUpperCase() + advice.slice(1)} />
@@ -126,7 +96,7 @@ function Findings({ findings }: { findings: Finding[] }) {
           </li>
         ))}
       </ul>
-      <details>
+      <details hidden={issues.length === findings.length}>
         <summary>{issues.length ? "Passed checks" : "All checks passed"}</summary>
         <ul>
           {findings

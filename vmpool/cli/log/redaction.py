@@ -25,8 +25,9 @@ _SENSITIVE_WORDS: Final = (
 _SECRET_KEY: Final = re.compile(rf"(?i).*(?:{_SENSITIVE_WORDS}).*|key|logins")
 # Keys that name a file or a limit, such as password_file and tokens_max, are not secret.
 _PLAIN_KEY: Final = re.compile(r"(?i).*_(?:file|max|s)")
+# The lookbehind prevents a new search from each character of a long word.
 _SECRET_ASSIGNMENT: Final = re.compile(
-    rf"""(?ix)(?P<key>["']?[\w.-]*(?:{_SENSITIVE_WORDS})(?![\w-]*_(?:file|max|s)\b)[\w-]*\\?["']?\s*[:=]\s*)"""
+    rf"""(?ix)(?P<key>["']?(?<![\w.-])[\w.-]*(?:{_SENSITIVE_WORDS})(?![\w-]*_(?:file|max|s)\b)[\w-]*\\?["']?\s*[:=]\s*)"""
     r"""(?P<value>\\"[^"]*"|"(?:[^"\\]|\\.)*"|'[^']*'|[^\s,;}\]]+)"""
 )
 _SECRET_PATTERNS: Final = (

@@ -13,7 +13,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.process.programs import run_program
-from shared.protocol.requests.diagnostics import LOGS_BYTES_MAX
+from shared.protocol.requests.diagnostics import LOGS_BYTES_MAX, SERVICES
 from vmpool.cli.log.history import newest_events
 from vmpool.cli.log.redaction import FILE_BYTES_MAX, Redactor, is_secret_file
 from vmpool.client.errors import ClientError, wrap_os_error
@@ -26,7 +26,6 @@ from vmpool.client.settings import MACHINE_DIRECTORY, data_directory
 EVENTS_MAX: Final = 2_000
 LOG_BYTES_MAX: Final = 4 << 20
 COMMAND_TIMEOUT_S: Final = 30.0
-UNITS: Final = ("vmpool-nats", "vmpool-master", "vmpool-agent", "vmpool-machine", "libvirtd")
 CONFIG_SUFFIXES: Final = (".toml", ".json", ".conf")
 CLASSES: Final = (
     *("pool", "host", "host_metrics", "VM", "VM_metrics", "VM_guest_metrics", "task", "message"),
@@ -182,7 +181,7 @@ def _collect_configuration(directories: list[Path], redactor: Redactor) -> Itera
 
 
 def _collect_logs(directories: list[Path], redactor: Redactor) -> Iterator[BundleFile]:
-    for unit in UNITS:
+    for unit in SERVICES:
         argv = ("journalctl", "--no-pager", "--lines=20000", "--output=short-iso", "--unit", unit)
         yield f"logs/{unit}.journal", redactor.text(_command_output(argv)[-LOG_BYTES_MAX:])
     for directory in (Path("/var/log/vmpool"), *(parent / "logs" for parent in directories)):

@@ -88,6 +88,7 @@ SECRETS = {
     *("pool.set_http_proxy", "pool.get_proxy_credentials"),
     *("pool.set_site_account", "pool.get_site_account", "pool.create_join_token"),
     *("pool.enable_external_auth", "pool.disable_external_auth"),
+    *("host.get_findings", "pool.get_findings", "host.get_package_status", "host.get_service_log"),
 }
 
 

@@ -192,4 +192,10 @@ def test_every_message_that_can_return_a_credential_has_been_reviewed() -> None:
     revoked |= {"session.begin_totp_enrolment", "session.confirm_totp_enrolment"}
     independent = {"subject.create_token", "pool.get_backup_secrets", "pool.get_site_account"}
     independent |= {"subject.create_consumer", "pool.get_proxy_credentials"}
-    assert found == {*revoked, *independent, "VTPM.get_contents", "VM.get_console_log"}
+    reports = {
+        "host.get_findings",
+        "pool.get_findings",
+        "host.get_package_status",
+        "host.get_service_log",
+    }
+    assert found == {*revoked, *independent, *reports, "VTPM.get_contents", "VM.get_console_log"}
