@@ -17,7 +17,7 @@ def supply(page: Any, values: dict[str, float]) -> None:
 
     def respond(route: Any) -> None:
         query = {name: x[0] for name, x in parse_qs(urlsplit(route.request.url).query).items()}
-        step_s = int(query["interval"])
+        step_s = int(query.get("interval", 5))
         last_s = int(time.time()) // step_s * step_s
         legend = [f"AVERAGE:vm:{query.get('vm_uuid')}:{name}" for name in values]
         data = [{"t": last_s - age * step_s, "values": [*values.values()]} for age in (0, 2, 3)]
@@ -47,7 +47,7 @@ def test_a_halted_vm_has_its_history_and_each_empty_chart_says_why(
     choose(page, "1 month")
 
     page.get_by_text("average of one day").wait_for()
-    assert "2 KiB/s read" in chart(page, "Disk throughput").inner_text()
+    assert "2\xa0KiB/s read" in chart(page, "Disk I/O").inner_text()
     assert "40/s read" in chart(page, "Disk IOPS").inner_text()
     assert "2 ms read" in chart(page, "Disk latency").inner_text(), "weighted by the requests"
     assert "write: idle" in chart(page, "Disk latency").inner_text()

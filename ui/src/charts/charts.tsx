@@ -71,7 +71,7 @@ export function Charts(props: Props) {
           ))}
         </div>
       </div>
-      <div class={host ? "charts" : "charts is-compact"}>
+      <div class={host?.live ? "charts" : "charts is-compact"}>
         {result?.uuid === uuid &&
           (result.metrics ? (
             <ChartList
@@ -157,7 +157,7 @@ function whyEmpty({ label }: Chart, charts: Chart[], host: HostView | undefined)
   // Rates need two samples.
   if (!has("CPU") || label === "Memory") return "No measurements in this period yet.";
   if (label === "Network") return "No network interface was measured in this period.";
-  if (!has("Disk throughput")) return "No disk was measured in this period.";
+  if (!has("Disk I/O")) return "No disk was measured in this period.";
   if (has("Disk IOPS")) return "No disk requests in this period.";
   return host?.software_version.vmpool?.startsWith("0.2.")
     ? `${host.name_label} runs vmpool 0.2, which does not measure this. Update the pool.`

@@ -73,7 +73,7 @@ export function buildCharts(series: Series, length: number, kind: "vm" | "host")
       ],
     },
     {
-      label: "Disk throughput",
+      label: "Disk I/O",
       format: rate,
       min: 1_024,
       lines: directions.map((label) => ({
