@@ -5,6 +5,7 @@ Usage, as root: python -m bench.drift [--guests 100] [--seconds 60] [--repair]
 The guests are paused QEMU processes with a locked VIF and a CPU mask, in private namespaces. The
 CPU time includes the frame filter's loop, all child processes and libvirtd. The program fails if
 that exceeds CORE_SHARE_MAX, or if the host reports anything from which the leader derives an event.
+With --repair, it also fails if a repair of all guests takes longer than REPAIR_S_MAX.
 """
 
 import argparse
@@ -22,6 +23,7 @@ from shared.protocol.requests.frame_filter import SyncFrameFilter
 from tests.support.lab.lone_host import CREATE_BR0, LoneHost, isolated_argv, lone_host, sh
 
 CORE_SHARE_MAX: Final = 0.02
+REPAIR_S_MAX: Final = 30
 POLL_INTERVAL_S: Final = 2
 WARM_UP_S: Final = 6
 REPAIR_TIMEOUT_S: Final = 600
@@ -45,15 +47,18 @@ async def start_guests(host: LoneHost, numbers: range) -> None:
         await host.start_guest(f"guest{number}", nic, vcpus_params={"mask": "0"})
 
 
-async def measure_repairs() -> None:
-    """Print the time until all guests are connected and filtered again after each damage."""
+async def measure_repairs() -> float:
+    """Print the time until all guests work again after each damage, and return the longest."""
+    durations_s = []
     for name, command in DAMAGES.items():
         began_at = time.monotonic()
         sh(command)
         async with asyncio.timeout(REPAIR_TIMEOUT_S):
             while await asyncio.to_thread(find_drift, Snapshot()):  # noqa: ASYNC110 - no event exists
                 await asyncio.sleep(POLL_INTERVAL_S)
-        print(f"repair of {name}: {time.monotonic() - began_at:.0f} s", flush=True)
+        durations_s.append(time.monotonic() - began_at)
+        print(f"repair of {name}: {durations_s[-1]:.0f} s", flush=True)
+    return max(durations_s)
 
 
 async def measure(options: argparse.Namespace) -> bool:
@@ -71,9 +76,8 @@ async def measure(options: argparse.Namespace) -> bool:
         print(
             f"{len(Snapshot().guests)} guests: {share:.2%} of a core, {reported} faults", flush=True
         )
-        if options.repair:
-            await measure_repairs()
-        return watching.cancel() and share <= CORE_SHARE_MAX and not reported
+        is_prompt = not options.repair or await measure_repairs() <= REPAIR_S_MAX
+        return watching.cancel() and share <= CORE_SHARE_MAX and not reported and is_prompt
 
 
 def main() -> None:
