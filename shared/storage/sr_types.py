@@ -106,6 +106,11 @@ class SrType:
         return self.has_files or self.has_isos
 
     @property
+    def can_hold_heartbeat(self) -> bool:
+        """Whether the hosts can exchange storage heartbeats through a shared SR of this type."""
+        return self.has_files or self.needs_fencing
+
+    @property
     def has_block_devices(self) -> bool:
         """Return whether disks are block devices, whose previous content must be hidden."""
         return self.driver is SrDriver.LVM

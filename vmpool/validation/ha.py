@@ -18,7 +18,7 @@ from vmpool.validation.checks import (
     poll,
     sentence,
 )
-from vmpool.validation.inventory import HostInfo
+from vmpool.validation.inventory import HostInfo, Inventory, SrInfo
 
 # A host writes its heartbeat every 2 s.
 HEARTBEAT_TIMEOUT_S: Final = 30.0
@@ -30,9 +30,10 @@ _FENCE_FAULTS: Final = {
 }
 
 
-def ha_series(host: HostInfo, readers: Sequence[HostInfo], *, is_ha_active: bool) -> Series:
+def ha_series(host: HostInfo, readers: Sequence[HostInfo], inventory: Inventory) -> Series:
     """Return the HA checks of a host. `readers` are the hosts that read its storage heartbeat."""
-    check = partial(Check, area=Area.HA, subject=host.name)
+    check, is_ha_active = partial(Check, area=Area.HA, subject=host.name), inventory.is_ha_active
+    check_heartbeat = partial(_check_heartbeat, host, readers, inventory.srs)
     checks = (
         check(
             name="watchdog",
@@ -41,7 +42,7 @@ def ha_series(host: HostInfo, readers: Sequence[HostInfo], *, is_ha_active: bool
         ),
         check(
             name="storage heartbeat",
-            action=partial(_check_heartbeat, host, readers) if is_ha_active else _skip_without_ha,
+            action=check_heartbeat if is_ha_active else _skip_without_ha,
             remedy="Check that both hosts have the same shared storage, and can write to it.",
         ),
         check(
@@ -72,7 +73,9 @@ def _check_watchdog(host: HostInfo, _context: Context) -> str:
     raise CheckSkipped(summary, remedy)
 
 
-def _check_heartbeat(host: HostInfo, readers: Sequence[HostInfo], context: Context) -> str:
+def _check_heartbeat(
+    host: HostInfo, readers: Sequence[HostInfo], srs: Sequence[SrInfo], context: Context
+) -> str:
     if not readers:
         raise CheckSkipped("no other host can read the heartbeat", "Add a host to the pool.")
 
@@ -82,11 +85,7 @@ def _check_heartbeat(host: HostInfo, readers: Sequence[HostInfo], context: Conte
         except ApiError as error:
             if error.code != "FEATURE_RESTRICTED":
                 raise
-            raise CheckSkipped(
-                f"{by.name} has no storage heartbeat",
-                "Update all hosts, and connect them to an SR on NFS, a shared directory or a SAN, "
-                "so that guests survive an outage of the management network.",
-            ) from error
+            raise _without_heartbeat(by, srs) from error
 
     read(host)
     # The first heartbeat may be old, so only a change proves anything.
@@ -113,6 +112,25 @@ def _check_heartbeat(host: HostInfo, readers: Sequence[HostInfo], context: Conte
         raise skips[0]
     names = list_hosts([reader.name for reader in readers])
     return f"its heartbeats are read from the shared storage on {names}"
+
+
+def _without_heartbeat(host: HostInfo, srs: Sequence[SrInfo]) -> CheckSkipped:
+    """Return the reason why a host has no storage heartbeat, with the advice for these SRs."""
+    reason = f"{host.name} has no storage heartbeat"
+    shared = [sr for sr in srs if sr.is_shared and not sr.type.has_isos]
+    if suitable := [sr.name for sr in shared if sr.type.can_hold_heartbeat]:
+        return CheckSkipped(reason, f"Update all hosts, and plug {suitable[0]} on each of them.")
+    if shared:
+        return CheckSkipped(
+            f"{reason}, because Ceph cannot hold one",
+            "Failover works without it, but protected guests are frozen during a long outage of "
+            "the whole management network. Make that network redundant, for example with a bond.",
+        )
+    return CheckSkipped(
+        reason,
+        "Update all hosts, and connect them to an SR on NFS, a shared directory or a SAN, "
+        "so that guests survive an outage of the management network.",
+    )
 
 
 def _check_fence_device(host: HostInfo, context: Context) -> str:

@@ -141,7 +141,7 @@ def plan_first_stage(inventory: Inventory, selection: Selection) -> FirstStage:
         elif scope.is_complete:
             reason = "the host has no SR for disks with free space above its reserve"
             remedy = "Create or plug an SR on the host, or free some space."
-            gaps.append(_gap(Area.HOST, host.name, Outcome.SKIPPED, reason, remedy))
+            gaps.append(_gap(Area.HOST, host.name, Outcome.FAILED, reason, remedy))
         if shared := [_place(host, sr) for sr in srs if sr.is_shared and sr.ref in scope.srs]:
             writes.append(tuple(shared))
         gaps += _known_faults(scope, host)

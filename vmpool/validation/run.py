@@ -4,6 +4,8 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from shared.backup.managed_state import OwningJob
 from shared.process.version import installed_version
 from shared.xenapi.validation import Area, CheckResult, HostFacts, Outcome, Report, Selection
@@ -12,7 +14,7 @@ from vmpool.client.progress import Meter, Progress
 from vmpool.client.settings import Target
 from vmpool.validation.checks import CheckSkipped, Series, skipped
 from vmpool.validation.ha import ha_series
-from vmpool.validation.hosts import ESSENTIAL_CHECKS, host_series
+from vmpool.validation.hosts import ESSENTIAL_CHECKS, START, host_series
 from vmpool.validation.inventory import Inventory, read_inventory
 from vmpool.validation.migration import migration_series
 from vmpool.validation.networks import plan_networks
@@ -25,7 +27,7 @@ from vmpool.validation.plan import (
 )
 from vmpool.validation.runner import RevocableClient, Runner, printable
 from vmpool.validation.sharing import sharing_series
-from vmpool.validation.storage import sr_series, write_series
+from vmpool.validation.storage import WRITE, sr_series, write_series
 
 # The share of the first stage in the overall progress.
 FIRST_STAGE_SHARE: Final = 0.4
@@ -100,7 +102,22 @@ def _run_first_stage(
         attachments=frozenset(pair for pair, outcome in outcomes if outcome is Outcome.FAILED),
         untested=frozenset(pair for pair, outcome in outcomes if outcome is Outcome.SKIPPED),
     )
-    return [*stage.gaps, *(row for each in results for row in each)], faults
+    return [*stage.gaps, *(row for each in results for row in _fail_refusals(each))], faults
+
+
+def _fail_refusals(rows: list[CheckResult]) -> list[CheckResult]:
+    """Return a series of the first stage, in which a test VM that got no room counts as a failure.
+
+    The second stage avoids that host or SR, so the run could otherwise pass without testing it.
+    """
+    if any(row.outcome is Outcome.FAILED for row in rows):
+        return rows
+    return [
+        replace(row, outcome=Outcome.FAILED, reason=f"no test VM could run here: {row.reason}")
+        if row.outcome is Outcome.SKIPPED and row.check in {START, WRITE}
+        else row
+        for row in rows
+    ]
 
 
 def _runs_guests(rows: Sequence[CheckResult]) -> bool:
@@ -119,7 +136,7 @@ def _second_stage_series(
             )
         networks = networks or [skipped(Area.NETWORK, "all networks", ALL_CHECKS, _NO_NETWORK)]
     return [
-        *(ha_series(*each, is_ha_active=inventory.is_ha_active) for each in stage.ha),
+        *(ha_series(*each, inventory) for each in stage.ha),
         *(sr_series(place, types[place.sr]) for place in stage.srs),
         *map(sharing_series, stage.sharing),
         *networks,

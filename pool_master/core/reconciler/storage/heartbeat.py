@@ -43,4 +43,4 @@ def _choose(pool: Pool) -> SrRef:
 
 def _is_suitable(pool: Pool, sr: Sr) -> bool:
     has_pbds = bool(pool.linked_refs("SR.PBDs", sr.ref))
-    return sr.shared and has_pbds and (type_of(sr).has_files or type_of(sr).needs_fencing)
+    return sr.shared and has_pbds and type_of(sr).can_hold_heartbeat

@@ -19,7 +19,7 @@ from vmpool.client.progress import BackgroundProgress
 from vmpool.validation import run
 from vmpool.validation.checks import Check, Series
 from vmpool.validation.guest import GuestError
-from vmpool.validation.inventory import HostInfo, Inventory, SrInfo
+from vmpool.validation.inventory import HostInfo, HostState, Inventory, SrInfo
 from vmpool.validation.probe import Probe
 from vmpool.validation.runner import RevocableClient
 
@@ -33,9 +33,9 @@ class MemoryPool:
     """Three hosts with a shared SR. The checks of hosts, migrations and the whole SR pass."""
 
     def __init__(self) -> None:
-        self.hosts, self.srs = [HostInfo(ref=x, name=x) for x in HOSTS], [SR]
+        self.hosts, self.srs = [HostInfo(ref=x, name=x, uuid=x) for x in HOSTS], [SR]
         self.sees: Callable[[str, str], bool] = lambda _reader, _writer: True
-        self.without_memory = ""
+        self.without_memory = self.started_on = ""
 
     def inventory(self, _client: object) -> Inventory:
         return Inventory(hosts=tuple(self.hosts), srs=tuple(self.srs), is_ha_active=True)
@@ -51,6 +51,7 @@ class MemoryPool:
                 raise GuestError("only zeros")
 
         probe.boot, probe.write = boot, lambda: writers.add(probe.host)
+        probe.start = lambda: setattr(self, "started_on", probe.host)
         return probe
 
 
@@ -111,11 +112,22 @@ def test_each_host_must_read_the_writes_of_each_other_host(
 
 def test_a_host_without_memory_does_not_hide_a_copy_of_the_sr(pool: MemoryPool) -> None:
     pool.without_memory, pool.sees = "h1", lambda a, b: (a == "h3") == (b == "h3")
-    assert failures() == {"sr on h3"}
+    assert failures() == {"sr on h1", "sr on h3"}
+
+
+def test_a_host_without_room_for_a_test_vm_fails(pool: MemoryPool) -> None:
+    pool.without_memory = "h1"
+    assert failures() == {"sr on h1"}
+    pool.without_memory = ""
+    pool.srs = [
+        replace(SR, ref=x, is_shared=False, plugged=frozenset({x}), has_room=x != "h2")
+        for x in HOSTS
+    ]
+    assert failures() == {"h2"}
 
 
 def test_a_run_without_a_guest_fails_although_the_heartbeats_work(pool: MemoryPool) -> None:
-    pool.srs = [replace(SR, has_room=False)]
+    pool.hosts = [replace(x, state=HostState.DISABLED) for x in pool.hosts]
     assert validate().count(Outcome.PASSED) == len(HOSTS)
     assert failures() == {"all hosts"}
 
