@@ -263,6 +263,7 @@ def test_a_locked_vif_cannot_be_replaced_or_bypassed(teams: Teams) -> None:
     for method, *values in (
         ("VIF.destroy", vif),
         ("VIF.move", vif, network),
+        ("VIF.set_MAC", vif, "02:00:00:00:00:77"),
         ("VIF.move", second, teams.network),
         ("VIF.create", {"VM": vm, "device": "2", "network": teams.network}),
     ):
