@@ -54,9 +54,9 @@ def _update_schedule(
     if known is None:
         return BackupScheduleState(settings=new, since=now, due=now)
     old = known.settings
-    if (old.time, old.every_hours, old.time_zone) != (new.time, new.every_hours, new.time_zone):
+    if old.times != new.times:
         return with_changes(known, settings=new, since=now, due=now)
-    is_same_selection = (old.tags, old.VMs) == (new.tags, new.VMs)
+    is_same_selection = old.selection == new.selection
     return with_changes(known, settings=new, since=known.since if is_same_selection else now)
 
 

@@ -269,6 +269,9 @@ def _backup_advice(pool: Pool, uuid: str, name: str, failure: Alert | None) -> s
     when = f"at {schedule.time} {schedule.time_zone}" if schedule.time else "on demand"
     if schedule.time and schedule.every_hours < HOURS_PER_DAY:
         when = "within the next few hours"
+    if schedule.time and schedule.days:
+        times = when if schedule.every_hours == HOURS_PER_DAY else "at the schedule's times"
+        when = f"on {schedule.days.replace(',', ' or ')} {times}"
     return f"The next backup runs {when}."
 
 

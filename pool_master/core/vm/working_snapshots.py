@@ -16,6 +16,7 @@ Backups and replicas are never deleted here. Neither are the working snapshots o
 
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import lru_cache
 from typing import Final
 
 from pool_master.core.log import events as ev
@@ -228,11 +229,22 @@ def is_subject_to_backups(vm: Vm) -> bool:
 
 
 def _selects(schedule: BackupSchedule, vm: Vm) -> bool:
-    """Return whether the schedule selects the VM by UUID or by tag, or selects all VMs."""
-    if schedule.VMs and vm.uuid in schedule.VMs.split(","):
+    """Return whether the schedule selects the VM by UUID or by tag, or selects all VMs.
+
+    An exclusion takes precedence.
+    """
+    if vm.uuid in uuids_in(schedule.excluded_VMs):
+        return False
+    if vm.uuid in uuids_in(schedule.VMs):
         return True
     is_for_all = not (schedule.VMs or schedule.tags)
     return is_for_all or matches_tags(vm.config.tags, schedule.tags.split(","))
+
+
+@lru_cache(maxsize=256)
+def uuids_in(text: str) -> frozenset[str]:
+    """Return the UUIDs in a comma-separated setting of a backup schedule."""
+    return frozenset(uuid.strip() for uuid in text.split(",")) - {""}
 
 
 def _snapshots_with_vms(pool: Pool, name: str) -> Iterator[tuple[Vm, Vm]]:

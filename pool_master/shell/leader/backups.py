@@ -14,6 +14,7 @@ from pool_master.core.protection.backup.coverage import covers_any_vm, describe_
 from pool_master.core.protection.backup.schedules import (
     backup_that_resolves_alert,
     last_due,
+    next_due,
     overdue_backups,
     scheduled_run_start,
 )
@@ -132,7 +133,7 @@ async def _check_run_duration(writer: Writer, name: str, now: datetime) -> None:
     hours, config = scheduled.settings.every_hours, pool.record.other_config
     if began is None and last_due(scheduled.settings, now) <= scheduled.due:
         await resolve_alerts(writer, catalog.VM_BACKUP_TOO_SLOW, lambda x: x.about == name)
-    elif began and now - began > timedelta(hours=hours):
+    elif began and now > max(began + timedelta(hours=hours), next_due(scheduled.settings, began)):
         limits = (x for x in (BACKUP_RATE, PARALLEL_COPIES) if x.value_in(config))
         text = (
             f"the run that began at {format_time(began)} takes longer than the interval of "

@@ -36,6 +36,7 @@ from vmpool.client.tasks import start_task, wait_for_task
 Settings = dict[str, str]
 
 SET_SCHEDULE: Final = "pool.set_backup_schedule"
+SELECTION_KEYS: Final = ("tags", "VMs", "excluded_VMs")
 HOURS_PER_DAY: Final = 24
 CHECK_TIMEOUT_S: Final = 60.0
 SCAN_TIMEOUT_S: Final = 120.0
@@ -73,8 +74,25 @@ HoursOption = Annotated[
         help="Hours between runs. Default for a new schedule: 24.",
     ),
 ]
+DaysOption = Annotated[
+    str | None,
+    typer.Option(
+        "--days",
+        metavar="DAYS",
+        help="Weekdays, such as Mon-Fri or Sat,Sun. If empty, the schedule runs every day.",
+    ),
+]
+ExcludeOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        metavar="VM",
+        help="Do not back up this VM (repeatable). Replaces the earlier exclusions, and an empty "
+        "value clears them.",
+    ),
+]
 AllVmsFlag = Annotated[
-    bool, typer.Option("--all-vms", help="Back up all VMs. Clears --vm and --tag.")
+    bool,
+    typer.Option("--all-vms", help="Back up all VMs. Clears --vm, --tag and earlier exclusions."),
 ]
 KeepHourlyOption = Annotated[
     int | None, typer.Option(metavar="N", min=0, help="Number of hourly backups to keep.")
@@ -120,8 +138,10 @@ def schedule(
     time: TimeOption = None,
     time_zone: TimeZoneOption = None,
     every: HoursOption = None,
+    days: DaysOption = None,
     vm: OnlyVms = None,
     tag: OnlyTags = None,
+    exclude: ExcludeOption = None,
     all_vms: AllVmsFlag = False,
     keep_hourly: KeepHourlyOption = None,
     keep_daily: KeepDailyOption = None,
@@ -152,8 +172,8 @@ def schedule(
             "time": time,
             "time_zone": time_zone,
             "every_hours": every,
-            "VMs": "" if all_vms else _vm_uuids(client, vm),
-            "tags": "" if all_vms else ",".join(filter(None, tag)) if tag else None,
+            "days": days,
+            **_selection(client, vm, tags=tag, excluded=exclude, is_all=all_vms),
             "keep_hourly": keep_hourly,
             "keep_daily": keep_daily,
             "keep_weekly": keep_weekly,
@@ -197,6 +217,8 @@ def _edit_schedule(
             " Name an existing schedule, or create one with --to"
         )
     changes = _add_implied_settings(changes, old)
+    if changes.get("excluded_VMs") == "" and "excluded_VMs" not in old:
+        del changes["excluded_VMs"]  # --all-vms must work with a leader that runs 0.2.0.
     counts = confirm_edit(client, SET_SCHEDULE, pool, changes, name, is_confirmed=is_confirmed)
     is_s3 = changes.get("target", "").startswith("s3:")
     secrets = _secrets_in_environment(terminal) if is_s3 else {}
@@ -215,7 +237,7 @@ def _edit_schedule(
     client.call(SET_SCHEDULE, pool, changes, name)
     new = client.call("pool.get_backup_schedules", pool).get(name, {})
     _print_edit_effects(terminal, old, new, counts)
-    if new.get("tags") or new.get("VMs"):
+    if any(new.get(key) for key in SELECTION_KEYS):
         count = len(client.call("VM_backup.get_scheduled_VMs", name))
         text = f"The schedule covers {count or 'no'} VM{'s' if count > 1 else ''}."
         terminal.print_note(text, "" if count else "yellow")
@@ -390,7 +412,7 @@ def _print_edit_effects(
             f"The backups in {old['target']} remain ({counts['restore_points']} known), and the pool"
             " no longer prunes them. `vmpool backup list --from` and `restore --from` read them."
         )
-    elif any(old.get(key, "") != new.get(key, "") for key in ("VMs", "tags")) and old:
+    elif any(old.get(key, "") != new.get(key, "") for key in SELECTION_KEYS) and old:
         terminal.print_note("The backups of VMs that have left the schedule remain.")
     if new and is_moved:
         terminal.print_note(
@@ -402,8 +424,24 @@ def _print_edit_effects(
         )
 
 
+def _selection(
+    client: PoolClient,
+    vms: list[str] | None,
+    *,
+    tags: list[str] | None,
+    excluded: list[str] | None,
+    is_all: bool,
+) -> dict[str, str | None]:
+    """Return the settings that select a schedule's VMs. None leaves a setting unchanged."""
+    return {
+        "VMs": "" if is_all else _vm_uuids(client, vms),
+        "tags": "" if is_all else ",".join(filter(None, tags)) if tags else None,
+        "excluded_VMs": "" if is_all and not excluded else _vm_uuids(client, excluded),
+    }
+
+
 def _vm_uuids(client: PoolClient, names: list[str] | None) -> str | None:
-    """Return the comma-separated UUIDs of the named VMs, or None if --vm was not given.
+    """Return the comma-separated UUIDs of the named VMs, or None if the option was not given.
 
     Empty names are skipped, so `--vm ""` yields "".
     """

@@ -25,18 +25,20 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation, query
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupAction, VmBackup
+from pool_master.core.state.protection.backup import BackupAction, BackupSchedule, VmBackup
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
 from shared.backup.restore_points import describe_ambiguous_newest, parse_restore_points
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
-from shared.xenapi.errors import InvalidValue, OperationNotAllowed
+from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmRef, is_null
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 # PATH_MAX on Linux.
 PATH_CHARACTERS_MAX: Final = 4_096
+_SELECTION_KEYS: Final = ("tags", "VMs", "excluded_VMs")
 
 
 @call(operation, role=Role.POOL_OPERATOR)
@@ -332,9 +334,20 @@ def set_store(pool: Pool, schedule: str, store: str) -> list[ev.Event]:
 
 
 @call(query)
-def get_scheduled_VMs(pool: Pool, schedule: str = "") -> tuple[VmRef, ...]:
-    """Return the VMs that this schedule backs up."""
+def get_scheduled_VMs(
+    pool: Pool, schedule: str = "", selection: dict[str, str] = EMPTY_MAP
+) -> tuple[VmRef, ...]:
+    """Return the VMs that this schedule backs up.
+
+    `selection` previews an edit. It replaces the schedule's `tags`, `VMs` or `excluded_VMs`, and the
+    schedule then need not exist.
+    """
     settings = settings_of(pool.record, schedule)
+    if selection:
+        for key in selection:
+            if key not in _SELECTION_KEYS:
+                raise ValueNotSupported("selection", key, f"use {', '.join(_SELECTION_KEYS)}")
+        settings = with_changes(settings or BackupSchedule(target=""), **selection)
     if settings is None:
         return ()
     return tuple(vm.ref for vm in pool.vms.values() if is_in_backup_schedule(settings, vm))

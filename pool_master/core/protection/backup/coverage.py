@@ -22,7 +22,11 @@ from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.working_snapshots import is_in_backup_schedule, is_subject_to_backups
+from pool_master.core.vm.working_snapshots import (
+    is_in_backup_schedule,
+    is_subject_to_backups,
+    uuids_in,
+)
 from shared.alerts import catalog
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.refs import VmRef
@@ -68,7 +72,7 @@ def _affected_vms(pool: Pool, event: ev.Event) -> Iterator[VmRef]:
             yield VmRef(event.ref)
     elif isinstance(event, BackupScheduleSet) and (old := settings_of(pool.record, event.name)):
         new = event.schedule
-        if (old.tags, old.VMs) != (new.tags, new.VMs) if new else len(pool.record.schedules) > 1:
+        if old.selection != new.selection if new else len(pool.record.schedules) > 1:
             yield from (vm.ref for vm in pool.vms.values() if is_in_backup_schedule(old, vm))
 
 
@@ -151,21 +155,35 @@ def _describe_loss(vm: Vm, schedule: str | None) -> str:
 
 def covers_any_vm(pool: Pool, schedule: BackupSchedule) -> bool:
     """Return whether a run of the schedule would back up at least one VM."""
-    named = (pool.vm_of_uuid(uuid) for uuid in schedule.VMs.split(","))
-    if any(vm and is_subject_to_backups(vm) for vm in named):
+    named = (pool.vm_of_uuid(uuid.strip()) for uuid in schedule.VMs.split(","))
+    if any(vm and is_in_backup_schedule(schedule, vm) for vm in named):
         return True
-    return bool(schedule.tags or not schedule.VMs) and _has_vm_with_tags(pool, schedule.tags)
+    is_by_tags = bool(schedule.tags or not schedule.VMs)
+    return is_by_tags and _has_vm_with_tags(pool, schedule.tags, schedule.excluded_VMs)
 
 
 @cached
-def _has_vm_with_tags(pool: Pool, tags: str) -> bool:
-    """Return whether the comma-separated `tags` select a VM. An empty string selects all VMs."""
+def _has_vm_with_tags(pool: Pool, tags: str, excluded: str) -> bool:
+    """Return whether `tags` select a VM whose UUID is not `excluded`. Both are comma-separated.
+
+    Empty `tags` select all VMs.
+    """
     selected = tags.split(",")
-    return any(not tags or matches_tags(each, selected) for each in _VMS_BY_TAGS.keys(pool))
+    keys = (x for x in _VMS_BY_TAGS.keys(pool) if not tags or matches_tags(x, selected))
+    return any(
+        not excluded
+        or any(vm.uuid not in uuids_in(excluded) for vm in _VMS_BY_TAGS.find(pool, key))
+        for key in keys
+    )
 
 
 def describe_empty_schedule(schedule: BackupSchedule) -> str:
     """Return the reason why a schedule covers no VM, and the remedy."""
+    if schedule.excluded_VMs:
+        return (
+            "the schedule covers no VM, because it selects no VM that it does not also exclude. "
+            "Change its selection with `vmpool backup schedule`"
+        )
     causes = [
         *([f"no VM has the tag {' or '.join(schedule.tags.split(','))}"] if schedule.tags else []),
         *(["its selected VMs were deleted or have become templates"] if schedule.VMs else []),

@@ -42,7 +42,7 @@ from shared.backup.restore_points import last_usable
 from shared.limits.names import is_directory_path, is_share
 from shared.limits.ranges import RETAINED_COUNT_RANGE
 from shared.protocol.codec import EPOCH
-from shared.schedules.recurrence import Recurrence
+from shared.schedules.recurrence import DAYS, EVERY_DAY, Recurrence, parse_days
 from shared.xenapi.enums import BackupCompression, Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
@@ -73,18 +73,20 @@ def set_backup_schedule(
 
     `time` is HH:MM in `time_zone`. Backups run daily at that time, or at intervals of `every_hours`
     from that time. Without `time`, they run only on demand. Without `time_zone`, an existing
-    schedule keeps its zone, and a new schedule gets the pool's zone.
+    schedule keeps its zone, and a new schedule gets the pool's zone. `days` restricts the runs to
+    some weekdays, such as Mon-Fri or Saturday,Sunday.
 
     `tags` and `VMs` (UUIDs) are comma-separated lists. If both are empty, all VMs are backed up.
     A tag includes its nested tags: `prod` also selects the VMs with the tag `prod/web`.
+    `excluded_VMs` lists the UUIDs of VMs that are not backed up, even if they are selected.
 
     `keep_hourly`, `keep_daily`, `keep_weekly` and `keep_monthly` are the numbers of hours, days,
     weeks and months for which the last backup is retained. `verify` is the number of VMs whose
     backups are boot-tested in each run. `compression` is none or zstd, and applies to the new
     backups in a directory or share. Backups on S3 are always compressed.
 
-    Settings that the map omits keep their values, and an empty value clears `time`, `tags` or
-    `VMs`. The pool deletes the working snapshots that the schedule no longer needs.
+    Settings that the map omits keep their values, and an empty value clears `time`, `days` or a
+    list. The pool deletes the working snapshots that the schedule no longer needs.
     preview_set_backup_schedule counts the backups that a change would delete. The target is not
     accessed; VM_backup.check_target tests it.
     """
@@ -183,7 +185,19 @@ def _parse_schedule(pool: Pool, value: dict[str, str], name: str) -> BackupSched
         validate_number(key, getattr(schedule, key), RETAINED_COUNT_RANGE)
     zone = _resolve_time_zone(pool, name, value.get("time_zone", ""))
     target = resolve_target(pool, schedule.target, name)
-    return msgspec.structs.replace(schedule, target=target, time_zone=zone)
+    days = _normalize_days(schedule.days)
+    return msgspec.structs.replace(schedule, target=target, time_zone=zone, days=days)
+
+
+def _normalize_days(text: str) -> str:
+    """Return a list of weekdays with their full names, or "" for every day."""
+    try:
+        days = parse_days(text) if text else EVERY_DAY
+    except ValueError as error:
+        raise ValueNotSupported(
+            "days", text, "list weekdays, such as Mon-Fri or Sat,Sun"
+        ) from error
+    return "" if days == EVERY_DAY else ",".join(DAYS[day] for day in days)
 
 
 def _resolve_time_zone(pool: Pool, name: str, given: str) -> str:
@@ -261,7 +275,8 @@ def next_due(schedule: BackupSchedule, now: datetime) -> datetime:
 
 def _recurrence_of(schedule: BackupSchedule) -> Recurrence:
     at = time.fromisoformat(schedule.time)
-    return Recurrence(at, schedule.every_hours, time_zone=schedule.time_zone)
+    days = parse_days(schedule.days) if schedule.days else EVERY_DAY
+    return Recurrence(at, schedule.every_hours, days, schedule.time_zone)
 
 
 def scheduled_run_start(pool: Pool, name: str) -> datetime | None:

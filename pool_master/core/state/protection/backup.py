@@ -36,8 +36,10 @@ class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
         target: the location of the backups. No other schedule has the same target.
         time: the time of the first run (HH:MM in `time_zone`); empty for backups on demand only.
         every_hours: the interval between runs.
+        days: the comma-separated weekdays on which the schedule runs; empty for every day.
         tags: selects VMs by tag.
         VMs: selects VMs by UUID. If `tags` and `VMs` are empty, all VMs are backed up.
+        excluded_VMs: the UUIDs of VMs that are not backed up, even if they are selected.
         keep_hourly: for how many hours the last backup of the hour is retained. The other `keep_`
             fields do the same for days, weeks and months.
         verify: how many VMs are booted from their backups as a test in each run.
@@ -56,6 +58,18 @@ class BackupSchedule(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=F
     verify: int = 1
     time_zone: str = UTC_NAME
     compression: BackupCompression = BackupCompression.NONE
+    days: str = ""
+    excluded_VMs: str = ""
+
+    @property
+    def times(self) -> tuple[str, int, str, str]:
+        """The settings that determine when the schedule runs."""
+        return self.time, self.every_hours, self.days, self.time_zone
+
+    @property
+    def selection(self) -> tuple[str, str, str]:
+        """The settings that determine which VMs the schedule covers."""
+        return self.tags, self.VMs, self.excluded_VMs
 
 
 class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -16,6 +16,7 @@ from vmpool.cli.app import app_for
 
 # The metavars of texts that are not the name of an object in the pool.
 PLAIN_VALUES = {
+    "DAYS",
     *("ACTOR", "ADDRESS", "ADDRESS:PORT", "CATEGORY", "CODE", "DIR", "DN", "DOMAIN", "DURATION"),
     *("FILE", "FILTER", "FORMAT", "HH:MM", "INTERFACE", "IQN", "KEY", "KEY=VALUE…", "KIND", "LIST"),
     *("MAC", "MAXIMUM", "NAME|FILE|all", "ORDER", "OUTCOME", "PATH", "PORTALS", "PRIORITY", "RATE"),

@@ -6,7 +6,11 @@ from typing import Final
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.protection.backup.schedules import backup_that_resolves_alert, overdue_backups
+from pool_master.core.protection.backup.schedules import (
+    backup_that_resolves_alert,
+    next_due,
+    overdue_backups,
+)
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
 from shared.backup.managed_state import OwningJob
@@ -134,6 +138,17 @@ def test_a_schedule_is_for_vms_by_tag_by_uuid_or_for_all(
     assert example.answer("VM_backup.get_scheduled_VMs") == ((VM,) if is_meant else ())
 
 
+def test_a_schedule_with_weekdays_runs_only_on_them() -> None:
+    example, weekdays = scheduled({**AT_ONE, "days": "sat-Sun"}), []
+    assert example.answer("pool.get_backup_schedules", POOL)[""]["days"] == "Saturday,Sunday"
+    settings = example.pool.record.schedules[""].settings
+    moment = datetime_from_us(example.now_us)
+    for _ in range(4):
+        moment = next_due(settings, moment)
+        weekdays.append(moment.weekday())
+    assert sorted(weekdays) == [5, 5, 6, 6]
+
+
 def test_a_boot_test_vm_is_not_backed_up() -> None:
     example = scheduled(TARGET).and_given(
         set_state(VM, "job", OwningJob(JobPurpose.BOOT_TEST, "store"))
@@ -153,6 +168,7 @@ def test_a_boot_test_vm_is_not_backed_up() -> None:
         {**TARGET, "verify": "-1"},
         {**TARGET, "password": "secret"},
         {**TARGET, "every_hours": "5"},
+        {**TARGET, "days": "Mon,Someday"},
         {"target": "s3:bucket"},
     ],
 )

@@ -52,6 +52,21 @@ def test_a_schedule_covers_nested_tags_and_runs_only_if_it_covers_a_vm(
     assert example.when_called("VM_backup.run", [VM]).refusal is None
 
 
+@pytest.mark.parametrize("selection", [{}, {"tags": "prod"}, {"VMs": VM_UUID}])
+@pytest.mark.parametrize("excluded", ["another", f"another,{VM_UUID}"])
+def test_an_exclusion_overrides_each_selection_as_its_preview_shows(
+    selection: dict[str, str], excluded: str
+) -> None:
+    example, edit = scheduled(TARGET, tags=("prod",)), {**selection, "excluded_VMs": excluded}
+    expected = () if VM_UUID in excluded else (VM,)
+    assert example.answer("VM_backup.get_scheduled_VMs", "unsaved", edit) == expected
+
+    call(example, SET_SCHEDULE, POOL, edit)
+
+    assert example.answer("VM_backup.get_scheduled_VMs") == expected
+    assert (example.when_called("VM_backup.run", []).refusal is None) == bool(expected)
+
+
 def test_a_vm_stays_in_its_schedule_after_a_revert() -> None:
     example = call(scheduled(PROD), "VM.snapshot", VM, "before", [])
     (snapshot,) = example.pool.linked_refs("VM.snapshots", VM)
@@ -65,6 +80,7 @@ def test_a_vm_stays_in_its_schedule_after_a_revert() -> None:
         ("VM.remove_tags", VM, "prod/web"),
         ("VM.set_tags", VM, ["test"]),
         (SET_SCHEDULE, POOL, {"tags": "test"}),
+        (SET_SCHEDULE, POOL, {"excluded_VMs": VM_UUID}),
         (SET_SCHEDULE, POOL, {}),
     ],
 )
