@@ -430,7 +430,7 @@ async def _export(
             disk.is_handed_over = True
             await response.redirect(disk.url, partial(caller.finish_redirected, disk))
             return
-        await response.begin(size)
+        await response.begin(size, name=request.query_params.get("filename", ""))
         async with aclosing(disk.read_chunks(size, CHUNK_BYTES_MAX)) as contents:
             sent_bytes = 0
             async for offset, piece in contents:

@@ -80,8 +80,12 @@ def can_redirect(pool: Pool, request: Request, url: str) -> bool:
 
     Of the clients that can use only one address, only vmpool's own is redirected. It presents the
     URL to the API if it cannot connect to the host (forwarding.py).
+
+    A browser is never redirected, because it may not trust the host's certificate.
     """
     agent = request.headers.get("user-agent", "")
+    if "sec-fetch-dest" in request.headers:  # Only browsers send this header.
+        return False
     is_own_client = agent.startswith(USER_AGENT) and ONE_ADDRESS_HEADER in request.headers
     if peer_of(request.scope).only_address and not is_own_client:
         return False

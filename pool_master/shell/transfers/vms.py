@@ -1,7 +1,9 @@
 """Serves GET /export and PUT /import, XenServer's transfers of whole VMs as XVAs.
 
 A halted or suspended VM is exported with its records and disks, but without snapshots, CDs and
-memory. An import creates a new, halted VM with new disks in one SR (`sr_id` or `sr_uuid`, else the
+memory. `filename` is the name under which a browser saves the archive.
+
+An import creates a new, halted VM with new disks in one SR (`sr_id` or `sr_uuid`, else the
 pool's default). With `restore=true`, the VM keeps its MAC addresses. The result of the request's
 task is the reference of the new VM. If an import fails, its objects are removed
 (core/vm/interrupted_transfers.py).
@@ -216,7 +218,7 @@ async def _send_archive(
             "it: use an HTTP/1.1 client"
         )
     await task.begin()
-    await response.begin(size)
+    await response.begin(size, name=request.query_params.get("filename", ""))
     body = CompressedDownload(response, compression) if compression else response
     await body.send(first)
     for number, (vdi, directory) in enumerate(disks.items()):
