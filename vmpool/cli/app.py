@@ -37,7 +37,7 @@ from vmpool.client.errors import (
     UsageError,
 )
 from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_REFUSED, EXIT_USAGE, exit_code_of
-from vmpool.client.output.json_results import collect_results, error_document
+from vmpool.client.output.json_results import Results, collect_results, error_document
 
 if TYPE_CHECKING:
     import typer
@@ -192,7 +192,7 @@ def main(arguments: list[str] | None = None) -> None:
         print(f"vmpool {installed_version()}")  # Skip the slow imports.
         return
     is_json = not is_xe and _wants_json(words)
-    results: list[Any] = []
+    results = Results()
     try:
         with collect_results() if is_json else nullcontext(results) as results:
             code = _run(move_at_option_first(translate_xe_arguments([XE] * is_xe + words)))
@@ -206,8 +206,10 @@ def main(arguments: list[str] | None = None) -> None:
         # XenServer's xe has a single exit code for all failures.
         has_own_exit_code = isinstance(error, Interrupted) or not is_xe
         sys.exit(exit_code_of(error) if has_own_exit_code else EXIT_REFUSED)
-    if results:
-        _print_json(results if len(results) > 1 else results[0], is_compact=False)
+    if results.is_array or len(results) > 1:
+        _print_json([*results], is_compact=False)
+    elif results:
+        _print_json(results[0], is_compact=False)
     sys.exit(code)
 
 

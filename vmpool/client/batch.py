@@ -1,13 +1,69 @@
-"""Runs a command on several objects, and continues with the others if one fails."""
+"""Selects several VMs for a command, and continues with the others if one fails."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+from shared.xenapi.tags import matches_tags
 from vmpool.client.alerts import describe_error
-from vmpool.client.errors import ClientError, Interrupted, OperationError, is_leader_unavailable
+from vmpool.client.errors import (
+    ClientError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    UsageError,
+    is_leader_unavailable,
+)
+from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
+
+
+def require_selection(names: Sequence[str] | None, tags: Sequence[str] | None) -> None:
+    """Raise `UsageError` if a command has neither VM arguments nor `--tag`."""
+    if not (names or tags):
+        raise UsageError("specify at least one VM, or select VMs with --tag")
+
+
+def select_vms(
+    client: PoolClient,
+    terminal: Terminal,
+    names: Sequence[str] | None,
+    tags: Sequence[str] | None,
+    *,
+    states: Collection[str] = (),
+) -> dict[str, str]:
+    """Return the names of the VMs that a command's arguments and `--tag` select, by reference.
+
+    A tag selects no templates and snapshots.
+
+    Args:
+        states: The power states in which the command applies. A VM that only a tag selects is
+            skipped with a note if it has another state. By default, no VM is skipped.
+
+    Raises:
+        NotFound: A name or a tag matches no VM.
+    """
+    selected = {find(client, "VM", name): name for name in names or ()}
+    if not tags:
+        return selected
+    kinds = ("is_a_template", "is_a_snapshot", "is_control_domain")
+    table = read_tables(client, {"vm": ("name_label", "power_state", "tags", *kinds)})["vm"]
+    guests = {ref: vm for ref, vm in table.items() if not any(vm[kind] for kind in kinds)}
+    for tag in tags:
+        if not any(matches_tags(vm["tags"], [tag]) for vm in guests.values()):
+            raise NotFound(f"no VM has the tag {tag!r}. Upper and lower case differ")
+    for ref, vm in sorted(guests.items(), key=lambda item: item[1]["name_label"]):
+        if ref in selected or not matches_tags(vm["tags"], tags):
+            continue
+        if not states or vm["power_state"] in states:
+            selected[ref] = vm["name_label"]
+        else:
+            terminal.print_note(
+                f"Skipping {vm['name_label']}, which is {vm['power_state'].lower()}."
+            )
+    return selected
 
 
 @dataclass(frozen=True, slots=True)

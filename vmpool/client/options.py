@@ -66,8 +66,16 @@ OvercommitFlag = Annotated[
 ]
 VmName = Annotated[str, typer.Argument(metavar="VM", help="Name, UUID or reference.")]
 VmNames = Annotated[
-    list[str],
-    typer.Argument(metavar="VM...", help="Names, UUIDs or references."),
+    list[str] | None,
+    typer.Argument(metavar="[VM]...", help="Names, UUIDs or references.", show_default=False),
+]
+VmTags = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--tag",
+        metavar="TAG",
+        help="Select the VMs with this tag or a nested one, as `vm list --tag` does (repeatable).",
+    ),
 ]
 HostName = Annotated[str, typer.Argument(metavar="HOST", help="Name, UUID or reference.")]
 NewVmName = Annotated[

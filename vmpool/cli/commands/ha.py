@@ -12,10 +12,10 @@ from shared.limits.ranges import DELAY_RANGE
 from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import QUORUM_LOSS_METHOD, query_leader_state
-from vmpool.client.batch import Batch
+from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, VmNames, pool_session
+from vmpool.client.options import JsonFlag, VmNames, VmTags, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text, table
 from vmpool.client.output.sizes import parse_time
@@ -443,8 +443,9 @@ def disable_ha(context: typer.Context, *, as_json: JsonFlag = False) -> None:
 
 def protect(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     priority: Annotated[
         str | None,
         typer.Option(
@@ -479,8 +480,11 @@ def protect(
     if priority is not None and priority not in PRIORITIES:
         raise typer.BadParameter(f"must be one of {', '.join(PRIORITIES)}", param_hint="--priority")
     terminal = Terminal(is_json=as_json)
+    require_selection(vms, tag)
     with pool_session(context) as client:
-        found = {find(client, "VM", name): name for name in vms}
+        if tag:
+            terminal.expect_json_array()
+        found = select_vms(client, terminal, vms, tag)
         batch = Batch(client, terminal, len(found))
         numbers = {"order": order, "start_delay": start_delay}
         given = {name: value for name, value in numbers.items() if value is not None}

@@ -10,11 +10,11 @@ from shared.settings.definitions import START_AT, STOP_AT
 from shared.settings.schedule_settings import zone_of
 from shared.xenapi.refs import NULL
 from vmpool.cli.commands.time_zones import move_all
-from vmpool.client.batch import Batch
+from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.confirmation import confirm_edit
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_session
+from vmpool.client.options import JsonFlag, TimeZoneOption, VmNames, VmTags, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
@@ -27,7 +27,6 @@ app = typer.Typer(
 )
 
 ScheduleName = Annotated[str, typer.Argument(metavar="SCHEDULE", help="Name, UUID or reference.")]
-Vms = Annotated[list[str], typer.Argument(metavar="VM...", help="Names, UUIDs or references.")]
 TIME_HELP: Final = (
     "Time in the schedule's zone: :15 (hourly), 02:00 (daily) or 'Sat,Sun 02:00' (weekly)."
 )
@@ -210,34 +209,46 @@ def _set_times(
 
 @app.command()
 def add_vm(
-    context: typer.Context, schedule: ScheduleName, vms: Vms, *, as_json: JsonFlag = False
+    context: typer.Context,
+    schedule: ScheduleName,
+    vms: VmNames = None,
+    *,
+    tag: VmTags = None,
+    as_json: JsonFlag = False,
 ) -> None:
-    """Add VMs to a schedule, replacing their previous schedule."""
+    """Add VMs to a schedule, replacing their previous schedule.
+
+    VMs that get the tag later are not added.
+    """
     terminal = Terminal(is_json=as_json)
+    require_selection(vms, tag)
     with pool_session(context) as client:
-        ref = find(client, "VMSS", schedule)
-        terminal.print_json({"ref": ref, "VMs": _assign(client, vms, ref)})
-    terminal.print_text(f"{schedule} takes snapshots of {', '.join(vms)}.")
+        ref, found = find(client, "VMSS", schedule), select_vms(client, terminal, vms, tag)
+        terminal.print_json({"ref": ref, "VMs": _assign(client, found, ref)})
+    terminal.print_text(f"{schedule} takes snapshots of {', '.join(found.values())}.")
 
 
 @app.command()
-def remove_vm(context: typer.Context, vms: Vms, *, as_json: JsonFlag = False) -> None:
+def remove_vm(
+    context: typer.Context, vms: VmNames = None, *, tag: VmTags = None, as_json: JsonFlag = False
+) -> None:
     """Remove VMs from their schedules. Their snapshots are not deleted."""
     terminal = Terminal(is_json=as_json)
+    require_selection(vms, tag)
     with pool_session(context) as client:
-        terminal.print_json({"VMs": _assign(client, vms, NULL)})
+        found = select_vms(client, terminal, vms, tag)
+        terminal.print_json({"VMs": _assign(client, found, NULL)})
     terminal.print_text(
-        f"No schedule takes snapshots of {', '.join(vms)}. Existing snapshots remain."
+        f"No schedule takes snapshots of {', '.join(found.values())}. Existing snapshots remain."
     )
 
 
-def _assign(client: PoolClient, vms: list[str], schedule: str) -> list[str]:
-    """Set the snapshot schedule of the named VMs, and return their references.
+def _assign(client: PoolClient, found: dict[str, str], schedule: str) -> list[str]:
+    """Set the snapshot schedule of VMs, given their names by reference, and return the references.
 
     A `schedule` of NULL removes the VMs from their schedules. A failure for one VM does not stop
     the others, and an error is raised at the end.
     """
-    found = {find(client, "VM", name): name for name in vms}
     batch = Batch(client, Terminal(), len(found))
     for ref, name in found.items():
         with batch.item(name):

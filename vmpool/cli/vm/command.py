@@ -27,7 +27,7 @@ from vmpool.cli.vm.replicas import (
     replica_time,
     replicas_of,
 )
-from vmpool.client.batch import Batch
+from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, ClientError, UsageError
 from vmpool.client.lookup import active_alerts, find
@@ -36,6 +36,7 @@ from vmpool.client.options import (
     NoWaitFlag,
     VmName,
     VmNames,
+    VmTags,
     YesFlag,
     pool_session,
 )
@@ -73,6 +74,18 @@ _ORPHAN_ADVICE: Final = (
     "`vmpool vm destroy UUID --disks`."
 )
 _SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
+# The power states of the VMs that --tag selects for each operation.
+_POWER_STATES: Final = {
+    "start": ("Halted",),
+    "clean_shutdown": ("Running",),
+    "hard_shutdown": ("Running", "Paused", "Suspended"),
+    "clean_reboot": ("Running",),
+    "hard_reboot": ("Running", "Paused"),
+    "pause": ("Running",),
+    "unpause": ("Paused",),
+    "suspend": ("Running",),
+    "resume": ("Suspended",),
+}
 _NO_VMS: Final = (
     "No VMs found. Create one with `vmpool vm install NAME --iso FILE` or `vmpool vm import`."
 )
@@ -290,8 +303,9 @@ def _detail_rows(
 @app.command()
 def start(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     on: Annotated[
         str,
         typer.Option(metavar="HOST", help="Host to start the VMs on. Default: chosen by the pool."),
@@ -302,7 +316,16 @@ def start(
 ) -> None:
     """Start halted VMs."""
     _run_operation(
-        context, vms, "Starting", "start", paused, False, on=on, no_wait=no_wait, as_json=as_json
+        context,
+        vms,
+        "Starting",
+        "start",
+        paused,
+        False,
+        on=on,
+        tags=tag,
+        no_wait=no_wait,
+        as_json=as_json,
     )
 
 
@@ -310,8 +333,9 @@ def start(
 @app.command()
 def stop(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     force: ForceFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
@@ -320,36 +344,43 @@ def stop(
     label, method = (
         ("Powering off", "hard_shutdown") if force else ("Shutting down", "clean_shutdown")
     )
-    _run_operation(context, vms, label, method, no_wait=no_wait, as_json=as_json)
+    _run_operation(context, vms, label, method, tags=tag, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def poweroff(
-    context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
+    context: typer.Context,
+    vms: VmNames = None,
+    *,
+    tag: VmTags = None,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Power VMs off immediately, without a shutdown. The same as `stop --force`."""
-    stop(context, vms, force=True, no_wait=no_wait, as_json=as_json)
+    stop(context, vms, tag=tag, force=True, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def reboot(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     force: ForceFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Reboot VMs, or reset them immediately with --force."""
     method = "hard_reboot" if force else "clean_reboot"
-    _run_operation(context, vms, "Rebooting", method, no_wait=no_wait, as_json=as_json)
+    _run_operation(context, vms, "Rebooting", method, tags=tag, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def reset(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
@@ -358,43 +389,64 @@ def reset(
 
     To mark a VM on a lost host as halted, use `reset-power-state` instead.
     """
-    confirm(
-        f"This will restart {', '.join(vms)} without a shutdown, and unsaved data will be lost. "
-        "(For a VM on a lost host, use `vmpool vm reset-power-state` instead.)",
-        is_confirmed=yes,
+    if subjects := [*(vms or ()), *(f"all VMs with the tag {each}" for each in tag or ())]:
+        confirm(
+            f"This will restart {', '.join(subjects)} without a shutdown, and unsaved data will be "
+            "lost. (For a VM on a lost host, use `vmpool vm reset-power-state` instead.)",
+            is_confirmed=yes,
+        )
+    _run_operation(
+        context, vms, "Resetting", "hard_reboot", tags=tag, no_wait=no_wait, as_json=as_json
     )
-    _run_operation(context, vms, "Resetting", "hard_reboot", no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def pause(
-    context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
+    context: typer.Context,
+    vms: VmNames = None,
+    *,
+    tag: VmTags = None,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Pause running VMs."""
-    _run_operation(context, vms, "Pausing", "pause", no_wait=no_wait, as_json=as_json)
+    _run_operation(context, vms, "Pausing", "pause", tags=tag, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def unpause(
-    context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
+    context: typer.Context,
+    vms: VmNames = None,
+    *,
+    tag: VmTags = None,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Unpause paused VMs."""
-    _run_operation(context, vms, "Unpausing", "unpause", no_wait=no_wait, as_json=as_json)
+    _run_operation(context, vms, "Unpausing", "unpause", tags=tag, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
 def suspend(
-    context: typer.Context, vms: VmNames, *, no_wait: NoWaitFlag = False, as_json: JsonFlag = False
+    context: typer.Context,
+    vms: VmNames = None,
+    *,
+    tag: VmTags = None,
+    no_wait: NoWaitFlag = False,
+    as_json: JsonFlag = False,
 ) -> None:
     """Suspend running VMs to disk. Use `resume` to continue them."""
-    _run_operation(context, vms, "Suspending", "suspend", no_wait=no_wait, as_json=as_json)
+    _run_operation(
+        context, vms, "Suspending", "suspend", tags=tag, no_wait=no_wait, as_json=as_json
+    )
 
 
 @app.command()
 def resume(
     context: typer.Context,
-    vms: VmNames,
+    vms: VmNames = None,
     *,
+    tag: VmTags = None,
     on: Annotated[
         str,
         typer.Option(
@@ -410,7 +462,16 @@ def resume(
 ) -> None:
     """Resume suspended VMs on hosts that can access their suspend images."""
     _run_operation(
-        context, vms, "Resuming", "resume", paused, force, on=on, no_wait=no_wait, as_json=as_json
+        context,
+        vms,
+        "Resuming",
+        "resume",
+        paused,
+        force,
+        on=on,
+        tags=tag,
+        no_wait=no_wait,
+        as_json=as_json,
     )
 
 
@@ -528,29 +589,34 @@ def _kept_objects_note(client: PoolClient, vm: str) -> str:
 
 def _run_operation(
     context: typer.Context,
-    vms: Sequence[str],
+    vms: Sequence[str] | None,
     label: str,
     method: str,
     *parameters: Any,
     on: str = "",
+    tags: Sequence[str] | None,
     no_wait: bool,
     as_json: bool,
 ) -> None:
-    """Call `VM.<method>` as a task for each named VM, and print the results.
+    """Call `VM.<method>` as a task for each VM with one of these names or tags, and print the results.
 
     If `on` names a host, `VM.<method>_on` is called instead. `label` starts the progress text. The
     tasks run concurrently, and if some fail, an error is raised at the end. With `no_wait`, only
     the tasks' UUIDs are printed.
     """
+    require_selection(vms, tags)
+    terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        refs = [find(client, "VM", vm) for vm in dict.fromkeys(vms)]
+        if tags:
+            terminal.expect_json_array()
+        refs = [*select_vms(client, terminal, vms, tags, states=_POWER_STATES[method])]
         if on:
             method, parameters = f"{method}_on", (find(client, "host", on), *parameters)
         if method in _SHUTDOWN_METHODS:
-            warn_of_pending_restarts(client, refs, Terminal(is_json=as_json))
+            warn_of_pending_restarts(client, refs, terminal)
         calls = [(f"VM.{method}", ref, *parameters) for ref in refs]
-        if len(calls) > 1:
-            batch = Batch(client, Terminal(is_json=as_json), len(calls))
+        if len(calls) != 1:
+            batch = Batch(client, terminal, len(calls))
             run_vm_tasks(batch, calls, label, is_waiting=not no_wait)
             batch.finish()
             return

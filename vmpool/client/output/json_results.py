@@ -17,19 +17,25 @@ _KINDS: Final = {
 }
 
 
+class Results(list[Any]):
+    """The results of a command. `is_array` prints them as an array even if there are fewer than two."""
+
+    is_array = False
+
+
 @dataclass(frozen=True, slots=True)
 class JsonResults:
     """The process's real standard output, and the results that a command has declared so far."""
 
     stdout: TextIO
-    results: list[Any] = field(default_factory=list)
+    results: Results = field(default_factory=Results)
 
 
 COLLECTOR: Final = ContextVar[JsonResults | None]("json_results", default=None)
 
 
 @contextmanager
-def collect_results() -> Iterator[list[Any]]:
+def collect_results() -> Iterator[Results]:
     """Yield the list in which `Terminal.print_json` stores its values during the block.
 
     Any text that the block prints goes to standard error.

@@ -89,6 +89,11 @@ class Terminal:
         else:
             print(as_json(value))
 
+    def expect_json_array(self) -> None:
+        """Make the command's JSON result an array, however many results it declares."""
+        if collector := COLLECTOR.get():
+            collector.results.is_array = True
+
     def print_json_line(self, value: Any) -> None:
         """Print an item of a stream immediately, as one line, if --json was given."""
         if self.is_json:
