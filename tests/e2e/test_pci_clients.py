@@ -123,5 +123,6 @@ def test_the_web_ui_gives_a_vm_a_device_of_a_group(
     page.get_by_text(f"The PCI device {GPU} is in use by render.").wait_for()
     page.goto(vm_tab)
     page.get_by_role("button", name="Remove Device of gpus").click()
+    page.get_by_role("dialog").get_by_role("button", name="Remove").click()
     page.get_by_text("removed at next start").wait_for()
     assert "pci-groups" not in xenapi.VM.get_other_config(vm)

@@ -12,6 +12,8 @@ type Control = HTMLInputElement | HTMLSelectElement | HTMLTextAreaElement;
 /** The names of the fields that an error concerns, for errors whose parameters do not name a field. */
 const FIELDS_BY_CODE: Record<string, string[]> = {
   MAC_DOES_NOT_EXIST: ["bond"],
+  MAC_INVALID: ["mac"],
+  MAC_STILL_EXISTS: ["mac"],
   MEMORY_CONSTRAINT_VIOLATION: ["memory"],
   PIF_BOND_NEEDS_MORE_MEMBERS: ["bond"],
   PIF_VLAN_EXISTS: ["tag"],

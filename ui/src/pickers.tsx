@@ -1,8 +1,8 @@
-// The fields for files, times of day and dates. They look the same in all browsers.
+// The fields for files, times of day, weekdays and dates. They look the same in all browsers.
 
 import { useSignal } from "@preact/signals";
 import type { InputHTMLAttributes } from "preact";
-import { Field } from "./form";
+import { Checkbox, Field } from "./form";
 import { Icon, IconButton } from "./icon";
 import { Menu } from "./menu";
 import { formatBytes } from "./model/view";
@@ -64,6 +64,29 @@ export function TimeField(
         ))}
       </datalist>
     </>
+  );
+}
+
+export const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
+
+/** A checkbox for each weekday, of which at least one must be selected. Their name is "day". */
+export function DaysField({ days }: { days: string[] }) {
+  const count = useSignal(days.length);
+  return (
+    <div class="row wrapping" role="group" aria-label="Days">
+      {DAYS.map((day, index) => (
+        <Checkbox
+          key={day}
+          name="day"
+          value={day}
+          defaultChecked={days.includes(day)}
+          required={index === 0 && count.value === 0}
+          onChange={(event) => (count.value += event.currentTarget.checked ? 1 : -1)}
+        >
+          {day.slice(0, 3)}
+        </Checkbox>
+      ))}
+    </div>
   );
 }
 
@@ -152,3 +175,17 @@ function Calendar({ value, onPick }: DateProps) {
     </div>
   );
 }
+
+const SUGGESTIONS_MAX = 200;
+
+/** The distinct values that the browser suggests in the fields whose `list` is `id`. */
+export const Suggestions = ({ id, values }: { id: string; values: string[] }) => (
+  <datalist id={id}>
+    {[...new Set(values)]
+      .sort()
+      .slice(0, SUGGESTIONS_MAX)
+      .map((value) => (
+        <option key={value} value={value} />
+      ))}
+  </datalist>
+);

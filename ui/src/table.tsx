@@ -3,7 +3,7 @@
 
 import { useSignal, type Signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
-import { useLayoutEffect, useRef } from "preact/hooks";
+import { useCallback, useLayoutEffect, useRef } from "preact/hooks";
 import { pastRecords } from "./api/live";
 import { isPermitted } from "./api/role";
 import {
@@ -169,6 +169,8 @@ function SortedTable<Row>(
   // Rows that the search hides are not affected by a bulk action.
   const selected = keys?.value.size ? listed.filter((row) => keys.value.has(keyOf(row))) : [];
 
+  const select = useRowSelection(keys, () => listed.map(keyOf));
+
   const placeOf = (row: Row) => `${label} ${keyOf(row)}`;
   const failedPlaces = new Set(errorNotices.value.map(({ place }) => place));
 
@@ -211,7 +213,7 @@ function SortedTable<Row>(
     return (
       <Boundary key={id} as="tr">
         <TableRow
-          {...{ row, id, place, columns, actions, keys }}
+          {...{ row, id, place, columns, actions, select }}
           {...state}
           name={nameOf(row)}
           number={virtualWidth && index + 2}
@@ -290,6 +292,33 @@ function setSelected(
   keys.value = next;
 }
 
+type SelectRow = (id: string, options: { isChecked: boolean; isRange: boolean }) => void;
+
+/**
+ * Return the function that selects or deselects a row, or undefined without `keys`. With `isRange`, it also changes the
+ * listed rows up to the one that was changed last. The function keeps its identity, so that rows are not rendered again.
+ */
+function useRowSelection(
+  keys: Signal<ReadonlySet<string>> | undefined,
+  listKeys: () => string[],
+): SelectRow | undefined {
+  const latest = useRef({ listKeys, anchor: "" });
+  latest.current.listKeys = listKeys;
+  const select = useCallback<SelectRow>(
+    (id, { isChecked, isRange }) => {
+      const listed = isRange ? latest.current.listKeys() : [];
+      const ends = [listed.indexOf(latest.current.anchor), listed.indexOf(id)];
+      const range = ends.includes(-1)
+        ? [id]
+        : listed.slice(Math.min(...ends), Math.max(...ends) + 1);
+      latest.current.anchor = id;
+      setSelected(keys!, range, isChecked);
+    },
+    [keys],
+  );
+  return keys && select;
+}
+
 /**
  * Return the ref for a table's frame, and signals for its scroll position and height. It is
  * measured only if `width` is given.
@@ -342,8 +371,8 @@ interface RowProps<Row> extends Pick<Props<Row>, "columns" | "actions"> {
   place: string;
   /** The position in the whole table, if only some rows are rendered. */
   number?: number;
-  /** The selected keys, if rows can be selected. */
-  keys?: Signal<ReadonlySet<string>>;
+  /** Set only if rows can be selected. */
+  select?: SelectRow;
   isSelected: boolean;
   isCurrent: boolean;
   hasError: boolean;
@@ -357,7 +386,7 @@ function TableRow<Row>({
   number,
   columns,
   actions,
-  keys,
+  select,
   isSelected,
   isCurrent,
   hasError,
@@ -393,13 +422,13 @@ function TableRow<Row>({
         class={isSelected ? "selected" : undefined}
         data-place={place}
       >
-        {keys && (
+        {select && (
           <td class="select">
             <input
               type="checkbox"
               aria-label={`Select ${name}`}
               checked={isSelected}
-              onChange={() => setSelected(keys, [id], !isSelected)}
+              onClick={(event) => select(id, { isChecked: !isSelected, isRange: event.shiftKey })}
             />
           </td>
         )}
@@ -412,7 +441,7 @@ function TableRow<Row>({
       </tr>
       {hasError && (
         <tr class="row-error">
-          <td colSpan={cells.length + Number(!!keys) + Number(!!actions)}>
+          <td colSpan={cells.length + Number(!!select) + Number(!!actions)}>
             <Notices place={place} />
           </td>
         </tr>

@@ -4,6 +4,7 @@ import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";
 import { runAndReport, runTask } from "../api/tasks";
+import { showDialog } from "../dialog";
 import { EmptyState } from "../card";
 import { Badge, SEVERITIES, SEVERITY_LABELS } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
@@ -45,6 +46,7 @@ const BULK_ACTIONS: BulkAction<Group>[] = [
   {
     label: "Dismiss",
     method: "message.destroy_many",
+    consequences: "The alerts are deleted. Their causes remain.",
     run: (groups) =>
       runTask(
         "message.destroy_many",
@@ -103,11 +105,16 @@ function DismissAll() {
   const alerts = allAlerts.value.map((alert) => alert.ref);
   if (alerts.length < 2 || pastRecords.value || !isPermitted("message.destroy_many")) return null;
   if (query.value) return null;
+
+  async function dismiss() {
+    const title = "Dismiss all alerts";
+    const detail = `All ${formatCount(alerts.length)} alerts are deleted, both active and resolved. Their causes remain.`;
+    if (await showDialog({ title, detail, confirmLabel: "Dismiss", isDestructive: true }))
+      await runAndReport(title, "message.destroy_many", alerts);
+  }
+
   return (
-    <button
-      type="button"
-      onClick={() => void runAndReport("Dismiss all alerts", "message.destroy_many", alerts)}
-    >
+    <button type="button" onClick={() => void dismiss()}>
       Dismiss all
     </button>
   );

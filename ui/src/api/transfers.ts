@@ -1,4 +1,4 @@
-// Uploads files and generated content with HTTP PUT. The leader forwards the data to a host.
+// Uploads and downloads. The leader forwards the data to or from a host.
 
 import { currentRecords } from "./live";
 import type { Ref } from "./records";
@@ -94,4 +94,18 @@ async function uploadOnce(
       call("task.set_status", task, "failure"),
     );
   return /OpaqueRef:[\w-]+/.exec(await taskResult)?.[0] ?? "";
+}
+
+/** Return the URL of the leader's HTTP handler `path`, with the session. */
+export async function handlerUrl(path: string, query: Record<string, string>): Promise<string> {
+  const parameters = new URLSearchParams({ ...query, session_id: await currentSession() });
+  return `${server.peek()}/${path}?${parameters}`;
+}
+
+/** Let the browser download from the HTTP handler `path`, so that the size is not limited by memory. */
+export async function download(path: string, query: Record<string, string>): Promise<void> {
+  const link = document.createElement("a");
+  link.href = await handlerUrl(path, query);
+  link.download = "";
+  link.click();
 }

@@ -4,7 +4,7 @@ import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { errorMessageForCode } from "../api/errors";
 import type { VmBackup } from "../api/records";
-import { currentSession, server } from "../api/xenapi";
+import { download, handlerUrl } from "../api/transfers";
 import { useDialog } from "../dialog";
 import { formatMoment } from "../time";
 import { formatBytes } from "../model/view";
@@ -35,16 +35,12 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
   const filter = useSignal("");
   const request = useSignal(0);
 
-  const buildUrl = async (parts: string[], isDownload: boolean) => {
-    const query = {
-      backup: backup.ref,
-      restore_point: made,
-      path: parts.join("/"),
-      download: String(isDownload),
-      session_id: await currentSession(),
-    };
-    return `${server.peek()}/backup_files?${new URLSearchParams(query)}`;
-  };
+  const queryFor = (parts: string[], isDownload: boolean) => ({
+    backup: backup.ref,
+    restore_point: made,
+    path: parts.join("/"),
+    download: String(isDownload),
+  });
 
   /**
    * Navigate to the directory `parts` and load its entries, or display the error. With `text`, the
@@ -58,7 +54,7 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
     entries.value = null;
     problem.value = "";
     const response = await fetch(
-      await buildUrl(text ? [...parts, `*${text}*`] : parts, false),
+      await handlerUrl("backup_files", queryFor(text ? [...parts, `*${text}*`] : parts, false)),
     ).catch(() => null);
     const listing = response?.ok ? await response.json() : null;
     if (request.peek() !== number) return; // a newer request has replaced this one
@@ -70,14 +66,6 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
     problem.value = response
       ? errorMessageForCode(code, [rest.join(" ")])
       : "The pool is not responding.";
-  }
-
-  /** Let the browser download the file, so that its size is not limited by memory. */
-  async function download(parts: string[]) {
-    const link = document.createElement("a");
-    link.href = await buildUrl(parts, true);
-    link.download = "";
-    link.click();
   }
 
   useEffect(() => void open([]), []);
@@ -143,7 +131,9 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
               key={entry.name}
               entry={entry}
               open={() => void open([...path.value, entry.name])}
-              download={() => void download([...path.value, entry.name])}
+              download={() =>
+                void download("backup_files", queryFor([...path.value, entry.name], true))
+              }
             />
           ))}
       </ul>

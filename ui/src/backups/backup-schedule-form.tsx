@@ -6,14 +6,14 @@ import { reportFailure, guardUnload, waitForTask } from "../api/tasks";
 import { ApiError, call, sleep } from "../api/xenapi";
 import { confirmAdoption, confirmEdit, previewEdit } from "../confirm-edit";
 import { showDialog } from "../dialog";
-import { Checkbox } from "../form";
 import type { FormControls } from "../form-dialog";
 import { Icon } from "../icon";
-import { TimeField } from "../pickers";
+import { DAYS, DaysField, TimeField } from "../pickers";
 import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
+import { VmSelection } from "./vm-selection";
 import { TimeZoneField } from "../pool/time-zone";
-import { formatNames, guests, pool } from "../model/view";
+import { pool } from "../model/view";
 import { lookUp } from "../untrusted";
 
 /** The placeholder name of a schedule that is being created. */
@@ -74,7 +74,6 @@ export function ScheduleForm({
   const { value: isFirst } = useSignal(
     Object.keys(pool.value?.backup_schedules ?? {}).length === 0,
   );
-  const tags = [...new Set(guests.value.flatMap((vm) => vm.tags))].sort();
   const target = useSignal(saved.target ?? "");
   const isChecking = useSignal(false);
   const interval = useSignal(saved.every_hours ?? "24");
@@ -85,13 +84,15 @@ export function ScheduleForm({
     .includes(name || "-");
   // The settings when the form was opened: only fields that differ from them are saved.
   const { value: original } = useSignal(saved);
-  const uuids = new Set(original.VMs?.split(","));
-  const selected = guests.value.filter((vm) => uuids.has(vm.uuid));
 
   async function save(form: HTMLFormElement) {
-    const { called: scheduleName = isFirst ? "" : name, ...entered } = Object.fromEntries(
-      new FormData(form),
-    ) as Schedule;
+    const values = new FormData(form);
+    const {
+      called: scheduleName = isFirst ? "" : name,
+      day: _,
+      ...entered
+    } = Object.fromEntries(values) as Schedule;
+    const days = values.getAll("day");
     const secrets = Object.fromEntries(
       Object.keys(SECRETS)
         .filter((key) => lookUp(entered, key))
@@ -109,10 +110,14 @@ export function ScheduleForm({
       });
       return;
     }
-    const formValues: Schedule = { VMs: "", ...entered, target: targetId };
+    const formValues: Schedule = {
+      ...entered,
+      days: days.length < DAYS.length ? days.join() : "",
+      target: targetId,
+    };
     // An empty map would remove the schedule, so the target is always sent.
     const changes = Object.fromEntries(
-      Object.entries(formValues).filter(([key, value]) => value !== lookUp(original, key)),
+      Object.entries(formValues).filter(([key, value]) => value !== (lookUp(original, key) ?? "")),
     );
     const update = { target: saved.target, ...changes };
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
@@ -240,26 +245,8 @@ export function ScheduleForm({
         </label>
         <TimeField label="Start time" name="time" defaultValue={saved.time ?? "02:00"} />
         <TimeZoneField zone={saved.time_zone} />
-        <label>
-          VM tag filter
-          <input
-            name="tags"
-            list="tags"
-            placeholder={original.VMs ? "No tags" : "All VMs"}
-            defaultValue={saved.tags}
-          />
-          <datalist id="tags">
-            {tags.map((tag) => (
-              <option key={tag} value={tag} />
-            ))}
-          </datalist>
-        </label>
-        {original.VMs && (
-          <Checkbox isWide name="VMs" value={original.VMs} defaultChecked>
-            Selected VMs: {formatNames(selected) || "none that still exists"}
-          </Checkbox>
-        )}
       </div>
+      <DaysField days={saved.days ? saved.days.split(",") : DAYS} />
       <div class="fields">
         <NumberField
           name="keep_hourly"
@@ -310,6 +297,7 @@ export function ScheduleForm({
           </label>
         )}
       </div>
+      <VmSelection saved={original} />
       <div class="buttons">
         {saved.target && (
           <button

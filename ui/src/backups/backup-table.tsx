@@ -2,13 +2,16 @@
 
 import { computed, signal } from "@preact/signals";
 import { useLayoutEffect } from "preact/hooks";
-import { pastRecords } from "../api/live";
+import { pastRecords, records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
+import { optionsOf, Select } from "../form";
+import { diskSrs, srOptions } from "../storage/sr-options";
+import { useScheduledVms } from "./coverage";
 import { ExplainLink } from "../history/explanation";
 import { shownTime } from "../history/moment";
 import { Menu } from "../menu";
@@ -17,7 +20,7 @@ import { Badge } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
 import { formatMoment, zoneOffset } from "../time";
 import { BackupFiles } from "./backup-files";
-import { includesVm, nextBackup, type BackupSchedule as Schedule } from "./next-run";
+import { nextBackup, runsOn, type BackupSchedule as Schedule } from "./next-run";
 import {
   backupsByVm,
   backupTime,
@@ -65,6 +68,8 @@ interface Row {
   day: string;
 }
 
+type Coverage = ReturnType<typeof useScheduledVms>;
+
 const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_schedules ?? {});
 
 /**
@@ -98,7 +103,11 @@ const HOUR_MS = 3_600_000;
  * shown. Only schedules that include the VM count, and the first overdue one is used. Backups dated
  * more than an hour in the future are ignored, as are those of other owners.
  */
-function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | undefined {
+function overdueBackupRef(
+  vm: Vm | undefined,
+  retained: RestorePoint[],
+  covered: Coverage,
+): Ref | undefined {
   if (!vm || pastRecords.value) return undefined;
   for (const [name, schedule] of schedules()) {
     const horizon = new Date(Date.now() + HOUR_MS).toISOString().replaceAll(":", "-");
@@ -106,7 +115,11 @@ function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | u
       ({ record, damage, isForeign, made }) =>
         record.schedule === name && !damage && !isForeign && made < horizon,
     );
-    if (schedule.time && includesVm(schedule, vm) && (last?.made ?? "") < lastDueTime(schedule))
+    if (
+      schedule.time &&
+      covered?.get(name)?.has(vm.ref) &&
+      (last?.made ?? "") < lastDueTime(schedule)
+    )
       return last?.record.ref ?? vm.ref;
   }
   return undefined;
@@ -117,7 +130,8 @@ function overdueBackupRef(vm: Vm | undefined, retained: RestorePoint[]): Ref | u
  * compares with backup names as a string (2026-12-24T02-00-00, without the Z). The grace period is
  * a quarter of the interval, but at least one hour.
  */
-function lastDueTime({ time, time_zone = "UTC", every_hours }: Schedule): string {
+function lastDueTime(schedule: Schedule): string {
+  const { time, time_zone = "UTC", every_hours } = schedule;
   const period = Number(every_hours) * HOUR_MS;
   // Around a daylight saving time change, choose the offsets so that no backup is reported as overdue too early.
   const offsets = [Date.now() - 48 * HOUR_MS, Date.now()].map((moment) =>
@@ -126,10 +140,9 @@ function lastDueTime({ time, time_zone = "UTC", every_hours }: Schedule): string
   const now = Date.now() - Math.max(HOUR_MS, period / 4) + Math.min(...offsets);
   const [hours, minutes] = time!.split(":").map(Number);
   const first = new Date(now - 24 * HOUR_MS).setUTCHours(hours!, minutes!, 0, 0) - 24 * HOUR_MS;
-  return new Date(now - ((now - first) % period) - Math.max(...offsets))
-    .toISOString()
-    .slice(0, 19)
-    .replaceAll(":", "-");
+  let due = now - ((now - first) % period);
+  while (!runsOn(schedule, due) && due > now - 8 * 24 * HOUR_MS) due -= period;
+  return new Date(due - Math.max(...offsets)).toISOString().slice(0, 19).replaceAll(":", "-");
 }
 
 const nameOf = ({ name_label, uuid }: Row) => name_label || uuid;
@@ -165,8 +178,8 @@ const stateOf = ({ damage, record, made }: RestorePoint) =>
 const verificationOf = (point?: RestorePoint) => (point ? stateOf(point).label : "");
 const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");
 
-function Name({ row }: { row: Row }) {
-  const overdue = overdueBackupRef(row.vm, restorePointsOf(row.uuid));
+function Name({ row, covered }: { row: Row; covered: Coverage }) {
+  const overdue = overdueBackupRef(row.vm, restorePointsOf(row.uuid), covered);
   return (
     <>
       {row.vm ? (
@@ -264,20 +277,18 @@ function Verification({ point }: { point?: RestorePoint }) {
 
 /** Return the next run of each schedule in Unix milliseconds; Infinity if it runs only on demand. */
 const nextRuns = () =>
-  schedules().map(([, schedule]) => ({
-    schedule,
+  schedules().map(([name, schedule]) => ({
+    name,
     time: nextBackup(schedule)?.getTime() ?? Infinity,
   }));
 
-function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
+function columnsFor(runs: ReturnType<typeof nextRuns>, covered: Coverage): Column<Row>[] {
   const nextRun = ({ vm }: Row) =>
     Math.min(
-      ...runs
-        .filter(({ schedule }) => vm && !pastRecords.value && includesVm(schedule, vm))
-        .map(({ time }) => time),
+      ...runs.filter(({ name }) => vm && covered?.get(name)?.has(vm.ref)).map(({ time }) => time),
     );
   return [
-    { label: "VM", value: nameOf, cell: (row) => <Name row={row} /> },
+    { label: "VM", value: nameOf, cell: (row) => <Name row={row} covered={covered} /> },
     {
       label: `Last ${TIMELINE_DAYS} days`,
       needs: "wide",
@@ -307,7 +318,9 @@ function columnsFor(runs: ReturnType<typeof nextRuns>): Column<Row>[] {
       isEssential: true,
       value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER),
       cell: (row) => (
-        <span class="detail">{formatMoment(new Date(nextRun(row))) || "not scheduled"}</span>
+        <span class="detail">
+          {formatMoment(new Date(nextRun(row))) || (covered && "not scheduled")}
+        </span>
       ),
     },
   ];
@@ -348,12 +361,13 @@ const closeFiles = () => {
 export function BackupTable() {
   useLayoutEffect(() => closeFiles, []);
   const files = browsed.value;
+  const covered = useScheduledVms();
   return (
     <>
       <Table
         label="Backups"
         rows={backupRows.value}
-        columns={columnsFor(nextRuns())}
+        columns={columnsFor(nextRuns(), covered)}
         keyOf={(row) => row.uuid}
         nameOf={nameOf}
         searchText={nameOf}
@@ -412,15 +426,9 @@ export function backupActions(row: Row): ObjectAction[] {
       icon: "pin",
       blocker: changeBlocker,
       hint: "A pinned backup is exempt from retention.",
-      run: () =>
-        runAndReport(
-          `${pin} backup of ${name}`,
-          `VM_backup.${pin.toLowerCase()}`,
-          record.ref,
-          made,
-        ),
+      run: () => setPinned(name, point),
     },
-    !!point.damage && {
+    {
       label: "Delete backup…",
       icon: "delete",
       style: "danger",
@@ -446,30 +454,57 @@ async function takeOver(schedule: string): Promise<void> {
     await runAndReport(title, "VM_backup.take_over", schedule);
 }
 
-async function remove(name: string, { made, record }: RestorePoint): Promise<void> {
-  const detail = `The damaged backup of ${formatBackupTime(made)} will be deleted, including its readable data.`;
+async function remove(name: string, { made, record, damage }: RestorePoint): Promise<void> {
+  const detail = damage
+    ? `The damaged backup of ${formatBackupTime(made)} will be deleted, including its readable data.`
+    : `The backup of ${formatBackupTime(made)} will be deleted, and ${name} can no longer be restored to that time.`;
   const title = `Delete backup of ${name}`;
   if (await showDialog({ title, detail, confirmLabel: "Delete", isDestructive: true }))
     await runAndReport(title, "VM_backup.delete", record.ref, [made]);
 }
 
+async function setPinned(name: string, { made, record, isPinned }: RestorePoint): Promise<void> {
+  if (!isPinned) return runAndReport(`Pin backup of ${name}`, "VM_backup.pin", record.ref, made);
+  const title = `Unpin backup of ${name}`;
+  const detail = `The schedule's next run deletes the backup of ${formatBackupTime(made)}, unless its retention keeps it.`;
+  if (await showDialog({ title, detail, confirmLabel: "Unpin", isDestructive: true }))
+    await runAndReport(title, "VM_backup.unpin", record.ref, made);
+}
+
 /** The input of each restore that has not succeeded, by VM UUID. The next attempt starts with it. */
-const lastInputs = new Map<string, { text: string; choice: boolean }>();
+const lastInputs = new Map<string, { text: string; choice: boolean; sr: Ref; network: Ref }>();
 
 async function restore(row: Row, point: RestorePoint): Promise<void> {
   const { made, record } = point;
   const excluded = excludedDisks(point);
   const [name, last] = [nameOf(row), lastInputs.get(row.uuid)];
+  const storage = srOptions(diskSrs());
+  let { sr, network } = last ?? { sr: storage[0]?.[0] ?? NULL_REF, network: NULL_REF };
   const input = await showDialog({
     title: `Restore ${name}`,
-    detail:
-      `The backup of ${formatBackupTime(made)} is restored as ` +
-      `${row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not started.` +
-      (row.vm
-        ? ""
-        : " If another pool created the backup, the VM gets a new UUID and new MAC addresses.") +
-      (excluded &&
-        ` These disks were excluded from the backup, and are created empty: ${excluded}.`),
+    detail: (
+      <div class="stack">
+        <p>
+          The backup of {formatBackupTime(made)} is restored as{" "}
+          {row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not
+          started.
+          {!row.vm &&
+            " If another pool created the backup, the VM gets a new UUID and new MAC addresses."}
+          {excluded &&
+            ` These disks were excluded from the backup, and are created empty: ${excluded}.`}
+        </p>
+        <Select label="Storage" options={storage} initial={sr} onPick={(ref) => (sr = ref)} />
+        <Select
+          label="Network"
+          options={[
+            [NULL_REF, "The original networks"],
+            ...optionsOf(records.network.value.values()),
+          ]}
+          initial={network}
+          onPick={(ref) => (network = ref)}
+        />
+      </div>
+    ),
     confirmLabel: "Restore",
     text: {
       label: "Name of the new VM",
@@ -478,7 +513,7 @@ async function restore(row: Row, point: RestorePoint): Promise<void> {
     choice: { label: "Disconnect the network interfaces", value: last?.choice ?? false },
   });
   if (!input) return;
-  lastInputs.set(row.uuid, input);
+  lastInputs.set(row.uuid, { ...input, sr, network });
   await reportFailure(
     `Restore ${name}`,
     runTask(
@@ -486,8 +521,8 @@ async function restore(row: Row, point: RestorePoint): Promise<void> {
       record.ref,
       made,
       input.text,
-      NULL_REF,
-      NULL_REF,
+      sr,
+      network,
       false,
       input.choice,
     ).then(() => lastInputs.delete(row.uuid)),

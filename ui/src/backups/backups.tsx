@@ -148,8 +148,10 @@ function describeSchedule({
   time,
   time_zone = "UTC",
   every_hours,
+  days,
   tags,
   VMs,
+  excluded_VMs,
   keep_hourly,
   keep_daily,
   keep_weekly,
@@ -159,7 +161,14 @@ function describeSchedule({
     tags && `VMs tagged ${tags!.replaceAll(",", " or ")}`,
     VMs && pluralize(VMs.split(",").length, "selected VM"),
   ].filter(Boolean);
-  const selection = filters.join(", ") || "all VMs";
+  const exclusions = excluded_VMs
+    ? `, except ${pluralize(excluded_VMs.split(",").length, "VM")}`
+    : "";
+  const selection = (filters.join(", ") || "all VMs") + exclusions;
+  const weekdays = days
+    ?.split(",")
+    .map((day) => day.slice(0, 3))
+    .join(", ");
   const retained = [
     [keep_hourly, "hourly"],
     [keep_daily, "daily"],
@@ -168,7 +177,9 @@ function describeSchedule({
   ].filter(([count]) => Number(count));
   const hours = Number(every_hours);
   const interval =
-    hours < 24 ? `Every ${hours === 1 ? "hour" : `${hours} hours`}, aligned to` : "Daily at";
+    hours < 24
+      ? `Every ${hours === 1 ? "hour" : `${hours} hours`}${weekdays ? ` on ${weekdays}` : ""}, aligned to`
+      : `${weekdays || "Daily"} at`;
   const when = time ? `${interval} ${time} ${time_zone}` : "On demand only";
   const retention = retained.map(([count, unit]) => `${count} ${unit}`).join(", ");
   return `${when}, to ${target}: ${selection}. Retention: ${retention}.`;

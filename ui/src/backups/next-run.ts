@@ -1,7 +1,6 @@
 // Computes when backup and snapshot schedules run next. The result is only displayed; the leader decides when jobs run.
 
-import type { Vm, Vmss } from "../api/records";
-import { matchesTag } from "../model/tags";
+import type { Vmss } from "../api/records";
 import { zoneOffset } from "../time";
 
 const MINUTE_MS = 60_000;
@@ -18,11 +17,9 @@ const DAYS_FROM_SUNDAY = [
 
 export type BackupSchedule = Record<string, string>;
 
-/** Return whether a backup schedule selects a VM. */
-export const includesVm = ({ tags, VMs }: BackupSchedule, vm: Vm): boolean =>
-  !(tags || VMs) ||
-  !!VMs?.split(",").includes(vm.uuid) ||
-  !!tags?.split(",").some((tag) => matchesTag(vm.tags, tag));
+/** Return whether a backup schedule runs on the weekday of a wall-clock time, given in UTC milliseconds. */
+export const runsOn = ({ days }: BackupSchedule, wall: number): boolean =>
+  !days || days.split(",").includes(DAYS_FROM_SUNDAY[new Date(wall).getUTCDay()]!);
 
 /**
  * Return the next moment at which the clock in `zone` shows `minutes` after midnight plus a multiple of `periodHours`
@@ -53,10 +50,16 @@ export function nextBackup({
   time,
   time_zone = "UTC",
   every_hours,
+  days,
 }: BackupSchedule): Date | undefined {
   const [hours = 0, minutes = 0] = time?.split(":").map(Number) ?? [];
   return time
-    ? nextOccurrence(time_zone, 60 * hours + minutes, Number(every_hours) || 24)
+    ? nextOccurrence(
+        time_zone,
+        60 * hours + minutes,
+        Number(every_hours) || 24,
+        days ? days.split(",") : undefined,
+      )
     : undefined;
 }
 

@@ -4,6 +4,7 @@ import { useLayoutEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runAndReport, callAndReport } from "../api/tasks";
+import { silenceAction } from "../alerts/silence";
 import { Charts } from "../charts/charts";
 import { AuditLog } from "../history/audit-log";
 import { Explanation } from "../history/explanation";
@@ -113,6 +114,7 @@ export function hostActions(host: HostView): ObjectAction[] {
     },
     evacuation("reboot", "reboot"),
     evacuation("shutdown", "power"),
+    silenceAction("host", host),
     ...recoveryActions(host),
     { label: "Remove…", icon: "delete", style: "danger", run: showPlan("removal") },
   ]);

@@ -59,6 +59,12 @@ export const COLUMNS: Record<string, Column> = {
   address: { label: "IP address", px: 140, text: addressOf, isOptional: true },
   protection: { label: "Protection", px: 100, text: describeProtection, isOptional: true },
   tags: { label: "Tags", px: 135, text: (vm) => vm.tags.join(", "), isOptional: true },
+  folder: {
+    label: "Folder",
+    px: 110,
+    text: (vm) => vm.other_config.folder ?? "",
+    isOptional: true,
+  },
   uptime: { label: "Uptime", px: 80, text: (vm) => formatDuration(uptimeOf(vm)), amount: uptimeOf },
   disk: {
     label: "Disk",

@@ -4,14 +4,13 @@ import { computed } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { hasDetails, loadDeferred, pastRecords, records } from "../api/live";
 import { byName, type Vm } from "../api/records";
-import { reportFailure, showNotice } from "../api/tasks";
+import { reportFailure } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
-import { showDialog } from "../dialog";
 import { formatBytes, formatNames, parseTime } from "../model/view";
 import { Table, type Column } from "../table";
 import { formatMoment } from "../time";
-import { installVm } from "../vm/changes";
+import { clone } from "../vm/clone";
 import { confirmAndDelete } from "../vm/deletion";
 import { OperationButton } from "../vm/operation-button";
 
@@ -88,7 +87,7 @@ function Actions({ snapshot }: { snapshot: Vm }) {
         vm={snapshot}
         operation="clone"
         label={`Create VM from ${snapshot.name_label}`}
-        onClick={() => void createVm(snapshot)}
+        onClick={() => void clone(snapshot, snapshot.name_label)}
       >
         Create VM…
       </OperationButton>
@@ -103,17 +102,4 @@ function Actions({ snapshot }: { snapshot: Vm }) {
       </OperationButton>
     </>
   );
-}
-
-async function createVm(snapshot: Vm): Promise<void> {
-  const input = await showDialog({
-    title: `Create VM from ${snapshot.name_label}`,
-    detail:
-      "The VM gets the snapshot's settings and copies of its disks, with new MAC addresses and " +
-      "without the contents of its TPM. The snapshot is kept.",
-    confirmLabel: "Create VM",
-    text: { label: "Name of the new VM", value: snapshot.name_label },
-    run: ({ text }) => installVm([snapshot.ref, { name_label: text }]),
-  });
-  if (input) showNotice(`Create VM ${input.text}`, "The VM is halted, and listed under Inventory.");
 }

@@ -12,7 +12,7 @@ import { FormDialog } from "../form-dialog";
 import { confirmEdit } from "../confirm-edit";
 import { Checkbox, Field, Form, type FormValues } from "../form";
 import { NumberField } from "../number-field";
-import { TimeField } from "../pickers";
+import { DAYS, DaysField, TimeField } from "../pickers";
 import { TimeZoneField } from "../pool/time-zone";
 import { guests, formatNames } from "../model/view";
 import { EmptyState } from "../card";
@@ -22,7 +22,6 @@ import { formatMoment } from "../time";
 import { nextSnapshot } from "../backups/next-run";
 import { lookUp } from "../untrusted";
 
-const DAYS = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 const RETAINED_MAX = 10;
 
 const timeOf = ({ schedule }: Vmss) =>
@@ -248,20 +247,7 @@ function ScheduleForm({
       >
         Hourly, at the given minute
       </Checkbox>
-      {!isHourly.value && (
-        <div class="row wrapping" role="group" aria-label="Days">
-          {DAYS.map((day) => (
-            <Checkbox
-              key={day}
-              name="day"
-              value={day}
-              defaultChecked={!saved || daysOf(saved).includes(day)}
-            >
-              {day.slice(0, 3)}
-            </Checkbox>
-          ))}
-        </div>
-      )}
+      {!isHourly.value && <DaysField days={saved ? daysOf(saved) : DAYS} />}
       <Checkbox name="memory" defaultChecked={saved?.type === "checkpoint"}>
         Include the memory of running VMs
       </Checkbox>

@@ -5,6 +5,7 @@ import { isFullyLoaded, type Vm } from "../api/records";
 import { isPermitted } from "../api/role";
 import { reportFailure, runAndReport } from "../api/tasks";
 import { RequirePermission } from "../require-permission";
+import { exportVm } from "../vm/export";
 import { confirmAndDelete } from "../vm/deletion";
 import { chooseAndMigrate } from "../vm/migration";
 import { formatBytes, hosts, memoryOf, templates } from "../model/view";
@@ -65,6 +66,12 @@ function Actions({ template }: { template: Vm }) {
           onClick={() => void chooseAndMigrate(template)}
         />
       )}
+      <IconButton
+        icon="files"
+        label={`Export template ${name}`}
+        disabled={!!pastRecords.value}
+        onClick={() => void exportVm(template)}
+      />
       <IconButton
         icon="delete"
         class="danger"

@@ -148,6 +148,7 @@ const methodFor = (operation: string) =>
       changing_static_range: "VM.set_memory",
       changing_VCPUs_live: "VM.set_VCPUs_number_live",
       migrate_send: "VM.pool_migrate",
+      export: "http/get_export",
       make_into_template: "VM.set_is_a_template",
     },
     operation,

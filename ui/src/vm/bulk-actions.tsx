@@ -1,6 +1,6 @@
 // Bulk actions on the VMs selected in the table, with limited concurrency and a combined result.
 
-import { signal } from "@preact/signals";
+import { signal, type Signal } from "@preact/signals";
 import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
@@ -8,19 +8,22 @@ import type { Ref, Vm } from "../api/records";
 import { runTask, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { ActionList } from "../form";
+import { ActionList, Select, type Option } from "../form";
 import { AffectedVms } from "../vm-list/affected-vms";
-import { formatCount, pluralize, hosts, formatNames } from "../model/view";
+import { compareNames, formatCount, pluralize, hosts, formatNames } from "../model/view";
 import { COMMON_ACTIONS, START_ACTIONS, type Action } from "./actions";
 import { FORCED_ACTIONS, MENU_ACTIONS } from "./menu-actions";
 import { DeletedObjects, uninstalledObjects, uninstallVm, type DisksByVm } from "./deletion";
 import { confirmMigrations, runMigration } from "./migration";
+import { runSnapshot } from "./snapshots";
 import { IconButton } from "../icon";
 import { Menu } from "../menu";
+import { clip } from "../untrusted";
 
 /** More concurrent operations would only queue up on the hosts. */
 const CONCURRENCY = 10;
 const FAILURES_SHOWN = 10;
+const TAGS_OFFERED_MAX = 1_000;
 
 export const selectedRefs = signal<ReadonlySet<Ref>>(new Set());
 
@@ -31,19 +34,25 @@ interface BulkResult {
   failures: { name: string; reason: string }[];
 }
 
-const outcome = signal<BulkResult | null>(null);
+/** The results of the running bulk actions, and of those that have finished since the last one began. */
+const results = signal<Signal<BulkResult>[]>([]);
+
+const hasFinished = ({ finished, total }: BulkResult) => finished === total;
+const closeResult = (result: Signal<BulkResult>) =>
+  (results.value = results.value.filter((each) => each !== result));
 
 /**
- * Call `operate` for each VM, at most CONCURRENCY at a time, and record the progress and failures
- * in `outcome`. Until all calls have finished, closing the browser tab requires confirmation.
+ * Call `operate` for each VM, at most CONCURRENCY at a time, and return the result, which is shown in `results` from the
+ * start. Until all calls have finished, closing the browser tab requires confirmation.
  */
 async function runBulk(
   title: string,
   vms: Vm[],
   operate: (vm: Vm) => Promise<unknown>,
-): Promise<void> {
+): Promise<Signal<BulkResult>> {
   const queue = [...vms];
-  outcome.value = { title, total: vms.length, finished: 0, failures: [] };
+  const result = signal<BulkResult>({ title, total: vms.length, finished: 0, failures: [] });
+  results.value = [...results.value.filter((each) => !hasFinished(each.value)), result];
   const next = async (): Promise<void> => {
     for (let vm = queue.shift(); vm; vm = queue.shift()) {
       const name = vm.name_label;
@@ -51,15 +60,16 @@ async function runBulk(
         () => [],
         (error) => [{ name, reason: errorMessage(error) }],
       );
-      const { finished, failures } = outcome.value!;
-      outcome.value = {
-        ...outcome.value!,
+      const { finished, failures } = result.value;
+      result.value = {
+        ...result.value,
         finished: finished + 1,
         failures: [...failures, ...failure],
       };
     }
   };
   await guardUnload(Promise.all(Array.from({ length: CONCURRENCY }, next)));
+  return result;
 }
 
 async function performBulkAction(action: Action, vms: Vm[]): Promise<void> {
@@ -93,19 +103,24 @@ async function runBulkWithText(
   vms: Vm[],
   operate: (vm: Vm) => Promise<unknown>,
 ): Promise<void> {
-  await runBulk(title, vms, operate);
-  failedInputs.set(title, outcome.value?.failures.length ? text : "");
+  const result = await runBulk(title, vms, operate);
+  failedInputs.set(title, result.value.failures.length > 0 ? text : "");
 }
+
+const isRunning = (vm: Vm) => vm.power_state === "Running";
 
 async function snapshot(vms: Vm[]): Promise<void> {
   const input = await showDialog({
     title: `Snapshot of ${pluralize(vms.length, "VM")}`,
     confirmLabel: "Take snapshots",
     text: { label: "Name", value: failedInputs.get("Snapshot") ?? "" },
+    choice: vms.some(isRunning)
+      ? { label: "Include the memory of running VMs", value: false }
+      : undefined,
   });
   if (input)
     await runBulkWithText("Snapshot", input.text, vms, (vm) =>
-      runTask("VM.snapshot", vm.ref, input.text, ...(vm.VUSBs?.[0] ? [[], true] : [])),
+      runSnapshot(vm, input.text, input.choice && isRunning(vm)),
     );
 }
 
@@ -119,16 +134,47 @@ async function tag(vms: Vm[]): Promise<void> {
     await runBulkWithText("Tag", input.text, vms, (vm) => call("VM.add_tags", vm.ref, input.text));
 }
 
-const protect = (vms: Vm[]): Promise<void> =>
+async function removeTag(vms: Vm[]): Promise<void> {
+  const counts = Map.groupBy(
+    vms.flatMap((vm) => vm.tags),
+    (each) => each,
+  );
+  const options = [...counts.keys()]
+    .sort(compareNames)
+    .slice(0, TAGS_OFFERED_MAX)
+    .map((each): Option => [each, `${clip(each)} (${pluralize(counts.get(each)!.length, "VM")})`]);
+  let chosen = options[0]![0];
+  const detail = (
+    <>
+      <Select label="Tag" options={options} onPick={(each) => (chosen = each)} />
+      <p>The VMs leave the backup schedules and the users' scopes that select them by this tag.</p>
+    </>
+  );
+  if (
+    await showDialog({
+      title: "Remove tag",
+      detail,
+      confirmLabel: "Remove tag",
+      isDestructive: true,
+    })
+  )
+    await runBulk(
+      "Remove tag",
+      vms.filter((vm) => vm.tags.includes(chosen)),
+      (vm) => call("VM.remove_tags", vm.ref, chosen),
+    );
+}
+
+const protect = (vms: Vm[]) =>
   runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
 
 async function remove(selected: Vm[]): Promise<void> {
   const objects = new Map<Ref, DisksByVm>();
-  await runBulk("List disks and snapshots", selected, async ({ ref }) =>
+  const listing = await runBulk("List disks and snapshots", selected, async ({ ref }) =>
     objects.set(ref, await uninstalledObjects(ref)),
   );
   const vms = selected.filter((vm) => objects.has(vm.ref));
-  if (vms.length === selected.length) outcome.value = null;
+  if (vms.length === selected.length) closeResult(listing);
   if (vms.length === 0) return;
   const input = await showDialog({
     title: `Delete ${pluralize(vms.length, "VM")}`,
@@ -151,7 +197,7 @@ async function remove(selected: Vm[]): Promise<void> {
 /** The actions for the selected VMs among `listed`. A selected VM that a filter hides is not affected. */
 export function BulkActions({ listed }: { listed: Vm[] }) {
   const vms = listed.filter((vm) => selectedRefs.value.has(vm.ref));
-  if (vms.length === 0 && !outcome.value) return null;
+  if (vms.length === 0 && results.value.length === 0) return null;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
   const eligibleVms = (operation: string) =>
     isPermitted(`VM.${operation}`)
@@ -182,6 +228,11 @@ export function BulkActions({ listed }: { listed: Vm[] }) {
     isPermitted("VM.snapshot") && (
       <button type="button" key="snapshot" onClick={() => void snapshot(vms)}>
         Snapshot
+      </button>
+    ),
+    isPermitted("VM.remove_tags") && vms.some((vm) => vm.tags.length > 0) && (
+      <button type="button" key="untag" onClick={() => void removeTag(vms)}>
+        Remove tag
       </button>
     ),
     isPermitted("VM.set_ha_restart_priority") && unprotected.length > 0 && (
@@ -224,7 +275,9 @@ export function BulkActions({ listed }: { listed: Vm[] }) {
           />
         </div>
       )}
-      {outcome.value && <Result outcome={outcome.value} />}
+      {results.value.map((result) => (
+        <Result key={result} result={result} />
+      ))}
     </section>
   );
 }
@@ -253,8 +306,8 @@ function Migrate({ vms }: { vms: Vm[] }) {
   );
 }
 
-function Result({ outcome: { title, total, finished, failures } }: { outcome: BulkResult }) {
-  const isFinished = finished === total;
+function Result({ result }: { result: Signal<BulkResult> }) {
+  const { title, total, finished, failures } = result.value;
   return (
     <>
       <p role="status" class="row">
@@ -262,8 +315,8 @@ function Result({ outcome: { title, total, finished, failures } }: { outcome: Bu
           {title}: {formatCount(finished - failures.length)} of {formatCount(total)} done
           {failures.length > 0 && `, ${formatCount(failures.length)} failed`}
         </span>
-        {isFinished && (
-          <button type="button" onClick={() => (outcome.value = null)}>
+        {hasFinished(result.value) && (
+          <button type="button" onClick={() => closeResult(result)}>
             Close
           </button>
         )}

@@ -115,6 +115,8 @@ function installParameters(desired: NewVm): unknown[] {
 
 export interface EditableSettings extends Settings {
   tags: string[];
+  /** A path such as /shop/web, or "". */
+  folder: string;
   /** Whether the VM starts automatically after a power failure of its host. */
   autostart: boolean;
   /** Whether high availability restarts the VM on another host if its host fails. */
@@ -131,6 +133,7 @@ export const settingsOf = (vm: Vm): EditableSettings => ({
   memoryGib: Number(vm.pending_changes.memory ?? vm.memory_static_max) / GIB,
   cpus: Number(vm.pending_changes.VCPUs ?? vm.VCPUs_at_startup),
   tags: vm.tags,
+  folder: vm.other_config.folder ?? "",
   autostart: vm.other_config[AUTO_POWERON] === "true",
   isProtected: vm.ha_restart_priority === "restart",
   hasDeletionProtection: hasDeletionProtection(vm),
@@ -151,6 +154,7 @@ export async function updateVm(
   if (desired.description !== current.description)
     await call("VM.set_name_description", vm.ref, desired.description);
   if (desired.tags.join() !== current.tags.join()) await call("VM.set_tags", vm.ref, desired.tags);
+  if (desired.folder !== current.folder) await setFolder(vm.ref, desired.folder);
   if (desired.isProtected !== current.isProtected)
     await call("VM.set_ha_restart_priority", vm.ref, desired.isProtected ? "restart" : "");
   if (desired.hasDeletionProtection !== current.hasDeletionProtection)
@@ -166,6 +170,20 @@ export async function updateVm(
   const cpus = desired.cpus === current.cpus ? 0 : desired.cpus;
   const remark = memory || cpus ? await runTask("VM.resize", vm.ref, memory, cpus) : "";
   if (remark) showNotice(`Resize ${desired.name}`, remark);
+}
+
+/** Replace a VM's folder in one call, because a VM without a folder may be outside the user's scope. */
+async function setFolder(vm: Ref, path: string): Promise<void> {
+  const { folder: _, ...others } = await call<Record<string, string>>("VM.get_other_config", vm);
+  const levels = path
+    .split("/")
+    .map((level) => level.trim())
+    .filter(Boolean);
+  await call(
+    "VM.set_other_config",
+    vm,
+    levels[0] ? { ...others, folder: `/${levels.join("/")}` } : others,
+  );
 }
 
 /** Set a VM's autostart flag. Enabling it also enables the pool's flag, without which autostart has no effect. */
@@ -250,11 +268,16 @@ async function plug(kind: "VBD" | "VIF", device: Ref): Promise<void> {
 
 /**
  * Add a network interface to a VM. With `isRunning`, also hot-plug it, and destroy it again if that
- * fails.
+ * fails. The pool generates an empty `mac`.
  */
-export async function addNetwork(vm: Ref, network: Ref, isRunning = false): Promise<void> {
+export async function addNetwork(
+  vm: Ref,
+  network: Ref,
+  isRunning = false,
+  mac = "",
+): Promise<void> {
   const [slot = "0"] = await call<string[]>("VM.get_allowed_VIF_devices", vm);
-  const desired = { VM: vm, network, device: slot, MAC: "", MTU: 0, other_config: {} };
+  const desired = { VM: vm, network, device: slot, MAC: mac, MTU: 0, other_config: {} };
   const vif = await runTask("VIF.create", {
     ...desired,
     qos_algorithm_type: "",

@@ -10,6 +10,7 @@ import { EmptyState } from "../card";
 import { registerPreload } from "../lazy";
 import { ConsoleLog, fetchConsoleLog } from "./console-log";
 import { Drive } from "./drive";
+import { Paste } from "./paste";
 import type { OpenViewer, Viewer } from "./viewer";
 import { lookUp } from "../untrusted";
 
@@ -169,6 +170,7 @@ function Connection({ console, vm }: { console: ConsoleRecord; vm: Vm }) {
             Ctrl+Alt+Del
           </button>
         )}
+        {viewer.value?.press && state.value === "open" && <Paste viewer={viewer.value} />}
         {viewer.value?.openKeyboard && (
           <button type="button" class="for-touch" onClick={() => viewer.value?.openKeyboard?.()}>
             Keyboard

@@ -1,15 +1,17 @@
-// The Devices tab of a VM: disks, CD drives, network interfaces and PCI devices.
+// The Devices tab of a VM: disks, CD drives, network interfaces, PCI devices and the TPM.
 
+import { useSignal } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
-import type { Vbd, Vif, Vm } from "../api/records";
+import type { Ref, Vbd, Vif, Vm } from "../api/records";
 import { isPermitted } from "../api/role";
-import { reportFailure, runTask } from "../api/tasks";
+import { guardUnload, reportFailure, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import {
   ActionList,
   EditForm,
+  Field,
   Form,
   optionsOf,
   Select,
@@ -25,6 +27,7 @@ import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
 import { PciDevices } from "./pci";
+import { Tpm } from "./tpm";
 import { hasDeletionProtection } from "./protection";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { Badge } from "../severity";
@@ -73,6 +76,7 @@ export function Devices({ vm }: { vm: Vm }) {
         )}
       </ul>
       {!pastRecords.value && <PciDevices vm={vm} />}
+      {!pastRecords.value && <Tpm vm={vm} />}
     </RequirePermission>
   );
 }
@@ -175,6 +179,10 @@ function Disk({ vbd }: { vbd: Vbd }) {
   async function remove() {
     const input = await showDialog({
       title: `Remove ${name}`,
+      detail:
+        `${vm?.name_label} loses the disk ${name}${vdi ? ` (${formatBytes(vdi.virtual_size)})` : ""}. ` +
+        (vbd.currently_attached ? "Unmount its file systems in the guest first. " : "") +
+        "Unless you delete the disk, it stays in its storage and can be attached again.",
       confirmLabel: "Remove",
       isDestructive: true,
       choice: { label: "Also delete the disk and all its data", value: false },
@@ -279,7 +287,30 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   const disabledReason = whyNotRemovable(vif);
   const toggle = vif.disconnected ? "Connect" : "Disconnect";
 
+  const subject = `interface ${vif.device} of ${vm.name_label}`;
+  const loss = `${vm.name_label} loses its connection to ${nameOf(vif.network)}`;
+
+  async function setLink() {
+    const detail = `${loss} until you connect the interface again.`;
+    const isDisruptive = !vif.disconnected && vif.currently_attached;
+    if (
+      !isDisruptive ||
+      (await showDialog({ title: `Disconnect ${subject}`, detail, confirmLabel: "Disconnect" }))
+    )
+      await runTask("VIF.set_disconnected", vif.ref, !vif.disconnected);
+  }
+
   async function remove() {
+    const detail = `${loss}. The interface is deleted with its MAC address ${vif.MAC} and its settings.`;
+    if (
+      !(await showDialog({
+        title: `Remove ${subject}`,
+        detail,
+        confirmLabel: "Remove",
+        isDestructive: true,
+      }))
+    )
+      return;
     if (vif.currently_attached) await runTask("VIF.unplug", vif.ref);
     await runTask("VIF.destroy", vif.ref);
   }
@@ -295,16 +326,20 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
         </div>
       </div>
       <div class="actions">
+        <FormDialog
+          label={`Edit interface ${vif.device}`}
+          title={`Edit ${subject}`}
+          icon="edit"
+          isCompact
+          method="VIF.move"
+        >
+          {(close) => <InterfaceForm vif={vif} close={close} />}
+        </FormDialog>
         <button
           type="button"
           disabled={!!pastRecords.value}
           aria-label={`${toggle} interface ${vif.device}`}
-          onClick={() =>
-            reportFailure(
-              `${toggle} interface`,
-              runTask("VIF.set_disconnected", vif.ref, !vif.disconnected),
-            )
-          }
+          onClick={() => reportFailure(`${toggle} interface`, setLink())}
         >
           {toggle}
         </button>
@@ -323,6 +358,72 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   );
 }
 
+const MacField = ({ mac }: { mac?: string }) => (
+  <Field
+    label="MAC address"
+    name="mac"
+    defaultValue={mac}
+    placeholder="automatic"
+    autocomplete="off"
+    pattern="[\dA-Fa-f][02468ACEace](:[\dA-Fa-f]{2}){5}"
+    title="Enter a unicast address, such as 02:00:00:12:34:56."
+  />
+);
+
+function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
+  // The record when the form was opened: only fields that differ from it are saved.
+  const { value: original } = useSignal(vif);
+
+  async function save(values: FormValues) {
+    const [network, mac] = [values.text("network"), values.text("mac")];
+    const isNewMac = mac.toLowerCase() !== original.MAC.toLowerCase();
+    const isPlugged = vif.currently_attached;
+    const detail =
+      `The guest loses the interface with the address ${original.MAC} and its connections, and gets a new one. ` +
+      "It may stay offline until you adapt its network configuration.";
+    if (
+      isNewMac &&
+      isPlugged &&
+      !(await showDialog({
+        title: "Change MAC address",
+        detail,
+        confirmLabel: "Change",
+        isDestructive: true,
+      }))
+    )
+      return false;
+    if (network !== original.network) await runTask("VIF.move", vif.ref, network);
+    if (isNewMac) await guardUnload(setMac(vif.ref, mac, isPlugged));
+    return true;
+  }
+
+  return (
+    <EditForm label={`Interface ${vif.device}`} save={save} onDone={close}>
+      <Select
+        label="Network"
+        name="network"
+        initial={original.network}
+        options={optionsOf(records.network.value.values())}
+      />
+      <MacField mac={original.MAC} />
+      <p class="detail">
+        A running guest is moved to the network immediately. A guest whose network configuration
+        names the MAC address, as that of cloud-init does, must be adapted to a new address.
+      </p>
+    </EditForm>
+  );
+}
+
+/** Change a MAC address. A plugged interface is unplugged first, and plugged again even if the address is refused. */
+async function setMac(vif: Ref, mac: string, isPlugged: boolean): Promise<void> {
+  if (isPlugged) await runTask("VIF.unplug", vif);
+  try {
+    await call("VIF.set_MAC", vif, mac);
+  } finally {
+    if (isPlugged) await runTask("VIF.plug", vif);
+  }
+}
+
 function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   return (
@@ -330,11 +431,17 @@ function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
       aria-label="Add interface"
       onValues={(values) =>
         runAction(
-          addNetwork(vm.ref, values.text("network"), vm.power_state === "Running").then(close),
+          addNetwork(
+            vm.ref,
+            values.text("network"),
+            vm.power_state === "Running",
+            values.text("mac"),
+          ).then(close),
         )
       }
     >
       <Select label="Network" name="network" options={optionsOf(records.network.value.values())} />
+      <MacField />
       <div class="buttons">
         {errorAlert}
         {cancel}

@@ -7,8 +7,9 @@ import { byName, type Ref, type Vm } from "../api/records";
 import { Checkbox, EditForm, Field, optionsOf, Select, type FormValues } from "../form";
 import { Modal } from "../form-dialog";
 import { NumberField } from "../number-field";
+import { Suggestions } from "../pickers";
 import { PLACEMENTS } from "../vm-list/groups";
-import { hosts } from "../model/view";
+import { guests, hosts } from "../model/view";
 import { settingsOf, updateVm } from "./changes";
 import { HostReplicationForm } from "./host-replication-form";
 import { OptionFields, saveOptions, useVmRecords, type VmRecord } from "./options";
@@ -78,6 +79,7 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
               .split(",")
               .map((tag) => tag.trim())
               .filter(Boolean),
+      folder: form.text("folder"),
       autostart: form.has("autostart"),
       isProtected: form.has("protected"),
       hasDeletionProtection: form.has("deletion-protection"),
@@ -93,6 +95,17 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={original.name} />
         <Field label="Tags (comma-separated)" name="tags" defaultValue={original.tags.join(", ")} />
+        <Field
+          label="Folder"
+          name="folder"
+          list="folders"
+          placeholder="/shop/web"
+          defaultValue={original.folder}
+        />
+        <Suggestions
+          id="folders"
+          values={guests.value.flatMap((each) => each.other_config.folder ?? [])}
+        />
       </div>
       <label>
         Description

@@ -7,7 +7,7 @@ import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { call, callAt, connection } from "../api/xenapi";
 import { Field, Select, type FormValues } from "../form";
-import { route } from "../model/view";
+import { hosts, route } from "../model/view";
 import { Badge } from "../severity";
 import { useQuery } from "../use-query";
 import { lookUp } from "../untrusted";
@@ -18,9 +18,11 @@ interface VmOption {
   /** The record's field, or FIELD:KEY for an entry of a map. Errors name the option in the same way. */
   name: string;
   label: string;
-  /** The labels of the values, beginning with the default. Without choices, the value is a number. */
+  /** The labels of the values, beginning with the default. Without choices or a kind, the value is a number. */
   choices?: Record<string, string>;
-  /** The default of a number that may be empty. */
+  /** "hosts" is a comma-separated list of hosts. The pool stores their UUIDs, and the form shows their names. */
+  kind?: "text" | "hosts";
+  /** The default of a number or text that may be empty. */
   placeholder?: string;
   /** Whether a change applies to a running VM. Other changes are pending until the next start. */
   isImmediate?: boolean;
@@ -46,6 +48,29 @@ const CRASH_ACTIONS = {
   coredump_and_restart: "Dump, restart",
   preserve: "Preserve",
 };
+
+/** Return the option for a setting in shared/settings/definitions.py. */
+const otherConfig = (key: string, label: string, rest: Partial<VmOption>): VmOption => ({
+  name: `other_config:${key}`,
+  label,
+  isImmediate: true,
+  ...rest,
+});
+
+// Conversions of a list of hosts. An unknown entry is kept, so that the pool rejects it.
+const entriesOf = (list: string) =>
+  list
+    .split(",")
+    .map((entry) => entry.trim())
+    .filter(Boolean);
+const hostNames = (uuids: string) =>
+  entriesOf(uuids)
+    .map((entry) => hosts.value.find(({ uuid }) => uuid === entry)?.name_label ?? entry)
+    .join(", ");
+const hostUuids = (names: string) =>
+  entriesOf(names)
+    .map((entry) => hosts.value.find(({ name_label }) => name_label === entry)?.uuid ?? entry)
+    .join();
 
 const SECTIONS: Record<string, VmOption[]> = {
   Boot: [
@@ -112,15 +137,33 @@ const SECTIONS: Record<string, VmOption[]> = {
     { name: "start_delay", label: "Start delay (seconds)", isImmediate: true },
     { name: "shutdown_delay", label: "Shutdown delay (seconds)", isImmediate: true },
   ],
+  Placement: [
+    otherConfig("allowed-hosts", "Allowed hosts", {
+      kind: "hosts",
+      placeholder: "all, or host1, host2",
+    }),
+    otherConfig("preferred-hosts", "Further preferences", {
+      kind: "hosts",
+      placeholder: "none, or host1, host2",
+    }),
+    otherConfig("balance", "Load balancing", { choices: { on: "On", off: "Off" } }),
+  ],
+  Monitoring: [
+    otherConfig("filesystem-full-percent", "File system alert (%)", { placeholder: "as the pool" }),
+    otherConfig("rto-s", "Recovery time objective (seconds)", { placeholder: "none" }),
+    otherConfig("backup-expect", "Boot test pattern", { kind: "text", placeholder: "login:" }),
+    otherConfig("shared-addresses", "Shared IP addresses", { kind: "text", placeholder: "none" }),
+  ],
 };
 const OPTIONS = Object.values(SECTIONS).flat();
 
 /** Return an option's value in a record. An unset option with choices has the first choice. */
-function optionValue({ name, choices = {} }: VmOption, record: VmRecord): string {
+function optionValue({ name, kind, choices = {} }: VmOption, record: VmRecord): string {
   const [field, key] = name.split(":") as [string, string?];
   const value = key
     ? lookUp(lookUp(record, field) as Record<string, string>, key)
     : lookUp(record, field);
+  if (kind === "hosts") return hostNames(String(value ?? ""));
   return String(value ?? "") || (Object.keys(choices)[0] ?? "");
 }
 
@@ -182,6 +225,16 @@ export function OptionFields({ record }: { record: VmRecord }) {
   const renderField = (option: VmOption) => {
     const { name, label, choices, placeholder } = option;
     const value = optionValue(option, record);
+    if (option.kind)
+      return (
+        <Field
+          key={name}
+          label={label}
+          name={name}
+          placeholder={placeholder}
+          defaultValue={value}
+        />
+      );
     if (!choices)
       return (
         <Field
@@ -243,7 +296,8 @@ export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues)
     );
     for (const name of names) {
       const key = name.slice(field.length + 1);
-      if (form.text(name)) entries.set(key, form.text(name));
+      const isHosts = OPTIONS.some((option) => option.name === name && option.kind === "hosts");
+      if (form.text(name)) entries.set(key, isHosts ? hostUuids(form.text(name)) : form.text(name));
       else entries.delete(key);
     }
     await call(`VM.set_${field}`, vm, Object.fromEntries(entries));

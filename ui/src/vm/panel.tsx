@@ -29,6 +29,9 @@ import {
   whyNotEditable,
 } from "./actions";
 import { FORCED_ACTIONS, MENU_ACTIONS } from "./menu-actions";
+import { silenceAction } from "../alerts/silence";
+import { clone } from "./clone";
+import { exportVm, needsSnapshot } from "./export";
 import { Console, ConsoleLogTab } from "./console";
 import { DeletedObjects, uninstalledObjects, uninstallVm } from "./deletion";
 import { Devices } from "./devices";
@@ -136,7 +139,23 @@ export function vmActions(vm: Vm): VmAction[] {
     action("snapshot", "Snapshot", "snapshot", takeSnapshot),
     vm.power_state === "Halted"
       ? action("clone", "Clone", "clone", clone)
-      : { vm, label: "Clone", icon: "clone", run: () => clone(vm), blocker: whyNoLiveClone(vm) },
+      : {
+          vm,
+          label: "Clone",
+          icon: "clone",
+          run: () => clone(vm),
+          blocker: whyNotLive(vm, "clone", "VM.clone_live"),
+        },
+    needsSnapshot(vm)
+      ? {
+          vm,
+          label: "Export…",
+          icon: "files",
+          run: () => exportVm(vm),
+          blocker: whyNotLive(vm, "export", "VM.create_working_snapshot"),
+        }
+      : action("export", "Export…", "files", exportVm),
+    !pastRecords.value && { vm, ...silenceAction("VM", vm) },
     action("make_into_template", "Convert to template", "template", convertToTemplate),
     ...power(FORCED_ACTIONS, { style: "danger" }),
     { ...action("destroy", "Delete", "delete", remove), style: "danger" },
@@ -166,25 +185,11 @@ function Actions({ vm }: { vm: Vm }) {
   );
 }
 
-/** `allowed_operations` lists "clone" only for a halted VM, so it does not apply here. */
-const whyNoLiveClone = (vm: Vm): string =>
-  pastRecords.value || lookUp(vm.blocked_operations, "clone")
-    ? whyUnavailable(vm, "clone")
-    : permissionError("VM.clone_live");
-
-async function clone(vm: Vm): Promise<void> {
-  const text = { label: "Name of the clone", value: `${vm.name_label} clone` };
-  await showDialog({
-    title: `Clone ${vm.name_label}`,
-    detail:
-      vm.power_state === "Halted"
-        ? undefined
-        : "The clone is halted. It gets the current content of the disks, but not the guest's memory.",
-    confirmLabel: "Clone",
-    text,
-    run: (input) => runTask("VM.clone_live", vm.ref, input.text),
-  });
-}
+/** `allowed_operations` omits "clone" and "export" for a running VM, which `method` handles through a snapshot. */
+const whyNotLive = (vm: Vm, operation: string, method: string): string =>
+  pastRecords.value || lookUp(vm.blocked_operations, operation)
+    ? whyUnavailable(vm, operation)
+    : permissionError(method);
 
 async function convertToTemplate(vm: Vm): Promise<void> {
   const detail =

@@ -4,6 +4,7 @@ import type { Ref, Vm } from "../api/records";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { Boundary } from "../boundary";
+import { showDialog } from "../dialog";
 import { EditForm, Select, type Option } from "../form";
 import { FormDialog } from "../form-dialog";
 import {
@@ -112,8 +113,14 @@ async function fetchRows(vm: Ref): Promise<{ request?: Request; name: string; ca
 export function PciDevices({ vm }: { vm: Vm }) {
   const rows = usePciQuery(vm.ref, () => fetchRows(vm.ref));
   const hasGuest = vm.power_state === "Running" || vm.power_state === "Paused";
-  const remove = (request: Request, name: string) =>
-    reportFailure(`Remove ${name}`, refreshAfter(removeRequest(vm.ref, request)));
+
+  async function remove(request: Request, name: string) {
+    const title = `Remove ${name}`;
+    const detail = `From its next start, ${vm.name_label} no longer has this PCI device, and other VMs can take it.`;
+    if (await showDialog({ title, detail, confirmLabel: "Remove", isDestructive: true }))
+      await reportFailure(title, refreshAfter(removeRequest(vm.ref, request)));
+  }
+
   return (
     <>
       <div class="section-heading">

@@ -1,6 +1,7 @@
 // The graphical console viewer, based on noVNC.
 
 import RFB from "@novnc/novnc";
+import { press } from "./keystrokes";
 import { createTouchKeyboard } from "./touch-keyboard";
 import type { OpenViewer } from "./viewer";
 
@@ -18,6 +19,7 @@ export const open: OpenViewer = (frame, url, onState) => {
     },
     focus: () => screen.focus(),
     openKeyboard: () => keyboard.focus(),
+    press: (character) => press(screen, character),
     sendCtrlAltDel: () => screen.sendCtrlAltDel(),
   };
 };

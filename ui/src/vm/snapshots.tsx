@@ -1,8 +1,8 @@
-// The Snapshots tab of a VM: take, revert to and delete snapshots.
+// The Snapshots tab of a VM: take, revert to, clone and delete snapshots.
 
 import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
-import { reportFailure, reportError, runAndReport, runTask } from "../api/tasks";
+import { reportFailure, reportError, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { Icon } from "../icon";
 import { parseTime } from "../model/view";
@@ -11,18 +11,19 @@ import { confirmAndDelete } from "./deletion";
 import { quiescenceLabel } from "../backups/restore-points";
 import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
+import { isPermitted } from "../api/role";
+import { lookUp } from "../untrusted";
+import { clone } from "./clone";
 
-/** Return the parameters of VM.snapshot. Only USB devices need the last two, which 0.2.0 lacks. */
-const snapshotParameters = (vm: Vm, name: string) =>
-  vm.VUSBs?.length ? [vm.ref, name, [], true] : [vm.ref, name];
+/** Take a snapshot. Only USB devices need the last two parameters of VM.snapshot, which 0.2.0 lacks. */
+export const runSnapshot = (vm: Vm, name: string, hasMemory = false) =>
+  hasMemory
+    ? runTask("VM.checkpoint", vm.ref, name)
+    : runTask("VM.snapshot", vm.ref, name, ...(vm.VUSBs?.length ? [[], true] : []));
 
 /** Take a snapshot that is named after the current time. Errors are shown in a banner. */
 export const takeSnapshot = (vm: Vm) =>
-  runAndReport(
-    `Snapshot of ${vm.name_label}`,
-    "VM.snapshot",
-    ...snapshotParameters(vm, formatInstant(new Date())),
-  );
+  reportFailure(`Snapshot of ${vm.name_label}`, runSnapshot(vm, formatInstant(new Date())));
 
 /**
  * Return the formatted date and time of a snapshot, or "" if its name already contains the date.
@@ -32,9 +33,14 @@ function formatSnapshotTime({ name_label, snapshot_time }: Vm): string {
   return name_label.includes(formatDay(time)) ? "" : formatMoment(time);
 }
 
-/** Return a snapshot's name, or a description if it is the working snapshot on which incremental backups are based. */
+const WORKING_NAMES: Record<string, string> = {
+  backup: "Base for the next incremental backup",
+  export: "Temporary snapshot for an export",
+};
+
+/** Return a snapshot's name, or a description if it is the working snapshot of a backup or an export. */
 const displayName = ({ name_label, working_snapshot }: Vm): string =>
-  working_snapshot.purpose === "backup" ? "Base for the next incremental backup" : name_label;
+  lookUp(WORKING_NAMES, working_snapshot.purpose ?? "") ?? name_label;
 
 export function Snapshots({ vm }: { vm: Vm }) {
   const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();
@@ -45,7 +51,14 @@ export function Snapshots({ vm }: { vm: Vm }) {
       title: `Snapshot of ${vm.name_label}`,
       confirmLabel: "Take snapshot",
       text,
-      run: (input) => runTask("VM.snapshot", ...snapshotParameters(vm, input.text)),
+      choice:
+        vm.power_state === "Running" && isPermitted("VM.checkpoint")
+          ? {
+              label: "Include the memory, so that a revert resumes the running guest",
+              value: false,
+            }
+          : undefined,
+      run: (input) => runSnapshot(vm, input.text, input.choice),
     });
   }
 
@@ -70,7 +83,12 @@ export function Snapshots({ vm }: { vm: Vm }) {
             <div>
               <strong>{displayName(snapshot)}</strong>
               <div class="detail">
-                {[formatSnapshotTime(snapshot), quiescenceLabel(snapshot.snapshot_quiescence)]
+                {[
+                  formatSnapshotTime(snapshot),
+                  snapshot.power_state === "Suspended"
+                    ? "with memory"
+                    : quiescenceLabel(snapshot.snapshot_quiescence),
+                ]
                   .filter(Boolean)
                   .join(" · ")}
               </div>
@@ -83,6 +101,14 @@ export function Snapshots({ vm }: { vm: Vm }) {
                 onClick={() => void revert(vm, snapshot)}
               >
                 Revert
+              </OperationButton>
+              <OperationButton
+                vm={snapshot}
+                operation="clone"
+                label={`Create VM from ${snapshot.name_label}`}
+                onClick={() => void clone(snapshot, `${vm.name_label} clone`)}
+              >
+                Create VM…
               </OperationButton>
               <OperationButton
                 vm={snapshot}

@@ -2,20 +2,11 @@
 // field are sent to the guest as key presses.
 
 import type RFB from "@novnc/novnc";
+import { press } from "./keystrokes";
 
-const SHIFT = 0xffe1;
-const ENTER = 0xff0d;
 const BACKSPACE = 0xff08;
-/** The characters that need Shift on a US keyboard. QEMU presses a character's key but does not add Shift. */
-const IS_SHIFTED = /[A-Z~!@#$%^&*()_+{}|:"<>?]/;
 /** Initial content of the field. Browsers do not report Backspace in an empty field. */
 const PADDING = " ".repeat(50);
-
-/** Return the X11 keysym of a character. */
-const keysymOf = (character: string): number => {
-  const number = character.codePointAt(0)!;
-  return number < 0x100 ? number : 0x1000000 + number;
-};
 
 /**
  * Append a hidden text field to `frame` and return it. Focusing it opens the on-screen keyboard,
@@ -39,7 +30,7 @@ export function createTouchKeyboard(frame: HTMLElement, screen: RFB): HTMLElemen
     const commonLength = firstDifference < 0 ? old.length : firstDifference;
     for (let remaining = old.length; remaining > commonLength; remaining -= 1)
       screen.sendKey(BACKSPACE, "");
-    for (const character of now.slice(commonLength)) press(character);
+    for (const character of now.slice(commonLength)) press(screen, character);
     typed = field.value;
     if (!typed) typed = field.value = PADDING;
   });
@@ -49,13 +40,6 @@ export function createTouchKeyboard(frame: HTMLElement, screen: RFB): HTMLElemen
     field.setSelectionRange(typed.length, typed.length);
   });
   field.addEventListener("blur", () => (screen.focusOnClick = true));
-
-  function press(character: string): void {
-    const isShifted = IS_SHIFTED.test(character);
-    if (isShifted) screen.sendKey(SHIFT, "ShiftLeft", true);
-    screen.sendKey(character === "\n" ? ENTER : keysymOf(character), "");
-    if (isShifted) screen.sendKey(SHIFT, "ShiftLeft", false);
-  }
 
   frame.append(field);
   return field;

@@ -7,6 +7,8 @@ export interface Viewer {
   /** Print plain text, such as earlier output. */
   showText?(text: string): void;
   openKeyboard?(): void;
+  /** Type one character on the guest's keyboard. */
+  press?(character: string): void;
   sendCtrlAltDel?(): void;
 }
 
