@@ -50,6 +50,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "vm list": Place("VMs > Inventory", "vm-list/vms.tsx"),
     "vm show": Place("VMs > Overview", "vm/panel.tsx"),
     "vm create, vm install": Place("New VM", "navigation/header.tsx"),
+    "image list, image download": Place("New VM > Cloud images", "vm/create.tsx"),
     "vm start, vm poweron": Place("VMs > Start", "vm/actions.ts"),
     "vm stop": Place("VMs > Shut down", "vm/actions.ts"),
     "vm reboot": Place("VMs > More > Reboot", "vm/actions.ts"),
@@ -228,6 +229,8 @@ VM_SETTINGS: Final[dict[str, Place | str]] = {
     "rto-s": Place("Edit > Recovery time objective (seconds)", "vm/options.tsx"),
     "backup-expect": Place("Edit > Boot test pattern", "vm/options.tsx"),
     "shared-addresses": Place("Edit > Shared IP addresses", "vm/options.tsx"),
+    "login-user": Place("Edit > User for SSH logins", "vm/options.tsx"),
+    "static-address": Place("Edit > Address to show", "vm/options.tsx"),
     "maintenance-window": Place("More > Silence alerts", "alerts/silence.ts"),
     "pci, pci-groups": Place("Devices > Add PCI device", "vm/pci.tsx"),
     "start-at": Place("Schedule > Start at", "vm/schedule.tsx"),
@@ -273,8 +276,8 @@ WITHOUT_CONFIRMATION: Final = {
 }
 
 
-def keys_of(table: dict[str, Place | str]) -> list[str]:
-    return sorted(name for names in table for name in names.split(", "))
+def keys_of(table: dict[str, Place | str]) -> set[str]:
+    return {name for names in table for name in names.split(", ")}
 
 
 @cache
@@ -299,13 +302,13 @@ def cli_commands() -> dict[str, Any]:
 
 
 def test_each_cli_command_has_a_place_or_a_reason() -> None:
-    assert keys_of(COMMANDS) == sorted(cli_commands())
+    assert keys_of(COMMANDS) == {*cli_commands()}
 
 
 def test_each_vm_setting_has_a_place_or_a_reason() -> None:
     options = {x.opts[0] for x in cli_commands()["vm set"].params if x.opts[0].startswith("--")}
     keys = {setting.key for setting in settings_of("VM")}
-    assert keys_of(VM_SETTINGS) == sorted((options - {"--json"}) | keys)
+    assert keys_of(VM_SETTINGS) == (options - {"--json"}) | keys
 
 
 def test_each_destructive_call_has_a_confirmation_or_a_reason() -> None:

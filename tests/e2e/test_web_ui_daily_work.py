@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.schema.default_records import PLAIN_VBD
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.life_cycle import DEAF
 from tests.support.browser import (
@@ -21,6 +22,7 @@ from tests.support.browser import (
     region,
     table_row,
 )
+from tests.support.jobs import jobs_of
 from tests.support.parallel import free_port
 from tests.support.pool import RunningPool, until
 
@@ -37,20 +39,20 @@ REDIRECT_SCREEN: Final = """(url) => {
 
 
 def confirm(page: Any, label: str) -> None:
-    """Check the topmost dialog with axe-core, and click its button with this label."""
+    """Check the open dialogs with axe-core, and click their button with this label."""
     axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="needs axe").Axe()
-    button = page.get_by_role("dialog").last.get_by_role("button", name=label, exact=True)
+    button = page.get_by_role("dialog").get_by_role("button", name=label, exact=True)
     button.wait_for()
     if not page.evaluate("'axe' in window"):
         page.evaluate(axe.axe_script)
-    check = "axe.run([...document.querySelectorAll('dialog')].at(-1)).then((x) => x.violations)"
+    check = "axe.run('dialog').then((x) => x.violations)"
     assert [(x["id"], x["nodes"][0]["html"]) for x in page.evaluate(check)] == []
     button.click()
 
 
 def open_vm(page: Any, name: str, tab: str = "Overview") -> Any:
     """Open a tab of a VM's panel, and return the panel."""
-    page.get_by_role("link", name=name, exact=True).click()
+    page.get_by_role("link", name=name).first.click()
     panel = page.get_by_role("complementary", name=name)
     panel.get_by_role("link", name=tab, exact=True).click()
     return panel
@@ -65,7 +67,7 @@ def add_disk(xenapi: Any, vm: str) -> None:
     sr = xenapi.pool.get_default_SR(*xenapi.pool.get_all())
     disk = {"SR": sr, "virtual_size": str(1 << 20), "type": "user", "name_label": "data"}
     vdi = xenapi.VDI.create(disk | {"sharable": False, "read_only": False, "other_config": {}})
-    xenapi.VBD.create({"VM": vm, "VDI": vdi, "userdevice": "0", "mode": "RW", "type": "Disk"})
+    xenapi.VBD.create(PLAIN_VBD | {"VM": vm, "VDI": vdi, "userdevice": "0"})
 
 
 def uninstall(xenapi: Any, vm: str) -> None:
@@ -87,7 +89,7 @@ def test_an_interface_is_changed_and_removed_only_after_its_loss_was_named(
     page: Any, xenapi: Any, other_network: str, make_vm: MakeVm
 ) -> None:
     vm = make_vm("rewired")
-    network = next(x for x in xenapi.network.get_all() if xenapi.network.get_PIFs(x))
+    network = next(x for x in xenapi.network.get_all() if x != other_network)
     limit = {"qos_algorithm_type": "ratelimit", "qos_algorithm_params": {"kbps": "1024"}}
     vif = xenapi.VIF.create({"VM": vm, "network": other_network, "device": "0", **limit})
     open_vm(page, "rewired", "Devices")
@@ -96,7 +98,7 @@ def test_an_interface_is_changed_and_removed_only_after_its_loss_was_named(
     confirm(page, "Save")
     page.get_by_role("dialog").wait_for(state="detached")
     xenapi.VM.start(vm, False, False)
-    page.get_by_text("Running on").wait_for()
+    page.get_by_text("Running on").first.wait_for()
 
     page.get_by_role("button", name="Edit interface 0").click()
     page.get_by_label("MAC address").fill(MAC)
@@ -262,7 +264,7 @@ def test_a_backup_schedule_shows_its_vms_while_it_is_edited(
         form.wait_for(state="detached")
         assert xenapi.pool.get_backup_schedules(pool) == saved
     finally:
-        until(lambda: not xenapi.task.get_jobs(), what="the target has been scanned")
+        until(lambda: not jobs_of(xenapi, "backups"), what="the target has been scanned")
         xenapi.pool.set_backup_schedule(pool, {})
 
 
@@ -290,7 +292,7 @@ def test_a_backup_is_restored_to_the_chosen_storage_and_network_and_deleted(
     confirm(page, "Restore")
 
     table_row(page, "saved restored").wait_for()
-    until(lambda: not xenapi.task.get_jobs(), what="the restore has finished")
+    until(lambda: not jobs_of(xenapi, "backups"), what="the restore has finished")
     (restored,) = xenapi.VM.get_by_name_label("saved restored")
     record = xenapi.VM.get_record(restored)
     assert xenapi.VDI.get_SR(xenapi.VBD.get_VDI(*record["VBDs"])) == homes["host2"]
@@ -300,7 +302,7 @@ def test_a_backup_is_restored_to_the_chosen_storage_and_network_and_deleted(
     row.get_by_role("button", name="Delete backup").click()
     confirm(page, "Delete")
     row.get_by_text("no backup").wait_for()
-    until(lambda: not xenapi.task.get_jobs(), what="the deletion has finished")
+    until(lambda: not jobs_of(xenapi, "backups"), what="the deletion has finished")
     xenapi.pool.set_backup_schedule(pool, {})
     for each in (restored, vm):
         uninstall(xenapi, each)

@@ -87,7 +87,12 @@ export function VmSelection({ saved }: { saved: BackupSchedule }) {
                 {covered[0] ? ":" : "."}
               </strong>{" "}
               {formatNames(covered, NAMES_SHOWN_MAX)}
-              {others.length > 0 && <div>Not covered: {formatNames(others)}</div>}
+              {others.length > 0 && (
+                <>
+                  <br />
+                  Not covered: {formatNames(others)}
+                </>
+              )}
             </>
           ) : (
             "Waiting for the list of covered VMs…"

@@ -151,6 +151,11 @@ const SECTIONS: Record<string, VmOption[]> = {
   Monitoring: [
     otherConfig("filesystem-full-percent", "File system alert (%)", { placeholder: "as the pool" }),
     otherConfig("rto-s", "Recovery time objective (seconds)", { placeholder: "none" }),
+    otherConfig("login-user", "User for SSH logins", { kind: "text" }),
+    otherConfig("static-address", "Address to show", {
+      kind: "text",
+      placeholder: "from the guest agent",
+    }),
     otherConfig("backup-expect", "Boot test pattern", { kind: "text", placeholder: "login:" }),
     otherConfig("shared-addresses", "Shared IP addresses", { kind: "text", placeholder: "none" }),
   ],
