@@ -42,7 +42,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "top": Place("VMs > CPU", "vm-list/columns.tsx"),
     "events, audit": Place("Audit log", "history/audit-log-view.tsx"),
     "why": Place("Explain", "history/explanation.tsx"),
-    "doctor": Place("Hosts > System > Run again", "host/system.tsx"),
+    "doctor": Place("Hosts > System > Diagnostics", "host/system.tsx"),
     "validate": Place("Validation > Start validation", "validation/validation-view.tsx"),
     "support-bundle, completion": LOCAL_FILES,
     "seed-demo, up, sim, lab up, lab down, lab status": TEST_TOOL,

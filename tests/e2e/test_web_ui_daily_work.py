@@ -123,7 +123,7 @@ def test_a_vm_gets_a_folder_allowed_hosts_a_maintenance_window_and_a_tpm(
     panel = open_vm(page, "filed")
     panel.get_by_role("button", name="Edit", exact=True).click()
     page.get_by_label("Folder").fill("shop/web/")
-    page.get_by_text("Placement", exact=True).click()
+    page.get_by_role("dialog").get_by_text("Placement", exact=True).click()
     page.get_by_label("Allowed hosts").fill("host2, host9")
     confirm(page, "Save")
     page.get_by_role("dialog").get_by_role("alert").wait_for()

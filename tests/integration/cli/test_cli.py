@@ -199,17 +199,19 @@ def test_several_vms_are_started_together_although_one_of_them_fails(pool: Runni
 
 def test_a_tag_selects_the_vms_to_which_a_command_applies(pool: RunningPool) -> None:
     tags = {"fleet-a": "fleet", "fleet-b": "fleet/web", "fleet-c": "fleets", "fleet-t": "fleet"}
-    vms = {x: pool.call("VM.create", vm_record(x, tags=[tag])) for x, tag in tags.items()}
-    pool.call("VM.set_is_a_template", vms["fleet-t"], True)
-    pool.call("VM.start", vms["fleet-a"], False, False)
+    with pool.session() as api:
+        vms = {x: api.VM.create(vm_record(x, tags=[tag])) for x, tag in tags.items()}
+        api.VM.set_is_a_template(vms["fleet-t"], True)
+        api.VM.start(vms["fleet-a"], False, False)
 
     assert [x["name"] for x in json_output(pool, "vm", "start", "--tag", "fleet")] == ["fleet-b"]
     assert json_output(pool, "vm", "resume", "--tag", "fleet") == []
     assert "no VM has the tag 'flet'" in refusal(pool, "vm", "stop", "--tag=fleet", "--tag=flet")
     assert "--tag" in refusal(pool, "vm", "stop", code=2)
     assert len(json_output(pool, "vm", "poweroff", "fleet-a", "--tag", "fleet")) == 2
-    for vm in vms.values():
-        pool.call("VM.destroy", vm)
+    with pool.session() as api:
+        for vm in vms.values():
+            api.VM.destroy(vm)
 
 
 def test_the_storage_and_networks_are_shown(pool: RunningPool) -> None:

@@ -247,7 +247,8 @@ export function ScheduleForm({
         <TimeZoneField zone={saved.time_zone} />
       </div>
       <DaysField days={saved.days ? saved.days.split(",") : DAYS} />
-      <div class="fields">
+      <VmSelection saved={original} />
+      <div class="fields form-section">
         <NumberField
           name="keep_hourly"
           label="Keep hourly"
@@ -297,7 +298,6 @@ export function ScheduleForm({
           </label>
         )}
       </div>
-      <VmSelection saved={original} />
       <div class="buttons">
         {saved.target && (
           <button

@@ -41,8 +41,8 @@ export function VmSelection({ saved }: { saved: BackupSchedule }) {
           label="Selection"
           initial={isAll.value ? "all" : "some"}
           options={[
-            ["all", "All VMs, also future ones"],
-            ["some", "VMs with tags, and chosen VMs"],
+            ["all", "All VMs"],
+            ["some", "By tag or name"],
           ]}
           onPick={(mode) => (isAll.value = mode === "all")}
         />

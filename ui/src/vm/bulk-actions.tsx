@@ -145,10 +145,10 @@ async function removeTag(vms: Vm[]): Promise<void> {
     .map((each): Option => [each, `${clip(each)} (${pluralize(counts.get(each)!.length, "VM")})`]);
   let chosen = options[0]![0];
   const detail = (
-    <>
+    <div class="stack">
       <Select label="Tag" options={options} onPick={(each) => (chosen = each)} />
       <p>The VMs leave the backup schedules and the users' scopes that select them by this tag.</p>
-    </>
+    </div>
   );
   if (
     await showDialog({

@@ -43,7 +43,7 @@ export async function clone(source: Vm, name = `${source.name_label} clone`): Pr
   const input = await showDialog({
     title: `${isSnapshot ? "Create VM from" : "Clone"} ${source.name_label}`,
     detail: (
-      <>
+      <div class="stack">
         <p>
           The new VM is halted. It gets the settings and the content of the disks, with new MAC
           addresses, but not the guest's memory or the contents of its TPM.
@@ -52,12 +52,12 @@ export async function clone(source: Vm, name = `${source.name_label} clone`): Pr
         {!isLive && isPermitted("VM.copy") && (
           <Select label="Disks" options={options} onPick={(value) => (storage = value)} />
         )}
-      </>
+      </div>
     ),
     confirmLabel: isSnapshot ? "Create VM" : "Clone",
     text: { label: isSnapshot ? "Name of the new VM" : "Name of the clone", value: name },
     run: ({ text }) => create(text),
   });
   if (input && isSnapshot)
-    showNotice(`Create VM ${input.text}`, "The VM is halted, and listed under Inventory.");
+    showNotice(`Create VM ${input.text}`, "The VM is halted, and listed in the VMs view.");
 }

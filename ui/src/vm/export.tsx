@@ -23,7 +23,7 @@ export async function exportVm(vm: Vm): Promise<void> {
   });
   let device = "";
   const detail = (
-    <>
+    <div class="stack">
       <Select
         label="Format"
         options={[["", "XVA: the whole VM, for vmpool and XenServer"], ...disks]}
@@ -33,7 +33,7 @@ export async function exportVm(vm: Vm): Promise<void> {
         Your browser downloads the file. It contains no snapshots and no memory.
         {needsSnapshot(vm) && " The VM keeps running, and is exported from a temporary snapshot."}
       </p>
-    </>
+    </div>
   );
   const title = `Export ${vm.name_label}`;
   if (await showDialog({ title, detail, confirmLabel: "Export" }))
