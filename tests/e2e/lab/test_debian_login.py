@@ -33,6 +33,8 @@ BOOT_TIMEOUT_S: Final = 900
 # An emulated CPU needs a long time to generate an RSA key.
 USER_DATA: Final = "#cloud-config\nssh_genkeytypes: [ed25519]\nruncmd: [touch /run/user-data]\n"
 PASSWORD: Final = "correct horse"
+# The status 2 means that cloud-init has succeeded with warnings.
+AWAIT_CLOUD_INIT: Final = "cloud-init status --wait --long >&2 || [ $? = 2 ]"
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +73,7 @@ def log_in(network: GuestNetwork, command: str, script: str) -> str:
     """Run a script as root through the printed `ssh` command, after cloud-init has finished."""
     program, destination = command.split()
     user, address = destination.split("@")
-    done = network.run(address, f"cloud-init status --wait >&2\n{script}", user=user)
+    done = network.run(address, f"{AWAIT_CLOUD_INIT}\n{script}", user=user)
     assert (program, done.returncode) == ("ssh", 0), done.stderr
     return done.stdout
 
