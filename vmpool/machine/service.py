@@ -154,6 +154,8 @@ async def _run() -> None:
     while await asyncio.to_thread(is_clone):  # noqa: ASYNC110 - `vmpool pool rejoin` writes a file
         await asyncio.sleep(MASTER_POLL_INTERVAL_S)
     store, identity = PlanStore(), Identity.load(ROOT)
+    with contextlib.suppress(OSError):  # The service must also start on a full disk.
+        store.adopt_root_password()
     plan = store.read()
     async with restarting_task_group() as group:
         services: ServiceManager = SystemdServices() if has_systemd() else ChildServices(group)

@@ -74,7 +74,8 @@ from shared.xenapi.totp import LoginRefusal, decode_login_refusal
 LOGIN_METHOD: Final = "session.login_with_password"
 METRICS_METHOD: Final = "http/metrics"
 NO_PASSWORD_IN_POOL: Final = (
-    "only a local account, as created by `vmpool user create`, has a password in the pool"  # noqa: S105
+    "only a local account, as created by `vmpool user create`, has a password in the pool. Change "  # noqa: S105
+    "the password of root in the `password_file` of each master: see docs/how-to/users.md"
 )
 EXPIRY_CHECK_INTERVAL_S: Final = 15.0
 IDLE_TIMEOUT: Final = timedelta(hours=24)

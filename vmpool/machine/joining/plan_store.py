@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from pool_master.shell.sessions.credentials import read_password_file
 from shared.process.files import remove_durably
 from vmpool.machine.config.certificate_authority import longer_crl
 from vmpool.machine.config.machine_files import ETC, NEW_PLAN, write_private
@@ -68,6 +69,18 @@ class PlanStore:
         """
         with self._locked():
             return self._change(change)
+
+    def adopt_root_password(self) -> None:
+        """Copy root's password from a master's password file into the plan.
+
+        An administrator changes the password in that file. The machine service logs in with the
+        plan's copy, and a new master receives it.
+        """
+        try:
+            _, password = read_password_file("root", self._root / ETC / "password")["root"]
+        except (OSError, ValueError, KeyError):
+            return
+        self.change(lambda plan: replace(plan, password=password) if plan.has_secrets else plan)
 
     def merge_from_master(self, theirs: Plan) -> Plan:
         """Update the stored plan with a plan from a master, and return the result.

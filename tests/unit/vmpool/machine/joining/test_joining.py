@@ -50,6 +50,7 @@ from vmpool.machine.jobs import installation
 from vmpool.machine.jobs.installation import NOT_INSTALLED, pending_installation
 from vmpool.machine.joining import plan_store as store_module
 from vmpool.machine.joining import server
+from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.messages import JoinRequest, JoinToken, MemberRequest, MemberResponse
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import handle_join, handle_member_request
@@ -395,3 +396,17 @@ def test_a_recreated_configuration_file_is_not_world_readable(tmp_path: Path) ->
     modes = {Path("etc/vmpool/nats.conf"): 0o640, Path("etc/pki/CA/cacrl.pem"): 0o644}
     replace_files(dict.fromkeys(modes, b"content"), root=tmp_path)
     assert {path: (tmp_path / path).stat().st_mode & 0o777 for path in modes} == modes
+
+
+def test_a_changed_root_password_reaches_the_machine_service_and_new_masters(
+    tmp_path: Path,
+) -> None:
+    store, plan = PlanStore(tmp_path), plans.new_plan("lab", 1)
+    (etc := tmp_path / "etc/vmpool").mkdir(parents=True)
+    (etc / "plan.json").write_bytes(msgspec.json.encode(plan))
+    store.adopt_root_password()
+    assert store.read().password == plan.password, "without a password file"
+
+    (etc / "password").write_text("a new password\nanna:read-only:hers\n")
+    store.adopt_root_password()
+    assert api_target(store.merge_from_master(plan)).password == "a new password"
