@@ -48,7 +48,7 @@ def dimm_size(current: int, wanted: int, *, limit: int, slots_used: int) -> int:
         raise OperationNotAllowed(f"all {MEMORY_SLOTS} memory slots of the guest are in use")
     if size % MEMORY_STEP:
         aligned = wanted + -size % MEMORY_STEP
-        example = f"{aligned} bytes" if aligned % MIB else f"{aligned // MIB} MiB"
+        example = f"{aligned} B" if aligned % MIB else f"{aligned // MIB} MiB"
         raise OperationNotAllowed(
             f"a running guest grows in steps of {MEMORY_STEP // MIB} MiB, for example to {example}"
         )

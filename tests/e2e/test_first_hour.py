@@ -249,7 +249,7 @@ def test_a_vm_is_protected_and_the_effect_of_a_failure_is_predicted(pool: Runnin
     assert "Kernel watchdog of host1, host2" in shown
     assert any("until there are three masters" in x for x in plan["frozen_guests_killed"])
     assert json_output(pool, "vm", "show", "db")["power_state"] == "Running"
-    assert "The pool tolerates 1 host failure (" in vmpool(pool, "ha", "plan").stdout
+    assert "The hosts have capacity for 1 host failure (" in vmpool(pool, "ha", "plan").stdout
 
     assert (
         json_output(pool, "vm", "protect", "db", "--priority", "off")["ha_restart_priority"] == ""

@@ -326,6 +326,10 @@ def error_text(error: ClientError) -> str:
         from vmpool.client.output.advice import explain
 
         return explain(error)
+    if isinstance(error, OperationError):  # Other errors quote the command line.
+        from shared.xenapi.wording import readable
+
+        return readable(str(error))
     return str(error)
 
 

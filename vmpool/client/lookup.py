@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from vmpool.client.errors import ApiError, NotFound
-from vmpool.client.pool_client import REFERENCE_PREFIX, PoolClient
+from vmpool.client.pool_client import REFERENCE_PREFIX, PoolClient, read_sr_names
 from vmpool.client.tables import read_tables
 
 if TYPE_CHECKING:
@@ -28,7 +28,8 @@ def find(
     """Return the reference of the object with this name, UUID, UUID prefix or reference.
 
     A reference is returned unchecked. VMs and disks take precedence over snapshots with the same
-    name. A network also matches by its bridge name.
+    name. A network also matches by its bridge name, and an SR with an ambiguous name by
+    "NAME on HOST".
 
     Args:
         only: Boolean field values that an object must have to match by name.
@@ -43,6 +44,8 @@ def find(
     named = _find_by_name(client, class_name, text)
     for field, value in only.items():
         named = [ref for ref in named if client.call(f"{class_name}.get_{field}", ref) is value]
+    if class_name == "SR" and len(named) != 1:
+        named = _find_sr(client, text, named)
     if not named:
         return _search_all_records(client, class_name, text, only)
     if len(named) > 1 and class_name in {"VM", "VDI"}:
@@ -58,6 +61,20 @@ def find(
             }
         raise NotFound(_ambiguity_message(class_name, text, len(named), records))
     return str(named[0])
+
+
+def _find_sr(client: PoolClient, text: str, named: list[str]) -> list[str]:
+    """Return the SRs that match "NAME on HOST", or else `named`, the SRs whose name is `text`.
+
+    Raises:
+        NotFound: The name is ambiguous, and the hosts tell the SRs apart.
+    """
+    names = read_sr_names(client)
+    choices = sorted({names[ref] for ref in named if ref in names})
+    if len(choices) == len(named) > 1 and text not in choices:
+        listed = ", ".join(map(repr, choices[:NAMES_MAX]))
+        raise NotFound(f"{len(named)} SRs match {text!r}; specify one with its host: {listed}")
+    return named or [ref for ref, name in names.items() if name == text]
 
 
 def find_by_uuid(client: PoolClient, class_name: str, uuid: str) -> str:

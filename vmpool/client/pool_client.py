@@ -7,6 +7,7 @@ connections instead if it was given only one server, or if it cannot reach the l
 
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
@@ -41,6 +42,15 @@ RESPONSE_TIMEOUT_S: Final = 7_300.0
 # The time by which a busy server may exceed the timeout that a call has requested.
 RESPONSE_MARGIN_S: Final = 10.0
 REFERENCE_PREFIX: Final = "OpaqueRef:"
+# The field and the form of an object's name in a message, by class.
+_NAME_FIELDS: Final = {
+    **dict.fromkeys(
+        ("vm", "host", "sr", "vdi", "network", "task", "pci_group"), ("name_label", "{}")
+    ),
+    "vbd": ("userdevice", "drive {}"),
+    "vif": ("device", "network interface {}"),
+    "pif": ("device", "{}"),
+}
 NULL: Final = "OpaqueRef:NULL"
 # During a leader change, a master may redirect to one that is no longer the leader.
 REDIRECTS_MAX: Final = 3
@@ -429,11 +439,21 @@ def open_client(
 def add_names(client: PoolClient, refusal: ApiError) -> None:
     """Look up the names of the references in an error, and store them in its `names`.
 
-    Only VMs, hosts, SRs, networks, tasks and PCI groups are resolved. Errors are ignored.
+    Errors are ignored. One query covers all classes, because the audit log would record a scoped
+    user's query for the wrong class as a denial.
     """
-    for word in refusal.description[1:]:
-        if word.startswith(REFERENCE_PREFIX) and (name := name_of(client, word)):
-            refusal.names[word] = name
+    from shared.xenapi.wording import references_in
+
+    if not (refs := references_in(" ".join(refusal.description))):
+        return
+    fields = {name: [field] for name, (field, _) in _NAME_FIELDS.items()}
+    with suppress(ClientError):
+        tables = client.call("event.get_tables", fields, refs)["tables"]
+        for name, (field, form) in _NAME_FIELDS.items():
+            rows = zip(tables[name]["ref"], tables[name][field], strict=True)
+            refusal.names |= {ref: form.format(value) for ref, value in rows if value}
+        if tables["sr"]["ref"]:
+            refusal.names |= read_sr_names(client)
 
 
 def name_of(client: PoolClient, ref: str) -> str:
@@ -445,6 +465,19 @@ def name_of(client: PoolClient, ref: str) -> str:
         with suppress(ClientError):
             return str(client.call(f"{class_name}.get_name_label", ref))
     return ""
+
+
+def read_sr_names(client: PoolClient) -> dict[str, str]:
+    """Return the name of each SR by reference. A local SR that shares its name is "NAME on HOST"."""
+    srs = client.call("SR.get_all_records")
+    names = {ref: str(sr["name_label"]) for ref, sr in srs.items()}
+    counts = Counter(names.values())
+    if ambiguous := {ref for ref, sr in srs.items() if counts[names[ref]] > 1 and not sr["shared"]}:
+        hosts = client.call("host.get_all_records")
+        for pbd in client.call("PBD.get_all_records").values():
+            if pbd["SR"] in ambiguous and (host := hosts.get(pbd["host"])):
+                names[pbd["SR"]] = f"{srs[pbd['SR']]['name_label']} on {host['name_label']}"
+    return names
 
 
 def _first_parameter(refusal: ApiError) -> str:

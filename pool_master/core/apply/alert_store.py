@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import events as ev
 from pool_master.core.rules.alerts import active_alert, alerts_of
+from pool_master.core.rules.names import alert_text
 from pool_master.core.state.alert import (
     ALERTS_MAX,
     Alert,
@@ -77,6 +78,7 @@ def raise_alert(pool: Pool, recorded: ev.RecordedEvent, spec: AlertSpec) -> Touc
     alerts are evicted.
     """
     alert_type, cls, obj_uuid, body, about, is_deduplicated, is_by_guest, priority = spec
+    body = alert_text(pool, alert_type.name, obj_uuid, body)
     if is_deduplicated and (known := active_alert(pool, alert_type, obj_uuid, about)):
         return pool.put(with_changes(known, body=body))
     now, uuid = datetime_from_us(recorded.time_us), _alert_uuid(recorded, obj_uuid)
@@ -180,7 +182,7 @@ def _(pool: Pool, event: AlertRaised, recorded: ev.RecordedEvent) -> Touched:
         cls=event.object_class,
         obj_uuid=event.obj_uuid,
         timestamp=known.timestamp if known else datetime_from_us(recorded.time_us),
-        body=event.body,
+        body=alert_text(pool, event.name, event.obj_uuid, event.body),
         about=event.about,
         status=_initial_status(event.name, event.priority),
     )

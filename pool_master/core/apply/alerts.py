@@ -35,6 +35,7 @@ from pool_master.core.log.storage_events import (
 from pool_master.core.rules.alerts import ALERTS_BY_NAME, active_alert
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hung_guests import describe_hang_remedy
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import LAYERS_MAX
 from pool_master.core.rules.storage.merges import (
     disk_name,
@@ -79,21 +80,24 @@ def _host_lost_alert(pool: Pool, event: ev.HostDeclaredDead) -> MaybeAlert:
     if _is_leaving(pool, event.host):
         return _host_alert(pool, event.host, catalog.HOST_STOPPED, "has left the pool")
     if event.survivors:
-        return _unreachable_alert(pool, event.host, event.evidence, event.survivors)
+        stopped = [ref for ref in _guests(pool, event.host) if ref not in event.survivors]
+        evidence = event.evidence + _describe_affected_vms(pool, stopped)
+        return _unreachable_alert(pool, event.host, evidence, event.survivors)
     if pool.hosts[event.host].has_planned_stop:
         return _host_alert(pool, event.host, catalog.HOST_STOPPED, _STOPPED)
-    text = f"was declared dead: {event.evidence}{_describe_affected_vms(pool, event.host)}"
+    affected = _describe_affected_vms(pool, _guests(pool, event.host))
+    text = f"was declared dead: {event.evidence}{affected}"
     return _host_alert(pool, event.host, catalog.HA_HOST_FAILED, text)
 
 
-def _describe_affected_vms(pool: Pool, host: HostRef) -> str:
-    """Return sentences that list which VMs of a dead host HA restarts, and which stay down.
+def _describe_affected_vms(pool: Pool, vms: Sequence[VmRef]) -> str:
+    """Return sentences that list which stopped VMs of a dead host HA restarts, and which stay down.
 
     The on-call operator needs this to decide whether to act. The text begins with ". ", and is
-    empty if the host had no guests.
+    empty without VMs.
     """
     starts, down = list[VmRef](), list[VmRef]()
-    for ref in _guests(pool, host):
+    for ref in vms:
         is_restarted = pool.record.is_ha_active and pool.vms[ref].config.ha_restart_priority
         (starts if is_restarted else down).append(ref)
     text = ""
@@ -429,7 +433,7 @@ def _sr_attach_alert(pool: Pool, operation: object, why: str) -> MaybeAlert:
     new = operation.arguments if isinstance(operation.arguments, args.NewSr) else None
     if new is not None and not new.is_default:
         return None  # The client that requested this SR receives the error.
-    name = new.name_label if new else pool.srs[operation.sr].name_label
+    name = new.name_label if new else sr_name(pool, pool.srs[operation.sr])
     advice = "restart its vmpool-agent" if new else f"run `vmpool sr plug '{name}'`"
     text = f"cannot use {name}: {why.rstrip('. ')}. After fixing the cause, {advice}"
     # An SR that the pool could not create gets a new UUID with each attempt.
@@ -444,7 +448,7 @@ def _plug_obstacle_alert(pool: Pool, event: PbdPlugScheduled) -> MaybeAlert:
     if pbd is None or not _has_host_and_sr(pool, pbd) or not event.obstacle:
         return None
     sr = pool.srs[pbd.SR]
-    text = f"cannot use {sr.name_label}. {event.obstacle}. It then connects automatically"
+    text = f"cannot use {sr_name(pool, sr)}. {event.obstacle}. It then connects automatically"
     return _host_fault_alert(pool, pbd.host, catalog.PBD_PLUG_FAILED_ON_SERVER_START, sr.uuid, text)
 
 
@@ -540,10 +544,11 @@ def _sr_overcommit_alert(pool: Pool, event: SrOvercommitChanged) -> MaybeAlert:
     sr = pool.srs.get(event.sr)
     if sr is None or not event.is_overcommitted:
         return None
+    name = sr_name(pool, sr)
     text = (
-        f"The disks on {sr.name_label} can grow to {format_size(event.growth)}, but its capacity "
+        f"The disks on {name} can grow to {format_size(event.growth)}, but its capacity "
         f"is {format_size(sr.physical_size)}. When the SR is full, VMs that write to it are "
-        f"paused. `vmpool sr usage '{sr.name_label}'` shows what uses the space."
+        f"paused. `vmpool sr usage '{name}'` shows what uses the space."
     )
     return AlertSpec(catalog.SR_OVERCOMMITTED, MessageClass.SR, sr.uuid, text)
 

@@ -136,7 +136,7 @@ def import_record(
     for number, old_vbd in enumerate(VBDs):
         vbd = with_changes(old_vbd, VM=created.vm)
         vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
-        adjustments += label_with_device(f"VBD {vbd.userdevice}", changes)
+        adjustments += label_with_device(f"drive {vbd.userdevice}", changes)
         draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
     for old_vif in VIFs:
         vif = with_changes(old_vif, VM=created.vm)

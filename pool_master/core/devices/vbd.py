@@ -210,7 +210,7 @@ def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:
     if vbd.currently_attached:
         if method == "destroy":
             raise OperationNotAllowed(
-                "the VBD is attached to the guest; unplug it, or shut down the VM"
+                "the drive is attached to the guest; unplug it, or shut down the VM"
             )
         raise DeviceAlreadyAttached(vbd.ref)
     return vbd

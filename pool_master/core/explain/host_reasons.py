@@ -13,6 +13,7 @@ from pool_master.core.rules.host_conditions import (
     find_condition,
     is_shared_by_all,
 )
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.networks.link_conditions import describe_remedy
 from pool_master.core.rules.networks.pifs import pif_ids, pif_on
 from pool_master.core.rules.storage.disks import pbd_of
@@ -203,7 +204,7 @@ def sr_disconnection_reasons(pool: Pool, sr: Sr, host: Host) -> Iterator[Reason]
     last_error = _last_error(pool, host, catalog.PBD_PLUG_FAILED_ON_SERVER_START, sr.uuid)
     advice = (
         f"VMs with disks in this SR cannot run on the host. {last_error}Fix the cause, and then "
-        f"reconnect the SR (vmpool sr plug {sr.name_label!r})."
+        f"reconnect the SR (vmpool sr plug {sr_name(pool, sr)!r})."
     )
     causes = (
         last_events(sr.ref, "SrCreated")

@@ -1,6 +1,6 @@
-"""API methods that query the failover planner and the pending restarts."""
+"""API methods that query the failover planner, the pending restarts and the last failover."""
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Annotated
 
 from pool_master.core.apply.record import apply
@@ -29,12 +29,12 @@ from pool_master.core.rules.host_conditions import blocking_condition, describe_
 from pool_master.core.rules.lookup import host_of, vm_of
 from pool_master.core.rules.scheduling.scheduler import Guest, HostAssignments, HostCapacity
 from pool_master.core.rules.storage.disks import srs_of_vm
-from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to
+from pool_master.core.schema.datamodel import BOOL, INT, STRING, map_of, query, ref_to, shell_call
 from pool_master.core.schema.streaming import Steps, Work, in_steps
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.limits.ranges import HOST_FAILURES_RANGE
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, Role
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
     HostNotEnoughFreeMemory,
@@ -261,3 +261,13 @@ def ha_get_pending_restarts(pool: Pool) -> dict[str, str]:
         and (restart.is_locked or not restart.is_abandoned)
         and not isinstance(restart_error(vm), OperationBlocked)
     }
+
+
+@call(shell_call, name="get_last_failover", returns=STRING, role=Role.READ_ONLY, has_async=False)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetLastFailover:
+    """vmpool extension: return the report of the last failover as JSON, or "" if there is none.
+
+    The report is that of `vmpool ha report --json`. A failover that began more than seven days ago
+    is not reported. The caller needs a role for the whole pool.
+    """

@@ -34,6 +34,7 @@ from pool_master.core.rules.capacity.placement import (
 from pool_master.core.rules.domains import ALIVE
 from pool_master.core.rules.hardware.virtual_hardware import firmware_error
 from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr, vtpm_error
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.networks.vifs import DEVICES, new_vif
 from pool_master.core.rules.storage.disks import DISKS_MAX, can_access_sr
 from pool_master.core.rules.storage.sr_types import type_of
@@ -264,7 +265,7 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
     for disk in found.disks:
         vdi, sr = _vdi_of(pool, host, disk), _sr_at(pool, host, _split_path(disk)[0])
         if sr is not None and sr.comparison is not None:
-            obstacles.append(f"the restored pool has not scanned the SR {sr.name_label} yet")
+            obstacles.append(f"the restored pool has not scanned the SR {sr_name(pool, sr)} yet")
         elif found.incarnation and disk.is_overlay and vdi is None:
             obstacles.append(f"its disk {disk.device} has a backing file: scan its SR first")
         if vdi is not None and (error := _disk_error(pool, vdi, disk)):

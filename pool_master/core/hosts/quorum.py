@@ -1,4 +1,4 @@
-"""Computes which host failures cost the pool its quorum.
+"""Computes which host failures cost the pool its quorum, and how many failures it tolerates.
 
 The failover plan (ha/planner.py) considers only capacity. But only a leader restarts VMs, and a
 leader needs a majority of the masters that store the log. Hosts usually run those masters too, so
@@ -27,6 +27,7 @@ from shared.xenapi.refs import HostRef
 REDUNDANT_MASTERS: Final = 3
 # Larger numbers of combinations are described by a percentage.
 COMBINATIONS_SHOWN_MAX: Final = 1_000_000
+_UNKNOWN: Final = "The state of the masters is not known. Check the quorum again later."
 
 Masters = Mapping[str, Mapping[str, str]]
 
@@ -49,6 +50,22 @@ class ComputeQuorumLoss:
 
     n: Annotated[int, HOST_FAILURES_RANGE]
     failed_hosts: tuple[HostRef, ...] = ()
+
+
+@call(shell_call, name="get_fault_tolerance", returns=map_of(STRING, STRING), role=Role.READ_ONLY)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetFaultTolerance:
+    """vmpool extension: state how many further failures the pool tolerates now.
+
+    The key host_failures is the number of host failures after which all protected VMs restart. It
+    considers the failover plan, the quorum of masters, and a pause of high availability. The keys
+    masters and working_masters count the masters that store the event log. These numbers are
+    missing while they are not known.
+
+    The keys failover and quorum are sentences for operators. The keys failover_level and
+    quorum_level rate them as good, info or warning. The key is_degraded is true if a lack of
+    capacity or a failed master keeps host_failures below the configured number.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -77,8 +94,8 @@ def quorum_loss(pool: Pool, masters: Masters, request: ComputeQuorumLoss) -> dic
         HandleInvalid: one of `request.failed_hosts` does not exist.
     """
     failed = [host_of(pool, ref).ref for ref in request.failed_hosts]
-    if any(master["log_store_state"] == "unknown" for master in masters.values()):
-        return {"warning": "The state of the masters is not known. Check the quorum again later."}
+    if not _is_known(masters):
+        return {"warning": _UNKNOWN}
     quorum = _quorum_of(pool, masters)
     hosts = [ref for ref in pool.hosts if pool.is_reachable(ref) and ref not in failed]
     failures = max(0, min(request.n, len(hosts)))
@@ -100,6 +117,81 @@ def quorum_loss(pool: Pool, masters: Masters, request: ComputeQuorumLoss) -> dic
         "tolerated_failures": str(max(0, spare) if hosts_with_voter > spare else len(hosts)),
         "warning": warning,
     }
+
+
+def fault_tolerance(pool: Pool, masters: Masters) -> dict[str, str]:
+    """Return the result of pool.get_fault_tolerance, given that of pool.get_masters."""
+    count, level, text = _failover_statement(pool, masters)
+    record = pool.record
+    is_short = count is not None and count < record.ha_host_failures_to_tolerate
+    has_fault = record.ha_overcommitted or any(master["error"] for master in masters.values())
+    found = {
+        "failover": text,
+        "failover_level": level,
+        "is_degraded": str(record.is_ha_active and is_short and has_fault).lower(),
+    }
+    if count is not None:
+        found["host_failures"] = str(count)
+    if not _is_known(masters):
+        return found | {"quorum": _UNKNOWN, "quorum_level": "warning"}
+    quorum = _quorum_of(pool, masters)
+    is_redundant = len(quorum.voters) >= REDUNDANT_MASTERS
+    return found | {
+        "masters": str(len(quorum.voters)),
+        "working_masters": str(len(quorum.voters) - len(quorum.down)),
+        "quorum": _quorum_statement(pool, quorum),
+        "quorum_level": "warning" if quorum.down else "good" if is_redundant else "info",
+    }
+
+
+def _failover_statement(pool: Pool, masters: Masters) -> tuple[int | None, str, str]:
+    """Return the number of tolerated host failures (None if unknown), a level and a sentence."""
+    record = pool.record
+    capacity, wanted = record.ha_plan_exists_for, record.ha_host_failures_to_tolerate
+    if not record.ha_enabled:
+        return 0, "info", "High availability is disabled, so no VM fails over."
+    if not record.is_ha_active:
+        return 0, "warning", "High availability is paused, so no VM fails over."
+    if not wanted:
+        text = (
+            "No capacity is reserved for a failover, because 0 host failures are to be tolerated."
+        )
+        return 0, "warning", text
+    if not _is_known(masters):
+        return None, "warning", _UNKNOWN
+    safe = int(quorum_loss(pool, masters, ComputeQuorumLoss(n=0))["tolerated_failures"])
+    count = min(capacity, safe)
+    text = f"The pool tolerates {_failures(count, 'host')} (configured: {wanted})."
+    if safe < capacity:
+        text += f" {quorum_loss(pool, masters, ComputeQuorumLoss(n=safe + 1))['warning']}"
+    elif capacity < wanted:
+        text += " The hosts lack the capacity to restart all protected VMs after more failures."
+    return count, "warning" if count < wanted else "good", text
+
+
+def _quorum_statement(pool: Pool, quorum: Quorum) -> str:
+    spare = len(quorum.voters) - len(quorum.down) - quorum.needed
+    if not quorum.down and len(quorum.voters) < REDUNDANT_MASTERS:
+        return "Three masters are required to tolerate the failure of one."
+    if spare > 0:
+        text = f"The pool tolerates {_failures(spare, 'master')}."
+    else:
+        text = "The pool becomes unavailable if another master fails."
+    # The pool has no list of machines if they did not join with tokens.
+    members = {machine["name"] for machine in pool.record.machines.values()} or {*quorum.down}
+    if failed := [name for name in quorum.down if name in members]:
+        text += f" Repair or replace the failed master on {', '.join(failed)}."
+    if departed := [name for name in quorum.down if name not in members]:
+        text += f" Join another machine to replace {', '.join(departed)}, which left the pool."
+    return text
+
+
+def _failures(count: int, kind: str) -> str:
+    return f"{count} {kind} failure{'' if count == 1 else 's'}"
+
+
+def _is_known(masters: Masters) -> bool:
+    return bool(masters) and all(x["log_store_state"] != "unknown" for x in masters.values())
 
 
 def _quorum_of(pool: Pool, masters: Masters) -> Quorum:

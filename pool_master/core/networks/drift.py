@@ -16,6 +16,7 @@ from pool_master.core.log.events import Event
 from pool_master.core.networks.uplinks import connection_of
 from pool_master.core.rules.alerts import active_alert, alerts_of, resolve
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.names import has_text
 from pool_master.core.rules.networks.pifs import is_pool_managed, pifs_of
 from pool_master.core.rules.networks.vifs import guest_networks, is_internal
 from pool_master.core.state.alert import AlertRaised, new_alert_event
@@ -78,7 +79,7 @@ def decide_unrepaired(
         raised = _new_alert(context.command_id, alert_type, host, item=item, body=body)
         if (active := active_alert(pool, alert_type, host.uuid, item)) is None:
             events.append(_rate_limited(pool, context, raised))
-        elif active.body != body:
+        elif not has_text(pool, active, body):
             events.append(replace(raised, message=active.ref, uuid=active.uuid))
     return events
 

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
+from pool_master.core.ha.planner import RESTART
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.protection.backup.schedules import is_backup_overdue, next_due
@@ -23,7 +24,7 @@ from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.replica_queries import is_unchanged
-from pool_master.core.schema.datamodel import STRING, map_of, query, set_of
+from pool_master.core.schema.datamodel import STRING, map_of, query, ref_to, set_of
 from pool_master.core.schema.streaming import Steps, batches
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.derived import vms_where
@@ -41,10 +42,12 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.enums import MessageClass, Quiescence
 from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
+from shared.xenapi.wording import readable
 
 _VMS_PER_PART: Final = 100
 # The next decision marks the remaining VMs.
 OVERDUE_VMS_PER_DECISION_MAX: Final = 200
+UNSCHEDULED_BACKUP_AGE_MAX: Final = timedelta(hours=48)
 
 
 class CopyStatus(NamedTuple):
@@ -54,6 +57,8 @@ class CopyStatus(NamedTuple):
         location: a description of the location, such as "on host2" or "in pool b".
         snapshot_time: the time of the newest usable copy, or EPOCH if there is none.
         next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
+        is_current: whether the newest usable copy protects the VM. It is not overdue, and a backup
+            that no schedule repeats is younger than UNSCHEDULED_BACKUP_AGE_MAX.
         size: the size in bytes, or 0 if unknown.
         quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
             that pool knows.
@@ -66,6 +71,8 @@ class CopyStatus(NamedTuple):
     size: int = 0
     error: str = ""
     quiescence: Quiescence = Quiescence.UNKNOWN
+    is_current: bool = False
+    is_backup: bool = False
 
 
 @call(query, returns=set_of(map_of(STRING, STRING)), has_steps=True)
@@ -82,11 +89,39 @@ def get_all_protection_statuses(pool: Pool) -> Steps[list[dict[str, str]]]:
     return found
 
 
+@call(query, returns=map_of(ref_to("VM"), set_of(STRING)), has_steps=True)
+def get_protections(pool: Pool, vms: tuple[VmRef, ...] = ()) -> Steps[dict[str, list[str]]]:
+    """vmpool extension: return the kinds of protection that these VMs, or all VMs, have now.
+
+    The kinds are ha, replica and backup. VMs without protection are omitted. XenAPI reference 6.9.
+    """
+    found: dict[str, list[str]] = {}
+    with pool.view() as view:
+        for refs in batches(vms or view.vms, _VMS_PER_PART):
+            for vm in (view.vms[ref] for ref in refs if ref in view.vms):
+                if _is_guest(vm) and (kinds := _protections_of(view, vm)):
+                    found[vm.ref] = kinds
+            yield
+    return found
+
+
+def _protections_of(pool: Pool, vm: Vm) -> list[str]:
+    has_ha = pool.record.is_ha_active and vm.config.ha_restart_priority == RESTART
+    copies = {
+        "backup" if x.is_backup else "replica" for x in copy_statuses(pool, vm) if x.is_current
+    }
+    return [*(["ha"] if has_ha else []), *sorted(copies, reverse=True)]
+
+
+def _is_guest(vm: Vm) -> bool:
+    return not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
+
+
 def _statuses_of(pool: Pool, refs: list[VmRef]) -> list[dict[str, str]]:
     return [
         {"name_label": vm.config.name_label, "uuid": vm.uuid, **copy}
         for vm in (pool.vms[ref] for ref in refs)
-        if not (vm.config.is_a_template or vm.is_a_snapshot or vm.is_control_domain)
+        if _is_guest(vm)
         for copy in [_as_map(each) for each in copy_statuses(pool, vm)] or [{}]
     ]
 
@@ -97,8 +132,9 @@ def _as_map(copy: CopyStatus) -> dict[str, str]:
         "snapshot_time": format_timestamp(copy.snapshot_time),
         "next": format_timestamp(copy.next_at),
         "is_overdue": str(copy.is_overdue).lower(),
+        "is_current": "true" if copy.is_current else "",
         "size": str(copy.size or ""),
-        "error": copy.error,
+        "error": readable(copy.error),
         "quiescence": "" if copy.quiescence is Quiescence.UNKNOWN else copy.quiescence.value,
     }
     return {key: value for key, value in fields.items() if value}
@@ -127,13 +163,16 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
             replication.size,
             replication.error,
             replica.snapshot_quiescence if replica else Quiescence.UNKNOWN,
+            is_current=moment != EPOCH and not replication.is_overdue,
         )
     now = datetime_from_us(pool.time_us)
     for name, scheduled in pool.record.schedules.items() if pool.pools else ():
         record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
-        if record or is_in_backup_schedule(scheduled.settings, vm):
+        if (is_selected := is_in_backup_schedule(scheduled.settings, vm)) or record:
             usable, problem = _backup_status(record.own_points if record else [], now)
             due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
+            is_repeated = is_selected and bool(scheduled.settings.time)
+            is_recent = usable is not None and now - usable.moment < UNSCHEDULED_BACKUP_AGE_MAX
             yield CopyStatus(
                 backup_schedule_label(name),
                 usable.moment.astimezone(UTC) if usable else EPOCH,
@@ -141,6 +180,8 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
                 late,
                 error=problem,
                 quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
+                is_current=usable is not None and not late if is_repeated else is_recent,
+                is_backup=True,
             )
 
 

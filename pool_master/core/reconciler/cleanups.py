@@ -6,6 +6,7 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import active_alert
+from pool_master.core.rules.names import sr_name
 from pool_master.core.state.alert import Alert, new_alert_event
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
@@ -109,7 +110,7 @@ def decide_cleanup_alert(
     priority, template, advice = _ALERTS[cleanup.kind]
     step = template.format(
         vm="a deleted VM" if vm is None else vm.config.name_label,
-        sr="an SR" if sr is None else sr.name_label,
+        sr="an SR" if sr is None else sr_name(pool, sr),
     )
     if report.is_overdue:
         alert_type, text = (

@@ -16,6 +16,7 @@ from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obs
 from pool_master.core.rules.capacity.placement import boot_errors
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.internal_errors import has_internal_error
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.scheduling.dependencies import (
     DependencyWait,
     StartOrder,
@@ -169,7 +170,7 @@ def _host_causes(pool: Pool, vm: Vm) -> Iterator[Cause]:
 def _storage_causes(pool: Pool, vm: Vm, now: datetime, queue: RestartQueue) -> Iterator[Cause]:
     """Yield the cause if the VM's live host cannot access its disks."""
     if lost := lost_srs(pool, vm):
-        names = join_truncated([pool.srs[sr].name_label for sr in lost], VMS_NAMED_MAX)
+        names = join_truncated([sr_name(pool, pool.srs[sr]) for sr in lost], VMS_NAMED_MAX)
         loss = f"Its host {pool.hosts[vm.resident_on].name_label} cannot access the SR {names}."
         obstacle, text, _ = queue.storage_losses.assess(vm, now)
         if obstacle is None:

@@ -50,6 +50,7 @@ from pool_master.core.rules.image_candidates import (
 )
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.managed_state import set_state
+from pool_master.core.rules.names import has_text
 from pool_master.core.rules.storage.disks import (
     disks_of,
     users_of,
@@ -189,7 +190,9 @@ def _verify_disk(pool: Pool, disk: Vdi, context: Context, *, is_held: bool) -> l
         return _adopt(pool, disk, assessment.candidates[0], context)
     kind, body = catalog.RESTORE_NEEDS_DECISION, describe_decision(pool, disk, is_held=is_held)
     last = active_alert(pool, kind, disk.uuid, disk.uuid)
-    if not body or (last.body == body if last else len(active_alerts(pool, kind)) >= ALERTS_MAX):
+    if not body or (
+        has_text(pool, last, body) if last else len(active_alerts(pool, kind)) >= ALERTS_MAX
+    ):
         return []
     identity, cls = f"{context.command_id}/{disk.uuid}", MessageClass.VDI
     raised = new_alert_event(identity, kind, body, cls=cls, obj_uuid=disk.uuid, about=disk.uuid)

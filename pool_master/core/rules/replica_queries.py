@@ -22,6 +22,7 @@ from pool_master.core.rules.host_conditions import (
     effect_of,
 )
 from pool_master.core.rules.managed_state import set_state
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
@@ -209,7 +210,7 @@ def replica_error(  # noqa: PLR0911 - one return per case
         return OperationNotAllowed("replicas need an SR that can store VM disks")
     if any(sr.ref == disk.config.SR for disk in disks):
         return OperationNotAllowed(
-            f"{sr.name_label} already holds disks of this VM; choose another SR"
+            f"{sr_name(pool, sr)} already holds disks of this VM; choose another SR"
         )
     if error := _vtpm_replica_error(pool, vm, sr):
         return error
@@ -314,7 +315,7 @@ def replica_reserve_error(pool: Pool, ref: SrRef) -> OperationNotAllowed | None:
     free, reserve = max(0, sr.physical_size - sr.physical_utilisation), _replica_reserve(sr)
     limit = "its reserve" if reserve == sr.space_reserve else "a tenth of its capacity"
     amounts = f"{format_size(free)} free, {format_size(reserve)} reserved"
-    return OperationNotAllowed(f"{sr.name_label} has less than {limit} left ({amounts})")
+    return OperationNotAllowed(f"{sr_name(pool, sr)} has less than {limit} left ({amounts})")
 
 
 def disks_to_preclone(pool: Pool, replication: ActiveReplication) -> list[Vdi]:

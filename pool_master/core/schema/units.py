@@ -2,16 +2,11 @@
 
 from typing import Final
 
+from shared.xenapi.wording import format_size
+
+__all__ = ["describe_duration", "describe_offset", "format_size"]
+
 _TIME_UNITS: Final = (("days", 86_400), ("hours", 3_600), ("minutes", 60))
-
-
-def format_size(amount: int) -> str:
-    """Format a number of bytes with a binary unit, such as "96 MiB" or "1.5 GiB"."""
-    for unit, size in (("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10)):
-        if amount >= size:
-            number = f"{amount / size:.1f}".removesuffix(".0")
-            return f"{number} {unit}"
-    return f"{amount} B"
 
 
 def describe_offset(offset_s: float) -> str:

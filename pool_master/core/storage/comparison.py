@@ -20,6 +20,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import restore_events as rev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.image_candidates import COMPARISON_ATTEMPTS, guests_with_images
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.rules.storage.unknown_disks import BASE_COPY, names_to_skip
@@ -69,7 +70,7 @@ def compare_sr(
     alerts = []
     if comparison.found_count:
         body = (
-            f"The SR {sr.name_label} has images that the restored event log does not know "
+            f"The SR {sr_name(pool, sr)} has images that the restored event log does not know "
             f"({comparison.found_count} in total). All are kept. Run `vmpool pool restore-report` "
             "to see which ones were adopted, and which ones are left over."
         )

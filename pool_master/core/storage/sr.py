@@ -11,6 +11,7 @@ from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.host_conditions import reachable_hosts
+from pool_master.core.rules.names import has_text, sr_name
 from pool_master.core.rules.sr_contents import contents_of, describe_content
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
@@ -198,7 +199,7 @@ def destroy(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
     if other := next((x for x in connected if x != host), None):
         name = pool.hosts[other].name_label
         raise SrBusy(
-            f"{name} may still write to the LUN of the SR {sr.name_label}. If the host is live, plug "
+            f"{name} may still write to the LUN of the SR {sr_name(pool, sr)}. If the host is live, plug "
             f"and unplug its PBD. Otherwise, switch it off and run `vmpool host declare-dead {name}`"
         )
     return [accept_storage(context, StorageTask.FORGET, host=host, sr=sr.ref)]
@@ -322,12 +323,12 @@ def _skipped_alert(
         return resolved
     names = join_truncated([name[:NAME_CHARACTERS_MAX] for name in skipped], SKIPPED_NAMED_MAX)
     body = (
-        f"The scan of the SR {sr.name_label} could not read {names}. The other images were "
+        f"The scan of the SR {sr_name(pool, sr)} could not read {names}. The other images were "
         "scanned, but unused base images were not deleted. Repair or remove these images, and "
         "scan the SR again."
     )
     last = active_alert(pool, catalog.SR_SCAN_INCOMPLETE, sr.uuid)
-    if last is not None and last.body == body:
+    if last is not None and has_text(pool, last, body):
         return []
     identity, cls = f"{operation.identity}/skipped", MessageClass.SR
     return [

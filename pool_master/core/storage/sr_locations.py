@@ -2,6 +2,7 @@
 
 from pathlib import PurePosixPath
 
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.pool import Pool
@@ -52,7 +53,7 @@ def _assert_other_location(pool: Pool, sr: Sr, config: StringMap) -> None:
             if old.servers
             else "mount the new storage at another path, and give that path"
         )
-        raise OperationNotAllowed(f"{sr.name_label} already has this location; {advice}")
+        raise OperationNotAllowed(f"{sr_name(pool, sr)} already has this location; {advice}")
 
 
 def _directory_configs(pool: Pool, sr: Sr, new: DeviceConfig) -> dict[SrRef, StringMap]:
@@ -60,12 +61,12 @@ def _directory_configs(pool: Pool, sr: Sr, new: DeviceConfig) -> dict[SrRef, Str
     old_root, subdirectory = split_location(pool, sr.ref)
     if not sr.shared and is_configured(pool, sr.ref):
         raise OperationNotAllowed(
-            f"the directory of {sr.name_label} is set in its host's agent.toml; change it there, "
+            f"the directory of {sr_name(pool, sr)} is set in its host's agent.toml; change it there, "
             "restart vmpool-agent, and repeat this call"
         )
     directory = new.location.rstrip("/")
     if not new.share and not directory.endswith(subdirectory):
-        reason = f"give the directory of {sr.name_label}, which must end with {subdirectory}"
+        reason = f"give the directory of {sr_name(pool, sr)}, which must end with {subdirectory}"
         raise InvalidValue(f"device_config:{LOCATION}", reason)
     others = [x.ref for x in pool.srs.values() if x.shared and type_of(x).is_directory]
     configs = {}

@@ -23,6 +23,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_sr_of
 from pool_master.core.rules.host_conditions import is_stalled, storage_usage
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import pbd_of, srs_of_vm
 from pool_master.core.rules.storage.luns import lun_access_error
 from pool_master.core.rules.storage.relocated import (
@@ -149,7 +150,7 @@ def _superseded_operations(pool: Pool, srs: Collection[SrRef]) -> list[StorageOp
             elif is_stalled(pool, each.host, storage_usage(pool, [sr.ref])):
                 raise OperationNotAllowed(
                     f"an operation on {pool.hosts[each.host].name_label} is waiting for the SR "
-                    f"{sr.name_label}; if the old server is gone, reboot that host"
+                    f"{sr_name(pool, sr)}; if the old server is gone, reboot that host"
                 )
             else:
                 busy = pool.srs[each.sr]
@@ -259,7 +260,7 @@ def _image_error(pool: Pool, sr: Sr, observed: StorageObservation) -> XenApiErro
     if not faulty:
         return None
     return OperationNotAllowed(
-        f"these images of {sr.name_label} are missing or incomplete at the new location: "
+        f"these images of {sr_name(pool, sr)} are missing or incomplete at the new location: "
         f"{join_truncated(faulty, NAMES_MAX)}; complete the copy, or allow missing images "
         "(`vmpool sr relocate --allow-missing`)"
     )

@@ -298,7 +298,7 @@ def _clone_events(
     for vbd in copy_vbds(pool, vm.ref, created.vm, disks, identity):
         allowed, dropped = drop_privileges(role, inherited_vbd(pool, vm, vbd.config, role))
         vbds.append(with_changes(vbd, config=allowed))
-        adjustments += label_with_device(f"VBD {allowed.userdevice}", dropped)
+        adjustments += label_with_device(f"drive {allowed.userdevice}", dropped)
     return [
         created,
         *copies_of_vifs(configs, created.vm, config.other_config["mac_seed"], identity),

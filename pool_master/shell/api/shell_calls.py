@@ -37,6 +37,7 @@ from pool_master.core.cross_pool.migrate_send import MigrateReceive
 from pool_master.core.devices.console_log import GetConsoleLog, decide_console_log_read
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, decide_vtpm_written
 from pool_master.core.explain.reasons import reasons_of
+from pool_master.core.ha.queries import GetLastFailover
 from pool_master.core.hosts.adoption import GetUnknownDomains
 from pool_master.core.hosts.data_sources import MetricsRequest
 from pool_master.core.hosts.doctor import (
@@ -48,7 +49,12 @@ from pool_master.core.hosts.doctor import (
 from pool_master.core.hosts.ha_probes import GetFenceStatus, ReadStorageHeartbeat
 from pool_master.core.hosts.machine_actions import HostPowerOn, MachineActionRequest
 from pool_master.core.hosts.membership import GetServerCertificate
-from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
+from pool_master.core.hosts.quorum import (
+    ComputeQuorumLoss,
+    GetFaultTolerance,
+    fault_tolerance,
+    quorum_loss,
+)
 from pool_master.core.hosts.unresponsive import GetUnresponsiveHosts
 from pool_master.core.jobs.job_queue import GetJobs, current_jobs
 from pool_master.core.log.access_events import LoggedOut
@@ -307,8 +313,8 @@ class ShellCalls:
     ) -> Any:
         """Execute a SHELL method of the class `pool`, and return its result.
 
-        These methods concern stored secrets, join tokens, CA certificates, test alerts and quorum
-        loss. Any other request goes to `LeadershipTransfer`, which lists the masters or changes the
+        These methods concern stored secrets, join tokens, CA certificates, test alerts, the quorum
+        and failovers. Any other request goes to `LeadershipTransfer`, which lists the masters or changes the
         leader.
         """
         pool = services.writer.pool
@@ -324,6 +330,11 @@ class ShellCalls:
             case ComputeQuorumLoss():
                 masters = await services.leadership_transfer.masters()
                 return quorum_loss(pool, masters, request)
+            case GetFaultTolerance():
+                return fault_tolerance(pool, await services.leadership_transfer.masters())
+            case GetLastFailover():
+                await self._audit.wait_for_replica(services.writer.tail.position)
+                return await self._audit.last_failover.read(services.writer.pool.time_us)
             case SendTestAlert():
                 return await services.alerts.test()
             case _:

@@ -120,9 +120,11 @@ def task_entry(catalog: Catalog, ref: str, sequence: int) -> TaskEntry | None:
 def _rank(recorded: ev.RecordedEvent) -> int:
     """Return how well an event describes its whole command. The lowest rank is the best."""
     if isinstance(recorded.event, ev.VmDestroyed) and recorded.cause.endswith("VM.uninstall"):
-        return -1  # The deletions of the VM's disks are its steps.
+        return -2  # The deletions of the VM's disks are its steps.
     if isinstance(recorded.event, AcceptanceEvent):
-        return 0
+        # The requested operation outranks one that prepares it, such as the power-off of a revert.
+        label = getattr(recorded.event, "name_label", "").removeprefix("Async.")
+        return -1 if label == recorded.cause.removeprefix("Async.") else 0
     if isinstance(recorded.event, ev.VmCreated | ev.VmDestroyed | ev.HostForgotten):
         return 1
     name = type(recorded.event).__name__

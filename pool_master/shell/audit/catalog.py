@@ -95,6 +95,14 @@ class Catalog:
         # A client may have chosen `ref`. Another kind of entry would look like a corrupt index.
         return self.get(ref, sequence, KnownObject) if ref.startswith(REF_PREFIX) else None
 
+    def with_host(self, ref: str, known: KnownObject, sequence: int) -> KnownObject:
+        """Return the object, with its host in the name if it is a local SR with an ambiguous name."""
+        if known.object_class != "SR":
+            return known
+        is_ambiguous = len(self.get(f"SRs/{known.name}", sequence, list) or ()) > 1
+        host = self.get(f"host of/{ref}", sequence, str)
+        return replace(known, name=f"{known.name} on {host}") if is_ambiguous and host else known
+
     def ref_of(self, uuid: str, sequence: int, object_class: str = "VM") -> str:
         """Return the reference of the object with this UUID, or the null reference."""
         return self.get(f"uuid/{object_class}/{uuid}", sequence, str) or NULL
@@ -202,10 +210,21 @@ class Catalog:
             name = f"the control domain of {ref}"
             domain = KnownObject("VM", control_domain_uuid(ref), name, is_control_domain=True)
             self.put(control_domain_of(ref), sequence, domain)
+        elif object_class == "SR":
+            self._learn_sr_name(ref, name, sequence)
+            self.put(f"host of/{ref}", sequence, None if event.shared else "")
+        elif object_class == "PBD" and self.get(f"host of/{event.sr}", sequence, str) is not None:
+            self.put(f"host of/{event.sr}", sequence, event.host)
         elif object_class == "crashdump":
             self._add_vms(event.vdi, vms, sequence)
         elif object_class == "VBD" and config.type != "CD":
             self._add_vms(config.VDI, vms, sequence)
+
+    def _learn_sr_name(self, ref: str, name: str, sequence: int) -> None:
+        """Remember the last two SRs that have had a name, which shows whether it is ambiguous."""
+        key = f"SRs/{name}"
+        others = [x for x in self.get(key, sequence, list) or () if x != ref]
+        self.put(key, sequence, [*others[-1:], ref])
 
     def _learn_new_disks(self, event: sev.StorageOperationAccepted, sequence: int) -> None:
         """Name the disks that an operation will create. A copy of one disk stays its VM's data."""
@@ -246,6 +265,8 @@ class Catalog:
     def _rename(self, ref: str, name: str, sequence: int) -> None:
         if known := self.find(ref, sequence):
             self.put(ref, sequence, replace(known, name=name[:TEXT_CHARACTERS_MAX] or known.uuid))
+            if known.object_class == "SR":
+                self._learn_sr_name(ref, name[:TEXT_CHARACTERS_MAX], sequence)
 
     def _add_vms(self, disk: str, vms: tuple[str, ...], sequence: int) -> None:
         if known := self.find(disk, sequence):

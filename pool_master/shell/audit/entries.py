@@ -24,6 +24,7 @@ from pool_master.shell.audit.categories import Part, category_of, outcome_of
 from pool_master.shell.log.event_descriptions import NameResolver, actor_name, describe, truncate
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import NULL
+from shared.xenapi.wording import describe_reference, readable
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 ERROR_CHARACTERS_MAX: Final = 200
@@ -31,6 +32,8 @@ ERROR_CHARACTERS_MAX: Final = 200
 NAME_DEPTH_MAX: Final = 4
 HIDDEN_NAME: Final = "a hidden or deleted object"
 _REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]{1,36}")
+# An SR's name can end with its host, which a sentence may name again.
+_REPEATED_HOST: Final = re.compile(r"( on \S{1,80})\1(?![\w.-])")
 
 
 class Annotation(NamedTuple):
@@ -81,7 +84,7 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
             and depth < NAME_DEPTH_MAX
             and (known := _find(catalog, ref, sequence))
         ):
-            objects[ref] = known
+            objects[ref] = known = catalog.with_host(ref, known, sequence)
             for other in (*_REFERENCE.findall(known.name), *known.vms[:1]):
                 collect(other, depth + 1)
         return ref
@@ -134,7 +137,7 @@ def full_entry(
     entry |= {
         "category": category_of(entry["type"]),
         "outcome": outcome_of(entry["type"]),
-        "message": entry["text"],
+        "message": "",
         "actor_name": actor_name(entry["actor"], lambda x: objects[x].name if x in objects else x),
         "initiator": entry["actor"],
         "initiator_address": entry["address"],
@@ -143,11 +146,14 @@ def full_entry(
         **dict.fromkeys(("object_class", "object_ref", "object_uuid", "object_name"), ""),
         **dict.fromkeys(("vm_ref", "vm_uuid", "vm_name"), ""),
     }
-    if annotation is not None:
+    if annotation is None:
+        detail = msgspec.json.decode(entry["detail"])
+        entry["message"] = describe(entry["type"], detail, describe_reference)
+    else:
         found = annotation.classification
         entry |= {
             "category": found.category,
-            "message": _sentence(recorded.event, annotation, name_of),
+            "message": _REPEATED_HOST.sub(r"\1", _sentence(recorded.event, annotation, name_of)),
             "initiator": found.action.initiator,
             "initiator_address": found.action.address,
             "action": str(found.action.start),
@@ -175,13 +181,13 @@ def _owner(vms: Sequence[str], objects: dict[str, KnownObject]) -> str:
 def _display_name(
     objects: dict[str, KnownObject], is_visible: Callable[[str], bool], ref: str, depth: int = 0
 ) -> str:
-    """Return an object's name, or its reference if the name is unknown. The null one is "none"."""
+    """Return an object's name, or its UUID if the name is unknown. The null one is "none"."""
     if ref == NULL:
         return "none"
     if not is_visible(ref.removesuffix("/old")):  # Also if it never existed (I32).
         return HIDDEN_NAME
     if ref not in objects or depth >= NAME_DEPTH_MAX:
-        return ref
+        return describe_reference(ref)
     known = objects[ref]
     if known.object_class == "VM" and known.vms:
         origin = _display_name(objects, is_visible, known.vms[0], depth + 1)
@@ -206,8 +212,8 @@ def _sentence(event: ev.Event, annotation: Annotation, name_of: NameResolver) ->
     if phrase and isinstance(event, ev.TaskSucceeded):
         return with_names(f"{phrase.past} {phrase.rest}")
     if phrase and isinstance(event, ev.TaskFailed):
-        error = truncate(" ".join(event.error_info), ERROR_CHARACTERS_MAX)
-        return with_names(f"failed to {phrase.verb} {phrase.rest}: {error}")
+        error = truncate(readable(" ".join(event.error_info), name_of), ERROR_CHARACTERS_MAX)
+        return " ".join(f"failed to {phrase.verb} {with_names(phrase.rest)}: {error}".split())
     detail = msgspec.to_builtins(without_secrets(event))
     if isinstance(event, SettingEvent):
         detail = shortened(detail) | annotation.facts

@@ -6,6 +6,7 @@ events that show a host failure. Such events belong to the same failover if they
 The replay starts from the last usable savepoint before the failover.
 """
 
+import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
@@ -19,7 +20,7 @@ from pool_master.core.recovery.timeline import (
 )
 from pool_master.core.state.ha.forecast import ForecastState
 from pool_master.shell.audit.past_state import PoolHistory
-from pool_master.shell.log.follower import decode_events
+from pool_master.shell.log.follower import SLICE_EVENTS, decode_events
 from pool_master.shell.log.replica import (
     POSITION_MAX,
     READ_RECORDS_MAX,
@@ -74,18 +75,19 @@ class PastFailover:
 
 
 async def past_failovers(
-    replica: LogReplica, *, until_us: int = 0, until_sequence: int = 0
+    replica: LogReplica, *, until_us: int = 0, until_sequence: int = 0, since_us: int = 0
 ) -> AsyncIterator[PastFailover]:
     """Yield the failovers in the replica, newest first.
 
     A host that was stopped without guests, as in a planned reboot, is not a failover. A nonzero
     `until_us` or `until_sequence` skips the failovers that began after that time or event.
+    Events before `since_us` are ignored.
 
     Raises:
         LogReplicaError: the replica or its archive cannot be read.
         DecodeError: a record is damaged, or was written by a newer version.
     """
-    groups = _group(await replica.find_records(_SEARCHED, limit=MATCHES_MAX))
+    groups = _group(await replica.find_records(_SEARCHED, limit=MATCHES_MAX, since_us=since_us))
     for index, group in reversed([*enumerate(groups)]):
         if 0 < until_us < group[0].time_us or 0 < until_sequence < group[0].sequence:
             continue
@@ -163,6 +165,8 @@ async def replay_failover(
                 break
         for recorded in events:
             builder.add(recorded)
+            if recorded.sequence % SLICE_EVENTS == 0:
+                await asyncio.sleep(0)  # The leader replays too.
         if position == failover.last.position:
             ended_us = builder.now_us
     return builder.timeline(), forecast

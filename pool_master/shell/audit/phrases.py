@@ -18,6 +18,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.shell.log.event_descriptions import describe_load_move, truncate
 from shared.xenapi.refs import NULL
+from shared.xenapi.wording import readable
 
 # A phrase lists at most this many VMs by name.
 VMS_LISTED_MAX: Final = 3
@@ -115,7 +116,7 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
         case SnapshotRunAccepted():
             return Phrase("run", "ran", f"the snapshot schedule {event.vmss}")
         case _:
-            label = truncate(getattr(event, "name_label", "").removeprefix("Async."))
+            label = truncate(readable(getattr(event, "name_label", "").removeprefix("Async.")))
             return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
 
 

@@ -28,6 +28,7 @@ from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.core.schema.streaming import batches
 from pool_master.shell.audit.categories import Category, Outcome
 from pool_master.shell.audit.entries import Annotation, full_entry
+from pool_master.shell.audit.failover_report import LastFailover
 from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
@@ -47,6 +48,7 @@ from shared.xenapi.errors import (
     ValueNotSupported,
 )
 from shared.xenapi.positions import position_of, sequence_in
+from shared.xenapi.wording import readable
 
 LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
@@ -139,6 +141,7 @@ class AuditLog:
         self.feed = IndexFeed(replica, AuditIndex(index_path))
         self._tree = tree  # A simulated master has none.
         self.past = PoolHistory(replica)
+        self.last_failover = LastFailover(replica)
         self._pacer = Pacer()
         self._searches = asyncio.Semaphore(CONCURRENT_SEARCHES_MAX)
 
@@ -312,7 +315,7 @@ class AuditLog:
         """
         found = []
         for reason in reasons:
-            reason_fields = {"state": reason.state, "advice": reason.advice}
+            reason_fields = {"state": readable(reason.state), "advice": readable(reason.advice)}
             optional = {
                 "topic": str(reason.topic),
                 "stable_state": reason.stable_state,

@@ -413,7 +413,8 @@ class Master:
                 host_readings=link.clock_readings,
                 master_readings=parts.master_registry.clock_readings,
             )
-            notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us)
+            masters = self._leadership_transfer().masters
+            notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us, masters=masters)
             publisher = EventPublisher(parts.bus, parts.topics, parts.audit, writer)
             async with in_background(
                 link.run,

@@ -29,10 +29,12 @@ from pool_master.core.api.alerts.notifications import (
     summary_day,
     web_ui_url,
 )
+from pool_master.core.hosts.quorum import Masters
 from pool_master.core.log.events import Actor, ActorKind, MapKeySet
 from pool_master.core.state.alert import AlertNotificationSent, AlertNotificationStarted
 from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.channels import Channel, DeliveryFailed, summary_times
+from pool_master.shell.leader.standbys import MasterStatusReader
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.messaging.bus import BusUnavailable
@@ -65,7 +67,7 @@ def throttle_delay_s(sent_at: Sequence[float]) -> float:
 class Notifier:
     """Sends due notifications through each channel while this master leads.
 
-    `wall_clock_us` returns the UTC time in microseconds.
+    `wall_clock_us` returns the UTC time in microseconds. `masters` is for the daily summary.
     """
 
     def __init__(
@@ -74,7 +76,10 @@ class Notifier:
         changes: ChangeNotifier,
         settings: AlertSettings,
         wall_clock_us: Callable[[], int],
+        *,
+        masters: MasterStatusReader | None = None,
     ) -> None:
+        self._masters = masters
         self._writer = writer
         self._changes = changes
         self._settings = settings
@@ -199,9 +204,10 @@ class Notifier:
             pool = self._writer.pool
             if name not in pool.record.alerts_sent:
                 await self._skip_to_present(name, channel)
-            elif self._due_notification(name, channel) is not None:
+            elif (due := self._due_notification(name, channel, {})) is not None:
                 await asyncio.sleep(BATCH_DELAY_S)
-                if notice := self._due_notification(name, channel):
+                masters = await self._masters() if due.day and self._masters else {}
+                if notice := self._due_notification(name, channel, masters):
                     return notice
             elif silenced := last_silenced_position(pool, name, priority_max=channel.priority_max):
                 await self._record(AlertNotificationSent(channel=name, sequence=silenced))
@@ -217,13 +223,16 @@ class Notifier:
             AlertNotificationSent(channel=name, sequence=self._writer.pool.sequence, day=day)
         )
 
-    def _due_notification(self, name: str, channel: Channel) -> Notification | None:
+    def _due_notification(
+        self, name: str, channel: Channel, masters: Masters
+    ) -> Notification | None:
         return next_notification(
             self._writer.pool,
             name,
             priority_max=channel.priority_max,
             summary_at=summary_times(channel),
             now=datetime_from_us(self._wall_clock_us()),
+            masters=masters,
         )
 
     async def _record(self, event: AlertNotificationStarted | AlertNotificationSent) -> None:

@@ -17,6 +17,7 @@ from pool_master.core.schema.units import describe_offset, format_size
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import UTC_NAME, format_clock
 from shared.xenapi.validation import Report
+from shared.xenapi.wording import readable
 
 NameResolver = Callable[[str], str]
 # Event types that are shown only on request.
@@ -62,6 +63,9 @@ _DENIAL_REASONS: Final = {
     "HANDLE_INVALID": "outside the user's scope",
     "UUID_INVALID": "outside the user's scope",
 }
+_PROSE_FIELDS: Final = frozenset(
+    {"body", "detail", "error", "evidence", "method", "reason", "what"}
+)
 # A sentence lists at most this many changed keys of a map.
 KEYS_LISTED_MAX: Final = 5
 NULL: Final = "OpaqueRef:NULL"
@@ -106,7 +110,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "FailbackEnded": "failback to {host} ended for {vms}",
     "HostEnabled": "{host} was enabled, and accepts new VMs",
     "HostDisabled": "{host} was disabled, and accepts no new VMs",
-    "HostFreeMemoryReported": "{host} has {memory_free} bytes of free memory",
+    "HostFreeMemoryReported": "{host} has {memory_free:size} of free memory",
     "HostReportsRecorded": "the reports of {host} up to number {sequence} were processed",
     "StaleDomainFound": "{host} has a stale domain of {vm_uuid} (incarnation {incarnation}), which must be removed",
     "StaleDomainRemoved": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
@@ -498,7 +502,7 @@ def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> 
     if event_type in _SETTING_EVENTS and {"ref", "field"} <= detail.keys():
         return " ".join(_describe_setting(detail, name_of).split())
     fields = {**_DEFAULTS.get(event_type, {}), **detail}
-    words = {key: _Word(_as_text(value, name_of)) for key, value in fields.items()}
+    words = {key: _Word(_field_text(key, value, name_of)) for key, value in fields.items()}
     if event_type in {"OperationAccepted", "DeviceOperationAccepted"}:
         words["place"] = _Word(_host_phrase(detail, name_of))
     if event_type in {"VbdCreated", "VifCreated"}:
@@ -508,7 +512,8 @@ def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> 
         words["cause"] = _Word(describe_restart(RestartCause(detail["cause"]), host, obstacle))
     if event_type in _ACCESS_EVENTS:
         words |= {key: _Word(text) for key, text in _access_words(detail, name_of).items()}
-    words |= {key: _Word(text) for key, text in _computed_words(event_type, detail).items()}
+    for key, text in _computed_words(event_type, detail).items():
+        words[key] = _Word(readable(text, name_of) if key in _PROSE_FIELDS else text)
     template = _SENTENCES.get(event_type)
     if template is not None:
         try:
@@ -568,7 +573,7 @@ def _computed_words(event_type: str, detail: dict[str, Any]) -> dict[str, str]:
             method = detail["name_label"].removeprefix("Async.")
             words = {"what": _METHOD_DESCRIPTIONS.get(method, method)}
         case "TaskCreated":
-            words = {"name_label": detail["name_label"].removeprefix("Async.")}
+            words = {"name_label": readable(detail["name_label"].removeprefix("Async."))}
         case "VdiMoved" if detail["vdi"] == NULL:
             words = {"vdi": "of another pool"}
         case "ConsoleOpened":
@@ -635,6 +640,8 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
     """
     field, owner, old = detail["field"], name_of(detail["ref"]), detail.get("old")
     new = detail.get("value")
+    if field.startswith("memory_") and isinstance(new, int):
+        old, new = (format_size(x) if isinstance(x, int) else x for x in (old, new))
     if "key" in detail:
         key, old_map = detail["key"], old if isinstance(old, dict) else {}
         return _describe_change(
@@ -690,6 +697,15 @@ def describe_load_move(overload: Mapping[str, Any], destination: str, name_of: N
         f" from {source} to {target} ({source} was {overload['source_percent']} % busy for "
         f"{overload['minutes']} minutes; {target} was at {overload['destination_percent']} %)"
     )
+
+
+def _field_text(key: str, value: Any, name_of: NameResolver) -> str:
+    """Format a field of an event. Its errors and reasons are reworded, but names are not."""
+    if key == "error_info" and isinstance(value, list):
+        return truncate(readable(" ".join(value), name_of))
+    if key in _PROSE_FIELDS and isinstance(value, str):
+        return truncate(readable(value, name_of))
+    return _as_text(value, name_of)
 
 
 def _as_text(value: Any, name_of: NameResolver) -> str:

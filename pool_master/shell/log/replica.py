@@ -442,15 +442,19 @@ class LogReplica:
             key=lambda row: row.sequence,
         )
 
-    async def find_records(self, causes: Mapping[str, str], *, limit: int) -> list[RecordMatch]:
+    async def find_records(
+        self, causes: Mapping[str, str], *, limit: int, since_us: int = 0
+    ) -> list[RecordMatch]:
         """Return the last `limit` matches for several event types, oldest first, in one scan.
 
         `causes` maps each event type to the cause that its events must have, or to "" for any.
+        Events before `since_us` are not scanned.
         """
+        recent = f"time_us >= {since_us:d} AND " if since_us > 0 else ""
         matches = " OR ".join(["(type = ? AND ? IN ('', cause))"] * len(causes))
         with _translate_errors():
             rows = await self._reader.execute_fetchall(
-                f"SELECT position, type, min(sequence), time_us FROM events WHERE {matches}"  # noqa: S608 - constant fragments
+                f"SELECT position, type, min(sequence), time_us FROM events WHERE {recent}({matches})"  # noqa: S608 - constant fragments
                 " GROUP BY position, type ORDER BY 3 DESC LIMIT ?",
                 (*(value for pair in causes.items() for value in pair), limit),
             )

@@ -23,6 +23,7 @@ from pool_master.shell.audit.entries import full_entry
 from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.changes import ChangeNotifier
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
+from shared.xenapi.wording import describe_reference
 from tests.golden.samples import _EVENTS
 from tests.integration.log.followers import change, copy_in, follow_and_save, records_of
 from tests.support.facts import HOST, MASTER, OTHER_VM, OTHER_VM_UUID, VM, a_pool, vm_created
@@ -209,7 +210,9 @@ async def test_one_bad_record_does_not_make_the_other_events_unreadable(
     async with searching(tmp_path, example, tmp_path / "index") as search:
         change(tmp_path, f"{damage} WHERE position = {len(example.log) - 1}")
         assert (await search(type="VmCreated"))[0]["message"] == "web was created"
-        assert (await search(type="VmDestroyed"))[0]["message"] == f"{VM} was deleted"
+        assert (await search(type="VmDestroyed"))[0][
+            "message"
+        ] == f"{describe_reference(VM)} was deleted"
         with pytest.raises(OperationNotAllowed, match="vmpool log verify"):
             await search(vm=VM)
 
@@ -232,14 +235,18 @@ async def test_a_long_old_log_is_readable_while_its_index_is_built(
     async with searching(tmp_path, example, tmp_path / "index") as search:
         with pytest.raises(OperationNotAllowed, match="being built"):
             await search(vm=VM)
-        assert (await search(type="VmDestroyed"))[0]["message"] == f"{VM} was deleted"
+        assert (await search(type="VmDestroyed"))[0][
+            "message"
+        ] == f"{describe_reference(VM)} was deleted"
         await cast("Any", search).feed.maintain()
         assert len(await search(vm=VM)) == 12
 
 
 async def test_the_log_is_readable_if_the_index_cannot_be_written(tmp_path: Path) -> None:
     async with searching(tmp_path, web(), tmp_path / "missing" / "index") as search:
-        assert (await search(type="VmCreated"))[0]["message"] == f"{VM} was created"
+        assert (await search(type="VmCreated"))[0][
+            "message"
+        ] == f"{describe_reference(VM)} was created"
         with pytest.raises(OperationNotAllowed, match="check the leader's disk"):
             await search(category="change")
 

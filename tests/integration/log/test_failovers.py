@@ -12,8 +12,9 @@ from typer.testing import CliRunner, Result
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBecameUnreachable, HostUnresponsive
 from pool_master.core.reconciler.host_death import decide_host_dead
+from pool_master.shell.audit.failover_report import LastFailover
 from pool_master.shell.log.replica import LogReplica
-from tests.integration.log.followers import follow_and_save, records_of
+from tests.integration.log.followers import copy_in, follow_and_save, records_of
 from tests.support.facts import HOST, HOST_2, HOST_3
 from tests.support.spec import Example
 from tests.unit.pool_master.core.ha.forecasts import (
@@ -80,6 +81,20 @@ def test_the_report_has_the_measured_times_beside_the_preceding_forecast(log: Pa
     assert (db["restart_s"], db["response_s"], db["forecast"]["downtime_s"]) == (35, 55, 57)
     assert (web["response_s"], web["forecast"]) == (None, None)
     assert "55 s (57 s)" in run().stdout
+
+
+def test_the_leader_serves_the_same_report_for_a_week(log: Path) -> None:
+    example = a_protected_pool().after(DAY_S)
+    fail_over(example)
+    store(example, log)
+
+    async def read(days: int) -> str:
+        async with copy_in(log.parent) as replica:
+            return await LastFailover(replica).read(example.now_us + days * 86_400 * 10**6)
+
+    assert json.loads(asyncio.run(read(6))) == report()
+    assert report()["summary"] == "The failure of host-1 affected 2 VMs. 2 restarted within 35 s."
+    assert asyncio.run(read(8)) == ""
 
 
 def test_each_failover_is_found_by_its_id_or_time_and_a_planned_stop_is_none(log: Path) -> None:

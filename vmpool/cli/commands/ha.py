@@ -11,7 +11,7 @@ from shared.hardware.host_facts import KernelWatchdog
 from shared.limits.ranges import DELAY_RANGE
 from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
-from vmpool.cli.commands.host import QUORUM_LOSS_METHOD, query_leader_state
+from vmpool.cli.commands.host import QUORUM_LOSS_METHOD, query_leader_state, read_fault_tolerance
 from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -107,20 +107,16 @@ def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         awaited = view.awaited_hosts(record, client.call("host.get_all_records"))
         fields = ("ha_restart_priority", "is_a_template", "is_a_snapshot", "is_control_domain")
         vms = read_tables(client, {"vm": fields})["vm"].values()
+        tolerance = read_fault_tolerance(client)
     priorities = [vm[fields[0]] for vm in vms if not any(vm[flag] for flag in fields[1:])]
     counts = {name: priorities.count(value) for name, value in PRIORITIES.items()}
     state = {"vms_by_priority": counts, "awaited": awaited, "pending_restarts": pending}
     if terminal.is_json:
-        terminal.print_json(_ha_fields(record) | state)
+        terminal.print_json(_ha_fields(record) | state | {"fault_tolerance": tolerance})
         return
     terminal.out.print(_summary(record))
     if record["ha_enabled"]:
-        is_short = record["ha_overcommitted"]
-        terminal.print_text(
-            f"A failover plan exists for {_host_failures(record['ha_plan_exists_for'])} (configured: "
-            f"{record['ha_host_failures_to_tolerate']}). {PLAN_HINT if is_short else ''}".strip(),
-            "yellow" if is_short else "",
-        )
+        _print_failover_statement(terminal, record, tolerance)
     terminal.print_text(
         f"VMs: {counts['restart']} protected, {counts['best-effort']} best-effort, "
         f"{counts['off']} unprotected."
@@ -129,6 +125,17 @@ def status(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         terminal.print_text(view.awaited_hosts_notice(awaited), "bold red")
     for line in pending:
         terminal.print_text(line, "yellow")
+
+
+def _print_failover_statement(
+    terminal: Terminal, record: Mapping[str, Any], tolerance: Mapping[str, str]
+) -> None:
+    """Print the leader's statement about failovers, or without one the size of the plan."""
+    planned = f"The failover plan covers {_host_failures(record['ha_plan_exists_for'])}."
+    is_short = record["ha_overcommitted"]
+    text = f"{tolerance.get('failover', planned)} {PLAN_HINT if is_short else ''}".strip()
+    is_warning = is_short or tolerance.get("failover_level") == "warning"
+    terminal.print_text(text, "yellow" if is_warning else "")
 
 
 def _ha_fields(pool: Mapping[str, Any]) -> dict[str, Any]:
@@ -142,7 +149,7 @@ def plan(
     kill: KillOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show how many host failures the pool tolerates, and each host's kernel watchdog.
+    """Show how many host failures the hosts have capacity for, and each host's kernel watchdog.
 
     With --kill, also show where each VM would restart. This command changes nothing.
     """
@@ -196,11 +203,11 @@ def _print_tolerance(
     *,
     is_what_if: bool,
 ) -> None:
-    """Print the HA settings, the number of tolerated failures, and any warning about the quorum."""
+    """Print the HA settings, the capacity for failures, and any warning about the quorum."""
     configured = int(record["ha_host_failures_to_tolerate"])
     terminal.out.print(_summary(record))
     failures = _host_failures(tolerated)
-    terminal.print_text(f"The pool tolerates {failures} (configured: {configured}).")
+    terminal.print_text(f"The hosts have capacity for {failures} (configured: {configured}).")
     if warning := quorum.get("warning"):
         terminal.print_text(warning, "bold red" if is_what_if else "yellow")
     if tolerated < configured and not is_what_if:
@@ -555,7 +562,4 @@ def _print_ha_settings(client: PoolClient, *, as_json: bool) -> None:
         return
     terminal.out.print(_summary(record))
     if record["ha_overcommitted"]:
-        exists_for = record["ha_plan_exists_for"]
-        terminal.print_text(
-            f"The pool tolerates only {_host_failures(exists_for)}. {PLAN_HINT}", "yellow"
-        )
+        _print_failover_statement(terminal, record, read_fault_tolerance(client))

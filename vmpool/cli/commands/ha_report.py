@@ -2,7 +2,6 @@
 
 import json
 import time
-from collections.abc import Iterator
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -94,7 +93,8 @@ def _print_list(terminal: Terminal, failovers: list[Report]) -> None:
 
 def _print_report(terminal: Terminal, found: Report) -> None:
     terminal.print_text(f"Failover {found['id']} at {_display_time(found['time'])}", "bold")
-    for at_s, text in sorted(_steps(found), key=lambda step: step[0]):
+    terminal.print_text(found["summary"])
+    for at_s, text in found["steps"]:
         terminal.print_text(f"{at_s:7.1f} s  {text}")
     times = ("RESTART", "RESPONSE", "RTO")
     listing = table("VM", "HOST", *times, "NOTES", right=times)
@@ -111,31 +111,8 @@ def _print_report(terminal: Terminal, found: Report) -> None:
         )
     if found["vms"]:
         terminal.out.print(listing)
-    for note in _notes(found):
+    for note in found["notes"]:
         terminal.print_text(note, "dim")
-
-
-def _steps(found: Report) -> Iterator[tuple[float, str]]:
-    """Yield (seconds since the first failure, description) for the hosts and the elections."""
-    for host in found["hosts"]:
-        name, forecast = host["name"], host["forecast"] or {}
-        if host["is_time_known"]:
-            yield host["at_s"], f"{name} failed"
-        detected = f"the failure of {name} was detected"
-        fenced = f"{name} was declared dead: {host['evidence']}"
-        if host["is_storage_loss"]:
-            detected = f"{name} reported that it cannot access its storage"
-            fenced = f"{name} still had no path, and began to stop its protected guests"
-        for key, text in (
-            ("detection_s", detected),
-            ("fencing_s", fenced),
-            ("return_s", f"{name} was live again"),
-        ):
-            if host[key] is not None:
-                predicted = f" (forecast: {forecast[key]} s)" if forecast.get(key) else ""
-                yield host["at_s"] + host[key], text + predicted
-    for election in found["elections"]:
-        yield election["at_s"], f"{election['master']} became the leader"
 
 
 def _compare(measured_s: float | None, forecast: Report | None, key: str) -> str:
@@ -148,27 +125,6 @@ def _compare(measured_s: float | None, forecast: Report | None, key: str) -> str
 
 def _seconds(value: float | None, missing: str = "-") -> str:
     return missing if value is None else f"{value:.0f} s"
-
-
-def _notes(found: Report) -> Iterator[str]:
-    vms = found["vms"]
-    if missed := [vm["name"] for vm in vms if vm["misses_objective"]]:
-        yield f"Missed the recovery time objective: {', '.join(missed)}."
-    if found["forecast_time"] is None:
-        yield "No daily forecast preceded this failover."
-    else:
-        single = ", which assumes a single failure" if len(found["hosts"]) > 1 else ""
-        made = _display_time(found["forecast_time"])
-        yield f"Times in parentheses are from the forecast of {made}{single}."
-    if unknown := [host["name"] for host in found["hosts"] if not host["is_time_known"]]:
-        yield (
-            f"The event log does not show when {', '.join(unknown)} failed. The times count from "
-            "the detection, so the real downtime was longer."
-        )
-    if any(vm["restart_s"] is not None and vm["response_s"] is None for vm in vms):
-        yield "A response is recorded only from a guest agent, or from a probed ready-port."
-    if any(vm["restart_s"] is None for vm in vms):
-        yield f"The report covers the first {found['observed_s']:.0f} s after the failure."
 
 
 def daily_forecast(

@@ -28,7 +28,7 @@ from vmpool.client.output.advice import explain
 from vmpool.client.output.render import Terminal, details_table, format_uuid, state_text, table
 from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import NULL, PoolClient, name_of, open_client
+from vmpool.client.pool_client import NULL, PoolClient, add_names, name_of, open_client
 from vmpool.client.retry import assert_in_service, retry_until_success
 from vmpool.client.settings import resolve_target
 
@@ -84,6 +84,16 @@ def query_leader_state(client: PoolClient, method: str, *arguments: Any) -> dict
         return dict(client.call(method, *arguments))
     except ApiError as error:
         if error.code != "OPERATION_NOT_ALLOWED":
+            raise
+        return {}
+
+
+def read_fault_tolerance(client: PoolClient) -> dict[str, str]:
+    """Return `pool.get_fault_tolerance`. It is empty with --at, or if the leader runs 0.2.0."""
+    try:
+        return query_leader_state(client, "pool.get_fault_tolerance")
+    except ApiError as error:
+        if error.code != "MESSAGE_METHOD_UNKNOWN":
             raise
         return {}
 
@@ -416,7 +426,7 @@ def _print_evacuation_obstacles(
     scope, rows = (move_disks,) if is_supported else (), []
     for vm, error in client.call("host.get_vms_which_prevent_evacuation", ref, *scope).items():
         api_error = ApiError(error)
-        api_error.names = {word: found for word in error[1:] if (found := name_of(client, word))}
+        add_names(client, api_error)
         name = client.call("VM.get_name_label", vm)
         rows.append({"vm": name, "ref": vm, "error": error, "reason": explain(api_error)})
     if not rows:

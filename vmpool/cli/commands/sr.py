@@ -18,7 +18,7 @@ from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.sizes import format_size, parse_time
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
-from vmpool.client.pool_client import NULL, PoolClient, open_client
+from vmpool.client.pool_client import NULL, PoolClient, open_client, read_sr_names
 from vmpool.client.settings import resolve_target
 
 GROWTH_PERIOD_DEFAULT: Final = "1w"
@@ -158,7 +158,7 @@ def _usage(client: PoolClient, srs: list[str]) -> dict[tuple[str, str], dict[str
 
     The keys are (SR reference, VM reference), or (SR reference, name) for rows without a VM.
     """
-    names = {ref: client.call("SR.get_name_label", ref) for ref in srs}
+    names = read_sr_names(client)
     return {
         (ref, row["name_label"] if row["VM"] == NULL else row["VM"]): {"sr": names[ref], **row}
         for ref in srs

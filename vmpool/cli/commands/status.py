@@ -12,6 +12,7 @@ from rich.text import Text
 from vmpool.cli.commands.host import (
     condition_lines,
     query_leader_state,
+    read_fault_tolerance,
     read_hosts,
     read_rejected_hosts,
     rejected_host_lines,
@@ -30,7 +31,7 @@ from vmpool.client.output.render import (
     usage_bar,
 )
 from vmpool.client.output.sizes import format_size
-from vmpool.client.pool_client import PoolClient, leader_url
+from vmpool.client.pool_client import PoolClient, leader_url, read_sr_names
 from vmpool.client.restarts import restart_lines
 from vmpool.client.tables import read_tables
 
@@ -62,7 +63,8 @@ def show_pool(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         if terminal.is_json:
             terminal.print_json({"ref": ref, **plain_record(pool)})
             return
-        tables = read_tables(client, {"host": ["name_label"], "sr": ["name_label"]})
+        tables = read_tables(client, {"host": ["name_label"]})
+        srs = read_sr_names(client)
         masters = query_leader_state(client, "pool.get_masters")
     timeout_s = view.ha_timeout_s(pool)
     rows = [
@@ -71,7 +73,7 @@ def show_pool(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         ("uuid", pool["uuid"]),
         ("masters", ", ".join(sorted(masters))),
         ("hosts", ", ".join(sorted(host["name_label"] for host in tables["host"].values()))),
-        ("default SR", tables["sr"].get(pool["default_SR"], {}).get("name_label", "none")),
+        ("default SR", srs.get(pool["default_SR"], "none")),
         ("HA", "off" if timeout_s is None else f"on, timeout {timeout_s} s"),
         ("time zone", pool["time_zone"]),
         ("tags", ", ".join(pool["tags"])),
@@ -124,6 +126,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         without_kvm=view.hosts_without_kvm(hosts),
         failing_masters=failing,
         departed_masters=departed,
+        fault_tolerance=read_fault_tolerance(client),
         active_alerts=dict(Counter(x["name"] for x in alerts)),
     )
 
@@ -173,15 +176,7 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
     for host, networks in pool.without_network.items():
         text = f"{host} is not connected to {', '.join(networks)}: VMs using them cannot run there."
         parts.append(Text(text, style="yellow"))
-    for master_name, why in pool.failing_masters.items():
-        text = f"The master on {master_name} has failed: {why}. {FAILED_MASTER_ADVICE}"
-        parts.append(Text(text, style="bold red"))
-    for master_name in pool.departed_masters:
-        text = (
-            f"{master_name} has left the pool, and no other machine has replaced it as a master. "
-            "Join another machine, or the pool will stop if one more master fails."
-        )
-        parts.append(Text(text, style="bold red"))
+    parts += _fault_tolerance_lines(pool)
     if pool.without_kvm:
         text = f"No KVM on {', '.join(pool.without_kvm)}: guests run ten times slower."
         parts.append(Text(f"{text} `vmpool host show HOST` gives the cause.", style="yellow"))
@@ -207,6 +202,22 @@ def render_status(pool: view.PoolView, server: str, terminal: Terminal) -> Group
         parts += [Text(), Text(f"Running tasks: {len(pool.tasks)}", style="bold")]
         parts.append(task_table(pool.tasks[:VMS_SHOWN_MAX], terminal))
     return Group(*parts)  # type: ignore[arg-type]  # all parts are renderable
+
+
+def _fault_tolerance_lines(pool: view.PoolView) -> list[Text]:
+    """Return the failed masters, and the leader's warnings about the quorum and failovers."""
+    parts: list[Text] = []
+    for master_name, why in pool.failing_masters.items():
+        text = f"The master on {master_name} has failed: {why}. {FAILED_MASTER_ADVICE}"
+        parts.append(Text(text, style="bold red"))
+    for master_name in pool.departed_masters:
+        text = f"{master_name} has left the pool, and no other machine has replaced it as a master."
+        parts.append(Text(text, style="bold red"))
+    if pool.fault_tolerance.get("quorum_level") == "warning":
+        parts.append(Text(pool.fault_tolerance["quorum"], style="bold red"))
+    if pool.fault_tolerance.get("is_degraded") == "true":
+        parts.append(Text(pool.fault_tolerance["failover"], style="yellow"))
+    return parts
 
 
 def _alert_lines(counts: Mapping[str, int]) -> list[Text]:

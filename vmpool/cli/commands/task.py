@@ -5,6 +5,7 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
+from shared.xenapi.wording import readable
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
@@ -46,9 +47,10 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
     """
     listing = table("NAME", "VM", "STATUS", "PROGRESS", "MESSAGE", "UUID")
     for row in rows:
-        message = Text(row.error_info[0], style="red") if row.error_info else Text(row.description)
+        text = readable(row.error_info[0] if row.error_info else row.description)
+        message = Text(text, style="red" if row.error_info else "")
         listing.add_row(
-            Text(row.name),
+            Text(readable(row.name)),
             Text(row.about),
             Text(row.status, style=_STYLES.get(row.status, "cyan")),
             usage_bar(row.progress, 10) if row.is_running and row.progress else Text(""),
@@ -77,7 +79,7 @@ def queue(context: typer.Context, *, as_json: JsonFlag = False) -> None:
         for job in entries:
             status = Text(job["status"], style=_STYLES.get(job["status"], "cyan"))
             job_id = Text(format_uuid(job["id"], terminal.out), style="dim")
-            listing.add_row(Text(job["name"]), status, Text(job["note"]), job_id)
+            listing.add_row(Text(job["name"]), status, Text(readable(job["note"])), job_id)
         terminal.out.print(listing)
 
 

@@ -15,6 +15,7 @@ from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
+from vmpool.client.pool_client import read_sr_names
 from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage virtual disks (VDIs).")
@@ -46,10 +47,11 @@ def list_vdis(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else ""
-        tables = read_tables(client, {"sr": ["name_label"], "vm": ["name_label"], "vbd": ["VM"]})
+        tables = read_tables(client, {"vm": ["name_label"], "vbd": ["VM"]})
         in_sr = f' and field "SR" = "{sr_ref}"' if sr_ref else ""
         vdis = client.call("VDI.get_all_records_where", f'field "managed" = "true"{in_sr}')
-    srs, vms, vbds = tables["sr"], tables["vm"], tables["vbd"]
+        srs = read_sr_names(client)
+    vms, vbds = tables["vm"], tables["vbd"]
     rows = [{"ref": ref, **vdi} for ref, vdi in vdis.items()]
     if terminal.is_json:
         terminal.print_json(rows)
@@ -60,7 +62,7 @@ def list_vdis(
         disk_table.add_row(
             Text(row["name_label"]),
             format_size(int(row["virtual_size"])),
-            Text(srs[row["SR"]]["name_label"]),
+            Text(srs[row["SR"]]),
             Text(", ".join(vm_names)),
             Text(format_uuid(row["uuid"], terminal.out), style="dim"),
             _state_cell(row),

@@ -4,7 +4,7 @@ from typing import Any
 
 from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.client.output.sizes import format_size
-from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.pool_client import NULL, PoolClient, read_sr_names
 
 
 def device_rows(client: PoolClient, vm: dict[str, Any]) -> list[tuple[str, str]]:
@@ -41,7 +41,7 @@ def _describe_disk(client: PoolClient, device: dict[str, Any]) -> str:
     if device["VDI"] == NULL:
         return "empty"
     disk = client.call("VDI.get_record", device["VDI"])
-    sr = client.call("SR.get_name_label", disk["SR"])
+    sr = read_sr_names(client)[disk["SR"]]
     name, size = disk["name_label"] or disk["uuid"], format_size(int(disk["virtual_size"]))
     exclusion = "excluded from backups" if device.get("exclude_from_backups") else ""
     return ", ".join(filter(None, [name, size, f"in {sr}", describe_limit(device), exclusion]))

@@ -13,6 +13,7 @@ from shared.xenapi.totp import (
     LoginRefusal,
     decode_login_refusal,
 )
+from shared.xenapi.wording import readable
 from vmpool.client.errors import ApiError
 from vmpool.client.output.pci import describe_obstacle
 from vmpool.client.output.sizes import format_size
@@ -189,8 +190,8 @@ ADVICE: Final[dict[str, str]] = {
         "unknown SR type {1}: see `vmpool sm-list params=type` for the available types."
     ),
     "VBD_CDS_MUST_BE_READONLY": "a CD is read-only: use mode RO.",
-    "VBD_IS_EMPTY": "the drive {1} is empty.",
-    "VBD_NOT_EMPTY": "the drive {1} already contains a CD: eject it first.",
+    "VBD_IS_EMPTY": "{1} is empty.",
+    "VBD_NOT_EMPTY": "{1} already contains a CD: eject it first.",
     "VBD_NOT_REMOVABLE_MEDIA": "{1} is a disk: only CD drives have removable media.",
     "VBD_NOT_UNPLUGGABLE": "{1} cannot be unplugged, because its unpluggable field is false.",
     "LOCATION_NOT_UNIQUE": "the pool already has the disk {2} in {1}.",
@@ -351,7 +352,7 @@ ADVICE: Final[dict[str, str]] = {
         "not restart it there. Use a network that all hosts have, or first end the VM's "
         "protection with `vmpool vm protect VM --priority off`."
     ),
-    "VDI_TOO_SMALL": "{1} must have at least {2} bytes.",
+    "VDI_TOO_SMALL": "{1} must have at least {2:size}.",
     "NETWORK_CONTAINS_PIF": (
         "hosts are connected to this network: it is removed when their bridges are removed."
     ),
@@ -411,7 +412,7 @@ class _ErrorParameter(str):
             case "or":
                 return self.replace(", ", " or ")
             case "word":
-                return shlex.quote(self)
+                return shlex.quote(self.removeprefix("OpaqueRef:"))
             case "list":
                 name = self.lower().replace("_", "-")
                 return f"{name} list" if name in {"vm", "host", "task"} else f"{name}-list"
@@ -424,9 +425,7 @@ def explain(refusal: ApiError) -> str:
 
     References are replaced by the names that `add_names` has stored in the error.
     """
-    words = [
-        _ErrorParameter(refusal.names.get(word, word) or "empty") for word in refusal.description
-    ]
+    words = [_ErrorParameter(word or "empty") for word in refusal.description]
     short_form = SINGLE_PARAMETER_ADVICE.get(refusal.code) if len(words) == 2 else None
     template = short_form or ADVICE.get(refusal.code)
     if words[:2] == ["SR_BACKEND_FAILURE", "DISK_LOCKED"]:
@@ -445,15 +444,23 @@ def explain(refusal: ApiError) -> str:
         template = "{2}."
     if template is not None:
         try:
-            return _one_line(f"{refusal.code}: {template.format(*words)}")
+            return _one_line(refusal, template.format(*_with_names(refusal, words)))
         except IndexError:
             pass
     parameters = " ".join(words[1:])
     return _one_line(
-        f"{refusal.code}: refused by the pool{f' ({parameters})' if parameters else ''}; see "
-        "`vmpool audit` for the preceding events."
+        refusal,
+        f"refused by the pool{f' ({parameters})' if parameters else ''}; see `vmpool audit` for "
+        "the preceding events.",
     )
 
 
-def _one_line(text: str) -> str:
-    return " ".join(text.split())
+def _with_names(refusal: ApiError, words: list[_ErrorParameter]) -> list[_ErrorParameter]:
+    """Replace the parameters that are references. A template may quote their names for a shell."""
+    return [_ErrorParameter(refusal.names.get(word, word)) for word in words]
+
+
+def _one_line(refusal: ApiError, text: str) -> str:
+    """Return the finished message. The text of a VBD_ error says the same as its code."""
+    prefix = "" if refusal.code.startswith("VBD_") else f"{refusal.code}: "
+    return " ".join(f"{prefix}{readable(text, refusal.names.get)}".split())

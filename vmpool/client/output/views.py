@@ -183,6 +183,8 @@ class PoolView:
     failing_masters: Mapping[str, str] = field(default_factory=dict)
     active_alerts: Mapping[str, int] = field(default_factory=dict)
     departed_masters: tuple[str, ...] = ()
+    # The result of `pool.get_fault_tolerance`.
+    fault_tolerance: Mapping[str, str] = field(default_factory=dict)
 
 
 def missing_storage(

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from pool_master.core.hosts.quorum import Masters, fault_tolerance
 from pool_master.core.rules.managed_state import is_test_vm
+from pool_master.core.rules.names import sr_name
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
 from shared.alerts.alert_type import ROUTINE
@@ -19,6 +21,7 @@ from shared.schedules.time_zones import format_time
 from shared.settings.definitions import MAINTENANCE
 from shared.xenapi.enums import AlertStatus, MessageClass, PowerState
 
+_NO_MASTERS: Final[Masters] = {}
 NAMES_MAX: Final = 10
 # The daily summary lists the SRs that are at least this full.
 SR_FULL_RATIO: Final = 0.9
@@ -52,7 +55,13 @@ class Notification:
 
 
 def next_notification(
-    pool: Pool, channel: str, *, priority_max: int, summary_at: Recurrence | None, now: datetime
+    pool: Pool,
+    channel: str,
+    *,
+    priority_max: int,
+    summary_at: Recurrence | None,
+    now: datetime,
+    masters: Masters = _NO_MASTERS,
 ) -> Notification | None:
     """Return the next notification for a channel, or None if none is due.
 
@@ -62,6 +71,7 @@ def next_notification(
     Args:
         priority_max: the least urgent priority to send; 1 is the most urgent.
         summary_at: the time of the daily summary, or None for no summary.
+        masters: the result of `pool.get_masters`, for the summary.
     """
     record = pool.record
     since = record.alerts_sent[channel]
@@ -87,7 +97,7 @@ def next_notification(
         return Notification(
             identity=f"{record.uuid}-{day}",
             title=f"[{record.name_label}] {_summary_title(pool)}",
-            text=summary_text(pool, now),
+            text=summary_text(pool, now, masters),
             sequence=max(since, last),
             day=day,
         )
@@ -175,7 +185,7 @@ def _summary_title(pool: Pool) -> str:
     return f"daily summary: {live}"
 
 
-def summary_text(pool: Pool, now: datetime) -> str:
+def summary_text(pool: Pool, now: datetime, masters: Masters = _NO_MASTERS) -> str:
     """Return the text of the daily summary: the pool's state, and its active and recent alerts.
 
     Informational alerts (priority 5 or higher) are not counted, and only SRs that are at least
@@ -195,11 +205,9 @@ def summary_text(pool: Pool, now: datetime) -> str:
         f"VMs: {running} of {len(vms)} are running",
     ]
     if pool.record.ha_enabled:
-        lines.append(
-            f"High availability can tolerate {pool.record.ha_plan_exists_for} host failures"
-        )
+        lines.append(f"High availability: {fault_tolerance(pool, masters)['failover']}")
     lines += [
-        f"Storage: {sr.name_label} is {sr.physical_utilisation / sr.physical_size:.0%} full"
+        f"Storage: {sr_name(pool, sr)} is {sr.physical_utilisation / sr.physical_size:.0%} full"
         for sr in pool.srs.values()
         if 0 < SR_FULL_RATIO * sr.physical_size <= sr.physical_utilisation
     ]

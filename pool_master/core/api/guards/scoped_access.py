@@ -39,7 +39,8 @@ _SCOPED_METHODS: Final = {
     "session": """login_with_password logout change_password begin_totp_enrolment confirm_totp_enrolment
         disable_totp""",
     "event": "from get_tables get_log inject register unregister next get_current_id",
-    "pool": "ha_get_forecast get_masters has_extension get_license_state get_guest_secureboot_readiness",
+    "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
+        get_guest_secureboot_readiness""",
     "host": """compute_free_memory compute_memory_overhead
         get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
@@ -51,7 +52,7 @@ _SCOPED_METHODS: Final = {
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
         clone_live create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
-        pool_migrate get_migration_plan get_images download_image
+        pool_migrate get_migration_plan get_images download_image get_protections
         get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
         get_own_disks get_allowed_VIF_devices get_allowed_VBD_devices set_is_a_template set_actions_after_crash

@@ -46,6 +46,7 @@ from shared.storage.sr_types import QCOW2
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR, HostRef, PbdRef, SrRef, is_null
+from shared.xenapi.wording import readable
 
 INTERVAL_S_MIN: Final = int(REPLICATION_INTERVAL_RANGE.minimum)
 INTERVAL_S_MAX: Final = REPLICATION_INTERVAL_RANGE.maximum
@@ -264,7 +265,7 @@ def _common_status(replication: AnyReplication | StoppedReplication) -> dict[str
         "next": format_timestamp(due),
         "size": str(replication.size),
         "is_config_applied": str(EPOCH < replication.snapshot_time >= ordered_at).lower(),
-        "error": replication.error,
+        "error": readable(replication.error),
     }
 
 

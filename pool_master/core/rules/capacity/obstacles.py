@@ -3,6 +3,7 @@
 from typing import Final
 
 from pool_master.core.rules.capacity.placement import boot_errors
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
@@ -42,7 +43,7 @@ def _describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
         disk_names = [
             x.config.name_label or x.location for x in images if x and sr.ref == x.config.SR
         ]
-        return f"cannot access {sr.name_label}" + (
+        return f"cannot access {sr_name(pool, sr)}" + (
             f" with {' and '.join(disk_names)}" if disk_names else ""
         )
     return _OBSTACLES.get(error.code, f"refuses the VM ({error.code})")

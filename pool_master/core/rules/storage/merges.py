@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from pool_master.core.log.events import CancelRequested, Event
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     children_of,
@@ -297,7 +298,7 @@ def failure_text(pool: Pool, image: Vdi, error_info: tuple[str, ...]) -> str:
     retry = updated_retry_state(pool, image, error_info, EPOCH)
     disks = [each for each in images_above(pool, image) if each.managed]
     disk = min(disks, key=lambda each: each.is_a_snapshot, default=image)
-    sr = pool.srs[image.config.SR].name_label
+    sr = sr_name(pool, pool.srs[image.config.SR])
     subject = f"The merge of unnecessary images of {disk_name(pool, disk)} on {sr}"
     if shortage := _shortage(error_info):
         needed, available = map(format_size, shortage)

@@ -222,11 +222,21 @@ def test_a_session_that_has_ended_is_renewed() -> None:
         assert client.call("VM.get_name_label", "x") == "web"
 
 
-def test_a_refusal_leaves_with_the_names_of_what_it_is_about() -> None:
+@pytest.mark.parametrize(
+    ("class_name", "field", "name"),
+    [("vm", "name_label", "1"), ("network", "name_label", "1"), ("vbd", "userdevice", "drive 1")],
+)
+def test_a_refusal_leaves_with_the_names_of_what_it_is_about(
+    class_name: str, field: str, name: str
+) -> None:
     def strict(method: str, parameters: tuple[Any, ...]) -> Any:
         if method == "VM.start":
-            refuse("VM_BAD_POWER_STATE", "OpaqueRef:1", "halted", "running")
-        return master(method, parameters)
+            refuse("CANNOT_EVACUATE_HOST", "VM_LACKS_FEATURE,OpaqueRef:1")
+        if method != "event.get_tables":
+            return master(method, parameters)
+        _, fields, refs = parameters
+        tables: Any = {each: {"ref": [], fields[each][0]: []} for each in fields}
+        return {"tables": tables | {class_name: {"ref": refs, field: ["1"]}}}
 
     with (
         serving(strict) as server,
@@ -234,25 +244,7 @@ def test_a_refusal_leaves_with_the_names_of_what_it_is_about() -> None:
         open_client(target(server.address)) as client,
     ):
         client.call("VM.start", "OpaqueRef:1", False, False)
-    assert refused.value.names == {"OpaqueRef:1": "web"}
-
-
-@pytest.mark.parametrize("class_name", ["SR", "network"])
-def test_a_refusal_names_the_sr_or_network_that_would_tie_a_vm(class_name: str) -> None:
-    def strict(method: str, parameters: tuple[Any, ...]) -> Any:
-        if method == "VM.start":
-            refuse(f"HA_CONSTRAINT_VIOLATION_{class_name.upper()}_NOT_SHARED", "OpaqueRef:1")
-        if method.endswith(".get_name_label") and not method.startswith(class_name):
-            refuse("HANDLE_INVALID", method.partition(".")[0], "OpaqueRef:1")
-        return "local" if method.startswith(class_name) else master(method, parameters)
-
-    with (
-        serving(strict) as server,
-        pytest.raises(ApiError) as refused,
-        open_client(target(server.address)) as client,
-    ):
-        client.call("VM.start", "OpaqueRef:1", False, False)
-    assert refused.value.names == {"OpaqueRef:1": "local"}
+    assert refused.value.names == {"OpaqueRef:1": name}
 
 
 def test_the_next_server_is_tried_where_one_is_silent() -> None:

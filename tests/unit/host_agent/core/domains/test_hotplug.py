@@ -44,9 +44,7 @@ def test_false_metadata_cannot_enlarge_a_dimm(recorded: int, expected: int) -> N
     assert f">{MEMORY_STEP // 1024}</size>" in dimm_xml(xml, metadata, expected + MEMORY_STEP)
 
 
-@pytest.mark.parametrize(
-    ("current", "advice"), [(1024 * MIB, "3840 MiB"), (10**9, "4087007744 bytes")]
-)
+@pytest.mark.parametrize(("current", "advice"), [(1024 * MIB, "3840 MiB"), (10**9, "4087007744 B")])
 def test_an_unaligned_size_is_refused_with_the_next_possible_size(
     current: int, advice: str
 ) -> None:

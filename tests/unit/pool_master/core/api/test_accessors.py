@@ -107,6 +107,7 @@ def test_every_method_except_accessors_has_an_async_form() -> None:
             *SECRETS,
             "pool.step_down_master",
             "pool.set_totp_required",
+            "pool.get_last_failover",  # A task would store the whole report in the event log.
         }
         assert message.has_async == is_there, name
         assert (f"Async.{name}" in names) == (is_there and not message.is_hidden), name

@@ -5,8 +5,11 @@ from typing import Final
 
 import pytest
 
-from pool_master.core.hosts.quorum import ComputeQuorumLoss, quorum_loss
+from pool_master.core.api.alerts.notifications import summary_text
+from pool_master.core.hosts.quorum import ComputeQuorumLoss, fault_tolerance, quorum_loss
 from pool_master.core.log import events as ev
+from pool_master.core.state.with_changes import with_changes
+from shared.protocol.codec import EPOCH
 from tests.support.facts import HOST, HOST_2, POOL, a_pool, host_ref, host_uuid
 from tests.support.spec import Example, given
 
@@ -112,3 +115,44 @@ def test_an_unknown_state_of_the_masters_is_not_reported_as_safe() -> None:
     example = given(*a_pool(3))
     masters = {"n1": master(example, 1, log_store_state="unknown")}
     assert "not known" in quorum_loss(example.pool, masters, ComputeQuorumLoss(n=1))["warning"]
+
+
+def with_plan(*, capacity: int, wanted: int) -> Example:
+    """Return three hosts with HA, whose failover plan covers `capacity` of `wanted` failures."""
+    example = given(*a_pool(3))
+    changes = {"ha_plan_exists_for": capacity, "ha_host_failures_to_tolerate": wanted}
+    example.pool.put(with_changes(example.pool.record, ha_enabled=True, **changes))
+    return example
+
+
+@pytest.mark.parametrize(
+    ("capacity", "wanted", "down", "count", "reason"),
+    [
+        (1, 1, "", "1", "tolerates 1 host failure (configured: 1)."),
+        (1, 1, "n3", "0", "Repair or replace the failed master on n3."),
+        (2, 2, "", "1", "failures of 2 hosts lose the quorum"),
+        (0, 1, "", "0", "lack the capacity"),
+    ],
+)
+def test_the_tolerated_failures_are_limited_by_the_capacity_and_by_the_quorum(
+    capacity: int, wanted: int, down: str, count: str, reason: str
+) -> None:
+    example = with_plan(capacity=capacity, wanted=wanted)
+    masters = three_masters(example)
+    if down:
+        masters[down] |= {"state": "unreachable", "error": "it does not respond"}
+    found = fault_tolerance(example.pool, masters)
+    assert found["host_failures"] == count
+    assert reason in found["failover"]
+    assert found["is_degraded"] == str(bool(down)).lower()
+    assert (found["failover_level"] == "good") == (count == str(wanted))
+    assert ("unavailable if another master fails" in found["quorum"]) == bool(down)
+    assert found["failover"] in summary_text(example.pool, EPOCH, masters)
+
+
+def test_no_tolerance_is_claimed_while_the_state_of_the_masters_is_unknown() -> None:
+    example = with_plan(capacity=1, wanted=1)
+    masters = {"n1": master(example, 1, log_store_state="unknown")}
+    found = fault_tolerance(example.pool, masters)
+    assert "host_failures" not in found
+    assert found["failover_level"] == found["quorum_level"] == "warning"

@@ -32,3 +32,17 @@ def test_one_list_has_all_replicas_and_backups_and_the_vms_without_any() -> None
     next_backup = f"{now:%Y-%m}-{now.day + 1:02}T13:00:00Z"
     assert backups == {**about, "next": next_backup, "location": "Backups", "is_overdue": "true"}
     assert nothing == {"name_label": "web", "uuid": derive(OTHER_VM, "VM")}
+    assert example.answer("VM.get_protections") == {}, "overdue copies are no protection"
+
+
+def test_a_backup_protects_a_vm_for_two_days_if_no_schedule_repeats_it() -> None:
+    example = given(*a_pool(1), vm_created(name_label="db"))
+    example.when_called("pool.set_backup_schedule", POOL, {"target": "/srv/backups"}).then_apply()
+    made = {f"{datetime_from_us(example.now_us):{RESTORE_POINT_FORMAT}}": "untested"}
+    example.when_called("VM_backup.introduce", VM_UUID, "db", made).then_apply()
+    assert example.answer("VM.get_protections", [VM, OTHER_VM]) == {VM: ["backup"]}
+    assert example.answer("VM.get_all_protection_statuses")[0]["is_current"] == "true"
+
+    example.after(49 * HOUR_S).and_given(ev.ObjectTouched(object_class="VM", ref=VM))
+    assert example.answer("VM.get_protections") == {}
+    assert "is_current" not in example.answer("VM.get_all_protection_statuses")[0]

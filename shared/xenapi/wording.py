@@ -1,0 +1,84 @@
+"""Rewrites XenAPI's terms in a message for a person: references, sizes in bytes, and "VBD".
+
+Errors keep their parameters on the wire. The renderers of errors, alerts and audit log entries
+pass their texts through `readable` instead. ui/src/api/errors.ts has the same rules (ADR 170).
+"""
+
+import re
+from collections.abc import Callable, Collection
+from typing import Final
+
+_REFERENCE: Final = re.compile(r"OpaqueRef:([\w-]*)")
+_UNITS: Final = (("PiB", 2**50), ("TiB", 2**40), ("GiB", 2**30), ("MiB", 2**20), ("KiB", 2**10))
+_DECIMALS_MAX: Final = 16
+# Smaller numbers of bytes, such as an MTU, are easier to read as they are.
+_BYTES: Final = re.compile(r"\b(?:\d{5,20}|\d{1,3}(?:,\d{3}){2,6}|\d{2,3},\d{3}) bytes\b")
+# The value of a field for a size, as in "virtual_size cannot be 1073741824".
+_SIZE_FIELD: Final = re.compile(
+    r"\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)"
+)
+# The errors whose numbers are all sizes, with their parameters.
+_SIZE_ERROR: Final = re.compile(
+    r"\b(?:HOST_NOT_ENOUGH_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)"
+    r"(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b)){1,3}"
+)
+# A size that shares the unit of another one, as in "only 1048576 of 2097152 bytes".
+_PAIRED: Final = re.compile(
+    r"\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)"
+)
+_NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
+_VBD: Final = re.compile(r"\bVBD(s\b|\.\w+|_[A-Z_]+|\b)")
+_NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
+
+
+def format_size(amount: int, decimals: int = 1) -> str:
+    """Format a number of bytes with a binary unit, such as "96 MiB" or "1.5 GiB"."""
+    for unit, size in _UNITS:
+        if amount >= size:
+            return f"{f'{amount / size:.{decimals}f}'.rstrip('0').removesuffix('.')} {unit}"
+    return f"{amount} B"
+
+
+def describe_reference(ref: str) -> str:
+    """Return a phrase with the UUID of an object whose name is unknown, or "none"."""
+    uuid = ref.removeprefix("OpaqueRef:")
+    return "none" if uuid in {"", "NULL"} else f"object {uuid}"
+
+
+def references_in(text: str) -> list[str]:
+    """Return the distinct references in a text."""
+    return [*dict.fromkeys(found[0] for found in _REFERENCE.finditer(text))]
+
+
+def readable(text: str, name_of: Callable[[str], str | None] = lambda _ref: None) -> str:
+    """Return the text with names for references, units for sizes, and "drive" for "VBD".
+
+    `name_of` returns the name for a reference, or nothing if it is unknown. Names are not rewritten.
+    """
+    if not _NEEDS_REWRITE.search(text):
+        return text
+    text = _VBD.sub(_describe_vbd, _with_units(text))
+    return _REFERENCE.sub(lambda found: name_of(found[0]) or describe_reference(found[0]), text)
+
+
+def _describe_vbd(found: re.Match[str]) -> str:
+    """Return the words for the class VBD, or for one of its methods or error codes."""
+    suffix = found[1]
+    return "drives" if suffix == "s" else f"drive {suffix[1:].replace('_', ' ').lower()}".rstrip()
+
+
+def _with_units(text: str) -> str:
+    text = _SIZE_ERROR.sub(lambda error: _NUMBER.sub(r"\g<0> bytes", error[0]), text)
+    text = _SIZE_FIELD.sub(r"\1\2\3 bytes", text)
+    text = _PAIRED.sub(r"\g<0> bytes", text)
+    amounts = {x: int(x.removesuffix(" bytes").replace(",", "")) for x in _BYTES.findall(text)}
+    decimals = _distinguishing_decimals({*amounts.values()})
+    return _BYTES.sub(lambda found: format_size(amounts[found[0]], decimals), text)
+
+
+def _distinguishing_decimals(amounts: Collection[int]) -> int:
+    """Return the precision that keeps sizes apart, so that "1 GiB exceeds 1 GiB" cannot result."""
+    for decimals in range(1, _DECIMALS_MAX):
+        if len({format_size(amount, decimals) for amount in amounts}) == len(amounts):
+            return decimals
+    return _DECIMALS_MAX

@@ -1,0 +1,74 @@
+"""No error, alert or audit log entry shows a reference, a size in plain bytes, or "VBD"."""
+
+import pytest
+
+from pool_master.core.log import events as ev
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.with_changes import with_changes
+from pool_master.shell.audit.entries import full_entry
+from shared.alerts.catalog import ALERT_TYPES
+from shared.xenapi import errors
+from shared.xenapi.enums import MessageClass
+from shared.xenapi.refs import derive
+from shared.xenapi.wording import readable
+from tests.golden.samples import _EVENTS
+from tests.support.facts import HOST, OTHER_VM, VM, VM_UUID, a_pool, vm_created
+from tests.support.spec import given
+from tests.support.wording import JARGON, SIZE, sample_errors
+from vmpool.client.errors import ApiError
+from vmpool.client.output.advice import explain
+
+ERRORS = sample_errors(VM)
+
+
+def test_there_is_a_sample_of_each_error() -> None:
+    assert {x.code for x in errors.XenApiError.__subclasses__()} <= {x[0] for x in ERRORS}
+
+
+@pytest.mark.parametrize("names", [{}, {VM: "web"}])
+def test_the_cli_rewords_each_error_and_keeps_its_parameters(names: dict[str, str]) -> None:
+    for description in ERRORS:
+        error = ApiError([*description])
+        error.names = names
+        assert not JARGON.search(text := explain(error)), text
+        assert error.description == description
+
+
+def test_each_alert_is_reworded_whichever_error_it_quotes() -> None:
+    example = given(*a_pool(1), vm_created(name_label="web"))
+    texts = [" ".join(description) for description in ERRORS]
+    cases = [(x, f"VBD {HOST} {SIZE} bytes") for x in ALERT_TYPES.values()]
+    for kind, text in (*cases, *((ALERT_TYPES["VM_CRASHED"], text) for text in texts)):
+        raised = new_alert_event(text, kind, text, cls=MessageClass.VM, obj_uuid=VM_UUID)
+        example.record([raised])
+        assert not JARGON.search(body := example.pool.alerts[raised.message].body), body
+
+
+def test_an_alert_names_its_own_vm_but_gives_only_the_uuid_of_another() -> None:
+    other = derive(OTHER_VM, "VM")
+    example = given(*a_pool(1), vm_created(name_label="web"), vm_created(OTHER_VM, other))
+    example.record([ev.VmRestartAbandoned(vm=VM, error_info=("BUSY", VM, OTHER_VM, HOST))])
+    body = [*example.pool.alerts.values()][-1].body
+    assert body == f"web could not be restarted: BUSY web VM {other} host-1."
+
+
+def test_each_audit_sentence_is_reworded() -> None:
+    recorded = given(*a_pool(1)).log[-1]
+    failures = [ev.VmRestartAbandoned(vm=VM, error_info=tuple(x)) for x in ERRORS]
+    for event in (*_EVENTS, *failures):
+        message = full_entry(with_changes(recorded, event=event), None)["message"]
+        assert not JARGON.search(message), message
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("1073741825 bytes exceed 1073741824 bytes", "1.000000001 GiB exceed 1 GiB"),
+        ("SR_FULL 10737418240 1048576", "SR_FULL 10 GiB 1 MiB"),
+        ("only 1048576 of 2097152 bytes", "only 1 MiB of 2 MiB"),
+        ("frames of 9000 bytes", "frames of 9000 bytes"),
+        ("event 123456789", "event 123456789"),
+    ],
+)
+def test_sizes_get_units_that_keep_them_apart(text: str, expected: str) -> None:
+    assert readable(text) == expected
