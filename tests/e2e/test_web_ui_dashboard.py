@@ -244,7 +244,7 @@ def test_a_bulk_action_skips_unsuitable_rows_and_shows_a_failure_below_its_row(
 
 
 @pytest.mark.nightly
-def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
+def test_the_checklist_keeps_its_open_steps_after_the_first_vm(
     browser: Any, tmp_path: Path
 ) -> None:
     with (
@@ -254,7 +254,7 @@ def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
     ):
         open_view(page, "Dashboard")
         checklist = region(page, "Getting started")
-        checklist.get_by_text("2 of 7 done").wait_for()
+        checklist.get_by_text("2 of 8 done").wait_for()
 
         xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], "mail-destination", "a@b.test")
         step = checklist.get_by_role("listitem").filter(has_text="Send alerts by email")
@@ -263,5 +263,9 @@ def test_the_checklist_follows_the_setup_until_the_pool_has_a_vm(
         page.get_by_role("dialog").get_by_role("button", name="Cancel").click()
 
         xenapi.VM.create(vm_record("first"))
-        checklist.wait_for(state="detached")
         region(page, "Protection").get_by_role("link", name="first").wait_for()
+        for title in ("Schedule backups", "Enable high availability"):
+            checklist.get_by_text(title).wait_for()
+        assert "Create the first VM" not in checklist.inner_text()
+        checklist.get_by_role("button", name="Hide checklist").click()
+        checklist.wait_for(state="detached")

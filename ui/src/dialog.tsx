@@ -3,7 +3,7 @@
 import { signal, useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
-import { errorMessage } from "./api/errors";
+import { errorMessage } from "./api/lazy-errors";
 import { reportError } from "./api/tasks";
 import { Icon } from "./icon";
 import { Notice, SeverityIcon } from "./severity";

@@ -3,7 +3,7 @@
 // This works for every field inside a label, for the pool's errors and for the browser's own validation. The message is
 // added to the document directly, so that no form needs state for it.
 
-import { errorMessage } from "./api/errors";
+import { errorMessage } from "./api/lazy-errors";
 import { ApiError } from "./api/xenapi";
 import { lookUp } from "./untrusted";
 

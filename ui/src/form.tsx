@@ -1,5 +1,6 @@
 // Forms and form fields. Props that a component does not use are passed on to its form, input or select element.
 
+import { nameOf } from "./model/view";
 import { useSignal } from "@preact/signals";
 import type {
   ComponentChildren,
@@ -7,7 +8,7 @@ import type {
   InputHTMLAttributes,
   SelectHTMLAttributes,
 } from "preact";
-import { errorMessage } from "./api/errors";
+import { errorMessage } from "./api/lazy-errors";
 import { showFieldError, submittedForm } from "./field-errors";
 import { Icon } from "./icon";
 import { openOnKey } from "./open-on-key";
@@ -136,11 +137,34 @@ export function Checkbox({
 /** An option of a select element. */
 export type Option = readonly [value: string, text: string, isDisabled?: boolean];
 
-/** Return one option per object, with its name (or else its location) as the text and its reference as the value. */
-export const optionsOf = (
-  objects: Iterable<{ ref: string; name_label: string; location?: string }>,
-): Option[] =>
-  [...objects].map(({ ref, name_label, location = "" }) => [ref, name_label || location]);
+interface Choice {
+  ref: string;
+  name_label: string;
+  location?: string;
+  uuid?: string;
+  SR?: string;
+  resident_on?: string;
+}
+
+/**
+ * Return one option per object, with its name (or else its location) as the text and its reference as the value. Equal
+ * names are followed by the object's storage or host, or else by the start of its UUID.
+ */
+export function optionsOf(objects: Iterable<Choice>): Option[] {
+  const all = [...objects];
+  const textOf = ({ name_label, location = "" }: Choice) => name_label || location;
+  const placeOf = (each: Choice) => nameOf(each.SR ?? each.resident_on ?? "");
+  const groups = Map.groupBy(all, textOf);
+  const places = new Map<string, Map<string, Choice[]>>();
+  for (const [text, group] of groups)
+    if (group.length > 1) places.set(text, Map.groupBy(group, placeOf));
+  return all.map((each) => {
+    const text = textOf(each);
+    if (!places.has(text)) return [each.ref, text];
+    const isAlone = places.get(text)!.get(placeOf(each))!.length === 1;
+    return [each.ref, `${text} · ${(isAlone && placeOf(each)) || each.uuid?.slice(0, 8)}`];
+  });
+}
 
 /** Render options. `initial` is the value that is preselected; the default is the first option. */
 export function Options({ of, initial }: { of: Option[]; initial?: string }) {

@@ -77,7 +77,7 @@ interface Props<Row> {
   keyOf: (row: Row) => string;
   /** Returns a row's accessible name. */
   nameOf: (row: Row) => string;
-  /** Returns the text that the search looks at. The default is the values of all columns. */
+  /** Returns the text that the search looks at, besides the row's description. The default is the values of all columns. */
   searchText?: (row: Row) => string;
   /** Returns the rows that match the search, for a search that `searchText` cannot express. */
   search?: (rows: Row[]) => Row[];
@@ -120,6 +120,9 @@ function sortRows<Row>(rows: Row[], value: Column<Row>["value"], direction?: Dir
     .flatMap((key) => groups.get(key)!);
 }
 
+const descriptionOf = (row: unknown) =>
+  (row as { name_description?: string }).name_description ?? "";
+
 export function Table<Row>(props: Props<Row>) {
   const { label, rows, columns, searchText, search, isPresorted } = props;
   const textOf =
@@ -131,7 +134,7 @@ export function Table<Row>(props: Props<Row>) {
     ? rows
     : search
       ? search(rows)
-      : rows.filter((row) => matchesSearch(textOf(row)));
+      : rows.filter((row) => matchesSearch(`${textOf(row)} ${descriptionOf(row)}`));
   // The selection and the scroll position belong to the components below, so that they do not cause another sort.
   return (
     <SortedTable

@@ -55,3 +55,18 @@ def test_the_web_ui_warns(cluster: RunningCluster) -> None:
         card.get_by_text(WARNING).wait_for()
         card.get_by_label("Host failures to tolerate").select_option("0")
         card.get_by_text(WARNING).wait_for(state="detached")
+
+
+@needs_browser
+@pytest.mark.nightly
+def test_with_a_dead_master_no_view_claims_that_a_host_may_fail(cluster: RunningCluster) -> None:
+    vmpool_on(cluster, "ha", "enable", "--tolerate", "1")
+    server = f"https://{cluster.addresses[cluster.wait_for_leader()]}"
+    cluster.parts[cluster.standbys()[0]].stop()
+    statement = "The pool tolerates 0 host failures (configured: 1)."
+    with running_browser() as browser, logged_in(browser, server, USER, PASSWORD) as page:
+        for view, card in (("Dashboard", "Pool status"), ("Pool", "High availability")):
+            open_view(page, view)
+            region(page, card).get_by_text(statement).wait_for()
+        region(page, "Masters").get_by_text("unavailable if another master fails").wait_for()
+    assert statement in " ".join(vmpool_on(cluster, "ha", "status").split())

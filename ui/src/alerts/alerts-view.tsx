@@ -1,5 +1,6 @@
 // The Alerts view: the active alerts, most urgent first, and the resolved alerts.
 
+import { LastFailover } from "./last-failover";
 import { pastRecords } from "../api/live";
 import type { Alert } from "../api/records";
 import { isPermitted } from "../api/role";
@@ -68,6 +69,7 @@ export function AlertsView() {
   const isResolved = currentSection(sections) === "resolved";
   return (
     <section class="stack" aria-label="Alerts">
+      <LastFailover />
       <div class="toolbar">
         <SectionTabs sections={sections} />
         <DismissAll />

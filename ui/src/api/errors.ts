@@ -1,6 +1,7 @@
 // Converts XenAPI errors to messages that say what failed and what to do next.
 
-import { ApiError, loginRefusalOf, UnreachableError } from "./xenapi";
+import { records } from "./live";
+import { ApiError, loginRefusalOf, NULL_REF, UnreachableError } from "./xenapi";
 import { formatBytes, nameOf } from "../model/view";
 import { lookUp } from "../untrusted";
 
@@ -62,6 +63,12 @@ const ERROR_MESSAGES: Record<string, string> = {
   TASK_CANCELLED: "The task was cancelled.",
   VALIDATION_ABORTED: "The validation was aborted: {0}.",
   VALUE_NOT_SUPPORTED: "Unsupported value for {0} ({1}): {2}.",
+  VBD_CDS_MUST_BE_READONLY: "A CD drive must be read-only.",
+  VBD_IS_EMPTY: "The drive is empty.",
+  VBD_NOT_EMPTY: "The drive already contains a CD. Eject it first.",
+  VBD_NOT_REMOVABLE_MEDIA: "Only a CD drive has removable media.",
+  VBD_NOT_UNPLUGGABLE: "This disk cannot be detached while the VM runs. Shut down the VM first.",
+  VDI_TOO_SMALL: "Disk {0} must have at least {1:size}.",
   VDI_IN_USE: "Disk {0} is in use by a guest. Shut down the VM first.",
   VM_BAD_POWER_STATE: "{0} is {2}, but must be {1} for this operation.",
   VM_HAS_NO_SUSPEND_VDI:
@@ -99,16 +106,56 @@ export function errorMessage(error: unknown): string {
  * its parameters. References among the parameters are replaced by the objects' names.
  */
 export function errorMessageForCode(code: string, parameters: string[]): string {
-  const readable = parameters.map((parameter) => nameOf(parameter) || parameter);
   const format = errorFormatters.get(code);
-  if (format) return format(readable);
+  if (format) return readable(format(parameters.map((each) => nameOf(each) || each)));
   // The errors with XenServer's numbers have a complete message.
   const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : lookUp(ERROR_MESSAGES, code);
-  if (!text) return [code.toLowerCase().replaceAll("_", " "), ...readable].join(": ");
-  return text
-    .replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
-      const value = readable[Number(index)] ?? "?";
-      return isSize && value !== "?" ? formatBytes(Number(value)) : value;
-    })
-    .replace(/\.\.$/, "."); // some reasons already end with a period
+  if (!text) return readable([code.toLowerCase().replaceAll("_", " "), ...parameters].join(": "));
+  const filled = text.replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
+    const value = parameters[Number(index)] ?? "?";
+    if (!isSize || !/^\d+$/.test(value)) return value;
+    return value.length > 4 ? `${value} bytes` : formatBytes(Number(value));
+  });
+  return readable(filled).replace(/\.\.$/, "."); // some reasons already end with a period
+}
+
+// The same rules as in shared/xenapi/wording.py.
+const BYTES = /\b\d{5,20} bytes\b/g;
+const SIZE_FIELD = /\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)/g;
+const SIZE_ERROR =
+  /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b)){1,3}/g;
+const PAIRED =
+  /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
+const DECIMALS_MAX = 16;
+
+/** Return a text from the pool with names for references, units for sizes, and "drive" for "VBD". */
+export function readable(text: string): string {
+  const marked = text
+    .replace(SIZE_ERROR, (error) => error.replace(/([ ,]\d+)/g, "$1 bytes"))
+    .replace(SIZE_FIELD, "$1$2$3 bytes")
+    .replace(PAIRED, "$& bytes");
+  const amounts = new Set(marked.match(BYTES)?.map((each) => Number.parseInt(each, 10)));
+  // Different sizes must look different.
+  let decimals = 1;
+  const format = (bytes: number) => formatBytes(bytes, { isPrecise: true, decimals });
+  while (decimals < DECIMALS_MAX && new Set([...amounts].map(format)).size < amounts.size)
+    decimals += 1;
+  return marked
+    .replace(BYTES, (each) => format(Number.parseInt(each, 10)))
+    .replace(/\bVBD(s\b|\.\w+|_[A-Z_]+|\b)/g, (_, suffix: string) =>
+      suffix === "s"
+        ? "drives"
+        : `drive ${suffix.slice(1).replaceAll("_", " ").toLowerCase()}`.trim(),
+    )
+    .replace(
+      /OpaqueRef:([\w-]*)/g,
+      (ref, uuid) =>
+        nameOf(ref) || describeDevice(ref) || (ref === NULL_REF ? "none" : `object ${uuid}`),
+    );
+}
+
+function describeDevice(ref: string): string {
+  const [vbd, vif] = [records.vbd.value.get(ref), records.vif.value.get(ref)];
+  if (vbd) return nameOf(vbd.VDI) || "the drive";
+  return vif ? `network interface ${vif.device}` : (records.pif.value.get(ref)?.device ?? "");
 }

@@ -1,10 +1,7 @@
 // The name and the permissions of the logged-in user. Each API method requires a role.
 
 import { computed, signal } from "@preact/signals";
-import { callInSession, session } from "./xenapi";
-
-/** The permitted API methods in lower case, or null if all are permitted (as for pool-admin). */
-const permittedMethods = signal<ReadonlySet<string> | null>(null);
+import { callInSession, permittedMethods, session } from "./xenapi";
 
 export const userName = signal("");
 
@@ -13,10 +10,6 @@ session.subscribe((ref) => {
   void callInSession<string>(ref, "session.get_auth_user_name", ref).then(
     (name) => (userName.value = name),
     () => (userName.value = ""),
-  );
-  void callInSession<string[]>(ref, "session.get_rbac_permissions", ref).then(
-    (names) => (permittedMethods.value = names.length > 0 ? new Set(names) : null),
-    () => undefined, // the session has expired; the next session repeats the request
   );
 });
 

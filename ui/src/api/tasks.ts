@@ -2,7 +2,7 @@
 
 import { signal } from "@preact/signals";
 import { showFieldError, submittedForm } from "../field-errors";
-import { errorMessage } from "./errors";
+import { errorMessage } from "./lazy-errors";
 import { currentRecords } from "./live";
 import type { Ref, Task } from "./records";
 import { call, ApiError } from "./xenapi";

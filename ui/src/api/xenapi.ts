@@ -142,6 +142,31 @@ session.subscribe((ref) => {
   );
 });
 
+/** The permitted API methods in lower case, or null if all are permitted (as for pool-admin). */
+export const permittedMethods = signal<ReadonlySet<string> | null>(null);
+let permissionsLoad: Promise<unknown> | undefined;
+
+session.subscribe((ref) => {
+  if (!ref) return;
+  permissionsLoad = post<string[]>("session.get_rbac_permissions", [ref, ref]).then(
+    (names) => (permittedMethods.value = names.length > 0 ? new Set(names) : null),
+    () => undefined, // the session has expired; the next session repeats the request
+  );
+});
+
+/** The API methods that the web UI calls on its own initiative, to show something. */
+const QUERY =
+  /^\w+\.(get_|ha_get_|ha_compute_|assert_|retrieve_|compute_|query_|create_historical)/;
+
+/** Refuse a query that the role forbids, without sending it. The audit log would record it as the user's attempt. */
+async function assertQueryPermitted(method: string): Promise<void> {
+  if (!QUERY.test(method)) return;
+  await currentSession();
+  await permissionsLoad;
+  if (permittedMethods.peek()?.has(method.toLowerCase()) === false)
+    throw new ApiError("RBAC_PERMISSION_DENIED", [method]);
+}
+
 function createSession(user: string, password: string): Promise<string> {
   return post("session.login_with_password", [user, password, API_VERSION, "vmpool web page"]);
 }
@@ -175,6 +200,7 @@ export async function changePassword(old: string, next: string): Promise<void> {
  * MAP_DUPLICATE_KEY on a retry counts as success, because the first attempt added the key.
  */
 export async function call<T>(method: string, ...parameters: unknown[]): Promise<T> {
+  await assertQueryPermitted(method);
   const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), {
     key: newKey(),
   });

@@ -13,7 +13,7 @@ import { NumberField } from "../number-field";
 import type { BackupSchedule as Schedule } from "./next-run";
 import { VmSelection } from "./vm-selection";
 import { TimeZoneField } from "../pool/time-zone";
-import { pool } from "../model/view";
+import { pool, srName } from "../model/view";
 import { lookUp } from "../untrusted";
 
 /** The placeholder name of a schedule that is being created. */
@@ -99,8 +99,7 @@ export function ScheduleForm({
         .map((key) => [key, lookUp(entered, key)]),
     );
     for (const key of Object.keys(SECRETS)) delete entered[key];
-    const targetId =
-      targetSrs.find((sr) => sr.name_label === entered.target)?.uuid ?? entered.target!;
+    const targetId = targetSrs.find((sr) => srName(sr) === entered.target)?.uuid ?? entered.target!;
     if (name === NEW && Object.hasOwn(pool.value!.backup_schedules, scheduleName)) {
       await showDialog({
         title: `Duplicate schedule name`,
@@ -198,7 +197,7 @@ export function ScheduleForm({
           />
           <datalist id="backup-targets">
             {targetSrs.map((sr) => (
-              <option key={sr.ref} value={sr.name_label} />
+              <option key={sr.ref} value={srName(sr)} />
             ))}
           </datalist>
           <span class="detail">

@@ -2,7 +2,7 @@
 
 import type { ComponentChildren } from "preact";
 import { records } from "../api/live";
-import type { Master } from "../api/records";
+import type { FaultTolerance } from "../api/records";
 import { Icon, type IconName } from "../icon";
 import { lazy } from "../lazy";
 import { cpuUsage, loadOf, sum } from "../model/load";
@@ -21,10 +21,10 @@ const HostTrend = lazy(async () => (await import("./trends")).HostTrend);
 const StorageTrend = lazy(async () => (await import("./trends")).StorageTrend);
 
 export function Capacity({
-  masters,
+  tolerance,
   hasTrends,
 }: {
-  masters: Record<string, Master>;
+  tolerance?: FaultTolerance;
   hasTrends: boolean;
 }) {
   const live = hosts.value.filter((host) => host.live);
@@ -56,7 +56,7 @@ export function Capacity({
         icon="host"
         figure={available.length}
         unit={`of ${pluralize(hosts.value.length, "host")}${degradedSuffix.value}`}
-        detail={describeQuorum(Object.values(masters))}
+        detail={describeQuorum(tolerance)}
       >
         <div class="bar">
           {hosts.value.map((host) => (
@@ -103,9 +103,11 @@ export function Capacity({
   );
 }
 
-function describeQuorum(masters: Master[]): string {
-  if (masters.length < 2) return masters.length ? "Quorum: 1 master, no redundancy" : "";
-  return `Quorum: ${masters.filter(({ state }) => state !== "unreachable").length} of ${masters.length} masters`;
+function describeQuorum({ masters, working_masters }: Partial<FaultTolerance> = {}): string {
+  if (!masters) return "";
+  return masters === "1"
+    ? "Quorum: 1 master, no redundancy"
+    : `Quorum: ${working_masters} of ${masters} masters`;
 }
 
 /** A tile shows a `figure`, or a `usage` from 0 to 1, which gets a severity icon if it is high. */

@@ -1,5 +1,6 @@
 // The lower part of the dashboard: hosts, busiest VMs, protection and tasks.
 
+import type { FaultTolerance } from "../api/records";
 import { pastRecords, records } from "../api/live";
 import { isInProgress } from "../api/tasks";
 import { Card, EmptyState } from "../card";
@@ -27,7 +28,7 @@ import { Boundary } from "../boundary";
 
 const ROWS_MAX = 5;
 
-export function Cards() {
+export function Cards({ tolerance }: { tolerance?: FaultTolerance }) {
   return (
     <div class="dashboard-grid">
       <Boundary>
@@ -37,7 +38,7 @@ export function Cards() {
         <BusiestVms />
       </Boundary>
       <Boundary>
-        <Protection />
+        <Protection tolerance={tolerance} />
       </Boundary>
       <Boundary>
         <Tasks />

@@ -1,11 +1,12 @@
-// The first-run checklist, which the dashboard shows until the pool has a VM.
+// The first-run checklist, which the dashboard shows until all steps are done or the user hides it.
 
-import { pastRecords, records } from "../api/live";
+import { signal } from "@preact/signals";
+import { hasDetails, pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { addHost } from "../host/add-host";
 import { Icon } from "../icon";
-import { hosts, isCreating, linkTo, pool, type Route } from "../model/view";
+import { guests, hosts, isCreating, linkTo, pool, type Route } from "../model/view";
 import { Meter } from "../severity";
 import { hasPassed } from "../validation/outcomes";
 
@@ -25,6 +26,7 @@ function steps(): Step[] {
   const {
     other_config: config = {},
     backup_schedules = {},
+    ha_enabled = false,
     last_validation = {},
   } = pool.value ?? {};
   const hasStorage = [...records.sr.value.values()].some((sr) => sr.content_type !== "iso");
@@ -64,9 +66,16 @@ function steps(): Step[] {
       title: "Create the first VM",
       detail:
         "Choose a cloud image, or install from an ISO file that you have imported under Storage.",
-      isDone: false,
+      isDone: guests.value.some((vm) => vm.job.purpose !== "validation"),
       label: "Create VM",
       action: { method: "VM.install", run: () => (isCreating.value = true) },
+    },
+    {
+      title: "Enable high availability",
+      detail: "Restart VMs on another host if their host fails.",
+      isDone: ha_enabled,
+      label: "Set up HA",
+      to: { view: "pool" },
     },
     {
       title: "Schedule backups",
@@ -85,14 +94,32 @@ function steps(): Step[] {
   ];
 }
 
-export function Checklist() {
+const HIDDEN_STORAGE_KEY = "vmpool.checklist-hidden";
+/** The UUID of the pool whose checklist was hidden in this browser. */
+const hiddenFor = signal(localStorage.getItem(HIDDEN_STORAGE_KEY));
+
+function hide(): void {
+  hiddenFor.value = pool.value!.uuid;
+  localStorage.setItem(HIDDEN_STORAGE_KEY, hiddenFor.value);
+}
+
+/** With `isCompact`, only the open steps are listed, and only for users who can do them. */
+export function Checklist({ isCompact = false }: { isCompact?: boolean }) {
+  const isRelevant = hasDetails.value && !pastRecords.value && isPermitted("pool.enable_ha");
+  if (isCompact && (!isRelevant || hiddenFor.value === pool.value?.uuid)) return null;
   const all = steps();
   const doneCount = all.filter(({ isDone }) => isDone).length;
   const next = all.find(({ isDone }) => !isDone);
+  if (!next) return null;
   return (
     <section class="card checklist" aria-label="Getting started">
       <div class="card-heading">
         <h2>Getting started</h2>
+        {isCompact && (
+          <button type="button" class="quiet" onClick={hide}>
+            Hide checklist
+          </button>
+        )}
       </div>
       <Meter
         fraction={doneCount / all.length}
@@ -101,6 +128,7 @@ export function Checklist() {
       />
       <ol>
         {all.map((step, index) => {
+          if (isCompact && step.isDone) return null;
           const style = step === next ? "button primary" : step.isDone ? "button quiet" : "button";
           return (
             <li key={step.title}>

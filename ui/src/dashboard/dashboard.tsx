@@ -1,5 +1,6 @@
 // The dashboard: whether the pool is healthy, what needs attention, its capacity, and how its VMs are protected.
 
+import { useFaultTolerance } from "../pool/fault-tolerance";
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, watchDetails } from "../api/live";
@@ -14,6 +15,7 @@ import { Status } from "./status";
 import { Boundary } from "../boundary";
 
 const Cards = lazy(async () => (await import("./cards")).Cards);
+const LastFailover = lazy(async () => (await import("../alerts/last-failover")).LastFailover);
 const Checklist = lazy(async () => (await import("./checklist")).Checklist);
 
 const POLL_INTERVAL_MS = 10_000;
@@ -39,25 +41,38 @@ export function Dashboard() {
     POLL_INTERVAL_MS,
   );
   const masters = pastRecords.value ? {} : (polled ?? {});
-  // The checklist stays while its validation runs temporary VMs.
+  // The checklist stays on top while its validation runs temporary VMs.
   const hasVms = guests.value.some((vm) => vm.job.purpose !== "validation");
   const isNew = !hasVms && !pastRecords.value && !isScoped.value;
+  const tolerance = useFaultTolerance();
   const isIdle = useIdle();
   useEffect(() => void (isIdle && watchDetails()), [isIdle]);
   return (
     <>
       <Boundary>
-        <Status masters={masters} />
+        <Status masters={masters} tolerance={tolerance} />
       </Boundary>
+      {isIdle && (
+        <Boundary>
+          <LastFailover />
+        </Boundary>
+      )}
       {isNew && (
         <Boundary>
           <Checklist />
         </Boundary>
       )}
       <Boundary>
-        <Capacity masters={masters} hasTrends={isIdle && !pastRecords.value} />
+        <Capacity tolerance={tolerance} hasTrends={isIdle && !pastRecords.value} />
       </Boundary>
-      {!isNew && isIdle && <Cards />}
+      {!isNew && isIdle && (
+        <>
+          <Boundary>
+            <Checklist isCompact />
+          </Boundary>
+          <Cards tolerance={tolerance} />
+        </>
+      )}
     </>
   );
 }

@@ -1,21 +1,21 @@
-// The Protection card: how many VMs have HA, a replica or a recent backup, which have none, and the failover forecast.
+// The Protection card: how many VMs have HA, a current replica or backup, which have none, and the failover forecast.
 
+import { TextWithCode } from "../text-with-code";
 import type { ComponentChildren } from "preact";
-import { hasDetails, pastRecords } from "../api/live";
-import { isFullyLoaded, type Pool } from "../api/records";
+import { pastRecords } from "../api/live";
+import { type FaultTolerance, isFullyLoaded, type Pool } from "../api/records";
 import { Card } from "../card";
 import {
   formatCount,
   formatNames,
   guests,
   linkTo,
-  parseTime,
   pluralize,
   pool,
   protectableGuests,
 } from "../model/view";
 import { Meter, SeverityIcon, type Tone } from "../severity";
-import { protectionOf, RECENT_BACKUP_HOURS } from "../vm/protection";
+import { protectionOf, protections } from "../vm/protection";
 import { Assumptions, fetchForecast } from "../host/forecast";
 import { formatTimeOrDate } from "../time";
 import { useQuery } from "../use-query";
@@ -26,12 +26,12 @@ const FORECAST_INTERVAL_MS = 60_000;
 const KINDS = {
   hasHa: "High availability",
   hasReplica: "Replica",
-  hasRecentBackup: `Backup (${RECENT_BACKUP_HOURS} h)`,
+  hasRecentBackup: "Backup",
 } as const;
 
-export function Protection() {
-  // Until the backups have been loaded, VMs would be counted as unprotected.
-  const isLoaded = hasDetails.value && guests.value.every(isFullyLoaded);
+export function Protection({ tolerance }: { tolerance?: FaultTolerance }) {
+  // Until their records have been loaded, temporary VMs would be counted as unprotected.
+  const isLoaded = !!protections.value && guests.value.every(isFullyLoaded);
   return (
     <Card
       title="Protection"
@@ -39,12 +39,12 @@ export function Protection() {
       class="double"
       aside={<a href={linkTo({ view: "backups" })}>View backups</a>}
     >
-      {isLoaded ? <Coverage /> : <p class="detail">Loading…</p>}
+      {isLoaded ? <Coverage tolerance={tolerance} /> : <p class="detail">Loading…</p>}
     </Card>
   );
 }
 
-function Coverage() {
+function Coverage({ tolerance }: { tolerance?: FaultTolerance }) {
   const vms = protectableGuests.value.map((vm) => ({ vm, ...protectionOf(vm) }));
   const unprotected = vms.filter(
     ({ hasHa, hasReplica, hasRecentBackup }) => !(hasHa || hasReplica || hasRecentBackup),
@@ -73,10 +73,15 @@ function Coverage() {
         })}
       </ul>
       <ul class="facts">
-        {pool.value && <FailoverCapacity pool={pool.value} />}
+        {tolerance && (
+          <Fact tone={tolerance.failover_level}>
+            <TextWithCode text={tolerance.failover} />{" "}
+            <a href={linkTo({ view: "pool" })}>HA settings</a>
+          </Fact>
+        )}
         {pool.value?.ha_enabled && !pastRecords.value && <Forecast pool={pool.value} />}
         {unprotected.length === 0 ? (
-          <Fact tone="good">Every VM has HA, a replica or a recent backup.</Fact>
+          <Fact tone="good">Every VM has HA, or an up-to-date replica or backup.</Fact>
         ) : (
           <Fact tone="warning">
             {pluralize(unprotected.length, "VM")} without protection: {links}
@@ -95,23 +100,6 @@ const Fact = ({ tone, children }: { tone: Tone; children: ComponentChildren }) =
     <span class="grow">{children}</span>
   </li>
 );
-
-function FailoverCapacity({
-  pool: { ha_enabled, ha_plan_exists_for, ha_overcommitted, ha_paused_until },
-}: {
-  pool: Pool;
-}) {
-  const link = <a href={linkTo({ view: "pool" })}>High availability</a>;
-  if (!ha_enabled) return <Fact tone="info">{link} is disabled.</Fact>;
-  if (parseTime(ha_paused_until).getTime() > Date.now())
-    return <Fact tone="warning">{link} is paused.</Fact>;
-  const failures = Number(ha_plan_exists_for);
-  return (
-    <Fact tone={ha_overcommitted || failures === 0 ? "warning" : "good"}>
-      The pool has capacity for {pluralize(failures, "host failure")}.
-    </Fact>
-  );
-}
 
 /** The result of the last daily failover forecast. Renders nothing if the leader's version has no forecasts. */
 function Forecast({ pool: { ref } }: { pool: Pool }) {

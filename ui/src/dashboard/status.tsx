@@ -3,8 +3,9 @@
 // Problems come from the active alerts and from the pool's current state, so dismissing an alert
 // does not hide a failed or degraded host.
 
+import { TextWithCode } from "../text-with-code";
 import { records } from "../api/live";
-import type { Master } from "../api/records";
+import type { FaultTolerance, Master } from "../api/records";
 import { connection } from "../api/xenapi";
 import { activeAlerts, severityOf } from "../alerts/alert-lists";
 import {
@@ -38,6 +39,7 @@ import {
   runningVms,
   hostProblemOf,
   formatNames,
+  srName,
 } from "../model/view";
 import { formatPercent, SEVERITIES, SeverityIcon, usageSeverity, type Severity } from "../severity";
 import { Boundary } from "../boundary";
@@ -52,6 +54,11 @@ const CONDITION_ALERTS = [
   SR_INACCESSIBLE,
   SR_SPACE_EXHAUSTED,
 ];
+
+interface Props {
+  masters: Record<string, Master>;
+  tolerance?: FaultTolerance;
+}
 
 interface Problem {
   severity: Severity;
@@ -80,7 +87,7 @@ function* conditionProblems(): Iterable<Problem> {
   }
 }
 
-function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
+function* currentProblems({ masters, tolerance }: Props): Iterable<Problem> {
   for (const host of hosts.value) {
     if (!hasFailed(host) && !(host.is_unresponsive && !host.pending_power_action)) continue;
     const remedy = { label: "View host", to: linkTo({ host: host.uuid }) };
@@ -102,10 +109,10 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
         alert: `${MASTER_DEGRADED} ${pool.value?.uuid}`,
       };
   }
-  if (pool.value?.ha_enabled && pool.value.ha_overcommitted) {
+  if (tolerance?.is_degraded === "true" && pool.value) {
     yield {
       severity: "warning",
-      text: "The pool tolerates fewer host failures than configured.",
+      text: tolerance.failover,
       remedy,
       alert: `${HA_POOL_OVERCOMMITTED} ${pool.value.uuid}`,
     };
@@ -116,7 +123,7 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
     if (severity !== "info" && sr.content_type !== "iso")
       yield {
         severity,
-        text: `Storage ${sr.name_label} is ${formatPercent(fraction)} full.`,
+        text: `Storage ${srName(sr)} is ${formatPercent(fraction)} full.`,
         remedy: {
           label: "View storage",
           to: linkTo({ view: "storage", sr: sr.uuid, tab: "usage" }),
@@ -127,8 +134,8 @@ function* currentProblems(masters: Record<string, Master>): Iterable<Problem> {
 }
 
 /** Return the rows of all problems and active alerts, most urgent first. */
-function problemRows(masters: Record<string, Master>) {
-  const problems = [...currentProblems(masters)];
+function problemRows(props: Props) {
+  const problems = [...currentProblems(props)];
   const covered = new Set(problems.map(({ alert }) => alert));
   const alerts = groupAlerts(
     activeAlerts.value.filter(
@@ -150,7 +157,7 @@ function problemRows(masters: Record<string, Master>) {
             </>
           }
         >
-          {text}
+          <TextWithCode text={text} />
         </ProblemRow>
       ),
     })),
@@ -166,8 +173,8 @@ function problemRows(masters: Record<string, Master>) {
   return SEVERITIES.flatMap((severity) => rows.filter((row) => row.severity === severity));
 }
 
-export function Status({ masters }: { masters: Record<string, Master> }) {
-  const rows = problemRows(masters);
+export function Status(props: Props) {
+  const rows = problemRows(props);
   const urgent = rows.filter(({ severity }) => severity !== "info");
   const isStale = connection.value === "lost";
   const tone = urgent[0]?.severity ?? (isStale ? "warning" : "good");

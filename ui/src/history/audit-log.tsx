@@ -247,7 +247,10 @@ export function EventSummary({ events }: { events: LogEvent[] }) {
       onToggle={incomplete && (() => void reportFailure("Load events", loadSteps()))}
     >
       <summary>
-        <TextWithCode text={summary!} /> <span class="detail">Details</span>
+        <TextWithCode text={summary!} />{" "}
+        <span class="detail">
+          {others.length > 0 ? `and ${formatCount(others.length)} more` : "Details"}
+        </span>
       </summary>
       <ul>
         {collapsed.slice(-STEPS_MAX).map((text) => (
@@ -274,7 +277,7 @@ const isRequest = ({ type, outcome }: LogEvent) =>
 
 /**
  * Group the events of each action. Neighbours are merged if they belong to one command, or are
- * repetitions or setting changes by one actor.
+ * repetitions or setting changes by one actor. Events of different VMs are never merged.
  */
 function groupEvents(events: LogEvent[]): LogEvent[][] {
   const groups: LogEvent[][] = [];
@@ -285,6 +288,7 @@ function groupEvents(events: LogEvent[]): LogEvent[][] {
     if (
       previous &&
       isSimple &&
+      !(event.vm_ref && groups.at(-1)!.some(({ vm_ref }) => vm_ref && vm_ref !== event.vm_ref)) &&
       (previous.command_id === event.command_id || isSameSeries(previous, event))
     )
       groups.at(-1)!.push(event);
@@ -293,11 +297,11 @@ function groupEvents(events: LogEvent[]): LogEvent[][] {
   return groups;
 }
 
-/** Return whether one actor caused both events in quick succession, and they are identical or both change settings. */
+/** Return whether one actor caused both events in quick succession, and they are identical or change one object. */
 function isSameSeries(a: LogEvent, b: LogEvent): boolean {
   const distance = Math.abs(Date.parse(a.time) - Date.parse(b.time));
   return (
-    ((isSetting(a) && isSetting(b)) || a.text === b.text) &&
+    ((isSetting(a) && isSetting(b) && a.object_ref === b.object_ref) || a.text === b.text) &&
     a.actor === b.actor &&
     distance < GROUPING_WINDOW_MS
   );

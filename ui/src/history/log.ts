@@ -21,7 +21,10 @@ export interface LogEvent {
   actor_name: string;
   /** The actor who started the action to which the event belongs. */
   initiator: string;
+  object_ref: string;
   object_name: string;
+  /** The VM that the event concerns, or "". */
+  vm_ref: string;
   category: string;
   outcome: string;
   /** Events with the same value belong to one thing that an actor did. */

@@ -1,7 +1,6 @@
 // Adapts the audit log's sentences to the web UI. The pool writes them for the CLI and for exports, where they follow the
 // actor's name in lower case and use XenAPI's field names.
 
-import { formatBytes } from "../model/view";
 import type { LogEvent } from "./log";
 import { lookUp } from "../untrusted";
 
@@ -44,12 +43,9 @@ export const capitalize = (text: string): string => text.charAt(0).toUpperCase()
 function describeSetting(sentence: string): string {
   const field = /^\w+/.exec(sentence)?.[0] ?? "";
   const label = lookUp(FIELD_LABELS, field) ?? field.replaceAll("_", " ");
-  const text = sentence
+  return sentence
     .replace(new RegExp(`(^|; )${field}(:| (?=of ))`, "g"), `$1the ${label} `)
     .replace(' was changed from "" to ', " was set to ");
-  return field.startsWith("memory_")
-    ? text.replace(/\b\d{7,}(?= to \d+$|$)/g, (bytes) => formatBytes(Number(bytes)))
-    : text;
 }
 
 /** Return whether a sentence starts with a name that a user has chosen, whose case must not change. */

@@ -2,7 +2,7 @@
 
 import { records } from "../api/live";
 import { PropertyList } from "../panel";
-import { formatBytes, linkTo, type HostView } from "../model/view";
+import { formatBytes, linkTo, type HostView, srName } from "../model/view";
 import { TextWithCode } from "../text-with-code";
 import { HostReport, whyNoReports } from "./report";
 import { type PackageStatus, Updates } from "./updates";
@@ -37,7 +37,7 @@ export function SystemTab({ host }: { host: HostView }) {
       storage.length > 0 &&
       storage.map((sr) => (
         <div key={sr.ref}>
-          <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
+          <a href={linkTo({ sr: sr.uuid })}>{srName(sr)}</a>
           <div class="detail">
             {formatBytes(sr.physical_size - sr.physical_utilisation)} free of{" "}
             {formatBytes(sr.physical_size)}

@@ -8,6 +8,7 @@ import {
   type HostCondition,
   type HostMetrics,
   type Ref,
+  type Sr,
   type Vm,
 } from "../api/records";
 import { NULL_REF } from "../api/xenapi";
@@ -214,15 +215,10 @@ const VIEW_PARAMETERS = [
   "outcome",
   "day",
   "reads",
-] as const;
-const PERSISTENT_PARAMETERS = [
-  "view",
-  ...VIEW_PARAMETERS,
   "search",
   "tag",
-  "columns",
-  "moment",
 ] as const;
+const PERSISTENT_PARAMETERS = ["view", ...VIEW_PARAMETERS, "columns", "moment"] as const;
 
 export const route = signal(parseRoute());
 
@@ -288,13 +284,31 @@ function parseRoute(): Route {
 
 // --- Formatting
 
+/** The hosts of the local SRs whose name another SR has too. */
+const ambiguousSrHosts = computed(() => {
+  const groups = Map.groupBy(records.sr.value.values(), (sr) => sr.name_label);
+  const hosts = new Map<Ref, Ref>();
+  for (const { SR, host } of records.pbd.value.values()) {
+    const sr = records.sr.value.get(SR);
+    if (sr && !sr.shared && groups.get(sr.name_label)!.length > 1) hosts.set(SR, host);
+  }
+  return hosts;
+});
+
+/** Return an SR's name, with its host if the name is ambiguous, as in "Local storage on host2". */
+export function srName({ ref, name_label }: Sr): string {
+  const host = records.host.value.get(ambiguousSrHosts.value.get(ref) ?? "");
+  return host ? `${name_label} on ${host.name_label}` : name_label;
+}
+
 /** Return the name of a host, pool, SR, network, VM, VDI, VM group or snapshot schedule; "" for any other reference. */
 export function nameOf(ref: Ref): string {
   // Search the small tables first, so that the caller does not subscribe to changes in the large ones unnecessarily.
+  const sr = records.sr.value.get(ref);
+  if (sr) return srName(sr);
   for (const table of [
     records.host,
     records.pool,
-    records.sr,
     records.network,
     records.vm,
     records.vdi,
@@ -360,17 +374,17 @@ export function formatNames(objects: { name_label: string }[], max = 8): string 
     : names.join(", ");
 }
 
-const UNITS = ["B", "KiB", "MiB", "GiB", "TiB"];
+const UNITS = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
 
-/** Format a size. `isPrecise` always adds a decimal, for sizes that readers add up. */
-export function formatBytes(bytes: number, { isPrecise = false } = {}): string {
+/** Format a size. `isPrecise` always adds `decimals`, for sizes that readers add up or compare. */
+export function formatBytes(bytes: number, { isPrecise = false, decimals = 1 } = {}): string {
   let unit = 0;
   while (bytes >= 1024 && unit < UNITS.length - 1) {
     bytes /= 1024;
     unit += 1;
   }
   // A no-break space keeps the number with its unit.
-  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? 1 : 0))}\u00a0${UNITS[unit]}`;
+  return `${Number(bytes.toFixed(bytes < 10 || isPrecise ? decimals : 0))}\u00a0${UNITS[unit]}`;
 }
 
 const DURATIONS = [

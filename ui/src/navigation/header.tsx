@@ -140,7 +140,7 @@ function Navigation({ onNavigate }: { onNavigate: () => void }) {
         startsGroup && <p key={startsGroup}>{startsGroup}</p>,
         <a
           key={view}
-          href={linkTo(view ? { view } : { view, search: "" })}
+          href={linkTo({ view })}
           aria-current={currentView.value.view === view ? "page" : undefined}
           onClick={onNavigate}
         >

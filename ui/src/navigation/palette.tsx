@@ -19,7 +19,7 @@ import { isTimelineOpen } from "../history/moment";
 import { Icon, type IconName } from "../icon";
 import { toggleTheme } from "../theme";
 import { isPaletteOpen, NAVIGATION, pendingAction } from "./navigation";
-import { guests, hosts, isCreating, navigate, pool, type Route } from "../model/view";
+import { guests, hosts, isCreating, navigate, pool, type Route, srName } from "../model/view";
 import { lookUp } from "../untrusted";
 
 const RESULTS_MAX = 30;
@@ -94,7 +94,7 @@ const subjects = computed((): Subject[] => [
   ),
   ...srs().map(
     (sr): Subject => ({
-      name: sr.name_label,
+      name: srName(sr),
       kind: "Storage",
       icon: "storage",
       to: { view: "storage", sr: sr.uuid },

@@ -1,8 +1,9 @@
 // The High availability card: its state, the protected VMs, and the number of host failures to tolerate.
 
+import { TextWithCode } from "../text-with-code";
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
-import type { Pool, Vm } from "../api/records";
+import type { FaultTolerance, Pool, Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
@@ -17,7 +18,7 @@ import { Menu } from "../menu";
 import { NumberField } from "../number-field";
 import { formatMoment } from "../time";
 import { AffectedVms } from "../vm-list/affected-vms";
-import { formatCount, pluralize, protectableGuests, hosts, pool, parseTime } from "../model/view";
+import { formatCount, protectableGuests, hosts, pool, parseTime } from "../model/view";
 import { Card } from "../card";
 import { Badge, Notice } from "../severity";
 
@@ -26,7 +27,7 @@ const QUORUM_POLL_INTERVAL_MS = 10_000;
 /** The same values as in shared/settings/ha_timeout.py. */
 const TIMEOUT_S = { default: 60, min: 10, max: 600 };
 
-export function HighAvailability() {
+export function HighAvailability({ tolerance }: { tolerance?: FaultTolerance }) {
   if (!pool.value) return null;
   const {
     ref,
@@ -35,7 +36,6 @@ export function HighAvailability() {
     ha_overcommitted,
     ha_paused_until,
   } = pool.value;
-  const isPast = !!pastRecords.value;
   const isPaused = parseTime(ha_paused_until).getTime() > Date.now();
   const vms = protectableGuests.value;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
@@ -43,7 +43,7 @@ export function HighAvailability() {
     "Protected VMs": `${formatCount(vms.length - unprotected.length)} of ${formatCount(vms.length)}`,
     ...(isEnabled && {
       "Failures to tolerate": String(tolerated),
-      "Failover capacity": pluralize(Number(pool.value.ha_plan_exists_for), "host"),
+      ...(tolerance?.host_failures && { "Tolerated now": tolerance.host_failures }),
       Timeout: `${timeoutOf(pool.value)} s`,
     }),
   };
@@ -77,7 +77,11 @@ export function HighAvailability() {
         ))}
       </dl>
       {problem && <Notice tone={isEnabled ? "warning" : "info"}>{problem}</Notice>}
-      {!isPast && hosts.value.length > 1 && <QuorumWarning failures={Math.max(1, tolerated)} />}
+      {!problem && isEnabled && tolerance && (
+        <Notice tone={tolerance.failover_level} role="status">
+          <TextWithCode text={tolerance.failover} />
+        </Notice>
+      )}
       <Explanation
         of={ref}
         stateKey={[
@@ -281,13 +285,10 @@ function ProtectionWarning({ until }: { until: string }) {
   );
 }
 
-/** Return why VMs would not fail over, or "". */
-function describeProblem({ ha_enabled, ha_overcommitted, ha_paused_until }: Pool): string {
+/** Return a remark about a pause or a missing second host, or "". */
+function describeProblem({ ha_paused_until }: Pool): string {
   const paused = parseTime(ha_paused_until);
   if (paused.getTime() > Date.now())
     return `High availability is paused until ${formatMoment(paused)}. No VM fails over until then.`;
-  if (hosts.value.length < 2) return "Failover requires a second host.";
-  return ha_enabled && ha_overcommitted
-    ? "The pool has capacity for fewer host failures than configured."
-    : "";
+  return hosts.value.length < 2 ? "Failover requires a second host." : "";
 }

@@ -1,8 +1,9 @@
 // The Pool view: general properties, high availability, software, settings, masters and notifications.
 
+import { useFaultTolerance } from "./fault-tolerance";
 import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
-import type { Master } from "../api/records";
+import type { FaultTolerance, Master } from "../api/records";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
@@ -32,6 +33,7 @@ const MASTER_STATE_LABELS: Record<string, string> = { leads: "leader", follows: 
 export function PoolSettings() {
   const masters =
     useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS) ?? {};
+  const tolerance = useFaultTolerance();
   useEffect(watchDetails, []);
   return (
     <div class="card-grid">
@@ -40,7 +42,7 @@ export function PoolSettings() {
           <General />
         </Boundary>
         <Boundary>
-          <HighAvailability />
+          <HighAvailability tolerance={tolerance} />
         </Boundary>
         <Boundary>
           <DataProtectionSummary />
@@ -48,7 +50,7 @@ export function PoolSettings() {
       </div>
       <div class="stack">
         <Boundary>
-          <Masters masters={masters} />
+          <Masters masters={masters} tolerance={tolerance} />
         </Boundary>
         <Boundary>
           <Software masters={masters} />
@@ -100,29 +102,6 @@ const masterAlertCount = () =>
   [...records.message.value.values()].filter(({ name }) => name.startsWith("MASTER_")).length;
 
 /**
- * Describe the fault tolerance of `count` masters, or warn about the masters named in
- * `unreachable`. `removed` are the unreachable masters that have left the pool; if there are any,
- * only they are named.
- */
-function describeQuorum(count: number, unreachable: string[], removed: string[]): string {
-  if (removed.length > 0)
-    return (
-      `${removed.join(" and ")} left the pool. Until another machine joins, the pool becomes ` +
-      "unavailable if one more master fails."
-    );
-  if (unreachable.length > 0) {
-    const names = unreachable.join(" and ");
-    return (
-      `${names} ${unreachable.length === 1 ? "is" : "are"} not responding. Check power and ` +
-      "network. Until this is fixed, the pool becomes unavailable if another master fails."
-    );
-  }
-  return count < 3
-    ? "Three masters are required to tolerate the failure of one."
-    : "The pool tolerates the failure of any one master.";
-}
-
-/**
  * The Remove button for a machine that runs only a master. It is disabled while the pool needs the
  * machine. Renders nothing for a machine that did not join with a token, or for a host, which is
  * removed in the host panel.
@@ -147,8 +126,13 @@ function RemoveMasterButton({ name }: { name: string }) {
   );
 }
 
-function Masters({ masters }: { masters: Record<string, Master> }) {
-  const count = Object.keys(masters).length;
+function Masters({
+  masters,
+  tolerance,
+}: {
+  masters: Record<string, Master>;
+  tolerance?: FaultTolerance;
+}) {
   const unreachable = Object.entries(masters)
     .filter(([, { state }]) => state === "unreachable")
     .map(([name]) => name);
@@ -159,8 +143,8 @@ function Masters({ masters }: { masters: Record<string, Master> }) {
       : [];
   return (
     <Card title="Masters" icon="host">
-      <p class={unreachable.length ? "attention" : "detail"} role="status">
-        {describeQuorum(count, unreachable, removed)}
+      <p class={tolerance?.quorum_level === "warning" ? "attention" : "detail"} role="status">
+        {tolerance?.quorum}
       </p>
       {pool.value && (
         <Explanation

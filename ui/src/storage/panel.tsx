@@ -18,6 +18,7 @@ import {
   formatNames,
   route,
   pool,
+  srName,
 } from "../model/view";
 import { rename } from "../rename";
 import { hasDeletionProtection } from "../vm/protection";
@@ -56,7 +57,7 @@ export function SrPanel({ sr }: { sr: Sr }) {
   const isOnLun = pbdsOf(sr.ref).some((pbd) => pbd.device_config.SCSIid);
   return (
     <Panel
-      name={sr.name_label}
+      name={srName(sr)}
       icon="storage"
       state={badges}
       status=""
@@ -70,7 +71,7 @@ export function SrPanel({ sr }: { sr: Sr }) {
 
 /** Return the actions of an SR. The button connects the first disconnected host, or else rescans the SR. */
 export function srActions(sr: Sr): ObjectAction[] {
-  const name = sr.name_label;
+  const name = srName(sr);
   const connections = disconnectedHosts(sr).map(
     (host, index): ObjectAction => ({
       label: `Connect ${host.name_label}`,
@@ -156,7 +157,7 @@ async function forget(sr: Sr): Promise<void> {
         ? `Turn off the deletion protection of these VMs first: ${formatNames(kept, LISTED_NAMES_MAX)}.`
         : `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
     return void (await showDialog({
-      title: `Cannot disconnect ${sr.name_label}`,
+      title: `Cannot disconnect ${srName(sr)}`,
       detail,
       confirmLabel: "Close",
       isNotice: true,
@@ -165,7 +166,7 @@ async function forget(sr: Sr): Promise<void> {
   const losses = await call<Loss[]>("SR.preview_forget", sr.ref);
   if (
     !(await showDialog({
-      title: `Disconnect ${sr.name_label}`,
+      title: `Disconnect ${srName(sr)}`,
       detail: <DisconnectWarning losses={losses} />,
       confirmLabel: "Disconnect",
       isDestructive: true,
@@ -277,7 +278,7 @@ function Usage({ sr }: { sr: Sr }) {
   const usageAt = async (moment: string) =>
     reason ? undefined : callAt<UsageEntry[]>(moment, "SR.get_usage", sr.ref);
   const used = useQuery(
-    () => usageAt("").catch((error) => void reportError(`Load usage of ${sr.name_label}`, error)),
+    () => usageAt("").catch((error) => void reportError(`Load usage of ${srName(sr)}`, error)),
     [sr.physical_utilisation],
   );
   // For an SR that is less than a week old, this query fails and no change is shown.

@@ -1,5 +1,6 @@
 // The dialog that gives an SR a new server address or path.
 
+import { srName } from "../model/view";
 import { createRef } from "preact";
 import type { Pbd, Sr } from "../api/records";
 import { runTask } from "../api/tasks";
@@ -28,7 +29,7 @@ export async function relocate(sr: Sr): Promise<void> {
   const secretKey = old.chapuser ? "chappassword" : old.user ? "key" : "";
   const secret = createRef<HTMLInputElement>();
   await showDialog({
-    title: `Change the location of ${sr.name_label}`,
+    title: `Change the location of ${srName(sr)}`,
     detail: (
       <>
         <p>

@@ -34,5 +34,7 @@ export const shareHost = (a: Ref, b: Ref): boolean =>
 export const srOptions = (srs: Sr[]): Option[] =>
   srs.map((sr) => [
     sr.ref,
-    sr.shared ? sr.name_label : [sr.name_label, ...hostsOf(sr.ref).map(nameOf)].join(" · "),
+    sr.shared
+      ? sr.name_label
+      : [sr.name_label, ...pbdsOf(sr.ref).map(({ host }) => nameOf(host))].join(" · "),
   ]);

@@ -8,7 +8,7 @@ import { runTask } from "../api/tasks";
 import { EmptyState } from "../card";
 import { FormDialog } from "../form-dialog";
 import { Connectivity } from "../host/connectivity";
-import { formatBytes, linkTo, pool, route } from "../model/view";
+import { formatBytes, linkTo, pool, route, srName } from "../model/view";
 import { Badge, Meter } from "../severity";
 import { forEachRow, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
@@ -32,10 +32,10 @@ const sizeColumn = (
 const COLUMNS: Column<Sr>[] = [
   {
     label: "Name",
-    value: (sr) => sr.name_label,
+    value: (sr) => srName(sr),
     cell: (sr) => (
       <>
-        <a href={linkTo({ sr: sr.uuid })}>{sr.name_label}</a>
+        <a href={linkTo({ sr: sr.uuid })}>{srName(sr)}</a>
         {sr.ref === pool.value?.default_SR && (
           <Badge tone="info" title="Default storage for new disks">
             default
@@ -110,8 +110,8 @@ function SrTable() {
       rows={srs()}
       columns={COLUMNS}
       keyOf={(sr) => sr.uuid}
-      nameOf={(sr) => `Storage ${sr.name_label}`}
-      searchText={(sr) => `${sr.name_label} ${typeOf(sr)}`}
+      nameOf={(sr) => `Storage ${srName(sr)}`}
+      searchText={(sr) => `${srName(sr)} ${typeOf(sr)}`}
       current={route.value.sr}
       bulkActions={[
         { label: "Rescan", method: "SR.scan", run: forEachRow((sr) => runTask("SR.scan", sr.ref)) },

@@ -1,7 +1,7 @@
 // The Tasks view: running and recent tasks, and the job queue of the leader's machine.
 
 import { useMemo } from "preact/hooks";
-import { errorMessageForCode } from "../api/errors";
+import { errorMessageForCode, readable } from "../api/errors";
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
@@ -44,7 +44,7 @@ const STATUSES: Record<Task["status"], [label: string, tone?: Tone]> = {
 };
 
 const messageOf = ({ error_info: [code, ...parameters], name_description }: Task) =>
-  code ? errorMessageForCode(code, parameters) : name_description;
+  code ? errorMessageForCode(code, parameters) : readable(name_description);
 const durationOf = (task: Task) =>
   isInProgress(task)
     ? 0

@@ -1,12 +1,14 @@
 // Users, groups and API tokens, and their roles.
 
+import { useQuery } from "../use-query";
+import { DocsLink } from "../navigation/docs-link";
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { pastRecords, records, watchDetails } from "../api/live";
 import type { Ref, Subject } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runTask, completeOrUndo } from "../api/tasks";
-import { call, changePassword } from "../api/xenapi";
+import { call, callInSession, changePassword, NULL_REF, session } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { showDialog } from "../dialog";
@@ -106,16 +108,38 @@ export function UsersView() {
   );
 }
 
+/** Return whether the user is a local account. The pool stores no other passwords. */
+function useHasPoolPassword(): boolean | undefined {
+  const ref = session.value;
+  const subject = useQuery(() => callInSession<Ref>(ref, "session.get_subject", ref), [ref]);
+  return subject === NULL_REF ? false : records.subject.value.get(subject ?? "")?.has_password;
+}
+
 function Authentication() {
+  const hasPoolPassword = useHasPoolPassword();
   return (
     <Card title="Authentication" icon="key">
       <p class="detail">
-        Change your own password, or set up an authenticator app as a second factor.
+        {hasPoolPassword === false ? (
+          <>
+            The password of root is in <code>/etc/vmpool/password</code>, or in another{" "}
+            <code>password_file</code>, and must be changed on each master. Users of a directory
+            change their password there.
+            <DocsLink
+              page="how-to/users.md#change-roots-password"
+              label="How to change root's password"
+            />
+          </>
+        ) : (
+          "Change your own password, or set up an authenticator app as a second factor."
+        )}
       </p>
       <div class="actions">
-        <FormDialog label="Change password" method="session.change_password">
-          {(close, cancel) => <PasswordForm close={close} cancel={cancel} />}
-        </FormDialog>
+        {hasPoolPassword && (
+          <FormDialog label="Change password" method="session.change_password">
+            {(close, cancel) => <PasswordForm close={close} cancel={cancel} />}
+          </FormDialog>
+        )}
         <button
           type="button"
           disabled={!!pastRecords.value}

@@ -1,5 +1,6 @@
 // Deletes VMs, templates and snapshots. The pool selects the snapshots and disks that go with them (ADR 148).
 
+import { decodeRecords, type Result } from "../api/tables";
 import type { ComponentChildren } from "preact";
 import { errorFormatters, errorMessage } from "../api/errors";
 import { records } from "../api/live";
@@ -87,16 +88,22 @@ export async function uninstallVm(vm: Ref, confirmed: DisksByVm): Promise<void> 
   if (remaining.length > 0) throw new ApiError(DISKS_REMAIN, remaining);
 }
 
+/** Return an object's name, or undefined if it is gone. A failing getter would be logged as a scoped user's denial. */
+async function fetchName(kind: "task" | "vdi", ref: Ref): Promise<string | undefined> {
+  const { tables } = await call<Result>("event.get_tables", { [kind]: ["name_label"] }, [ref]);
+  return decodeRecords(tables, kind)[0]?.name_label;
+}
+
 /** Call VM.uninstall, wait for the deletions, and return a sentence about each disk that remains. */
 async function uninstall(vm: Ref, objects: DisksByVm): Promise<string[]> {
   const result = await runTask("VM.uninstall", vm, Object.fromEntries(objects));
   const remaining: string[] = [];
   for (const [, disk, task] of result.matchAll(/(OpaqueRef:[\w-]+)<\/name>(OpaqueRef:[\w-]+)/g)) {
     // A task that does not exist would never finish, and the pool keeps a limited number of finished tasks.
-    const reason = await call("task.get_status", task)
-      .then(() => waitForTask(task!), ignoreDeleted)
+    const reason = await fetchName("task", task!)
+      .then((name) => (name === undefined ? "" : waitForTask(task!)))
       .then(() => "Its deletion has failed or was not started.", errorMessage);
-    const name = await call<string>("VDI.get_name_label", disk).catch(ignoreDeleted);
+    const name = await fetchName("vdi", disk!);
     if (name !== undefined) remaining.push(`${name}: ${reason}`);
   }
   return remaining;

@@ -25,6 +25,7 @@ interface Step {
   action: "copy" | "eject";
   VDI: Ref;
   name_label: string;
+  SR?: Ref;
   SR_name_label?: string;
   size?: string;
   snapshot?: string;
@@ -149,7 +150,7 @@ function Destination({ vm, choice }: { vm: Vm; choice: Signal<Choice> }) {
 
 function Copies({ plan, more }: { plan: Step[]; more?: Record<string, string> }) {
   const copies = stepsOf(plan, "copy");
-  const srs = new Set(copies.map((copy) => copy.SR_name_label));
+  const srs = new Set(copies.map((copy) => nameOf(copy.SR ?? "") || copy.SR_name_label));
   const snapshots = new Set(copies.flatMap((copy) => copy.snapshot ?? []));
   const bytes = copies.reduce((sum, copy) => sum + Number(copy.size), 0);
   const amount = `about ${formatBytes(bytes)} to ${[...srs].join(", ")}`;

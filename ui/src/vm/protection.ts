@@ -1,12 +1,44 @@
 // The kinds of protection that a VM has: high availability, a replica, a recent backup and deletion protection.
 
-import type { Vm } from "../api/records";
-import { shownTime } from "../history/moment";
-import { lastBackupTime } from "../backups/restore-points";
-import { pool } from "../model/view";
+import { useQuery } from "../use-query";
+import { computed, effect, signal } from "@preact/signals";
+import type { Ref, Vm } from "../api/records";
+import { callAt, sleep } from "../api/xenapi";
+import { guests, route } from "../model/view";
+import { lookUp } from "../untrusted";
 
-/** A backup counts as recent for this long. Schedules run at least daily, so one missed run is tolerated. */
-export const RECENT_BACKUP_HOURS = 48;
+const POLL_INTERVAL_MS = 3_000;
+/** The leader's work grows with the number of VMs, and so does the interval. */
+const POLL_DELAY_MS_PER_VM = 10;
+
+export type Protections = Record<Ref, string[]>;
+
+const moment = computed(() => route.value.moment ?? "");
+let stopPolling: (() => void) | undefined;
+
+/** The result of VM.get_protections, which is polled while a view shows it. Undefined until it is loaded. */
+export const protections = signal<Protections | undefined>(undefined, {
+  watched: () => {
+    stopPolling = effect(() => {
+      const controller = new AbortController();
+      void poll(moment.value, controller.signal);
+      return () => controller.abort();
+    });
+  },
+  unwatched: () => stopPolling?.(),
+});
+
+async function poll(at: string, abortSignal: AbortSignal): Promise<void> {
+  await sleep(0); // The effect must not depend on the signals that the call reads.
+  for (let isFirst = true; !abortSignal.aborted && (isFirst || !at); isFirst = false) {
+    if (isFirst || document.visibilityState === "visible") {
+      const found = await callAt<Protections>(at, "VM.get_protections").catch(() => undefined);
+      const isNew = found && JSON.stringify(found) !== JSON.stringify(protections.peek());
+      if (isNew && !abortSignal.aborted) protections.value = found;
+    }
+    await sleep(POLL_INTERVAL_MS + POLL_DELAY_MS_PER_VM * guests.peek().length);
+  }
+}
 
 /** Return whether the pool refuses to delete a VM, and to delete or detach its disks. */
 export const hasDeletionProtection = (vm: Vm): boolean =>
@@ -16,24 +48,22 @@ export const hasDeletionProtection = (vm: Vm): boolean =>
 export const isReplicatedToHost = ({ replication }: Vm) =>
   !["", "off", "ending"].includes(replication.state ?? "");
 
-/**
- * Return a VM's protection. A protected VM has none from HA while HA is disabled, and a replica
- * counts once it is complete.
- */
-export function protectionOf(vm: Vm): {
-  hasHa: boolean;
-  hasReplica: boolean;
-  hasRecentBackup: boolean;
-} {
-  const backup = lastBackupTime(vm.uuid);
+/** Return a VM's protection, as the leader has determined it. */
+export function protectionOf(vm: Vm, known = protections.value) {
+  const kinds = lookUp(known, vm.ref) ?? [];
   return {
-    hasHa: vm.ha_restart_priority === "restart" && !!pool.value?.ha_enabled,
-    hasReplica:
-      (isReplicatedToHost(vm) && !!vm.replication.snapshot_time) ||
-      !!vm.site_replication.snapshot_time,
-    hasRecentBackup:
-      !!backup &&
-      (shownTime.value?.getTime() ?? Date.now()) - backup.getTime() <
-        RECENT_BACKUP_HOURS * 3_600_000,
+    hasHa: kinds.includes("ha"),
+    hasReplica: kinds.includes("replica"),
+    hasRecentBackup: kinds.includes("backup"),
   };
+}
+
+/** Like `protectionOf`, but queries only this VM. Undefined until the result has arrived. */
+export function useProtection(vm: Vm) {
+  const known = useQuery(
+    () => callAt<Protections>(moment.peek(), "VM.get_protections", [vm.ref]),
+    [vm.ref, vm.ha_restart_priority, moment.value],
+    moment.value ? undefined : POLL_INTERVAL_MS,
+  );
+  return known && protectionOf(vm, known);
 }

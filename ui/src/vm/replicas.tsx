@@ -202,10 +202,14 @@ const POLL_INTERVAL_MS = 30_000;
  * Without `location`, the VM has none.
  */
 type ProtectionEntry = Record<"name_label" | "uuid", string> &
-  Partial<Record<"location" | "snapshot_time" | "next" | "is_overdue" | "size" | "error", string>>;
+  Partial<
+    Record<
+      "location" | "snapshot_time" | "next" | "is_overdue" | "is_current" | "size" | "error",
+      string
+    >
+  >;
 
-const needsAttention = ({ snapshot_time, is_overdue, error }: ProtectionEntry) =>
-  !snapshot_time || is_overdue === "true" || !!error;
+const needsAttention = ({ is_current, error }: ProtectionEntry) => !is_current || !!error;
 
 const toStatus = ({ location = "", error = "", ...entries }: ProtectionEntry): ReplicaStatus => ({
   location,
