@@ -72,7 +72,7 @@ def test_no_error_is_shown_with_a_reference_plain_bytes_or_vbd(page: Any, xenapi
             xenapi.task.set_status(tasks[-1], "failure")
         row = view.get_by_role("row").filter(has_text=f"sample {start + len(tasks) - 1}.")
         row.get_by_text("failed").first.wait_for()
-        assert not JARGON.findall(view.inner_text())
+        assert not JARGON.findall(page.locator("main").inner_text())
         for task in tasks:
             xenapi.task.destroy(task)
 

@@ -144,7 +144,8 @@ def _storage_phrase(event: StorageOperationAccepted, cause: str, vms: Sequence[s
     if isinstance(arguments, args.Revert):
         return _phrase("revert", f"{event.vm} to {arguments.snapshot}")
     if isinstance(arguments, args.NewSr):
-        return _phrase("create", f"the SR {truncate(arguments.name_label)}")
+        place = "" if arguments.shared else f" on {event.host}"
+        return _phrase("create", f"the SR {truncate(arguments.name_label)}{place}")
     kind = event.kind.removesuffix("_live")
     if isinstance(arguments, args.Provision):
         return _phrase("provision", event.vm)

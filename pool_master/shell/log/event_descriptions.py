@@ -490,7 +490,7 @@ def actor_name(actor: str, name_of: NameResolver) -> str:
 
 def describe_cause(cause: str) -> str:
     """Return the display text for a stored cause: a report type, a controller or an API method."""
-    return _CAUSE_DESCRIPTIONS.get(cause, cause.removeprefix("Async."))
+    return _CAUSE_DESCRIPTIONS.get(cause) or readable(cause.removeprefix("Async."))
 
 
 def describe(event_type: str, detail: dict[str, Any], name_of: NameResolver) -> str:

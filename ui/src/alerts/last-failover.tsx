@@ -107,7 +107,7 @@ export function LastFailover() {
     <Card title="Last failover" icon="protection" aside={time}>
       <details onToggle={(event) => (isOpen.value = event.currentTarget.open)}>
         <summary>
-          {report.summary} <span class="link">Report</span>
+          {report.summary} <span class="detail">Report</span>
         </summary>
         {isOpen.value && <Details report={report} />}
       </details>
