@@ -200,7 +200,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "pool restore, pool restore-report, pool confirm-time": RECOVERY,
     "master list": Place("Pool > Masters", "pool/settings.tsx"),
     "master step-down": "Another master takes over automatically when the leader's machine stops.",
-    "ha status, ha plan": Place("Pool > Failover capacity", "pool/high-availability.tsx"),
+    "ha status, ha plan": Place("Pool > Tolerated now", "pool/high-availability.tsx"),
     "ha enable": Place("Pool > High availability > Enable", "pool/high-availability.tsx"),
     "ha disable": Place("Pool > High availability > Disable", "pool/high-availability.tsx"),
     "ha pause": Place("Pool > High availability > Pause", "pool/high-availability.tsx"),
