@@ -199,7 +199,7 @@ def _prepare_backups(reader: Reader) -> None:
         return
     (reader.usual.shared / BACKUP_STORE).mkdir()
     (reader.usual.shared / "archive").mkdir()
-    _ensure_vms(reader, "web", "db", "cameras")
+    _ensure_vms(reader, "web", "db", "scratch", "cameras")
     reader.type("vmpool vm add-tag db db; vmpool vm add-disk cameras 16MiB")
 
 
