@@ -209,7 +209,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
         "Hosts > Preview failover > Predicted downtime", "host/forecast.tsx"
     ),
     "ha forecast": "It runs simulations on the administrator's computer. The pool runs one daily.",
-    "ha report": Place("Alerts", "alerts/alerts-view.tsx"),
+    "ha report": Place("Dashboard > Last failover", "alerts/last-failover.tsx"),
 }
 
 # The options of `vm set`, and the keys of a VM's `other_config` that it accepts.
