@@ -44,7 +44,7 @@ from shared.settings.values import (
     one_of,
     text_matching,
 )
-from shared.xenapi.vm_keys import STANDS_FOR
+from shared.xenapi.vm_keys import STANDS_FOR, STATIC_ADDRESS_KEY
 
 NEEDS_MAX: Final = 16
 PCI_REQUESTS_MAX: Final = 16
@@ -286,7 +286,7 @@ LOGIN_USER: Final = Setting(
     "the guest",
 )
 STATIC_ADDRESS: Final = Setting(
-    key="static-address",
+    key=STATIC_ADDRESS_KEY,
     classes=("VM",),
     values=text_matching(is_guest_address, "an IP address"),
     default="",

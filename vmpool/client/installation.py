@@ -108,15 +108,15 @@ def download_image(
         Interrupted: The user pressed Ctrl-C. The download continues.
     """
     call = ("VM.download_image", name, sr or NULL, refresh)
-    download = partial(run_task, client, progress, *call, label=f"Downloading {name}")
+    attempt = partial(run_task, client, progress, *call, label=f"Downloading {name}")
     for _ in range(LEADER_CHANGES_MAX):
         try:
-            return download().value
+            return attempt().value
         except ApiError as error:
             if error.code != LEADER_CHANGED:
                 raise
             progress.notify("The leader has changed, so the download starts again.")
-    return download().value
+    return attempt().value
 
 
 class _Run:

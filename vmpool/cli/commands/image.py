@@ -38,8 +38,9 @@ def download(
         typer.Option("--refresh", help="Replace the image if its publisher has a different one."),
     ] = False,
     sr: Annotated[
-        str, typer.Option("--sr", metavar="SR", help="SR for the image. Default: the pool's.")
-    ] = "",
+        str | None,
+        typer.Option("--sr", metavar="SR", help="SR for the image. Default: the pool's."),
+    ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Download an image unless the pool has it, and print its template's UUID.

@@ -2,9 +2,10 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
+from ipaddress import ip_address
 from typing import Any, Final
 
-from shared.settings.definitions import STATIC_ADDRESS
+from shared.xenapi.vm_keys import STATIC_ADDRESS_KEY
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.tables import read_tables
@@ -98,8 +99,11 @@ def fetch_orphans(client: PoolClient, vms: Records) -> dict[str, tuple[str, ...]
 
 def known_addresses(vm: Mapping[str, Any], networks: Mapping[str, Any]) -> tuple[str, ...]:
     """Return the addresses that the guest agent reports, or else the VM's static address."""
-    static = STATIC_ADDRESS.value_in(vm.get("other_config", {}))
-    return guest_addresses(networks) or ((static,) if static else ())
+    static = vm.get("other_config", {}).get(STATIC_ADDRESS_KEY, "")
+    try:
+        return guest_addresses(networks) or (str(ip_address(static)),)
+    except ValueError:
+        return ()
 
 
 def guest_addresses(networks: Mapping[str, Any]) -> tuple[str, ...]:

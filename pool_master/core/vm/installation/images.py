@@ -26,6 +26,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.installation.request import InstallVm
 from shared.limits.names import is_url
+from shared.schedules.time_zones import format_time
 from shared.settings.definitions import LOGIN_USER
 from shared.xenapi.enums import Role
 from shared.xenapi.installation import UPLOAD
@@ -170,5 +171,5 @@ def mark_template(
     for old in _TEMPLATES.find(pool, name):
         changes.append((old.ref, "catalog_image", ""))
         if old.config.name_label == name:
-            changes.append((old.ref, "name_label", f"{name} (replaced {now:%Y-%m-%d %H:%M})"))
+            changes.append((old.ref, "name_label", f"{name} (replaced {format_time(now)})"))
     return [ev.FieldSet(object_class="VM", ref=x, field=key, value=to) for x, key, to in changes]
