@@ -114,6 +114,7 @@ class SecondStage:
     Attributes:
         srs: The place of the full test of each SR.
         sharing: The groups of places on one SR that must read each other's writes.
+        libraries: Each shared ISO library, with a group of hosts that must read each other's files.
         network_places: All hosts that can run a guest; None if no network is selected.
         ha: Each host whose HA is checked, with the hosts that read its storage heartbeat.
         gaps: The rows for the selected objects that cannot be tested.
@@ -121,6 +122,7 @@ class SecondStage:
 
     srs: tuple[Place, ...]
     sharing: tuple[tuple[Place, ...], ...]
+    libraries: tuple[tuple[SrInfo, tuple[Place, ...]], ...]
     migrations: tuple[Migration, ...]
     network_places: tuple[Place, ...] | None
     ha: tuple[tuple[HostInfo, tuple[HostInfo, ...]], ...]
@@ -155,11 +157,13 @@ def plan_second_stage(inventory: Inventory, selection: Selection, faults: Faults
     srs = tuple(_plan_srs(scope, gaps))
     migrations = tuple(_plan_migrations(scope, gaps)) if scope.is_complete else ()
     sharing = tuple(_plan_sharing(scope, faults, gaps))
+    libraries = tuple(_plan_libraries(scope, gaps)) if scope.is_complete else ()
     ha = tuple(_plan_ha(scope, gaps)) if scope.is_complete else ()
     has_networks = scope.is_complete or bool(selection.networks)
     return SecondStage(
         srs=srs,
         sharing=sharing,
+        libraries=libraries,
         migrations=migrations,
         network_places=tuple(_place(x, scope.usable_srs[x.ref][0]) for x in scope.working)
         if has_networks
@@ -228,27 +232,45 @@ def _plan_srs(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Place]:
 def _plan_sharing(
     scope: _Scope, faults: Faults, gaps: list[CheckResult]
 ) -> Iterator[tuple[Place, ...]]:
-    """Yield the hosts of each shared SR in groups, which all begin with the same selected host."""
-    selected_first = sorted(scope.working, key=lambda host: host.ref not in scope.selected)
-    size = ALL_PAIRS_HOSTS_MAX - 1
+    """Yield the hosts of each shared SR in groups."""
     for sr in (x for x in scope.srs.values() if len(x.plugged) > 1):
         places = [
             _place(host, sr)
-            for host in selected_first
+            for host in scope.working
             if sr in scope.usable_srs[host.ref] and (host.ref, sr.ref) not in faults.untested
         ]
-        if not places or places[0].host not in scope.selected:
-            continue  # The rows of the SR or of its hosts have the reason.
-        if len(places) == 1:
-            why = "no other host can run a guest on the SR", _TWO_HOSTS
-            gap = _gap(Area.STORAGE, f"{sr.name} on {places[0].host_name}", Outcome.SKIPPED, *why)
-            gaps.append(replace(gap, check=SHARED_ACCESS))
-        groups = [(places[0], *places[i : i + size]) for i in range(1, len(places), size)]
-        total, *tested = (
-            len(all_pairs([x.host for x in each], scope.selected)) for each in (places, *groups)
-        )
-        gaps += _sample_rows(Area.STORAGE, f"{SHARED_ACCESS} to {sr.name}", sum(tested), total)
-        yield from groups
+        yield from _groups(scope, sr, places, gaps)
+
+
+def _plan_libraries(
+    scope: _Scope, gaps: list[CheckResult]
+) -> Iterator[tuple[SrInfo, tuple[Place, ...]]]:
+    """Yield the hosts of each shared ISO library in groups, with the SRs for their guests."""
+    for sr in (x for x in scope.inventory.srs if x.type.has_isos and len(x.plugged) > 1):
+        places = [
+            _place(x, scope.usable_srs[x.ref][0]) for x in scope.working if x.ref in sr.plugged
+        ]
+        yield from ((sr, group) for group in _groups(scope, sr, places, gaps))
+
+
+def _groups(
+    scope: _Scope, sr: SrInfo, places: list[Place], gaps: list[CheckResult]
+) -> list[tuple[Place, ...]]:
+    """Divide the hosts of a shared SR into groups, which all begin with the same selected host."""
+    places = sorted(places, key=lambda place: place.host not in scope.selected)
+    if not places or places[0].host not in scope.selected:
+        return []  # The rows of the SR or of its hosts have the reason.
+    if len(places) == 1:
+        why = "no other host can run a guest on the SR", _TWO_HOSTS
+        gap = _gap(Area.STORAGE, f"{sr.name} on {places[0].host_name}", Outcome.SKIPPED, *why)
+        gaps.append(replace(gap, check=SHARED_ACCESS))
+    size = ALL_PAIRS_HOSTS_MAX - 1
+    groups = [(places[0], *places[i : i + size]) for i in range(1, len(places), size)]
+    total, *tested = (
+        len(all_pairs([x.host for x in each], scope.selected)) for each in (places, *groups)
+    )
+    gaps += _sample_rows(Area.STORAGE, f"{SHARED_ACCESS} to {sr.name}", sum(tested), total)
+    return groups
 
 
 def _plan_migrations(scope: _Scope, gaps: list[CheckResult]) -> Iterator[Migration]:
@@ -343,7 +365,7 @@ def _known_faults(scope: _Scope, host: HostInfo) -> Iterator[CheckResult]:
     if scope.is_complete and host.impairments:
         why = "; ".join(host.impairments), "Follow docs/how-to/runbook/host-degraded.md."
         yield replace(_gap(Area.HOST, host.name, Outcome.FAILED, *why), check="health")
-    # An ISO library gets no guest, but a VM with one of its ISOs needs its PBD too.
+    # A VM with an ISO needs the PBD of its library too.
     for sr in scope.inventory.srs if scope.is_complete else scope.srs.values():
         if host.ref in sr.unplugged:
             reason = "the SR's PBD is not plugged, so the host cannot run VMs with disks there"

@@ -26,7 +26,7 @@ from vmpool.validation.plan import (
     plan_second_stage,
 )
 from vmpool.validation.runner import RevocableClient, Runner, printable
-from vmpool.validation.sharing import sharing_series
+from vmpool.validation.sharing import library_series, sharing_series
 from vmpool.validation.storage import WRITE, sr_series, write_series
 
 # The share of the first stage in the overall progress.
@@ -139,6 +139,7 @@ def _second_stage_series(
         *(ha_series(*each, inventory) for each in stage.ha),
         *(sr_series(place, types[place.sr]) for place in stage.srs),
         *map(sharing_series, stage.sharing),
+        *(library_series(*each) for each in stage.libraries),
         *networks,
         *map(migration_series, stage.migrations),
     ]

@@ -245,3 +245,25 @@ def test_guests_migrate_with_their_disks_if_a_host_lacks_the_shared_sr(site: Val
         ("host2 to host3", "live migration with disks"),
         ("host3 to host1", "live migration with disks"),
     }
+
+
+@pytest.mark.nightly
+def test_an_iso_library_that_is_a_separate_copy_on_one_host_fails(site: ValidatedPool) -> None:
+    (directory := site.lab.shared / "library").mkdir()
+    config, host = {"location": str(directory)}, site.api.host.get_all()[0]
+    library = site.api.SR.create(host, config, "0", "library", "", "iso", "iso", True, {})
+    pbds = site.api.SR.get_PBDs(library)
+    until(lambda: all(map(site.api.PBD.get_currently_attached, pbds)), what="it is plugged")
+    with planted_faults.separate_copy(site.lab, site.lab.hosts[2], directory):
+        report = site.validate("--host", "host3", code=1)
+    assert {
+        x.subject: x.reason.partition(":")[0] for x in rows(report, Outcome.FAILED).values()
+    } == {
+        "library on host1": "a guest cannot open the ISO from host3",
+        "library on host2": "a guest cannot open the ISO from host3",
+        "library on host3": "a guest cannot open the ISO from host1, host2",
+    }
+    assert not [*directory.glob("*.iso*")]
+    for pbd in pbds:
+        site.api.PBD.unplug(pbd)
+    site.api.SR.forget(library)

@@ -1,23 +1,26 @@
 """A validation does not pass a pool whose hosts work only by themselves, or that ran no guest."""
 
+import errno
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count, permutations
 from types import SimpleNamespace
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 
 from shared.backup.managed_state import OwningJob
 from shared.storage.sr_types import ISO, NFS, type_named
 from shared.xenapi.enums import JobPurpose
+from shared.xenapi.errors import SrBackendFailure
 from shared.xenapi.validation import Area, Outcome, Report, Selection
 from tests.unit.vmpool.cli.xe.fake_pool import TARGET
 from vmpool.client.errors import ApiError
 from vmpool.client.progress import BackgroundProgress
-from vmpool.validation import run
-from vmpool.validation.checks import Check, Series
+from vmpool.validation import run, sharing
+from vmpool.validation.checks import Check, Context, Series
 from vmpool.validation.guest import GuestError
 from vmpool.validation.inventory import HostInfo, HostState, Inventory, SrInfo
 from vmpool.validation.probe import Probe
@@ -124,6 +127,34 @@ def test_a_host_without_room_for_a_test_vm_fails(pool: MemoryPool) -> None:
         for x in HOSTS
     ]
     assert failures() == {"h2"}
+
+
+def add_library(pool: MemoryPool) -> None:
+    pool.srs.append(replace(SR, ref="isos", name="isos", type=type_named(ISO)))
+
+
+@pytest.mark.parametrize(("reader", "writer"), [*permutations(HOSTS, 2)])
+def test_each_host_must_open_the_iso_of_each_other_host(
+    pool: MemoryPool, monkeypatch: pytest.MonkeyPatch, reader: str, writer: str
+) -> None:
+    def insert(_drive: str, iso: str) -> None:
+        if (pool.started_on, iso) == (reader, writer):
+            raise ApiError(["VDI_MISSING", "isos", iso])
+
+    add_library(pool)
+    monkeypatch.setattr(sharing, "create_disk", lambda *_, job, **__: job.id)
+    monkeypatch.setattr(sharing, "upload", lambda *_, **__: "")
+    monkeypatch.setattr(Context, "tasks", Mock(VBD=Mock(insert=insert)))
+    assert failures() == {f"isos on {reader}"}
+
+
+def test_a_read_only_iso_library_is_skipped(
+    pool: MemoryPool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_library(pool)
+    read_only = ApiError(SrBackendFailure(str(errno.EROFS), "", "read-only").description)
+    monkeypatch.setattr(sharing, "create_disk", Mock(side_effect=read_only))
+    assert {x.outcome for x in validate().checks if "isos" in x.subject} == {Outcome.SKIPPED}
 
 
 def test_a_run_without_a_guest_fails_although_the_heartbeats_work(pool: MemoryPool) -> None:
