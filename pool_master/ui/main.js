@@ -1,1 +1,1 @@
-import"./chunk-37BLCLO7.js";
+import"./chunk-P3KKFOON.js";

@@ -1,1 +1,0 @@
-import{J as o,L as d,M as i,d as t,ob as s}from"./chunk-37BLCLO7.js";var r=new Set;function n(e){t(()=>{!o.value||r.has(e)||(r.add(e),i(e,[...d.keys()]).catch(f=>s("Load the devices of snapshots",f)).finally(()=>r.delete(e)))},[o.value])}export{n as a};

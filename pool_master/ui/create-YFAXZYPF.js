@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-FDVYYXGJ.js";import"./chunk-4ZYTYMZF.js";import"./chunk-XMKUZ67S.js";import"./chunk-3MNBCIKX.js";import"./chunk-6AMWRMOJ.js";import"./chunk-WDDQ5HQ2.js";import"./chunk-37BLCLO7.js";export{o as CreateVm,m as images,r as isos};

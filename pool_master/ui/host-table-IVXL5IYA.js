@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-B4KFENY2.js";import"./chunk-DBMKXWKC.js";import"./chunk-E3X4N6BT.js";import"./chunk-LB4RTUDY.js";import"./chunk-ABSEOE4P.js";import"./chunk-HGGETEO3.js";import"./chunk-37BLCLO7.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-GARC74TB.js";import"./chunk-RYS4VGJH.js";import"./chunk-WDDQ5HQ2.js";import"./chunk-37BLCLO7.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
