@@ -199,7 +199,7 @@ def seed_files(
     if settings.ssh_keys:
         meta_data["public-keys"] = list(settings.ssh_keys)
     files = {
-        "meta-data": json.dumps(meta_data, indent=1).encode(),  # JSON is YAML, too.
+        "meta-data": _as_yaml(meta_data),
         "user-data": settings.user_data or NO_USER_DATA,
     }
     parts = {}
@@ -207,7 +207,7 @@ def seed_files(
         default_network = b"" if settings.network_config else _BOOTHOOK_DEFAULT_NETWORK
         parts["cloud-boothook"] = _BOOTHOOK_START + default_network + _BOOTHOOK_END
     if account := _account_config(settings, password_hash):
-        parts["cloud-config"] = b"#cloud-config\n%s\n" % json.dumps(account, indent=1).encode()
+        parts["cloud-config"] = b"#cloud-config\n%s\n" % _as_yaml(account)
     if settings.guest_agent:
         parts["x-shellscript"] = _INSTALL_GUEST_AGENT
     network = _static_network(settings, mac) if settings.address else settings.network_config
@@ -235,7 +235,13 @@ def _static_network(settings: CloudInit, mac: str) -> bytes:
         nic["routes"] = [{"to": everywhere, "via": settings.gateway}]
     if settings.dns:
         nic["nameservers"] = {"addresses": list(settings.dns)}
-    return json.dumps({"version": 2, "ethernets": {"eth0": nic}}, indent=1).encode()
+    return _as_yaml({"version": 2, "ethernets": {"eth0": nic}})
+
+
+def _as_yaml(value: object) -> bytes:
+    """Return JSON that is also YAML. YAML has no surrogate pairs, so emoji are not escaped."""
+    text = json.dumps(value, indent=1, ensure_ascii=False)
+    return re.sub(r"[\x7f-\uffff]", lambda found: f"\\u{ord(found[0]):04x}", text).encode()
 
 
 def _join_parts(parts: dict[str, bytes]) -> bytes:

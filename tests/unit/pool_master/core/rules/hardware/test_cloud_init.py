@@ -1,12 +1,13 @@
 """The cloud-init identity: a valid host name, a new instance for each VM, and the DHCP identity."""
 
+import json
 import re
 import subprocess
 from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit, host_name, seed_files
@@ -91,3 +92,13 @@ def test_nothing_changes_in_a_guest_without_networkd_or_at_a_later_boot(
     tmp_path: Path, existing: tuple[str, ...]
 ) -> None:
     assert run_boothook(tmp_path, CloudInit(), *existing) == {}
+
+
+@given(comment=st.text(max_size=20))
+@example(comment='\U0001f511 "\x85\u2028\x7f\ufffe\nruncmd: [x]')
+def test_the_json_with_the_keys_means_the_same_as_yaml(comment: str) -> None:
+    key = f"ssh-ed25519 AAAA {comment}"
+    meta_data = seed_files(CloudInit(ssh_keys=(key,)), UUID, "web")["meta-data"].decode()
+    assert json.loads(meta_data)["public-keys"] == [key]
+    # YAML does not join surrogates, and it refuses or folds some of the other characters.
+    assert not re.search(r"\\ud[89ab]|[\x7f-\uffff]", meta_data.replace("\\\\", ""))
