@@ -44,7 +44,7 @@ from vmpool.cli.disks.ovf_package import is_ovf_descriptor, open_package
 from vmpool.cli.disks.url_import import import_url, is_url, url_file_name
 from vmpool.cli.disks.vdi import SizeOption, SrOption
 from vmpool.client.errors import OperationError, UsageError
-from vmpool.client.input_file import InputFile, decompressed_head, open_input
+from vmpool.client.input_file import STANDARD_INPUT, InputFile, decompressed_head, open_input
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.interfaces import disconnect_vifs, networks_for
 from vmpool.client.lookup import find
@@ -219,12 +219,15 @@ def import_vm(
 ) -> None:
     """Import a disk image or exported VMs as halted VMs, and print their UUIDs."""
     terminal = Terminal(is_json=as_json)
+    if guest_password and file in STANDARD_INPUT:
+        raise UsageError("--guest-password reads standard input, so give the image as a file")
     settings = read_cloud_init(terminal, context.params)
     with ExitStack() as stack:
         source = None if is_url(file) else stack.enter_context(open_input(file))
         kind = detect_export_format(source) if source else ""
         _refuse_iso(source or file)
-        _check_checksum_option(sha256, kind)
+        if "--sha256" in given_options(context):  # An unset shell variable gives an empty value.
+            _check_checksum_option(sha256, kind)
         _check_url_options(file, given_options(context))
         hardware = memory or vcpus or firmware or secure_boot
         _check_options(kind, disk_options=size or network, hardware_options=hardware, only=only)
@@ -301,9 +304,9 @@ def _fail_on_unapplied_options(given: list[str], *, vm_count: int) -> None:
 
 
 def _check_checksum_option(checksum: str, kind: str) -> None:
-    if checksum and not re.fullmatch(r"[0-9a-fA-F]{64}", checksum):
+    if not re.fullmatch(r"[0-9a-fA-F]{64}", checksum):
         raise UsageError("--sha256 needs 64 hexadecimal digits, as sha256sum prints them")
-    if checksum and kind:
+    if kind:
         raise UsageError("--sha256 applies only to disk images, not to exported VMs")
 
 

@@ -96,3 +96,19 @@ def test_a_size_below_that_of_a_downloaded_image_is_refused(
     expect_disk(monkeypatch, "imported")
     client.call.return_value = 2 << 30  # The result of VDI.get_virtual_size.
     assert "cannot be smaller" in str(import_error("web.qcow2 --size 1GiB"))
+
+
+@pytest.mark.usefixtures("client")
+def test_an_empty_checksum_does_not_skip_the_verification(monkeypatch: pytest.MonkeyPatch) -> None:
+    expect_disk(monkeypatch, "another")
+    error = import_error("cloud.qcow2 --sha256=")
+    assert isinstance(error, UsageError)
+    assert str(error).startswith("--sha256 needs 64")
+
+
+def test_the_password_is_not_taken_from_an_image_on_standard_input() -> None:
+    app = typer.Typer()
+    app.command()(vm_import.import_vm)
+    error = CliRunner().invoke(app, ["-", "--guest-password"], input="first\nrest").exception
+    assert isinstance(error, UsageError)
+    assert str(error).startswith("--guest-password")
