@@ -40,6 +40,7 @@ _CONNECT_TIMEOUT_S: Final = 10.0
 _PROXIED_RESOLVE_TIMEOUT_S: Final = 6.0
 _STALL_TIMEOUT_S: Final = 60.0
 _READ_BYTES: Final = 1 << 20
+_LENGTH_DIGITS_MAX: Final = 18
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 _REDIRECT_STATUSES: Final = (301, 302, 303, 307, 308)
 _SUCCESS_STATUSES: Final = range(200, 300)
@@ -103,9 +104,15 @@ def host_names(machines: Iterable[str]) -> list[str]:
 
 @asynccontextmanager
 async def open_download(
-    url: str, is_allowed: AddressFilter, *, proxy: HttpProxy | None = None
+    url: str,
+    is_allowed: AddressFilter,
+    *,
+    proxy: HttpProxy | None = None,
+    keeps_https: bool = False,
 ) -> AsyncIterator[tuple[int, AsyncIterator[bytes]]]:
     """Start a download, following redirects, and yield its size in bytes and its chunks.
+
+    With `keeps_https`, a redirect from HTTPS to HTTP is refused.
 
     Raises:
         ImportFailed: the address is not permitted, the file is unavailable or empty, or its size is
@@ -114,7 +121,9 @@ async def open_download(
     lookups_s = REDIRECTS_MAX * _PROXIED_RESOLVE_TIMEOUT_S if proxy else 0
     try:
         async with asyncio.timeout(_RESPONSE_TIMEOUT_S + lookups_s):
-            length, (reader, writer) = await _follow_redirects(url, is_allowed, proxy)
+            length, (reader, writer) = await _follow_redirects(
+                url, is_allowed, proxy, keeps_https=keeps_https
+            )
     except TimeoutError as error:
         raise ImportFailed(f"{_describe(urlsplit(url), proxy)} does not respond") from error
     try:
@@ -167,7 +176,7 @@ async def post_external(
 
 
 async def _follow_redirects(
-    url: str, is_allowed: AddressFilter, proxy: HttpProxy | None
+    url: str, is_allowed: AddressFilter, proxy: HttpProxy | None, *, keeps_https: bool
 ) -> tuple[int, Connection]:
     """Request a file, and return its size and the connection, positioned at the body.
 
@@ -189,7 +198,8 @@ async def _follow_redirects(
             writer.transport.abort()
             raise
         length = headers.get("Content-Length", "")
-        if status == http.client.OK and length.isdecimal() and int(length):
+        is_number = length.isdecimal() and len(length) <= _LENGTH_DIGITS_MAX
+        if status == http.client.OK and is_number and int(length):
             return int(length), (reader, writer)
         writer.transport.abort()
         if status not in _REDIRECT_STATUSES:
@@ -199,8 +209,18 @@ async def _follow_redirects(
                 else "did not report the file's size"
             )
             raise ImportFailed(f"{server} {reason}: {url}")
-        url = urljoin(url, headers.get("Location", ""))
+        url = _redirect_target(url, headers.get("Location", ""), server)
+        if keeps_https and (url_parts.scheme, urlsplit(url).scheme) == ("https", "http"):
+            raise ImportFailed(f"{server} redirects from HTTPS to HTTP, which is not secure")
     raise ImportFailed(f"{url} redirects too often")
+
+
+def _redirect_target(url: str, location: str, server: str) -> str:
+    """Return the URL to which a server redirects, or raise ImportFailed without quoting it."""
+    with suppress(ValueError):
+        if is_url(target := urljoin(url, location)) and urlsplit(target).hostname:
+            return target
+    raise ImportFailed(f"the redirect of {server} is not a valid HTTP or HTTPS URL")
 
 
 async def resolve_permitted(name: str, is_allowed: AddressFilter) -> list[str]:

@@ -143,14 +143,16 @@ class ImageDownloads:
     ) -> AsyncIterator[StreamedFile]:
         """Start to download an entry's image or checksum file.
 
-        A trusted URL may name a mirror on one of the pool's machines.
+        A trusted URL may name a mirror on one of the pool's machines. Only HTTPS protects the
+        checksum file, so only the image may be redirected to a mirror with plain HTTP.
         """
         api = self.access.api
         machines = machines_of(pool, api.master_addresses())
         is_allowed = allow_any_address if is_trusted else await external_address_filter(machines)
         async with AsyncExitStack() as stack:
             try:
-                download = open_download(url, is_allowed, proxy=await api.proxy())
+                proxy, keeps_https = await api.proxy(), url == entry.checksum_url
+                download = open_download(url, is_allowed, proxy=proxy, keeps_https=keeps_https)
                 length, content = await stack.enter_async_context(download)
             except errors.ImportFailed as error:
                 raise _unreachable_error(entry, error.parameters[0]) from error
@@ -180,8 +182,8 @@ async def _install_template(
 
 
 def _unreachable_error(entry: CatalogEntry, reason: str) -> errors.ImportFailed:
-    """Return the error for a failed request. It omits queries, which may contain credentials."""
-    url, reason = (re.sub(r"\?\S*", "", text) for text in (entry.url, reason))
+    """Return the error for a failed request. It omits the parts of URLs that may be secret."""
+    url, reason = (re.sub(r"\?\S*|(?<=://)[^/\s]*@", "", text) for text in (entry.url, reason))
     return errors.ImportFailed(
         f"{reason}. If the pool has no internet access, set a proxy with `vmpool pool proxy`. Or "
         f"download {url} elsewhere, upload it with `vmpool vm import FILE --template --name "

@@ -208,7 +208,9 @@ def imported_disk_context(caller: TransferCaller, ref: TaskRef) -> Context:
         XenApiError: the task is not an installation of this user that waits for such a disk.
     """
     task, context = task_of(caller.pool, ref), caller.new_context()
-    if task.method == INSTALLATION_METHOD and task.owner.name == context.actor.name:
+    # VM.download_image also has such a task, but its disk must never belong to a user.
+    is_installation = task.method == INSTALLATION_METHOD and task.name_label.endswith(INSTALL)
+    if is_installation and task.owner.name == context.actor.name:
         awaited = active_task(caller.pool, ref).other_config.get(UPLOADS_KEY, "").split()
         for number in range(DISKS_MAX):
             command_id = call_id(task.command_id, disk_field(number), "VDI.create")

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from pool_master.shell.http import outbound
 from pool_master.shell.http.outbound import open_download, post_external
 from shared.network.outbound import is_external_address
 from shared.xenapi.errors import ImportFailed
@@ -106,10 +107,33 @@ async def test_a_redirection_is_checked_like_the_first_address() -> None:
         ("nonsense", "does not respond"),
         ("", "does not respond"),
         ("302 Found\r\nLocation: file:///etc/shadow", "not a valid HTTP or HTTPS URL"),
+        ("302 Found\r\nLocation: http://[", "not a valid HTTP or HTTPS URL"),
+        ("302 Found\r\nLocation: /\x1b[2J\x01", "not a valid HTTP or HTTPS URL$"),
+        ("302 Found\r\nLocation: http://a..b/", "cannot resolve"),
+        (f"200 OK\r\nContent-Length: {'9' * 5_000}", "did not report the file's size"),
         (f"200 OK\r\nContent-Length: {len(CONTENT)}", "before the end of the file"),
     ],
+    ids=lambda text: ascii(text[:40]),
 )
 async def test_an_incomplete_or_invalid_download_fails(head: str, why: str) -> None:
     async with serving(head, CONTENT[:-1]) as port:
         with pytest.raises(ImportFailed, match=why):
             await got(f"http://{PLACE}:{port}/")
+
+
+async def test_a_redirect_from_https_to_http_can_be_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(
+        outbound, "_connect", lambda url, *_: asyncio.open_connection(PLACE, url.port)
+    )
+    async with (
+        serving("200 OK\r\nContent-Length: 1", b"x") as plain,
+        serving(f"302 Found\r\nLocation: http://{PLACE}:{plain}/") as port,
+    ):
+        assert await got(f"https://{PLACE}:{port}/") == b"x"
+        async with open_download(f"http://{PLACE}:{port}/", is_place, keeps_https=True):
+            pass
+        with pytest.raises(ImportFailed, match="redirects from HTTPS to HTTP"):
+            async with open_download(f"HTTPS://{PLACE}:{port}/", is_place, keeps_https=True):
+                pass

@@ -7,18 +7,25 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
+from pool_master.core.log.context import Context
+from pool_master.core.storage.vdi import created_vdi
 from pool_master.core.vm.installation import images as catalog
+from pool_master.core.vm.installation.plan import call_id, disk_field
 from pool_master.shell.api.image_catalog import DEFAULT_CATALOG, read_catalog
 from pool_master.shell.hosts.host_disk import HostDisk
 from pool_master.shell.http.outbound import allow_any_address
 from pool_master.shell.transfers import images
 from pool_master.shell.transfers.checksums import CHECKSUM_FILE_BYTES_MAX, find_checksum
+from pool_master.shell.transfers.installation import imported_disk_context
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed, OperationNotAllowed
-from shared.xenapi.refs import NULL
+from shared.xenapi.installation import IMPORT_FILE, UPLOADS_KEY
+from shared.xenapi.refs import NULL, TaskRef
 from tests.fuzz.pools import NEW_DRIVE
 from tests.support.image_mirror import checksum_file
 from tests.support.scopes import WEB, Teams, two_teams
@@ -43,7 +50,8 @@ class Internet:
         self.files |= {ENTRY.url: content, ENTRY.checksum_url: checksum_file(IMAGE, content)}
 
     @asynccontextmanager
-    async def download(self, url: str, is_allowed: Any, **_: Any) -> AsyncIterator[Any]:
+    async def download(self, url: str, is_allowed: Any, **options: Any) -> AsyncIterator[Any]:
+        assert options.get("keeps_https") or url != ENTRY.checksum_url, "only HTTPS protects it"
         assert is_allowed is not allow_any_address, "a publisher could redirect into the pool"
         self.requests.append(url)
         if url not in self.files:
@@ -196,6 +204,38 @@ def test_a_scoped_user_can_download_and_use_an_image_but_not_change_it(teams: Te
         ("VM.download_image", IMAGE, NULL, True),
     ):
         assert anna.refusal(*call)[0] == "RBAC_PERMISSION_DENIED"
+
+
+def test_a_user_can_supply_the_disk_of_an_installation_but_not_of_a_download(teams: Teams) -> None:
+    anna, services = teams.user("anna", Role.VM_ADMIN, WEB), teams.api.leader.services
+    assert services is not None
+    pool = services.writer.pool
+
+    def disk_context(ref: TaskRef) -> Context:
+        task = pool.tasks[ref]  # The event log shows its command ID to the user.
+        command_id = call_id(task.command_id, disk_field(0), "VDI.create")
+        return Context(command_id=command_id, now=task.created, actor=task.owner, label="")
+
+    ref = anna.call("Async.VM.download_image", IMAGE)
+    caller = Mock(pool=pool, new_context=lambda: disk_context(ref))
+    anna.call("task.add_to_other_config", ref, UPLOADS_KEY, created_vdi(disk_context(ref)))
+    with pytest.raises(OperationNotAllowed):
+        imported_disk_context(caller, ref)
+    record = {**NEW_VM, "name_label": "new"}
+    ref = anna.call("Async.VM.install", NULL, record, [{"source": IMPORT_FILE}])
+    teams.pool.wait(1)
+    assert imported_disk_context(caller, ref) == disk_context(ref)
+    anna.call("task.cancel", ref)
+    teams.pool.wait(30)
+
+
+def test_an_error_omits_the_credentials_in_a_mirror_url(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    entry = replace(ENTRY, url="https://anna:secret@mirror/a.img?key=secret")
+    monkeypatch.setitem(DEFAULT_CATALOG.entries, IMAGE, entry)
+    with pytest.raises(Refused, match=r"download https://mirror/a\.img elsewhere"):
+        teams.pool.call("VM.download_image", IMAGE)
 
 
 def test_local_storage_does_not_limit_an_image_to_one_host(teams: Teams) -> None:
