@@ -67,7 +67,8 @@ _SCOPED_METHODS: Final = {
         set_name_description set_read_only set_sharable set_on_boot enable_cbt disable_cbt
         list_changed_blocks data_destroy""",
     "VBD": "create destroy set_mode set_type set_userdevice set_bootable plug unplug unplug_force insert eject",
-    "VIF": "create destroy move plug unplug unplug_force configure_ipv4 configure_ipv6 set_disconnected",
+    "VIF": """create destroy move plug unplug unplug_force configure_ipv4 configure_ipv6 set_disconnected
+        set_MAC""",
     "VTPM": "create destroy get_contents set_contents",
 }
 _WRITABLE_CLASSES: Final = ("VM", "VDI", "VBD", "VIF", "task")

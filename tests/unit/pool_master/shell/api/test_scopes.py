@@ -16,8 +16,10 @@ from shared.forecast.summary import (
     VmPrediction,
     vm_key,
 )
+from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL, role_ref
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, Teams, User, two_teams
 from vmpool.simulator.clients.client import NEW_VM, Refused
@@ -312,3 +314,28 @@ def test_the_daily_forecast_shows_only_the_vms_in_the_scope(teams: Teams) -> Non
     assert teams.pool.call("pool.ha_get_forecast").keys() == {pool, teams.web, teams.db}
     assert anna.call("pool.ha_get_forecast").keys() == {pool, teams.web}
     assert anna.refusal("pool.ha_request_forecast")[0] == DENIED
+
+
+def test_a_vm_admin_changes_the_mac_addresses_of_own_vms_only(teams: Teams) -> None:
+    anna, mac = teams.user("anna", Role.VM_ADMIN, WEB), "02:00:00:00:00:77"
+    own, hidden = (teams.pool.record("VM", vm)["VIFs"][0] for vm in (teams.web, teams.db))
+    anna.call("VIF.set_MAC", own, mac)
+    assert anna.refusal("VIF.set_MAC", hidden, mac) == ["HANDLE_INVALID", "VIF", hidden]
+    teams.pool.call("VIF.set_locking_mode", own, "locked")
+    assert anna.refusal("VIF.set_MAC", own, "")[0] == DENIED
+    assert anna.call("VIF.get_MAC", own) == mac
+
+
+def test_the_protection_of_a_hidden_vm_is_hidden(teams: Teams) -> None:
+    (pool,) = teams.pool.records("pool")
+    teams.pool.call("pool.set_backup_schedule", pool, {"target": "/srv/backups"})
+    made = {
+        f"{datetime_from_us(teams.pool.cluster.masters[0].pool.time_us):{RESTORE_POINT_FORMAT}}": "untested"
+    }
+    for vm in (teams.web, teams.db):
+        teams.pool.call("VM_backup.introduce", teams.pool.call("VM.get_uuid", vm), "x", made)
+    anna = teams.user("anna", Role.VM_OPERATOR, WEB)
+    assert {*teams.pool.call("VM.get_protections")} == {teams.web, teams.db}
+    for asked in ([], [teams.web, teams.db]):
+        assert anna.call("VM.get_protections", asked) == {teams.web: ["backup"]}
+    assert anna.refusal("pool.get_last_failover")[0] == DENIED
