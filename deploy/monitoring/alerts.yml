@@ -81,7 +81,7 @@ groups:
           description: "Run `vmpool vm show` for the reason."
       - alert: VmpoolRestorePointMissing
         expr: vmpool_vm_restore_point_missing > 0
-        # A new VM waits up to a day for its first backup.
+        # A new VM waits up to a day for its first backup. Increase this if schedules skip weekdays.
         for: 30h
         labels: {severity: warning}
         annotations:

@@ -47,7 +47,9 @@ from shared.xenapi.wording import readable
 _VMS_PER_PART: Final = 100
 # The next decision marks the remaining VMs.
 OVERDUE_VMS_PER_DECISION_MAX: Final = 200
-UNSCHEDULED_BACKUP_AGE_MAX: Final = timedelta(hours=48)
+# An edit of a schedule resets its overdue state, so a backup's age has a limit of its own.
+BACKUP_AGE_MAX: Final = timedelta(hours=48)
+WEEKLY_BACKUP_AGE_MAX: Final = timedelta(days=8)
 
 
 class CopyStatus(NamedTuple):
@@ -58,7 +60,7 @@ class CopyStatus(NamedTuple):
         snapshot_time: the time of the newest usable copy, or EPOCH if there is none.
         next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
         is_current: whether the newest usable copy protects the VM. It is not overdue, and a backup
-            that no schedule repeats is younger than UNSCHEDULED_BACKUP_AGE_MAX.
+            is younger than BACKUP_AGE_MAX, or WEEKLY_BACKUP_AGE_MAX in a schedule with weekdays.
         size: the size in bytes, or 0 if unknown.
         quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
             that pool knows.
@@ -171,8 +173,8 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
         if (is_selected := is_in_backup_schedule(scheduled.settings, vm)) or record:
             usable, problem = _backup_status(record.own_points if record else [], now)
             due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
-            is_repeated = is_selected and bool(scheduled.settings.time)
-            is_recent = usable is not None and now - usable.moment < UNSCHEDULED_BACKUP_AGE_MAX
+            is_weekly = is_selected and scheduled.settings.time and scheduled.settings.days
+            age_max = WEEKLY_BACKUP_AGE_MAX if is_weekly else BACKUP_AGE_MAX
             yield CopyStatus(
                 backup_schedule_label(name),
                 usable.moment.astimezone(UTC) if usable else EPOCH,
@@ -180,7 +182,7 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
                 late,
                 error=problem,
                 quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
-                is_current=usable is not None and not late if is_repeated else is_recent,
+                is_current=usable is not None and not late and now - usable.moment < age_max,
                 is_backup=True,
             )
 

@@ -38,6 +38,8 @@ from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 # PATH_MAX on Linux.
 PATH_CHARACTERS_MAX: Final = 4_096
+# Any user can request a preview, which compares each of its tags with the tags of all VMs.
+PREVIEW_TAGS_CHARACTERS_MAX: Final = 1_000
 _SELECTION_KEYS: Final = ("tags", "VMs", "excluded_VMs")
 
 
@@ -347,6 +349,9 @@ def get_scheduled_VMs(
         for key in selection:
             if key not in _SELECTION_KEYS:
                 raise ValueNotSupported("selection", key, f"use {', '.join(_SELECTION_KEYS)}")
+        if len(tags := selection.get("tags", "")) > PREVIEW_TAGS_CHARACTERS_MAX:
+            reason = f"a preview accepts at most {PREVIEW_TAGS_CHARACTERS_MAX} characters of tags"
+            raise ValueNotSupported("tags", tags[:PREVIEW_TAGS_CHARACTERS_MAX], reason)
         settings = with_changes(settings or BackupSchedule(target=""), **selection)
     if settings is None:
         return ()

@@ -3,6 +3,7 @@
 from pool_master.core.log import events as ev
 from pool_master.core.state.protection.replication import SiteReplication
 from shared.protocol.codec import datetime_from_us
+from shared.schedules.recurrence import DAYS
 from shared.xenapi.refs import derive
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.facts import OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
@@ -46,3 +47,25 @@ def test_a_backup_protects_a_vm_for_two_days_if_no_schedule_repeats_it() -> None
     example.after(49 * HOUR_S).and_given(ev.ObjectTouched(object_class="VM", ref=VM))
     assert example.answer("VM.get_protections") == {}
     assert "is_current" not in example.answer("VM.get_all_protection_statuses")[0]
+
+
+def test_a_weekly_backup_protects_until_it_is_overdue_whatever_is_edited() -> None:
+    example = given(*a_pool(1), vm_created(name_label="db"))
+    now = datetime_from_us(example.now_us)
+    weekly = {"target": "/srv/backups", "time": f"{now:%H:%M}", "days": DAYS[now.weekday()]}
+    example.when_called("pool.set_backup_schedule", POOL, weekly).then_apply()
+    made = {f"{now:{RESTORE_POINT_FORMAT}}": "untested"}
+    example.when_called("VM_backup.introduce", VM_UUID, "db", made).then_apply()
+    touched = ev.ObjectTouched(object_class="VM", ref=VM)
+
+    example.after((7 * 24 + 5) * HOUR_S).and_given(touched)
+    assert example.answer("VM.get_protections") == {VM: ["backup"]}
+    example.after(2 * HOUR_S).and_given(touched)
+    assert example.answer("VM.get_protections") == {}
+
+    example.when_called("pool.set_backup_schedule", POOL, {"excluded_VMs": "other"}).then_apply()
+    assert example.answer("VM.get_all_protection_statuses")[0]["is_overdue"] == "true"
+
+    example.after(24 * HOUR_S)
+    example.when_called("pool.set_backup_schedule", POOL, {"VMs": VM_UUID}).then_apply()
+    assert example.answer("VM.get_protections") == {}, "an edit makes no backup newer"

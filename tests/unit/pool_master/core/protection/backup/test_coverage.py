@@ -7,7 +7,7 @@ import pytest
 from pool_master.core.alerts.resolution import decide_resolved_alerts
 from pool_master.core.protection.backup.coverage import ACTIVE_ALERTS_MAX
 from pool_master.core.state.alert import Alert
-from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import VmRef, derive, derive_ref
 from tests.support.controllers import run_until_stable
 from tests.support.facts import POOL, VM, VM_UUID, vm_created
@@ -129,3 +129,8 @@ def test_a_bulk_change_raises_a_limited_number_of_alerts() -> None:
     call(call(example, SET_SCHEDULE, POOL, {"tags": "test"}), "VM.set_tags", VM, [])
     assert len(alerts(example)) == ACTIVE_ALERTS_MAX
     assert len(alerts(example, "VM_BACKUP_MANY_UNSCHEDULED")) == 1
+
+
+def test_a_preview_refuses_a_list_of_tags_that_would_block_the_leader() -> None:
+    with pytest.raises(ValueNotSupported):
+        scheduled(TARGET).answer("VM_backup.get_scheduled_VMs", "", {"tags": "a," * 100_000})
