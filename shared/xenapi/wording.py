@@ -27,7 +27,8 @@ _PAIRED: Final = re.compile(
     r"\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)"
 )
 _NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
-_VBD: Final = re.compile(r"\bVBD(s\b|\.\w+|_[A-Z_]+|\b)")
+# A path or a hyphenated name is not the class.
+_VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
 _NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
 
 
@@ -50,13 +51,22 @@ def references_in(text: str) -> list[str]:
     return [*dict.fromkeys(found[0] for found in _REFERENCE.finditer(text))]
 
 
-def readable(text: str, name_of: Callable[[str], str | None] = lambda _ref: None) -> str:
+def readable(
+    text: str,
+    name_of: Callable[[str], str | None] = lambda _ref: None,
+    *,
+    names: Collection[str] = (),
+) -> str:
     """Return the text with names for references, units for sizes, and "drive" for "VBD".
 
-    `name_of` returns the name for a reference, or nothing if it is unknown. Names are not rewritten.
+    `name_of` returns the name for a reference, or nothing if it is unknown. Its results are not
+    rewritten, and neither are the `names` that the text already contains.
     """
     if not _NEEDS_REWRITE.search(text):
         return text
+    for name in sorted(names, key=len, reverse=True):
+        if name in text and readable(name) != name:
+            return name.join(readable(part, name_of, names=names) for part in text.split(name))
     text = _VBD.sub(_describe_vbd, _with_units(text))
     return _REFERENCE.sub(lambda found: name_of(found[0]) or describe_reference(found[0]), text)
 

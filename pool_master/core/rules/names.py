@@ -31,7 +31,8 @@ def alert_text(pool: Pool, name: str, obj_uuid: str, body: str) -> str:
     """Return the text that is stored for an alert. A client's own kind of alert is unchanged."""
     if name not in ALERT_TYPES:
         return body
-    return readable(body, lambda ref: _name_in_message(pool, ref, obj_uuid))
+    names = [vm.config.name_label] if (vm := pool.vm_of_uuid(obj_uuid)) else []
+    return readable(body, lambda ref: _name_in_message(pool, ref, obj_uuid), names=names)
 
 
 def has_text(pool: Pool, alert: Alert, body: str) -> bool:

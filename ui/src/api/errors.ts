@@ -142,7 +142,7 @@ export function readable(text: string): string {
     decimals += 1;
   return marked
     .replace(BYTES, (each) => format(Number.parseInt(each, 10)))
-    .replace(/\bVBD(s\b|\.\w+|_[A-Z_]+|\b)/g, (_, suffix: string) =>
+    .replace(/(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])/g, (_, suffix: string) =>
       suffix === "s"
         ? "drives"
         : `drive ${suffix.slice(1).replaceAll("_", " ").toLowerCase()}`.trim(),

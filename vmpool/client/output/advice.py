@@ -463,4 +463,5 @@ def _with_names(refusal: ApiError, words: list[_ErrorParameter]) -> list[_ErrorP
 def _one_line(refusal: ApiError, text: str) -> str:
     """Return the finished message. The text of a VBD_ error says the same as its code."""
     prefix = "" if refusal.code.startswith("VBD_") else f"{refusal.code}: "
-    return " ".join(f"{prefix}{readable(text, refusal.names.get)}".split())
+    text = readable(text, refusal.names.get, names=refusal.names.values())
+    return " ".join(f"{prefix}{text}".split())

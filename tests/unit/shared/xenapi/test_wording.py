@@ -72,3 +72,20 @@ def test_each_audit_sentence_is_reworded() -> None:
 )
 def test_sizes_get_units_that_keep_them_apart(text: str, expected: str) -> None:
     assert readable(text) == expected
+
+
+@pytest.mark.parametrize("name", ["VBD-1", "VBD", "size 10000000", "65536 bytes", "OpaqueRef:x"])
+def test_the_name_of_the_subject_is_not_reworded(name: str) -> None:
+    error = ApiError(["VM_IS_PROTECTED", VM])
+    error.names = {VM: name}
+    assert name in explain(error)
+
+    example = given(*a_pool(1), vm_created(name_label=name))
+    example.record([ev.VmRestartAbandoned(vm=VM, error_info=("SR_FULL", "1048576", HOST))])
+    body = [*example.pool.alerts.values()][-1].body
+    assert body == f"{name} could not be restarted: SR_FULL 1 MiB host-1."
+
+
+@pytest.mark.parametrize("text", ["VBD-1", "test-VBD", "/srv/VBD/a", "nas:/VBD", "VBD/a"])
+def test_a_path_or_a_compound_name_is_not_reworded(text: str) -> None:
+    assert readable(text) == text
