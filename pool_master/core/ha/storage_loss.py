@@ -32,6 +32,7 @@ from pool_master.core.rules.capacity.placement import (
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_sr_of
 from pool_master.core.rules.host_conditions import is_shared_by_all, sr_of
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS
 from pool_master.core.rules.storage.disks import disks_of, vbds_of_vm, vdi_in
 from pool_master.core.rules.storage.sr_access import access_of, has_no_path, storage_losses
@@ -209,16 +210,16 @@ def _works(pool: Pool, pbd: Pbd) -> bool:
 def _lasting_obstacles(pool: Pool, vm: Vm, srs: Sequence[SrRef]) -> Iterator[str]:
     """Yield the reasons why the VM's writes to these SRs could never be fenced on a live host."""
     for sr in (pool.srs[ref] for ref in srs):
-        if why := _sr_obstacle(sr):
+        if why := _sr_obstacle(pool, sr):
             yield why
     for vbd in disks_of(pool, vm):
         if vbd.config.mode is VbdMode.RW and vdi_in(pool, vbd).config.sharable:
             yield "its pending writes to a sharable disk cannot be fenced"
 
 
-def _sr_obstacle(sr: Sr) -> str:
+def _sr_obstacle(pool: Pool, sr: Sr) -> str:
     if not sr.shared:
-        return f"the SR {sr.name_label} is local to its host"
+        return f"the SR {sr_name(pool, sr)} is local to its host"
     text = f"pending writes to the SR {sr.name_label} cannot be fenced"
     if not type_of(sr).needs_fencing:
         return f"{text}: the pool cannot make storage of the type {sr.type} refuse one host"

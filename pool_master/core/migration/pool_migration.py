@@ -33,6 +33,7 @@ from pool_master.core.migration.migration_plan import (
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of
+from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.replica_queries import is_replication_busy
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
@@ -109,7 +110,7 @@ def get_migration_plan(
     bases = common_base_images(pool, vm, _moves(pool, vm, plan.vdi_map))
     entries = []
     for vdi, sr, owner, size in planned_copies(pool, vm, host.ref, plan.vdi_map):
-        entry = _entry("copy", vdi) | {"SR": sr, "SR_name_label": pool.srs[sr].name_label}
+        entry = _entry("copy", vdi) | {"SR": sr, "SR_name_label": sr_name(pool, pool.srs[sr])}
         entry["size"] = str(vdi.physical_utilisation if vdi.ref in bases else size)
         if owner != vm.ref:
             entry["snapshot"] = pool.vms[owner].config.name_label

@@ -172,3 +172,8 @@ def test_a_replicated_vm_with_a_raw_seed_disk_sends_only_its_changes() -> None:
     assert {x["SR"] for x in shown(example)} == {THERE}
     # Without the option, a migration is refused unless it is incremental.
     example.when_called("VM.pool_migrate", VM, HOST_2, {}).then_apply()
+
+
+def test_the_plan_names_the_host_of_an_sr_with_an_ambiguous_name() -> None:
+    (entry,) = shown(apart())
+    assert entry["SR_name_label"] == "disks on host-2"

@@ -203,7 +203,9 @@ OBSTACLES: Final[dict[str, Callable[[], Example]]] = {
     "has no persistent reservations": lambda: a_san_pool(has_keys=False),
     _CANNOT_REFUSE.format("nfs"): lambda: with_second_disk(*an_sr(1, 2, sr=SECOND)),
     _CANNOT_REFUSE.format("rbd"): lambda: with_second_disk(*an_sr(1, 2, sr=SECOND, type="rbd")),
-    "is local to its host": lambda: with_second_disk(*an_sr(1, sr=SECOND, type="lvm")),
+    "the SR disks on host-1 is local to its host": lambda: with_second_disk(
+        *an_sr(1, sr=SECOND, type="lvm")
+    ),
     "that it has no path": lambda: with_second_disk(*a_lun(1, 2, sr=SECOND)),
     "sharable disk": lambda: a_san_pool(*disk("db", device=1, sharable=True)),
     "registering": lambda: a_san_pool(aev.SrKeyIssued(host=HOST, sr_uuid=SR_UUID, key=9)),
