@@ -208,7 +208,7 @@ def test_a_tag_selects_the_vms_to_which_a_command_applies(pool: RunningPool) -> 
     assert json_output(pool, "vm", "resume", "--tag", "fleet") == []
     assert "no VM has the tag 'flet'" in refusal(pool, "vm", "stop", "--tag=fleet", "--tag=flet")
     assert "--tag" in refusal(pool, "vm", "stop", code=2)
-    assert len(json_output(pool, "vm", "poweroff", "fleet-a", "--tag", "fleet")) == 2
+    assert len(json_output(pool, "vm", "poweroff", "fleet-a", "--tag", "fleet", "-y")) == 2
     with pool.session() as api:
         for vm in vms.values():
             api.VM.destroy(vm)

@@ -74,6 +74,7 @@ _ORPHAN_ADVICE: Final = (
     "`vmpool vm destroy UUID --disks`."
 )
 _SHUTDOWN_METHODS: Final = ("clean_shutdown", "hard_shutdown")
+_FORCED_METHODS: Final = {"hard_shutdown": "power off", "hard_reboot": "restart"}
 # The power states of the VMs that --tag selects for each operation.
 _POWER_STATES: Final = {
     "start": ("Halted",),
@@ -337,6 +338,7 @@ def stop(
     *,
     tag: VmTags = None,
     force: ForceFlag = False,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -344,7 +346,7 @@ def stop(
     label, method = (
         ("Powering off", "hard_shutdown") if force else ("Shutting down", "clean_shutdown")
     )
-    _run_operation(context, vms, label, method, tags=tag, no_wait=no_wait, as_json=as_json)
+    _run_operation(context, vms, label, method, tags=tag, yes=yes, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
@@ -353,11 +355,12 @@ def poweroff(
     vms: VmNames = None,
     *,
     tag: VmTags = None,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Power VMs off immediately, without a shutdown. The same as `stop --force`."""
-    stop(context, vms, tag=tag, force=True, no_wait=no_wait, as_json=as_json)
+    stop(context, vms, tag=tag, force=True, yes=yes, no_wait=no_wait, as_json=as_json)
 
 
 @app.command()
@@ -367,12 +370,15 @@ def reboot(
     *,
     tag: VmTags = None,
     force: ForceFlag = False,
+    yes: YesFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Reboot VMs, or reset them immediately with --force."""
     method = "hard_reboot" if force else "clean_reboot"
-    _run_operation(context, vms, "Rebooting", method, tags=tag, no_wait=no_wait, as_json=as_json)
+    _run_operation(
+        context, vms, "Rebooting", method, tags=tag, yes=yes, no_wait=no_wait, as_json=as_json
+    )
 
 
 @app.command()
@@ -389,14 +395,21 @@ def reset(
 
     To mark a VM on a lost host as halted, use `reset-power-state` instead.
     """
-    if subjects := [*(vms or ()), *(f"all VMs with the tag {each}" for each in tag or ())]:
+    if vms and not tag:
         confirm(
-            f"This will restart {', '.join(subjects)} without a shutdown, and unsaved data will be "
+            f"This will restart {', '.join(vms)} without a shutdown, and unsaved data will be "
             "lost. (For a VM on a lost host, use `vmpool vm reset-power-state` instead.)",
             is_confirmed=yes,
         )
     _run_operation(
-        context, vms, "Resetting", "hard_reboot", tags=tag, no_wait=no_wait, as_json=as_json
+        context,
+        vms,
+        "Resetting",
+        "hard_reboot",
+        tags=tag,
+        yes=yes,
+        no_wait=no_wait,
+        as_json=as_json,
     )
 
 
@@ -595,6 +608,7 @@ def _run_operation(
     *parameters: Any,
     on: str = "",
     tags: Sequence[str] | None,
+    yes: bool = False,
     no_wait: bool,
     as_json: bool,
 ) -> None:
@@ -602,14 +616,21 @@ def _run_operation(
 
     If `on` names a host, `VM.<method>_on` is called instead. `label` starts the progress text. The
     tasks run concurrently, and if some fail, an error is raised at the end. With `no_wait`, only
-    the tasks' UUIDs are printed.
+    the tasks' UUIDs are printed. A forced operation with `tags` needs a confirmation, or `yes`.
     """
     require_selection(vms, tags)
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         if tags:
             terminal.expect_json_array()
-        refs = [*select_vms(client, terminal, vms, tags, states=_POWER_STATES[method])]
+        selected = select_vms(client, terminal, vms, tags, states=_POWER_STATES[method])
+        refs = [*selected]
+        if tags and refs and method in _FORCED_METHODS:
+            confirm(
+                f"This will {_FORCED_METHODS[method]} {len(refs)} VM{'s' * (len(refs) > 1)} "
+                f"({', '.join(selected.values())}) without a shutdown, and unsaved data will be lost.",
+                is_confirmed=yes,
+            )
         if on:
             method, parameters = f"{method}_on", (find(client, "host", on), *parameters)
         if method in _SHUTDOWN_METHODS:
