@@ -93,15 +93,7 @@ async function fetchRemovalImpact(
   const needed =
     machine.needed ||
     (behind.length > 0 ? `the log store on ${behind.join(", ")} is incomplete` : "");
-  const hasSuccessor = Object.values(machines).some(
-    ({ name }) => name !== machine.name && !isMaster(lookUp(masters, name)),
-  );
-  const warning = hasSuccessor
-    ? "This machine is a master and stores the event log. Another machine will take over that " +
-      "role. Keep this machine powered on until the removal has finished."
-    : "This machine is a master and stores the event log. No other machine can take over that " +
-      "role. Until a new machine joins, the pool cannot make changes while another master is down.";
-  return { needed, warning };
+  return { needed, warning: machine.warning ?? "" };
 }
 
 /**

@@ -8,7 +8,8 @@ import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { RequirePermission } from "../require-permission";
 import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
-import { navigate, type HostView } from "../model/view";
+import { navigate, pool, type HostView } from "../model/view";
+import { lookUp } from "../untrusted";
 import { Losses } from "../storage/losses";
 import { plan, type LocalDisks, type Loss, type Plan } from "./shown-plan";
 
@@ -92,9 +93,7 @@ async function removeMachine(host: HostView, disks: LocalDisks): Promise<void> {
  * shows the cleanup command.
  */
 export async function removeMasterOnlyMachine(uuid: string, name: string): Promise<void> {
-  const detail =
-    "This machine runs a master but no VMs. Until another machine joins, the pool becomes " +
-    "unavailable if one more master fails.";
+  const detail = lookUp(pool.value?.machines, uuid)?.warning;
   if (
     !(await showDialog({
       title: `Remove ${name} from the pool`,

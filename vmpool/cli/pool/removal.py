@@ -44,8 +44,6 @@ def remove(
     VMs, templates and disks on its local storage move to other hosts. The command first shows the
     amount and everything that the pool would lose, and asks for confirmation.
     """
-    from vmpool.machine.config.plan import MASTERS
-
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         machines = client.call("pool.get_machines", *client.call("pool.get_all"))
@@ -55,18 +53,14 @@ def remove(
         ref = next((ref for ref, record in found if record["uuid"] == uuid), "")
         is_down = bool(dead or not ref or not _is_live(client, ref))
         move_disks = "none" if is_down else "running" if abandon_disks else "all"
+        if (warning := machines[uuid].get("warning")) and not machines[uuid].get("needed"):
+            terminal.print_note(warning, "yellow")
         arguments = _confirm_removal(client, ref, move_disks, is_confirmed=yes) if ref else ()
         if ref and dead:
             _declare_dead(client, ref, name, dead)
         request = ("pool.eject", *arguments) if ref else ("pool.eject_machine", uuid)
         run_command_task(client, terminal, *request, label=f"Removing {name}")
     terminal.print_text(f"{name} is no longer in the pool.")
-    if is_master and len(machines) <= MASTERS:
-        terminal.print_text(
-            "It was a master, and the next machine that joins will replace it. Until then, the "
-            "pool cannot tolerate another master failure.",
-            "yellow",
-        )
     terminal.print_text("To finish, run `apt-get purge vmpool` on that machine.")
     terminal.print_json({"uuid": uuid, "name": name, "was_master": is_master})
 

@@ -84,16 +84,29 @@ def removable_machines(plan: Plan) -> dict[str, dict[str, str]]:
     """Return the value of the pool's `machines` field for the plan's members.
 
     It maps each UUID to the machine's `name`, to its number of `nats_servers`, and to `needed`: the
-    reason why the machine cannot be removed, or "".
+    reason why the machine cannot be removed, or "". `warning` is the effect of removing a master.
     """
     return {
         each.uuid: {
             "name": each.name,
             "needed": why_indispensable(plan, each),
+            "warning": _removal_warning(plan) if plan.is_master(each) else "",
             NATS_SERVERS_KEY: str(plan.is_master(each) + (each.name == plan.arbiter)),
         }
         for each in plan.members
     }
+
+
+def _removal_warning(plan: Plan) -> str:
+    """Return the text that clients show before they remove one of the plan's masters."""
+    effect = (
+        "Another machine will take over that role. Keep this machine powered on until the removal "
+        "has finished."
+        if len(plan.members) > len(plan.master_machines)
+        else "No other machine can take over that role. Until a new machine joins, the pool cannot "
+        "make changes while another master is down."
+    )
+    return f"This machine is a master and stores the event log. {effect}"
 
 
 def masters_by_age(plan: Plan) -> list[str]:

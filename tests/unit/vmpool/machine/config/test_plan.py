@@ -312,3 +312,11 @@ def test_the_cli_on_a_master_tries_the_local_master_first(four: Plan) -> None:
     held = json.loads(master_files(four, second)[CLIENT])
     addresses = [f"https://{name}.example" for name in ("n2", "n1", "n3")]
     assert held["server"].split(",") == addresses
+
+
+def test_the_pool_learns_whether_a_removed_master_would_have_a_successor(four: Plan) -> None:
+    *masters, other = (x["warning"] for x in removable_machines(four).values())
+    assert all("Another machine will take over" in warning for warning in masters)
+    assert other == ""
+    three = revoke(four, four.machines[3])
+    assert all("No other machine can" in x["warning"] for x in removable_machines(three).values())
