@@ -39,7 +39,7 @@ class LastFailover:
     def __init__(self, replica: LogReplica) -> None:
         self._replica = replica
         self._lock = asyncio.Lock()
-        self._text, self._expires_at = "", 0.0
+        self._text, self._error, self._expires_at = "", "", 0.0
         # The last sign of the failure in `_text`, once later events cannot change its report.
         self._finished: RecordMatch | None = None
 
@@ -53,10 +53,13 @@ class LastFailover:
             if (began := loop_time()) >= self._expires_at:
                 try:
                     await self._refresh(now_us)
+                    self._error = ""
                 except (LogReplicaError, DecodeError) as error:
-                    raise OperationNotAllowed(f"the failover report failed: {error}") from error
+                    self._error = f"the failover report failed: {error}"
                 ended = loop_time()
                 self._expires_at = ended + max(REUSE_S_MIN, REUSE_FACTOR * (ended - began))
+            if self._error:
+                raise OperationNotAllowed(self._error)
             return self._text
 
     async def _refresh(self, now_us: int) -> None:
