@@ -1,1 +1,1 @@
-import"./chunk-P3KKFOON.js";
+import"./chunk-JWXIJPV7.js";

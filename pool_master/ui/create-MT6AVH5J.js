@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-CGR6Q5AV.js";import"./chunk-33IPFE4S.js";import"./chunk-LJYIOM2R.js";import"./chunk-BWGV4HKE.js";import"./chunk-TNS34ERU.js";import"./chunk-WTI2AVI4.js";import"./chunk-P3KKFOON.js";export{o as CreateVm,m as images,r as isos};

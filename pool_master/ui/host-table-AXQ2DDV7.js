@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-KXN2UYPX.js";import"./chunk-LHZKHT2T.js";import"./chunk-DOZOPZOI.js";import"./chunk-PDSL36RO.js";import"./chunk-D35LKWMM.js";import"./chunk-HGGETEO3.js";import"./chunk-P3KKFOON.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-2YCNIVUB.js";import"./chunk-LUY7KSND.js";import"./chunk-BWGV4HKE.js";import"./chunk-TNS34ERU.js";import"./chunk-P3KKFOON.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

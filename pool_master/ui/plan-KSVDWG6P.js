@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m,d as p,e as t}from"./chunk-FHODFS7S.js";import"./chunk-TNS34ERU.js";import"./chunk-P3KKFOON.js";export{o as EVACUATION_ACTIONS,r as computePlan,m as confirmDeclareDead,t as fetchEvacuationPlan,p as retryUntilLeaseExpires};
