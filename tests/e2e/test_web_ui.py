@@ -773,7 +773,7 @@ def test_a_vm_is_backed_up_and_restored(
     until(lambda: not jobs_of(xenapi, "backups"), what="all backup jobs have finished")
 
     page.get_by_role("button", name="Add schedule").click()
-    form.get_by_label("Name").fill("databases")
+    form.get_by_role("textbox", name="Name").fill("databases")
     form.get_by_label("NFS share").fill(str(tmp_path))
     form.locator("[name=every_hours]").select_option("1 hour")
     form.get_by_role("button", name="Save").click()
