@@ -1,6 +1,7 @@
 """The runner isolates, limits and reports checks, whatever they do."""
 
 from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -38,13 +39,17 @@ class MemoryPool:
         self.has_leader, self.calls = True, list[str]()
         self.started, self.cancelled = Event(), Event()
 
-    def answer(self, method: str) -> str:
+    def answer(self, method: str) -> Any:
         if not self.has_leader:
             raise NoResponse("the leader does not respond")
         self.calls.append(method)
         if method == "task.cancel":
             self.cancelled.set()
-        return "host1" if method.endswith("get_name_label") else "OpaqueRef:task"
+        if method == "event.get_tables":
+            tables = defaultdict[str, Any](lambda: defaultdict(list))
+            tables["host"] = {"ref": ["OpaqueRef:1"], "name_label": ["host1"]}
+            return {"tables": tables}
+        return "OpaqueRef:task"
 
     def hang(self, context: Context) -> str:
         context.defer(lambda client: client.call("VM.destroy", "vm"))
@@ -60,7 +65,7 @@ class MemoryPool:
             def login(self) -> None:
                 pass
 
-            def _call(self, method: str, _parameters: object, key: str = "") -> str:
+            def _call(self, method: str, _parameters: object, key: str = "") -> Any:
                 return pool.answer(method)
 
         runner = Runner(lambda: Client(TARGET), OwningJob(JobPurpose.VALIDATION, "job"))
