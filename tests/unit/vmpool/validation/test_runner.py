@@ -1,7 +1,6 @@
 """The runner isolates, limits and reports checks, whatever they do."""
 
-from collections import Counter
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
