@@ -75,7 +75,7 @@ def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: 
     """Return the SR with this UUID if the pool knows it elsewhere, or else "".
 
     The new location may be a stale copy. Without a terminal, the relocation therefore needs `yes`,
-    unless the SR is gone from its old location, so that there is no other copy to use.
+    unless the SR is not found at its old location. A temporary outage has the same effect.
 
     Raises:
         OperationError: The relocation was not confirmed.
