@@ -5,12 +5,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shared.storage.drivers.directory import LOCATION, share_config
-from shared.storage.sr_types import FILE, ISO, NFS, type_named
+from shared.storage.sr_types import FILE, ISO, NFS
 from vmpool.cli.pool.options import AllowLocalDiskFlag
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.options import JsonFlag, YesFlag, pool_session
-from vmpool.client.output.render import Terminal, is_interactive
+from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
 from vmpool.client.pool_client import PoolClient
@@ -74,14 +74,11 @@ def storage(
 def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: bool) -> str:
     """Return the SR with this UUID if the pool knows it elsewhere, or else "".
 
-    The new location may be a stale copy. Without a terminal, the relocation therefore needs `yes`,
-    unless the SR is not found at its old location. A temporary outage has the same effect.
+    The new location may be a stale copy, so the user must confirm the relocation.
 
     Raises:
         OperationError: The relocation was not confirmed.
     """
-    from vmpool.machine.system.storage import still_holds_sr
-
     for ref, sr in client.call("SR.get_all_records").items():
         if sr["uuid"] != sr_uuid or not sr["PBDs"]:
             continue
@@ -89,10 +86,6 @@ def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: 
         if old.get(LOCATION) == f"{plan.shared_directory}/storage":
             continue
         warning = f"This storage holds {sr['name_label']}, which will be relocated."
-        if not (yes or is_interactive()):
-            with as_root():
-                yes = not still_holds_sr(type_named(sr["type"]).parse(old), sr_uuid)
-            warning += f" Its old location is {'unavailable' if yes else 'still available'}."
         confirm(f"{warning} {STALE_COPY_WARNING}", is_confirmed=yes)
         return str(ref)
     return ""

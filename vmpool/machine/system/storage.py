@@ -19,9 +19,6 @@ from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, moun
 from shared.limits.names import is_share
 from shared.process.files import fsync_directory
 from shared.process.mounts import read_mounts
-from shared.process.programs import program_output
-from shared.storage.drivers.device_config import DeviceConfig
-from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure
 from vmpool.machine.config.plan import DeployError, Plan, parse_plan, with_shared_storage
 
@@ -84,17 +81,6 @@ def read_sr_uuid(location: str) -> str:
     with _mounted(location) as directory, suppress(OSError):
         return read_small_file(directory / "storage" / SR_MARKER).decode(errors="replace").strip()
     return ""
-
-
-def still_holds_sr(config: DeviceConfig, sr_uuid: str) -> bool:
-    """Return whether this machine finds an SR's marker in time at the location in `config`."""
-    top = mount_point_of(config.share) if config.share else config.location
-    with suppress(DeployError), _mounted(config.share or top) as directory:
-        marker = directory / Path(config.location).relative_to(top) / SR_MARKER
-        # Use a child process, because access to a share blocks indefinitely if its server is down.
-        argv = ("head", "--bytes=100", str(marker))
-        return program_output(argv, timeout_s=ACCESS_TIMEOUT_S, errors="replace").strip() == sr_uuid
-    return False
 
 
 def why_marker_missing(location: str, pool: str) -> str:
