@@ -80,7 +80,7 @@ def _installation(session: Session, plan: State) -> Installation:
     template = session.ref("VM", plan["image"])
     source, disks = template_record(session, template), attached_disks(session, template)
     record, planned = _record(session, plan, source), known(plan["disks"], {})
-    options = _storage_options(session, disks, planned, record.get("affinity", ""))
+    options = _storage_options(session, source, disks, planned, record.get("affinity", ""))
     return Installation(
         template=template,
         record=record,
@@ -106,7 +106,9 @@ def _record(session: Session, plan: State, template: State) -> State:
     return record
 
 
-def _storage_options(session: Session, image: Disks, planned: State, host: str) -> State:
+def _storage_options(
+    session: Session, template: State, image: Disks, planned: State, host: str
+) -> State:
     """Return the options that put the image's disks, and by default all others, into one SR."""
     chosen = {known(planned[device]["sr"]) for device in planned.keys() & image} - {None}
     current = [disk.vdi["SR"] for disk in image.values()]
@@ -118,8 +120,19 @@ def _storage_options(session: Session, image: Disks, planned: State, host: str) 
     # Without an SR, the pool may choose another host, but new disks go to the default SR.
     if not current or planned.keys() <= image.keys() or current[0] == default_sr(session):
         return {}
+    if template.get("catalog_image") and _can_use_shared_default(session, host):
+        return {}  # The pool copies a catalog image to that SR.
     hosts = [session.call("PBD.get_host", x) for x in session.call("SR.get_PBDs", current[0])]
     return {"SR": current[0]} if not host or host in hosts else {}
+
+
+def _can_use_shared_default(session: Session, host: str) -> bool:
+    """Return whether the default SR is shared, and plugged on `host` (if empty, on any host)."""
+    sr = session.call("SR.get_all_records").get(default_sr(session))
+    if not sr or not sr["shared"]:
+        return False
+    pbds = (session.call("PBD.get_record", ref) for ref in sr["PBDs"])
+    return any(pbd["currently_attached"] and host in {"", pbd["host"]} for pbd in pbds)
 
 
 def default_sr(session: Session) -> str:

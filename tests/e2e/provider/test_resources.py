@@ -242,6 +242,18 @@ def test_a_refreshed_image_or_changed_cloud_init_changes_no_vm(stage: Stage, vm:
     stage.cli("vm", "destroy", new, "--disks", "--yes")
 
 
+def test_a_vm_with_additional_disks_uses_a_shared_default_sr(tmp_path: Path) -> None:
+    with running_stage(tmp_path, masters=1) as stage:
+        image = Managed(stage.admin, "image", catalog="debian-13").apply()
+        host = stage.admin.ref("host", stage.uuid("host", "host1"))
+        settings = ({"location": str(tmp_path / "nas")}, "0", "nas", "", "file", "user")
+        stage.admin.run("SR.create", host, *settings, True, {})
+        stage.cli("sr", "default", "nas")
+        vm = Managed(stage.admin, "vm", name="web", image=image.id, memory_mib=256)
+        vm.apply(disks={"0": {"size_gib": 10}, "1": SMALL})
+        assert {x["sr"] for x in vm.state["disks"].values()} == {stage.uuid("SR", "nas")}
+
+
 def test_bad_changes_fail_in_the_plan(vm: Managed) -> None:
     with pytest.raises(UsageError, match="cannot shrink or be omitted"):
         vm.plan(disks={"1": SMALL})
