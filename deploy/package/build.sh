@@ -123,7 +123,7 @@ Architecture: $2
 Installed-Size: $3
 Section: admin
 Priority: optional
-Maintainer: The vmpool developers <vmpool@example.org>
+Maintainer: The vmpool developers
 Depends: python3 (>= $("$SYSTEM_PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')), python3 (<< $next), libvirt0, iproute2, passwd, ca-certificates, gpgv, tzdata
 Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nftables, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, restic, fuse3, chrony | time-daemon
 Suggests: python3-guestfs, python3-venv, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils
