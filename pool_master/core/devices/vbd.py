@@ -277,7 +277,7 @@ def set_userdevice(pool: Pool, self: Vbd, value: str) -> list[ev.Event]:
 def set_bootable(pool: Pool, self: Vbd, value: bool) -> list[ev.Event]:
     """Set whether the firmware may boot from the disk.
 
-    The change takes effect at the VM's next start. XenAPI reference 5.4.
+    The value is stored, but has no effect. XenAPI reference 5.4.
     """
     guard_devices(pool.vms[self.config.VM])
     return [_set(self, "bootable", value)]
