@@ -22,7 +22,6 @@ from pool_master.core.balancing.move_limits import (
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HostLoadChanged
-from pool_master.core.migration.hand_over import is_migration_committed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.load import (
     MINUTE_US,
@@ -39,21 +38,16 @@ from pool_master.core.schema.datamodel import STRING, map_of, operation, set_of,
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
 from shared.alerts.alert_type import AlertType
 from shared.protocol.codec import datetime_to_us
-from shared.settings.definitions import BALANCE, MIGRATION_RATE
+from shared.settings.definitions import BALANCE
 from shared.xenapi.enums import MessageClass, Role
-from shared.xenapi.errors import OperationNotAllowed, VmMigrateFailed
+from shared.xenapi.errors import OperationNotAllowed
 
 # An overload that the pool cannot act on yet is reported after this time.
 DELAYED_ALERT_US: Final = 60 * MINUTE_US
-# A migration for load is cancelled after the base time, plus the time for the VM's memory. At
-# 1 Gbit/s, this allows about three passes over the memory.
-MIGRATION_TIMEOUT_BASE_S: Final = 300
-MIGRATION_TIMEOUT_PER_GIB_S: Final = 30
 # The number of overloaded hosts that one decision, or one request for recommendations, examines.
 HOSTS_PER_DECISION_MAX: Final = 2
 RECOMMENDATIONS_MAX: Final = 10
@@ -61,10 +55,9 @@ _PURPOSE: Final = "relieve an overloaded host"
 
 
 def relieve_overloads(draft: Draft) -> None:
-    """Add the events that track the hosts' load, and start, cancel or report migrations for it."""
+    """Add the events that track the hosts' load, and start or report migrations for it."""
     pool, context = draft.pool, draft.context
     now_us = datetime_to_us(context.now)
-    draft.add(*_cancel_slow_migrations(pool, now_us))
     threshold = busy_threshold(pool) if is_balancing(pool) else None
     draft.add(
         *(x for host in pool.hosts.values() for x in _track_load(pool, context, host, threshold))
@@ -174,35 +167,6 @@ def _load_changed(pool: Pool, host: Host, *, is_busy: bool, is_alerted: bool) ->
 def _alert(context: Context, host: Host, alert_type: AlertType, text: str) -> ev.Event:
     identity = f"{context.command_id}/{alert_type}/{host.uuid}"
     return new_alert_event(identity, alert_type, text, cls=MessageClass.HOST, obj_uuid=host.uuid)
-
-
-def migration_timeout_s(vm: Vm, rate_mib: int = 0) -> int:
-    """Return the time after which a migration of the VM for load is cancelled.
-
-    A low bandwidth limit `rate_mib` extends the time, so that it still allows three passes.
-    """
-    per_gib_s = max(MIGRATION_TIMEOUT_PER_GIB_S, 3 * 1_024 // rate_mib if rate_mib else 0)
-    for_memory_s = per_gib_s * vm.config.memory_static_max // 2**30
-    return MIGRATION_TIMEOUT_BASE_S + for_memory_s
-
-
-def _cancel_slow_migrations(pool: Pool, now_us: int) -> list[ev.Event]:
-    """Return the events that cancel the migrations for load that do not converge.
-
-    Such a migration uses CPU time on the overloaded host, and throttles its guest. After the
-    cancellation, the guest keeps running on the source.
-    """
-    events: list[ev.Event] = []
-    for each in pool.in_flight(Operation).values():
-        vm = pool.vms.get(each.vm) if each.is_for_load else None
-        if vm is None or each.is_cancelling or is_migration_committed(each):
-            continue
-        timeout_s = migration_timeout_s(vm, MIGRATION_RATE.value_in(pool.record.other_config))
-        if now_us >= vm.balanced_us + timeout_s * 1_000_000:
-            text = f"the migration did not converge within {timeout_s} s, and was cancelled"
-            error = VmMigrateFailed(vm.ref, vm.resident_on, each.destination, text)
-            events.append(ev.CancelRequested(task=each.task, error_info=tuple(error.description)))
-    return events
 
 
 # --- API methods

@@ -28,6 +28,8 @@ from shared.xenapi.errors import VmMigrateFailed
 
 # Only the task's success sets its progress to 1.
 PROGRESS_MAX: Final = 0.99
+# A migration for load is optional, and uses CPU time on an overloaded host, so it gives up sooner.
+LOAD_STALL_TIMEOUT_S: Final = 300
 
 
 def decide_migration_progress(
@@ -35,7 +37,7 @@ def decide_migration_progress(
 ) -> list[ev.Event]:
     """Return the event that records a migration's progress or cancels the migration, if any."""
     task, transfer = pool.tasks[operation.task], report.migration
-    if transfer is not None and transfer.stalled_s >= _stall_timeout_s(pool):
+    if transfer is not None and transfer.stalled_s >= _stall_timeout_s(pool, operation):
         if operation.is_cancelling or phase_of(operation) is not Phase.MOVE:
             return []
         return [_cancel(pool, operation, "the guest may be too busy, or the connection may hang")]
@@ -81,7 +83,7 @@ def cancel_stalled_preparations(pool: Pool, context: Context) -> list[ev.Event]:
         ):
             task = pool.tasks[operation.task]
             since = max(task.created, task.progressed_at)
-            if context.now >= since + timedelta(seconds=_stall_timeout_s(pool)):
+            if context.now >= since + timedelta(seconds=_stall_timeout_s(pool, operation)):
                 events.append(_cancel(pool, operation, "the destination did not prepare the disks"))
     return events
 
@@ -92,14 +94,16 @@ def _is_creating_empty_disks(operation: Operation) -> bool:
     return phase_of(operation) is Phase.PREPARE and not copies_disks
 
 
-def _stall_timeout_s(pool: Pool) -> int:
-    return MIGRATION_STALL_TIMEOUT.value_in(pool.record.other_config)
+def _stall_timeout_s(pool: Pool, operation: Operation) -> int:
+    timeout_s = MIGRATION_STALL_TIMEOUT.value_in(pool.record.other_config)
+    return min(timeout_s, LOAD_STALL_TIMEOUT_S) if operation.is_for_load else timeout_s
 
 
 def _cancel(pool: Pool, operation: Operation, cause: str) -> ev.CancelRequested:
+    limit = "the limit for load balancing" if operation.is_for_load else MIGRATION_STALL_TIMEOUT.key
     text = (
-        f"the migration made no progress for {_stall_timeout_s(pool)} s "
-        f"({MIGRATION_STALL_TIMEOUT.key}), and was cancelled; {cause}"
+        f"the migration made no progress for {_stall_timeout_s(pool, operation)} s "
+        f"({limit}), and was cancelled; {cause}"
     )
     source = pool.vms[operation.vm].resident_on
     error = VmMigrateFailed(operation.vm, source, operation.destination, text)

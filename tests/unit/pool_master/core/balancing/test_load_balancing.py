@@ -21,6 +21,7 @@ from pool_master.core.log.ha_events import (
     HostUnresponsive,
 )
 from pool_master.core.log.usb_events import VusbCreated
+from pool_master.core.migration.progress import decide_migration_progress
 from pool_master.core.rules.capacity.placement import choose_host
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.task import Operation
@@ -28,7 +29,8 @@ from pool_master.core.state.vm_group import VmGroupConfig
 from pool_master.shell.audit.phrases import phrase_of
 from pool_master.shell.log.event_descriptions import describe
 from shared.hardware.host_conditions import Dependency, Failure
-from shared.protocol.messages import GuestLoad
+from shared.protocol.messages import CommandProgressed, GuestLoad
+from shared.protocol.migration import MigrationProgress
 from shared.xenapi.enums import PlacementPolicy, VbdType, VmOperation
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -259,16 +261,24 @@ def test_a_clock_step_does_not_make_an_overload() -> None:
     assert moves_after(example, 1) == {"web": HOST_2}
 
 
-def test_a_migration_that_does_not_converge_is_cancelled() -> None:
+def test_a_migration_is_cancelled_only_when_it_stops_making_progress() -> None:
     example = busy_pool(**memory(2 * GIB))
     assert moves_after(example, 15) == {"web": HOST_2}
     example.and_given(pool_setting("balance", "off"))
-    for minutes, is_cancelled in ((5.9, False), (0.1, True), (1, True)):
-        moves_after(example, minutes)
+    (operation,) = example.pool.in_flight(Operation).values()
+    for stalled_s, is_cancelled in ((0, False), (299, False), (300, True)):
+        moves_after(example, 60)
+        report = CommandProgressed(
+            command_id=operation.command_id,
+            task=operation.task,
+            progress=0.5,
+            migration=MigrationProgress(stalled_s=stalled_s),
+        )
+        now = master_context(example).now
+        example.and_given(*decide_migration_progress(example.pool, operation, report, now))
         (operation,) = example.pool.in_flight(Operation).values()
         assert operation.is_cancelling is is_cancelled
-    (cancelled,) = (x.event for x in example.log if isinstance(x.event, ev.CancelRequested))
-    assert "did not converge within 360 s" in cancelled.error_info[-1]
+    assert "no progress for 300 s" in operation.cancel_reason[-1]
 
 
 # --- stale and missing load
