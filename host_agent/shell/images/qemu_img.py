@@ -11,12 +11,20 @@ import re
 import resource
 import signal
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final
+from typing import Final, ParamSpec
 from urllib.parse import parse_qsl, urlsplit
 
 from host_agent.shell.ports.storage import (
@@ -47,6 +55,7 @@ _TARGET_OPTIONS: Final = "--target-image-opts"
 ImageResolver = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImageOptions]]
 _DEFAULT_DIRECTORY: Final = Path("/")
 _DEVICES: Final = Path("/dev")
+_P = ParamSpec("_P")
 
 
 def file_driver(path: Path) -> str:
@@ -147,22 +156,6 @@ async def copy_into(
     )
 
 
-async def run(
-    arguments: tuple[str | Path | ImageOptions, ...],
-    *,
-    size: int = 0,
-    directory: Path = _DEFAULT_DIRECTORY,
-    control: CommandControl | None = None,
-    key: bytes = b"",
-    success: tuple[int, ...] = (0,),
-) -> bytes:
-    """Run qemu-img as `stream_output` does, and return its whole standard output."""
-    chunks = stream_output(
-        arguments, size=size, directory=directory, control=control, key=key, success=success
-    )
-    return b"".join([chunk async for chunk in chunks])
-
-
 async def stream_output(
     arguments: tuple[str | Path | ImageOptions, ...],
     *,
@@ -229,6 +222,19 @@ async def stream_output(
     if NO_SPACE in text:
         raise sr_full_error(size, free.f_bavail * free.f_frsize)
     raise lock_error(text[-500:]) or SrBackendFailure(str(code), "", text[-500:])
+
+
+def _with_whole_output(
+    stream: Callable[_P, AsyncGenerator[bytes, None]],
+) -> Callable[_P, Coroutine[None, None, bytes]]:
+    async def collect(*arguments: _P.args, **options: _P.kwargs) -> bytes:
+        return b"".join([chunk async for chunk in stream(*arguments, **options)])
+
+    return collect
+
+
+# Runs qemu-img as `stream_output` does, and returns its whole standard output.
+run: Final = _with_whole_output(stream_output)
 
 
 def tool_environment() -> dict[str, str]:
