@@ -193,6 +193,8 @@ async def _use_overlays(
             quiescence = await hypervisor.switch_quiesced(*guest, action.overlays, switch)
         else:
             await switch()
+        if action.overlays:
+            await hypervisor.restore_caches(*guest, action.overlays)
     for disk in action.overlays:
         if disk.storage is not None and disk.layers:
             await storage.shrink(disk.storage, disk.layers[0])

@@ -56,6 +56,7 @@ from host_agent.shell.libvirt.guest import (
 )
 from host_agent.shell.libvirt.holds import Holds
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
+from host_agent.shell.libvirt.image_chains import restore_caches
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
 from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
 from host_agent.shell.libvirt.memory_progress import (
@@ -620,6 +621,17 @@ class LibvirtHypervisor:
         return await self.quiescer.run_frozen(
             vm_uuid, incarnation, overlays=overlays, switch=switch
         )
+
+    async def restore_caches(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> None:
+        """Reopen the images below `overlays` with their metadata caches, and ignore failures."""
+        action = partial(restore_caches, overlays=overlays)
+        with contextlib.suppress(XenApiError, OSError), suppress_thread_shortage():
+            async with self._lock(vm_uuid):
+                await self._call_vm(
+                    vm_uuid, lambda libvirt: libvirt.on_process(vm_uuid, incarnation, action)
+                )
 
     async def run_disk_job(
         self, vm_uuid: str, incarnation: int, job: DiskJob, control: CommandControl

@@ -135,6 +135,10 @@ def use_overlays(domain: Any, overlays: tuple[DiskConfig, ...], memory: Path | N
     for disk in overlays:
         record_disk_in_metadata(domain, domain.XMLDesc(0), disk)
     protect_backing_images(domain)
+
+
+def restore_caches(domain: Any, overlays: tuple[DiskConfig, ...]) -> None:
+    """Restore the metadata caches that the images below `overlays` lost in `use_overlays`."""
     for disk in overlays:
         _keep_cache(domain, disk.device, 0)
 

@@ -396,6 +396,15 @@ class Hypervisor(Protocol):
         """
         ...
 
+    async def restore_caches(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> None:
+        """Restore the metadata caches of the images that `UseOverlays` has made read-only.
+
+        This is a separate step, so that it does not extend a freeze or a hold. Failures are ignored.
+        """
+        ...
+
     def hold(self, vm_uuid: str, incarnation: int) -> AbstractAsyncContextManager[None]:
         """Return a context manager during which the guest neither runs nor has writes in flight.
 

@@ -431,6 +431,11 @@ class SimulatedHypervisor:
         await (switch or partial(self.change, vm_uuid, incarnation, UseOverlays(disks=overlays)))()
         return Quiescence.UNAVAILABLE
 
+    async def restore_caches(
+        self, vm_uuid: str, incarnation: int, overlays: tuple[DiskConfig, ...]
+    ) -> None:
+        """Do nothing, because simulated images have no metadata caches."""
+
     @asynccontextmanager
     async def hold(self, vm_uuid: str, incarnation: int) -> AsyncIterator[None]:
         """Check that the domain exists. A simulated guest writes nothing, so it is not paused."""

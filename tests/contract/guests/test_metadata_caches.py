@@ -10,6 +10,7 @@ import libvirt_qemu
 import pytest
 
 from host_agent.core.domains.xml import read_disk_aliases
+from host_agent.shell.commands.live_snapshots import _use_overlays
 from host_agent.shell.ports.hypervisor import (
     GrowDisk,
     MergeDisk,
@@ -18,8 +19,9 @@ from host_agent.shell.ports.hypervisor import (
     UseOverlays,
 )
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
+from host_agent.shell.storage.files import FileStorage
 from shared.protocol.messages import AttachDisk
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import DiskConfig, SnapshotLiveDisks
 from shared.storage.metadata_cache import METADATA_CACHE, MIB
 from tests.contract.guests.booting import Guest, booted
 from tests.contract.storage.srs import calm
@@ -79,7 +81,12 @@ async def test_caches_survive_snapshots_merges_moves_and_a_resume(tmp_path: Path
     top = large_disk(tmp_path, large_disk(tmp_path, middle))
     async with booted(platform={METADATA_CACHE: str(5 * CACHE_MIB)}, disks=(top,)) as guest:
         hypervisor, vm = guest.hypervisor, guest.config.vm_uuid
-        await hypervisor.change(vm, 1, UseOverlays(disks=(large_disk(tmp_path, top),)))
+        overlays = (large_disk(tmp_path, top),)
+        # The switch runs during the guest's freeze, so it must not reopen the previous image.
+        await hypervisor.change(vm, 1, UseOverlays(disks=overlays))
+        assert await full_caches(guest) == [True, False, True, True, True]
+        action = SnapshotLiveDisks(vm_uuid=vm, incarnation=1, overlays=overlays, specs=())
+        await _use_overlays(FileStorage(), hypervisor, action)
         assert await full_caches(guest) == [True] * 5
 
         merge = MergeDisk(device="vda", top=middle.location, base=base.location)
