@@ -15,12 +15,15 @@ from pathlib import Path
 from typing import Final
 
 from shared.process.own_python import PYTHON_COMMAND
-from shared.untrusted.sandbox import start_sandboxed
+from shared.untrusted.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 
 # The limits of the subprocess. The largest VM description takes 10 s of CPU time and 250 MB.
 PARSE_TIMEOUT_S: Final = 600.0
 CPU_S_MAX: Final = 60
 MEMORY_BYTES_MAX: Final = 1024**3
+# Both time limits are granted again for each such part of a file, up to IMAGE_CHECK_CPU_S_MAX. A
+# VMDK of this size can hold 512 GiB of compressed data.
+FILE_BYTES_PER_LIMIT: Final = 4 << 30
 REJECTED_EXIT_CODE: Final = 3
 
 
@@ -34,31 +37,37 @@ class ParseError(ValueError):
     is_rejection = False
 
 
-def parse_in_sandbox(module: str, text: bytes = b"", *, file: Path | None = None) -> bytes:
+def parse_in_sandbox(
+    module: str, text: bytes = b"", *, file: Path | None = None, file_bytes: int = 0
+) -> bytes:
     """Run a parser module in the sandbox, and return its output.
 
     Args:
         module: The name of a module whose main function calls `run_parser`.
         text: The parser's standard input.
         file: A file that the parser may open. Its path is passed as the only argument.
+        file_bytes: The size of that file, if the time limits should grow with it.
 
     Raises:
         ParseError: The parser rejected the input, crashed or exceeded a limit.
     """
     files = [] if file is None else [file]
+    factor = min(1 + file_bytes // FILE_BYTES_PER_LIMIT, IMAGE_CHECK_CPU_S_MAX // CPU_S_MAX)
     with start_sandboxed(
         (*PYTHON_COMMAND, "-m", module, *map(str, files)),
         files,
-        cpu_s_max=CPU_S_MAX,
+        cpu_s_max=factor * CPU_S_MAX,
         memory_bytes_max=MEMORY_BYTES_MAX,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:
         try:
-            output, _ = process.communicate(text, timeout=PARSE_TIMEOUT_S)
+            output, _ = process.communicate(text, timeout=factor * PARSE_TIMEOUT_S)
         except subprocess.TimeoutExpired as error:
             process.kill()
-            raise ParseError(f"takes longer than {PARSE_TIMEOUT_S:.0f} s to read") from error
+            raise ParseError(
+                f"takes longer than {factor * PARSE_TIMEOUT_S:.0f} s to read"
+            ) from error
     if process.returncode == REJECTED_EXIT_CODE:
         rejection = ParseError(output.decode())
         rejection.is_rejection = True

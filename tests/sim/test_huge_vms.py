@@ -17,13 +17,14 @@ from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
 from host_agent.shell.simulated.storage import SimulatedStorage
 from pool_master.core.schema.default_records import PLAIN_VM
-from pool_master.shell.transfers.http import EXPORT_PATH
+from pool_master.shell.hosts import host_disk
+from pool_master.shell.transfers.http import EXPORT_PATH, IMPORT_PATH
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.refs import NULL
 from vmpool.simulator.clients.client import Session
 from vmpool.simulator.clients.disk_client import add_vbd, create_vdi
 from vmpool.simulator.clients.replication_client import REPLICATION_SETTINGS
-from vmpool.simulator.memory.images import MemoryImage, MemoryImages
+from vmpool.simulator.memory.images import MemoryImage, MemoryImages, MemoryStorage
 from vmpool.simulator.runs.simulation import suppress_logging
 from vmpool.simulator.world import http_requests
 from vmpool.simulator.world.candidacy import INSTALLED_TIMES
@@ -135,6 +136,20 @@ async def replicate(vm: HugeVm) -> None:
     assert (await vm.call("VM.get_replication", vm.ref))["state"] == "ok"
 
 
+async def empty_for_import(vm: HugeVm) -> None:
+    vm.patch.setattr(host_disk, "OPEN_TIMEOUT_S", DATA / vm.rate / 3)
+    vm.patch.setattr(http_requests, "RESPONSE_TIMEOUT_S", None)
+    vm.slow_down(MemoryStorage, "empty", DATA)
+    address, session = await vm.session.leader_connection()
+    query = f"session_id={session}&vdi={vm.disk}"
+    request = http_requests.HttpRequest(
+        path=IMPORT_PATH, query=query, parts=(b"data",), is_chunked=True
+    )
+    started = vm.cluster.loop.time()
+    assert (await http_requests.send_request(vm.cluster, address, request)).status == 200
+    assert vm.cluster.loop.time() - started >= DATA / vm.rate
+
+
 async def back_up(vm: HugeVm) -> None:
     """Export a snapshot through the leader. Each chunk stands for the bytes of STEP_S.
 
@@ -162,7 +177,7 @@ SLOW: Final = [pytest.mark.nightly, pytest.mark.timeout(900)]
     ("scenario", "rate_mib"),
     [
         *((start_suspend_and_resume, 8_192), (migrate, 8_192), (merge, 65_536), (replicate, 1_024)),
-        (back_up, 131_072),
+        *((back_up, 131_072), (empty_for_import, 131_072)),
         *(pytest.param(x, 256, marks=SLOW) for x in (start_suspend_and_resume, migrate)),
         *(pytest.param(x, 1_024, marks=SLOW) for x in (copy, merge)),
         pytest.param(back_up, 4_096, marks=SLOW),

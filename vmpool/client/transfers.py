@@ -15,11 +15,10 @@ import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
-from threading import Thread
+from threading import Event, Thread
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from shared.network.progress import STORAGE_BYTES_PER_S_MIN
 from shared.process.files import rename_durably
 from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.storage.disk_images import QCOW2_DELTA
@@ -45,6 +44,7 @@ TASK_ERROR_TIMEOUT_S: Final = 5.0
 _PEER_CLOSED_GRACE_PERIOD_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
 _ESTIMATE_INTERVAL_S: Final = 1.0
+_PROGRESS_POLL_INTERVAL_S: Final = 30.0
 # Distinguishes a full local disk from an interrupted connection.
 _LOCAL_WRITE_ERROR: Final = "the downloaded data cannot be written to the local file"
 _COMMON_HEADERS: Final = {"User-Agent": USER_AGENT}
@@ -158,14 +158,18 @@ def upload(
     with _request(client, path, query) as (leader_connection, target, task):
         connection, is_forwarded = leader_connection, False
         announced = UNKNOWN_BYTES if size is None else size
-        if redirect := _negotiate_upload(leader_connection, target, announced):
+        _begin_upload(connection, target, announced, Expect="100-continue")
+        with _while_progressing(client, task, connection.sock):  # The host may empty the disk.
+            redirect = _read_redirect(connection)
+        if redirect:
             connection, host_target = _follow_redirect(client, redirect)
             # The interim response also consumes the API's TLS session tickets, which would look
             # like an early response.
             is_forwarded = host_target.startswith(f"{HOST_TRANSFER_PATH}/")
-            (_negotiate_upload if is_forwarded else _begin_upload)(
-                connection, host_target, announced
-            )
+            headers = {"Expect": "100-continue"} if is_forwarded else {}
+            _begin_upload(connection, host_target, announced, **headers)
+            if is_forwarded:
+                _read_redirect(connection)
         with closing(connection):
             _send_body(connection, file, on_progress, size=size)
             if size is None and redirect:
@@ -177,9 +181,57 @@ def upload(
                 with suppress(OSError):
                     socket.socket.shutdown(connection.sock, socket.SHUT_WR)
             # The host responds only after it has written a staged image to the disk.
-            connection.sock.settimeout(TRANSFER_TIMEOUT_S + (size or 0) / STORAGE_BYTES_PER_S_MIN)
-            _check_status(connection.getresponse())
+            with _while_progressing(client, task, connection.sock):
+                _check_status(connection.getresponse())
         return _task_result(client, task)
+
+
+@contextmanager
+def _while_progressing(client: PoolClient, task: str, sock: socket.socket) -> Iterator[None]:
+    """Let the block wait for a response on `sock` for as long as the task makes progress.
+
+    Raises:
+        Unreachable: The task has failed, or has made no progress for TRANSFER_TIMEOUT_S.
+    """
+    has_ended, has_stalled, timeout_s = Event(), Event(), sock.gettimeout()
+
+    def watch() -> None:
+        try:
+            _wait_for_stall(client, task, has_ended)
+        finally:
+            if not has_ended.is_set():
+                has_stalled.set()
+                with suppress(OSError):
+                    socket.socket.shutdown(sock, socket.SHUT_RDWR)
+
+    watcher = Thread(target=watch, daemon=True)
+    watcher.start()
+    try:
+        sock.settimeout(None)
+        yield
+    except (OSError, http.client.HTTPException) as error:
+        if has_stalled.is_set():
+            reason = "the upload has stopped making progress. Check the host with `vmpool status`"
+            raise Unreachable(reason) from error
+        raise
+    finally:
+        has_ended.set()
+        watcher.join()
+        with suppress(OSError):  # A final response closes the socket.
+            sock.settimeout(timeout_s)
+
+
+def _wait_for_stall(client: PoolClient, task: str, has_ended: Event) -> None:
+    """Poll a task until it fails, its progress stops for TRANSFER_TIMEOUT_S, or the event is set."""
+    progress, deadline = 0.0, time.monotonic() + TRANSFER_TIMEOUT_S
+    while time.monotonic() < deadline and not has_ended.wait(_PROGRESS_POLL_INTERVAL_S):
+        with suppress(ClientError):  # The host continues without a leader.
+            record = client.call("task.get_record", task)
+            if record["error_info"]:
+                return
+            if float(record["progress"]) > progress:
+                progress = float(record["progress"])
+                deadline = time.monotonic() + TRANSFER_TIMEOUT_S
 
 
 def request_download(client: PoolClient, path: str, **query: str) -> str:
@@ -257,13 +309,12 @@ def _begin_upload(
     connection.endheaders()
 
 
-def _negotiate_upload(connection: http.client.HTTPConnection, target: str, size: int) -> str:
-    """Send an upload's headers, and return the redirect URL, or "" to send the body here.
+def _read_redirect(connection: http.client.HTTPConnection) -> str:
+    """Read the response to an upload's headers: a redirect URL, or "" to send the body here.
 
     Raises:
         ApiError: The pool rejected the upload.
     """
-    _begin_upload(connection, target, size, Expect="100-continue")
     head = bytearray()
     # http.client cannot return an interim response. Read byte by byte, to leave the final response
     # for it.

@@ -79,15 +79,17 @@ async def discard_content(target: ImageOptions, size: int, control: CommandContr
     # that get here are new.
     blocks = Blocks(size)
     await QEMU_IMAGES.add_blocks(blocks, target, None, control)
-    if not len(blocks):
+    total, cleared = len(blocks) * BLOCK_BYTES, 0
+    if not total:
         return False
     async with open_nbd_image(target, writes=True) as image:
         for first, end in blocks.runs():
             for start in range(first * BLOCK_BYTES, min(end * BLOCK_BYTES, size), _CLEAR_BYTES_MAX):
                 control.check()
-                await image.clear(
-                    start, min(_CLEAR_BYTES_MAX, end * BLOCK_BYTES - start, size - start)
-                )
+                length = min(_CLEAR_BYTES_MAX, end * BLOCK_BYTES - start, size - start)
+                await image.clear(start, length)
+                cleared += length
+                control.on_progress(cleared / total)
         await image.flush()
     return True
 

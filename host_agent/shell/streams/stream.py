@@ -340,6 +340,7 @@ class ImportStream(WritingStream):
         open_target: Opens the target on behalf of the stream that writes to it.
         space: The import's space claim, which is checked before each write.
         bytes_per_s_max: The rate limit, or 0 for none.
+        disk_bytes: The size of the disk that is emptied and written after a staged upload.
 
     The constructor's `size` is the disk's size in bytes if the data goes directly to the disk, and
     otherwise 0.
@@ -357,6 +358,7 @@ class ImportStream(WritingStream):
         self.open_target = open_target
         self.space = space
         self.bytes_per_s_max = 0
+        self.disk_bytes = 0
         self._size = size
         self._image_format = image_format
         self._buffer = bytearray(PIECE_BYTES)
@@ -367,10 +369,10 @@ class ImportStream(WritingStream):
         """Receive the content, and respond to the client when the command has finished.
 
         The call blocks until `result` is set, for up to RESULT_TIMEOUT_S plus the time to write the
-        content again. The response is 200, or the command's error.
+        content and `disk_bytes`. The response is 200, or the command's error.
         """
         super().run(request)
-        conversion_s = self.transferred_bytes / STORAGE_BYTES_PER_S_MIN
+        conversion_s = (self.transferred_bytes + self.disk_bytes) / STORAGE_BYTES_PER_S_MIN
         respond(request, self.result.result(RESULT_TIMEOUT_S + conversion_s))
 
     def transfer(self, request: BaseHTTPRequestHandler) -> None:

@@ -262,7 +262,7 @@ class DiskTransfers:
         The disk is emptied before any data arrives. The call waits until the transfer `name` is
         complete, and then flushes the disk.
         """
-        options = await self._empty(disk, control.part(0, 100))
+        options, control = await self._empty(disk, control)
         claim: AbstractAsyncContextManager[CommandControl]
         if disk.storage.kind.has_isos:
             claim = iso_uploads.guard_upload(disk, control)
@@ -290,7 +290,7 @@ class DiskTransfers:
         if action.holds:
             options = await self._storage.image_options(disk.storage, disk.name, disk.format)
         else:
-            options = await self._storage.empty(disk, control.part(0, 100))
+            options, control = await self._empty(disk, control)
         write = ImageWrite(location=disk.name, size_max=disk.size)
         claim = self._storage.claim_space(disk.storage, write, control)
         async with claim as guarded, self._images.open_image(options, writes=True) as image:
@@ -299,10 +299,25 @@ class DiskTransfers:
             await self._supervise(name, transfer)
             return await delta.finish(transfer.length, guarded, check)
 
-    async def _empty(self, disk: DiskSpec, control: CommandControl) -> ImageOptions:
+    async def _empty(
+        self, disk: DiskSpec, control: CommandControl
+    ) -> tuple[ImageOptions, CommandControl]:
+        """Empty a disk, and return its options and the control for writing its new content.
+
+        If the disk has data, emptying it is the first half of the progress.
+        """
         if disk.storage.kind.has_isos:
-            return await iso_uploads.empty(disk)
-        return await self._storage.empty(disk, control)
+            return await iso_uploads.empty(disk), control
+        rest = control
+
+        def on_progress(share: float) -> None:
+            nonlocal rest
+            rest = control.part(1, 2)
+            control.on_progress(share / 2)
+
+        emptying = CommandControl(on_progress, control.is_cancelled, space=control.space)
+        options = await self._storage.empty(disk, emptying)
+        return options, rest
 
     async def _discard_partial_import(
         self, disk: DiskSpec, check: Callable[[], int]
@@ -394,6 +409,7 @@ class DiskTransfers:
                 stream = ImportStream(
                     lambda _: FileTarget(file.path), space=file.space, image_format=action.content
                 )
+                stream.disk_bytes = disk.size
                 transfer = Transfer(file, 0, control.part(0, 2), check, stream)
                 await self._supervise(name, transfer)
                 if file.space is not None:
@@ -414,9 +430,10 @@ class DiskTransfers:
                 reason = f"{file.path.parent.parent}: {error.strerror}"
                 failure = SrBackendFailure(str(error.errno or ""), "", reason)
                 raise DiskUntouched(*failure.description) from error
+            control = control.part(1, 2)
             if not image.is_difference:
-                target = await self._storage.empty(disk, control.part(0, 100))
-            await image.apply(target, control.part(1, 2))
+                target, control = await self._empty(disk, control)
+            await image.apply(target, control)
             return image.uuid
 
     async def _supervise(self, name: str, transfer: Transfer) -> None:

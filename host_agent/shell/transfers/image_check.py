@@ -43,7 +43,10 @@ async def find_sparse_ranges(path: Path) -> list[tuple[int, int]] | None:
 
 
 async def _run_sandboxed(path: Path, content: str) -> bytes:
-    read = partial(parse_in_sandbox, __name__, content.encode(), file=path)
+    def read() -> bytes:
+        size = path.stat().st_size
+        return parse_in_sandbox(__name__, content.encode(), file=path, file_bytes=size)
+
     try:
         return await in_sr_thread(path.parent, read)
     except ParseError as error:

@@ -2,10 +2,11 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import suppress
 from typing import Final
 
+from pool_master.core.state.task import Task
 from shared.limits.quotas import POOL
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
@@ -30,7 +31,7 @@ REQUEST_TIMEOUT_S: Final = 30.0
 # A request is resent after this time, because it is lost if the agent restarts after receiving it.
 ATTEMPT_TIMEOUT_S: Final = 10.0
 RETRY_DELAY_S: Final = 0.5
-# Long, because a host must first convert a disk that is exported in another format.
+# The time without progress. It is long, because a host reports none while it maps a disk.
 OPEN_TIMEOUT_S: Final = 4 * 3_600.0
 # Longer than most bus outages. A host that misses the abort holds the disk until its idle timeout.
 ABORT_TIMEOUT_S: Final = 10.0
@@ -55,13 +56,22 @@ class HostDisk:
         url: where a client can transfer the data directly; set by `open` if the host offers that.
         owner: the user whose quota the transfer counts against.
         is_handed_over: the transfer has been handed over to a client that uses `url`.
+        find_task: returns the current record of a task, whose progress extends the wait in `open`.
     """
 
-    def __init__(self, bus: Bus, topic: str, name: str, task: TaskRef) -> None:
+    def __init__(
+        self,
+        bus: Bus,
+        topic: str,
+        name: str,
+        task: TaskRef,
+        find_task: Callable[[TaskRef], Task | None] = lambda _: None,
+    ) -> None:
         self._bus = bus
         self.topic = topic
         self.name = name
         self.task = task
+        self.find_task = find_task
         self._written = 0
         self._hole_end = 0
         self._is_open = False
@@ -82,18 +92,22 @@ class HostDisk:
                 minutes to map or to empty a large disk.
 
         Raises:
-            TimeoutError: the host is not ready within OPEN_TIMEOUT_S.
+            TimeoutError: the host has made no progress for OPEN_TIMEOUT_S.
         """
         request = OpenTransfer(
             transfer=self.name, length=length, is_direct=is_direct, owner=self.owner
         )
-        async with asyncio.timeout(OPEN_TIMEOUT_S):
+        progress = 0.0
+        async with asyncio.timeout(OPEN_TIMEOUT_S) as timeout:
             while True:
                 response = await self._request(request)
                 if isinstance(response, TransferOpened):
                     self.url, self._is_open = response.url, True
                     return response.size
                 assert isinstance(response, TransferPending), response
+                if (task := self.find_task(self.task)) and task.progress > progress:
+                    progress = task.progress
+                    timeout.reschedule(asyncio.get_running_loop().time() + OPEN_TIMEOUT_S)
                 for other in others:
                     await other.keep_open()
 

@@ -110,7 +110,7 @@ class ReplicaTransfers:
         if not isinstance(operation, StorageOperationRecord) or operation.host not in pool.hosts:
             return None
         topic = self._topics.requests(pool.hosts[operation.host].uuid)
-        return HostDisk(self._bus, topic, operation.command_id, task)
+        return HostDisk(self._bus, topic, operation.command_id, task, pool.tasks.get)
 
     async def _transfer(self, source: HostDisk, target: HostDisk) -> None:
         """Make the target fetch the source's data, or relay it if the source offers no URL.

@@ -232,7 +232,7 @@ class TransferCaller:
             # The transfer is logged, but this master can no longer execute it.
             raise HostStillBooting
         topic = self.access.topics.requests(host_of(self.pool, operation.host).uuid)
-        disk = HostDisk(self.access.bus, topic, operation.command_id, task)
+        disk = HostDisk(self.access.bus, topic, operation.command_id, task, self.pool.tasks.get)
         disk.owner = self.owner
         try:
             async with while_running(task, self.services.writer, self.services.changes):
