@@ -52,10 +52,14 @@ def _open_devices() -> set[str]:
 
 
 class LoopLvm:
-    """One volume group, whose volumes are files in `directory`."""
+    """One volume group, whose volumes are files in `directory`.
+
+    With `has_old_data`, new extents contain the byte 7, like those of a deleted volume.
+    """
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        self.has_old_data = False
         self.volumes: dict[str, Volume] = {}
         self.group: Group | None = None
         self.devices: dict[str, str] = {}
@@ -111,6 +115,9 @@ class LoopLvm:
 
     async def resize(self, group: Group, name: str, size: int) -> None:
         size += -size % EXTENT_BYTES
+        if self.has_old_data:
+            with (self.directory / name).open("ab") as file:
+                file.write(b"\7" * (size - file.tell()))
         os.truncate(self.directory / name, size)
         self.volumes[name] = replace(self.volumes[name], size=size)
         await self.refresh(group, [name])

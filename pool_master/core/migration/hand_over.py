@@ -94,7 +94,7 @@ from shared.protocol.messages import (
 from shared.protocol.migration import mirrored_disks
 from shared.protocol.storage import CreateDisks, DiskConfig, DiskSpec, SpaceExhausted
 from shared.settings.definitions import MIGRATION_RATE
-from shared.storage.disk_images import QCOW2, RAW
+from shared.storage.disk_images import RAW
 from shared.storage.metadata_cache import reserved_cache_bytes
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HostNotLive, HostOffline, SrFull, VmMigrateFailed
@@ -285,14 +285,16 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
 def empty_destinations(pool: Pool, vm: Vm, disks: tuple[DiskConfig, ...]) -> dict[str, str]:
     """Return `MigrateDomain.above` for new disks without backing images, so that holes are skipped.
 
-    An empty qcow2 image reads as zeros, even in a reused logical volume. The source host still
-    copies everything if one of its disks has a backing image (ADR 178). Release 0.2.0, which also
-    lacks qcow2 deltas, would overlook a backing image that has no file name.
+    An empty qcow2 image reads as zeros, even in a reused logical volume. So does a new raw file,
+    and a raw volume is zeroed at its creation. Network disks get a full mirror (ADR 178).
+
+    The source host still copies everything if one of its disks has a backing image. Release 0.2.0,
+    which also lacks qcow2 deltas, would overlook a backing image that has no file name.
     """
     if vm.resident_on not in pool.hosts or not has_qcow2_deltas(pool, vm.resident_on):
         return {}
     mirrored = mirrored_disks(disks)
-    return {x.device: "" for x in mirrored} if all(x.format == QCOW2 for x in mirrored) else {}
+    return {} if any(x.network_access for x in mirrored) else {x.device: "" for x in mirrored}
 
 
 def _vtpm_target(operation: Operation) -> str:

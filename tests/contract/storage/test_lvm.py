@@ -17,7 +17,7 @@ from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.ports.lvm import Volume
-from host_agent.shell.ports.storage import MergeWrite
+from host_agent.shell.ports.storage import CommandControl, MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.nbd_exports import nbd_exports
@@ -47,7 +47,7 @@ from shared.xenapi.errors import (
     VdiInUse,
     XenApiError,
 )
-from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
+from tests.contract.hypervisors import DAEMON, EMBEDDED, config, running_hypervisor, two_hypervisors
 from tests.contract.storage.chains import READS, WRITES
 from tests.contract.storage.live_disks import copies
 from tests.contract.storage.lvm_checks import (
@@ -60,10 +60,11 @@ from tests.contract.storage.lvm_checks import (
 from tests.contract.storage.srs import calm, names_in, needs_qemu, new_name, opened
 from tests.contract.storage.transfers import Bench, read
 from tests.support.lab.lvm import needs_lvm
-from tests.support.loop_volumes import loop_lvm
+from tests.support.loop_volumes import LoopLvm, loop_lvm
 from tests.support.volume_groups import (
     KINDS,
     LOCAL,
+    LOOPS,
     MIB,
     SHARED,
     SHARED_KINDS,
@@ -92,6 +93,9 @@ async def host(
 
 async def leave_old_data(host: GroupHost, size: int) -> None:
     """Fill the next free extents with the byte 7, as a disk without discard support would."""
+    if isinstance(host.lvm, LoopLvm):
+        host.lvm.has_old_data = True
+        return
     volume, group = Volume(name="old", size=size), await host.groups.group(host.sr)
     await host.lvm.create(group, volume)
     await host.lvm.activate(group, ["old"])
@@ -141,6 +145,14 @@ async def test_no_disk_exposes_the_earlier_data_of_its_extents(
     await host.io(staged.name, f"read -P 0 0 {8 if image_format == 'raw' else 7}M")
 
 
+async def test_emptying_a_raw_volume_reports_its_progress(host: GroupHost) -> None:
+    disk, shares = host.spec("raw"), list[float]()
+    await host.storage.create_disks((disk,), calm())
+    async with host.storage.activate(host.sr, {disk.name: True}):
+        await host.storage.empty(disk, CommandControl(shares.append, lambda: False))
+    assert shares == [1.0]
+
+
 async def test_an_interrupted_resize_is_zeroed_before_the_disk_is_read(host: GroupHost) -> None:
     await leave_old_data(host, 16 * MIB)
     name, group = await host.create("raw", 8 * MIB), await host.groups.group(host.sr)
@@ -167,7 +179,9 @@ async def test_nothing_is_left_after_a_failure_or_a_cancellation(host: GroupHost
 
 
 @pytest.mark.nightly
-async def test_copies_go_from_files_to_volumes_and_back(host: GroupHost, tmp_path: Path) -> None:
+async def test_copies_go_from_files_to_reused_volumes_and_back(
+    host: GroupHost, tmp_path: Path
+) -> None:
     files = StorageConfig(sr_uuid="f", type="file", device_config={"location": str(tmp_path)})
     await host.storage.attach(files, is_new=True)
     name = await host.create(storage=files)
@@ -282,7 +296,9 @@ async def test_the_changes_between_snapshots_are_listed_and_read_over_nbd(
 @pytest.mark.nightly
 @pytest.mark.libvirt
 @FORMATS
-async def test_the_volume_of_a_running_guest_is_copied(host: GroupHost, image_format: str) -> None:
+async def test_the_volume_of_a_running_guest_is_copied_to_a_reused_volume(
+    host: GroupHost, image_format: str
+) -> None:
     await leave_old_data(host, 64 * MIB)
     name = await host.create(image_format)
     await host.io(name, "write -P 7 1M 1M")
@@ -299,6 +315,35 @@ async def test_the_volume_of_a_running_guest_is_copied(host: GroupHost, image_fo
 
 
 @pytest.mark.nightly
+@pytest.mark.lab
+@pytest.mark.libvirt
+@pytest.mark.nightly
+@pytest.mark.parametrize("host", [LOOPS], indirect=True)
+async def test_a_migration_that_skips_holes_exposes_no_data_of_reused_volumes(
+    host: GroupHost, tmp_path: Path
+) -> None:
+    await leave_old_data(host, 64 * MIB)
+    formats = {"vda": ("qcow2", "qcow2"), "vdb": ("raw", "raw"), "vdc": ("qcow2", "raw")}
+    sources, targets = [], []
+    for device, (old, new) in formats.items():
+        run("qemu-img", "create", "-f", old, tmp_path / device, 16 * MIB)
+        run("qemu-io", "-f", old, "-c", "write -P 3 1M 4k", tmp_path / device)
+        sources.append(DiskConfig(device=device, source=str(tmp_path / device), format=old))
+        volume = host.path(await host.create(new))
+        targets.append(DiskConfig(device=device, source=str(volume), format=new))
+    guest = config(disks=tuple(sources))
+    async with (
+        host.storage.activate(host.sr, {x.location: True for x in targets}),
+        two_hypervisors(DAEMON) as (source, destination, action),
+    ):
+        await source.start(guest, paused=False)
+        sparse = replace(action, disks=tuple(targets), above=dict.fromkeys(formats, ""))
+        await source.migrate(guest.vm_uuid, 1, sparse)
+        assert await destination.settle_incoming(guest.vm_uuid, 1)
+    for disk in targets:
+        await host.io(disk.location, "read -P 0 0 1M", "read -P 3 1M 4k", "read -P 0 1028k 15356k")
+
+
 async def test_an_open_volume_is_not_deleted_shrunk_or_given_to_a_second_writer(
     host: GroupHost,
 ) -> None:

@@ -19,8 +19,17 @@ async def test_a_sparse_disk_arrives_intact_and_without_zero_clusters(tmp_path: 
     size, images = 256 << 30, [tmp_path / f"{number}.qcow2" for number in range(3)]
     for image in images:
         await run(("create", "-f", "qcow2", image, str(size)))
+        await run(("create", "-f", "raw", image.with_suffix(".raw"), "1M"))
     write_data(images[0], size)
-    disks = [(DiskConfig(device="vda", source=str(x), format="qcow2"),) for x in images]
+    raw_content = b"data".center(1 << 20, b"\0")
+    images[0].with_suffix(".raw").write_bytes(raw_content)
+    disks = [
+        (
+            DiskConfig(device="vda", source=str(x), format="qcow2"),
+            DiskConfig(device="vdb", source=str(x.with_suffix(".raw"))),
+        )
+        for x in images
+    ]
     guest = config(disks=disks[0], machine_version="7.2")
     with mixed_lab(tmp_path, "bookworm" if chosen_release() == "trixie" else "trixie") as lab:
         first, second = (on_lab_host(host, "") for host in lab.hosts)
@@ -34,10 +43,11 @@ async def test_a_sparse_disk_arrives_intact_and_without_zero_clusters(tmp_path: 
                     migrate_uri=host.address,
                     qemu_version=(await destination.query_qemu()).version,
                     disks=disks[trip],
-                    above={"vda": ""},
+                    above={"vda": "", "vdb": ""},
                 )
                 await source.migrate(guest.vm_uuid, 1, action)
                 assert await destination.settle_incoming(guest.vm_uuid, 1)
             await first.destroy(guest.vm_uuid, 1)
 
     await run(("compare", "-s", images[0], images[2]))
+    assert images[2].with_suffix(".raw").read_bytes() == raw_content

@@ -31,6 +31,7 @@ from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.protocol.vtpm import LOCAL_VTPM
 from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
+from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import TaskStatus, VbdMode, VmOperation
 from shared.xenapi.errors import CannotContactHost, OtherOperationInProgress
 from shared.xenapi.refs import NULL, NULL_VDI, SrRef, TaskRef, VdiRef, VmRef, VtpmRef, derive_ref
@@ -270,12 +271,16 @@ def test_one_mirror_sends_a_small_or_full_disk_and_that_of_an_old_host(
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_only_a_current_host_may_skip_holes_and_only_in_an_empty_qcow2_image(is_old: bool) -> None:
+def test_only_a_current_host_may_skip_holes_and_only_in_files_and_volumes(is_old: bool) -> None:
     example = migrate(running_clone(GIB, 0, is_old=is_old)).then_apply()
     (migration,) = (x for x in run_steps(example) if isinstance(x, MigrateDomain))
     assert migration.above == ({} if is_old else {"vda": ""})
     raw = replace(migration.disks[0], device="vdb", format="raw")
-    assert empty_destinations(example.pool, example.pool.vms[VM], (*migration.disks, raw)) == {}
+    rbd = replace(raw, network_access=NetworkAccess(protocol=NetworkProtocol.RBD, hosts=("ceph",)))
+    assert empty_destinations(example.pool, example.vm(), (*migration.disks, rbd)) == {}
+    if not is_old:
+        above = empty_destinations(example.pool, example.vm(), (*migration.disks, raw))
+        assert above == {"vda": "", "vdb": ""}
 
 
 def test_a_guest_that_stops_ends_the_move_that_would_delay_its_restart() -> None:
