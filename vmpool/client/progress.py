@@ -71,11 +71,11 @@ class BackgroundProgress:
     def track_transfer(self, description: str) -> AbstractContextManager[TransferCallback]:
         """Return a context manager that yields a callback, which passes the progress to `advance`."""
         return nullcontext(
-            lambda moved, size: self.advance(description, moved / size if size else 0.0)
+            lambda moved, size: self.advance(description, moved / size if size else 0.0, moved)
         )
 
-    def advance(self, step: str, fraction: float) -> None:
-        """Receive the completed fraction of a step, from 0 to 1. Subclasses forward it."""
+    def advance(self, step: str, fraction: float, done_bytes: int = 0) -> None:
+        """Receive the completed fraction (0 to 1) and bytes of a step. Subclasses forward it."""
 
 
 def status_notifier(progress: Progress, description: str) -> Meter:

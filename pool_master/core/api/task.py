@@ -20,7 +20,7 @@ from pool_master.core.vm.interrupted_transfers import (
     decide_transfer_abandoned,
     is_needed_for_cleanup,
 )
-from shared.limits.ranges import PROGRESS_RANGE
+from shared.limits.ranges import BYTES_RANGE, PROGRESS_RANGE
 from shared.xenapi.enums import Role, TaskStatus
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled
 from shared.xenapi.refs import TaskRef
@@ -104,8 +104,16 @@ def cancel(pool: Pool, task: Task) -> list[ev.Event]:
 
 
 @call(command, role=Role.READ_ONLY)
-def set_progress(pool: Pool, self: Task, value: Annotated[float, PROGRESS_RANGE]) -> list[ev.Event]:
-    """Set the task progress. XenAPI reference 4.5: only for tasks that clients have created."""
+def set_progress(
+    pool: Pool,
+    self: Task,
+    value: Annotated[float, PROGRESS_RANGE],
+    done_bytes: Annotated[int, BYTES_RANGE] = 0,
+) -> list[ev.Event]:
+    """Set the task progress. XenAPI reference 4.5: only for tasks that clients have created.
+
+    `done_bytes` is a vmpool extension: the data processed so far, from which the task gets its rate.
+    """
     if isinstance(pool.operations.get(self.ref), Ejection):
         raise OperationNotAllowed(
             "a host's lease depends on this task's progress; use pool.report_ejection"
@@ -115,9 +123,10 @@ def set_progress(pool: Pool, self: Task, value: Annotated[float, PROGRESS_RANGE]
         self.is_client_managed or self.method in METHODS_WITH_CLEANUP or _is_backup_task(pool, self)
     ):
         _assert_client_managed(pool, self)
-    # A host that executes the task supplies the estimate.
-    done_bytes = None if self.is_finished or self.done_bytes else 0
-    return [ev.TaskUpdated(task=self.ref, progress=value, done_bytes=done_bytes)]
+    # Without an amount, keep the estimate of a host that executes the task.
+    keeps_estimate = self.is_finished or (self.done_bytes > 0 and done_bytes <= 0)
+    amount = None if keeps_estimate else max(done_bytes, 0)
+    return [ev.TaskUpdated(task=self.ref, progress=value, done_bytes=amount)]
 
 
 @call(command, role=Role.READ_ONLY)

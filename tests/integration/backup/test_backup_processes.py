@@ -25,31 +25,32 @@ def test_concurrency_reaches_the_limit_and_does_not_exceed_it(tmp_path: Path) ->
         (tmp_path / f"{vm} ended").touch()
         return int(vm) - ended < 2
 
-    assert run_in_processes(do, "0123", 2, lambda _share: None) == dict.fromkeys("0123", 0)
+    assert run_in_processes(do, "0123", 2, lambda *_: None) == dict.fromkeys("0123", 0)
 
 
 def test_a_process_that_fails_or_dies_does_not_stop_the_others() -> None:
-    def do(vm: str, _on_progress: OnProgress) -> bool:
+    def do(vm: str, on_progress: OnProgress) -> bool:
+        on_progress(0.5, 1 << 40)
         if vm == "dies":
             os.kill(os.getpid(), signal.SIGKILL)
         return vm != "fails"
 
-    told = list[float]()
-    codes = run_in_processes(do, ["dies", "fails", "well"], 1, told.append)
+    told = list[tuple[float, int]]()
+    codes = run_in_processes(do, ["dies", "fails", "well"], 1, lambda *x: told.append(x))
     assert codes == {"dies": -signal.SIGKILL, "fails": EXIT_REPORTED_FAILURE, "well": 0}
-    assert told[-1] == 1.0
+    assert told[-1] == (1.0, 3 << 40)
 
 
 def test_all_processes_clean_up_when_the_run_is_stopped(tmp_path: Path) -> None:
     def do(vm: str, on_progress: OnProgress) -> bool:
         try:
-            on_progress(1.0)
+            on_progress(1.0, 0)
             time.sleep(300)
         finally:
             (tmp_path / vm).touch()
         return True
 
-    def stop(share: float) -> None:
+    def stop(share: float, _done_bytes: int) -> None:
         if share > 0.5:
             raise KeyboardInterrupt
 
@@ -75,7 +76,7 @@ def test_a_process_completes_an_incremental_backup_after_its_parent_has_pruned(
         backup = vm.back_up({2: 3})
         return vm.restored_blocks(backup) == vm.expected_blocks(backup)
 
-    def check_deadline(_share: float) -> None:
+    def check_deadline(_share: float, _done_bytes: int) -> None:
         assert time.monotonic() < deadline, "the backup hangs"
 
     assert run_in_processes(back_up, [vm.uuid], 1, check_deadline) == {vm.uuid: 0}

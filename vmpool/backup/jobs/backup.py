@@ -33,7 +33,7 @@ from vmpool.backup.jobs.operations import (
     select_item,
 )
 from vmpool.backup.jobs.pool_records import PoolRecords, report_problems, report_prune
-from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, run_in_processes
+from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, OnProgress, run_in_processes
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.jobs.task_progress import StepProgress, TaskProgress
 from vmpool.backup.restore.verify import BootCriteria, remove_job_objects
@@ -258,7 +258,7 @@ class BackupWorker:
             Unreachable: A process has lost its connection to the master.
         """
 
-        def back_up(ref: str, on_progress: Callable[[float], None]) -> bool:
+        def back_up(ref: str, on_progress: OnProgress) -> bool:
             with open_client(self.pool) as client:
                 vm_attempts = self._new_batch(client, StepProgress(on_progress, 1))
                 records = replace(self._records, client=client)

@@ -21,7 +21,8 @@ from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_UNREACHABLE, exit_co
 EXIT_REPORTED_FAILURE: Final = 4
 POLL_INTERVAL_S: Final = 0.5
 
-OnProgress = Callable[[float], None]
+# Receives the completed fraction, from 0 to 1, and the bytes transferred so far.
+OnProgress = Callable[[float, int], None]
 
 
 def run_in_processes(
@@ -38,16 +39,20 @@ def run_in_processes(
         operation: Called with a VM and a progress callback. True results in exit code 0, and False
             in EXIT_REPORTED_FAILURE.
         concurrency: The maximum number of simultaneous processes.
-        on_progress: Called periodically with the overall progress, from 0 to 1.
+        on_progress: Called periodically with the overall progress.
     """
     context = multiprocessing.get_context("fork")
-    fractions = context.RawArray("d", len(vms))
+    fractions, amounts = context.RawArray("d", len(vms)), context.RawArray("q", len(vms))
+
+    def record(number: int, fraction: float, done_bytes: int) -> None:
+        fractions[number], amounts[number] = fraction, done_bytes
+
     waiting, running, codes = list(enumerate(vms)), dict[int, BaseProcess](), dict[str, int]()
     try:
         while waiting or running:
             while waiting and len(running) < concurrency:
                 number, vm = waiting.pop(0)
-                bound_operation = partial(operation, vm, partial(fractions.__setitem__, number))
+                bound_operation = partial(operation, vm, partial(record, number))
                 running[number] = context.Process(target=_run_child, args=(bound_operation,))
                 running[number].start()
             wait([process.sentinel for process in running.values()], POLL_INTERVAL_S)
@@ -55,7 +60,7 @@ def run_in_processes(
                 if process.exitcode is not None:
                     codes[vms[number]], fractions[number] = process.exitcode, 1.0
                     del running[number]
-            on_progress(sum(fractions) / len(vms))
+            on_progress(sum(fractions) / len(vms), sum(amounts))
     finally:
         alive = [process for process in running.values() if process.is_alive()]
         for process in alive:

@@ -7,13 +7,13 @@ from vmpool.client.progress import BackgroundProgress, Notice
 
 
 def test_each_transfer_counts_as_one_step_and_the_total_stays_below_one() -> None:
-    fractions: list[float] = []
-    progress = StepProgress(fractions.append, steps=2)
+    reports: list[tuple[float, int]] = []
+    progress = StepProgress(lambda *x: reports.append(x), steps=2)
     for description in ("Copying", "Sending"):
         with progress.track_transfer(description) as on_transfer:
             on_transfer(50, 100)
             on_transfer(100, 100)
-    assert fractions == [0.25, 0.5, 0.75, 0.99]
+    assert reports == [(0.25, 50), (0.5, 100), (0.75, 150), (0.99, 200)]
 
 
 def test_a_job_logs_warnings_and_status_changes_without_control_characters(

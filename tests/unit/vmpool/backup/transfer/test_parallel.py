@@ -32,7 +32,7 @@ class Watcher(BackgroundProgress):
     def __init__(self) -> None:
         self.shares: list[float] = []
 
-    def advance(self, _step: str, share: float) -> None:
+    def advance(self, _step: str, share: float, _done_bytes: int = 0) -> None:
         self.shares.append(share)
 
 

@@ -64,7 +64,10 @@ def test_the_job_worker_reports_progress_and_ends_the_task() -> None:
     example.when_called("VM_backup.run", []).then_apply()
     (work,) = queued_jobs(example, BackupTargetJob)
     assert (work.task, work.action, work.status) == (task(1), "run", JobStatus.RUNNING)
-    example.when_called("task.set_progress", task(1), 0.5).then_apply()
+    for progress in ((0.25, "60000"), (0.5, "120000")):
+        example.after(60).when_called("task.set_progress", task(1), *progress).then_apply()
+    record = example.pool.tasks[task(1)]
+    assert (record.bytes_per_second, record.remaining_seconds) == pytest.approx((1_000, 120), 0.1)
     example.when_called("task.cancel", task(1)).then_apply()
     (work,) = queued_jobs(example, BackupTargetJob)
     assert work.status is JobStatus.CANCELLING
