@@ -1,1 +1,1 @@
-import"./chunk-HX3VVZDX.js";
+import"./chunk-M6EGU556.js";

@@ -14,6 +14,7 @@ from pool_master.core.rules.capacity.placement import (
     memory_overhead,
     possible_hosts,
 )
+from pool_master.core.rules.hardware.hardware_version import pool_hardware_version
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
 from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.schema.datamodel import (
@@ -111,3 +112,9 @@ def get_own_disks(pool: Pool, self: Vm) -> tuple[VdiRef, ...]:
     blocked has none.
     """
     return tuple(disk.ref for disk in own_disks(pool, self))
+
+
+@call(query, returns=STRING, role=Role.READ_ONLY)
+def get_latest_hardware_version(pool: Pool) -> str:
+    """vmpool extension: return the latest `platform:hardware-version` that all machines support."""
+    return pool_hardware_version(pool)

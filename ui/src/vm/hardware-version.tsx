@@ -1,4 +1,4 @@
-// A VM's hardware version, and the button that upgrades a halted VM to the current one.
+// A VM's hardware version, and the button that upgrades a halted VM to the pool's latest one.
 
 import { pastRecords } from "../api/live";
 import type { Vm } from "../api/records";
@@ -6,16 +6,19 @@ import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
+import { useQuery } from "../use-query";
 import { isRemoteReplica } from "./site-replication";
 
 // As in shared/xenapi/virtual_hardware.py.
 const KEY = "hardware-version";
-const CURRENT = "3";
+const POLL_INTERVAL_MS = 60_000;
 
 export function HardwareVersion({ vm }: { vm: Vm }) {
   const version = vm.platform[KEY] || "1";
+  const latest =
+    useQuery(() => call<string>("VM.get_latest_hardware_version"), [], POLL_INTERVAL_MS) ?? version;
   const isUpgradable =
-    version !== CURRENT &&
+    Number(version) < Number(latest) &&
     vm.power_state === "Halted" &&
     !isRemoteReplica(vm) &&
     !pastRecords.value &&
@@ -26,7 +29,9 @@ export function HardwareVersion({ vm }: { vm: Vm }) {
       {isUpgradable && (
         <button
           type="button"
-          onClick={() => reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm))}
+          onClick={() =>
+            reportFailure(`Upgrade the hardware of ${vm.name_label}`, upgrade(vm, latest))
+          }
         >
           Upgrade hardware
         </button>
@@ -35,18 +40,19 @@ export function HardwareVersion({ vm }: { vm: Vm }) {
   );
 }
 
-async function upgrade(vm: Vm): Promise<void> {
+async function upgrade(vm: Vm, latest: string): Promise<void> {
   const title = `Upgrade the hardware of ${vm.name_label}`;
   const devices =
     vm.platform[KEY] === "2"
       ? ""
-      : "It also gets a USB tablet, a random number generator, a watchdog, multiqueue NICs and " +
+      : "The VM gets a USB tablet, a random number generator, a watchdog, multiqueue NICs and " +
         "disk serial numbers. ";
   const detail =
-    "At its next start, the VM gets free page reporting, which returns unused memory to its host. " +
+    `Hardware version ${latest} applies from the next start. ` +
     devices +
+    (latest === "2" ? "" : "Free page reporting returns the VM's unused memory to its host. ") +
     "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot.";
   if (!(await showDialog({ title, detail, confirmLabel: "Upgrade" }))) return;
   const platform = await call<Vm["platform"]>("VM.get_platform", vm.ref);
-  await call("VM.set_platform", vm.ref, { ...platform, [KEY]: CURRENT });
+  await call("VM.set_platform", vm.ref, { ...platform, [KEY]: latest });
 }

@@ -1,4 +1,4 @@
-"""`vmpool vm upgrade-hardware`: gives a halted VM the current hardware version."""
+"""`vmpool vm upgrade-hardware`: gives a halted VM the pool's latest hardware version."""
 
 from typing import Annotated, Any, Final
 
@@ -13,6 +13,7 @@ from shared.xenapi.virtual_hardware import (
 )
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
+from vmpool.client.hardware_version import latest_hardware_version
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
@@ -31,7 +32,7 @@ def upgrade_hardware(
     yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Give a halted VM the default devices of the current hardware version.
+    """Give a halted VM the default devices of the pool's latest hardware version.
 
     The command lists the changes and asks for confirmation. Take a snapshot first: reverting to it
     also restores the old hardware.
@@ -41,18 +42,21 @@ def upgrade_hardware(
         ref = find(client, "VM", vm)
         record = client.call("VM.get_record", ref)
         name, version = record["name_label"], hardware_version(record["platform"])
-        changes = [x for since, texts in HARDWARE_CHANGES.items() if since > version for x in texts]
+        latest = max(version, int(latest_hardware_version(client)))
+        changes = [x for each in range(version, latest) for x in HARDWARE_CHANGES.get(each + 1, ())]
         if changes:
             _assert_upgradable(record)
-            typer.echo(_describe_upgrade(record, changes), err=True)
+            typer.echo(_describe_upgrade(record, latest, changes), err=True)
             confirm(_WARNING, is_confirmed=yes)
-            upgrade = {HARDWARE_VERSION: CURRENT_HARDWARE_VERSION}
+            upgrade = {HARDWARE_VERSION: str(latest)}
             client.call("VM.set_platform", ref, client.call("VM.get_platform", ref) | upgrade)
     terminal.print_json(
-        {"uuid": record["uuid"], "hardware_version": CURRENT_HARDWARE_VERSION, "changes": changes}
+        {"uuid": record["uuid"], "hardware_version": str(latest), "changes": changes}
     )
     verb = "now has" if changes else "already has"
-    terminal.print_text(f"{name} {verb} hardware version {CURRENT_HARDWARE_VERSION}.", "green")
+    terminal.print_text(f"{name} {verb} hardware version {latest}.", "green")
+    if latest < int(CURRENT_HARDWARE_VERSION):
+        terminal.print_text("A later version is available once all machines are updated.")
 
 
 def _assert_upgradable(record: dict[str, Any]) -> None:
@@ -65,13 +69,12 @@ def _assert_upgradable(record: dict[str, Any]) -> None:
         raise OperationError(f"{failure} while it is {state}. Shut the VM down first.")
 
 
-def _describe_upgrade(record: dict[str, Any], changes: list[str]) -> str:
+def _describe_upgrade(record: dict[str, Any], version: int, changes: list[str]) -> str:
     """Return the text that lists what the upgrade changes."""
     platform = record["platform"]
     return "\n".join(
         (
-            f"{record['name_label']} gets hardware version {CURRENT_HARDWARE_VERSION} at its next "
-            "start:",
+            f"{record['name_label']} gets hardware version {version} at its next start:",
             *(f"  - {change}" for change in changes),
             *([_ADOPTED_NOTE] if HARDWARE in platform else []),
             *([] if "viridian" in platform else [_WINDOWS_NOTE]),

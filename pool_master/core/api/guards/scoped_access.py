@@ -52,7 +52,7 @@ _SCOPED_METHODS: Final = {
     "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
         clone_live create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
-        pool_migrate get_migration_plan get_images download_image get_protections
+        pool_migrate get_migration_plan get_images download_image get_protections get_latest_hardware_version
         get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
         get_own_disks get_allowed_VIF_devices get_allowed_VBD_devices set_is_a_template set_actions_after_crash

@@ -1,6 +1,8 @@
 """Only new VMs get the current hardware version."""
 
+from contextlib import nullcontext
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 
@@ -35,6 +37,7 @@ from tests.unit.pool_master.core.cross_pool.two_pools import (
     receiving,
     resting,
 )
+from vmpool.cli.vm import hardware
 from vmpool.machine.jobs.ejection import mark_outdated_masters
 
 VERSION_2: Final = {HARDWARE_VERSION: "2"}
@@ -90,6 +93,23 @@ def test_new_vms_get_the_latest_version_of_all_hosts(hosts: tuple[int, ...], ver
     example.when_called("VM.import_record", record, [], [], {}).then_apply()
     names = ("created", "cloned", "explicit", "imported")
     assert {version_of(example, name) for name in names} == {version}
+
+
+@pytest.mark.parametrize(("hosts", "version"), [((1,), "2"), ((1, 2), "3")])
+def test_the_cli_upgrades_a_vm_to_the_latest_version_of_all_hosts(
+    hosts: tuple[int, ...], version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    example = pool_with(*updated(*hosts), vm_created())
+
+    def call(method: str, *parameters: Any) -> Any:
+        if ".get_" in method:
+            return example.answer(method, *parameters)
+        return example.when_called(method, *parameters).then_apply()
+
+    monkeypatch.setattr(hardware, "pool_session", lambda _: nullcontext(Mock(call=call)))
+    monkeypatch.setattr(hardware, "find", lambda *_: VM)
+    hardware.upgrade_hardware(Mock(), "web", yes=True)
+    assert example.vm().config.platform[HARDWARE_VERSION] == version
 
 
 def test_a_vm_is_upgraded_only_when_all_hosts_are_updated() -> None:

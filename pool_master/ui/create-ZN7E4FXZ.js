@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-2ERU7IQE.js";import"./chunk-55HBUXKI.js";import"./chunk-YE6HQ23L.js";import"./chunk-WQ4BL4S4.js";import"./chunk-VHZFAFHL.js";import"./chunk-DUYTEXEN.js";import"./chunk-HX3VVZDX.js";export{o as CreateVm,m as images,r as isos};

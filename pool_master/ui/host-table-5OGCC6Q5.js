@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ZHOF4VJ6.js";import"./chunk-JOBFPCPY.js";import"./chunk-NS5NK5ZA.js";import"./chunk-H4WNSHDA.js";import"./chunk-HMENZFLY.js";import"./chunk-HGGETEO3.js";import"./chunk-HX3VVZDX.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-DVN4JAYR.js";import"./chunk-CGRSE7W3.js";import"./chunk-WQ4BL4S4.js";import"./chunk-VHZFAFHL.js";import"./chunk-HX3VVZDX.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
