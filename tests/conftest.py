@@ -1,7 +1,8 @@
 """Global pytest configuration.
 
 This module defines the Hypothesis profiles (selected by HYPOTHESIS_PROFILE), assigns tests to xdist
-workers, tunes the garbage collector, and detects resource leaks and blocking calls.
+workers, tunes the garbage collector, detects resource leaks and blocking calls, and adds the logs of
+pools to the reports of failed tests.
 """
 
 import gc
@@ -32,6 +33,7 @@ import tests
 pytest.register_assert_rewrite(*(x.name for x in pkgutil.iter_modules(tests.__path__, "tests.")))
 
 from tests.support.blocking_calls import detector  # noqa: E402
+from tests.support.failure_logs import collect_logs, discard_released_logs  # noqa: E402
 
 # All tests of each of these directories run in one worker, because the pool that they share is slow
 # to start and uses CPU time even when idle.
@@ -99,6 +101,25 @@ def internal_errors() -> Iterator[list[BaseException]]:
     structlog.configure(processors=processors)
     if errors:
         raise errors[0]
+
+
+def pytest_runtest_logstart() -> None:
+    discard_released_logs()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the logs of all pools to the report of a failed test or fixture."""
+    report = yield
+    if report.failed:
+        report.sections += collect_logs().items()
+    return report
+
+
+def pytest_keyboard_interrupt(excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+    """Print the logs of all pools, because a hung test that is interrupted gets no report."""
+    if excinfo.type is KeyboardInterrupt:
+        sys.stderr.writelines(f"=== {title}\n{text}\n" for title, text in collect_logs().items())
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

@@ -3,7 +3,7 @@
 import os
 import shutil
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -14,29 +14,11 @@ import XenAPI
 from deploy.package.signing import SigningKey
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from tests.support.browser import logged_in, running_browser
-from tests.support.cluster import RunningCluster
-from tests.support.lab.guests import LabPool
-from tests.support.lab.machines import EXISTING_MACHINES
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.small_package import new_key
 from tests.support.vms import vm_record
 
 MakeVm = Callable[..., str]
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(
-    item: pytest.Function,
-) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the end of a shared pool's service logs to the report of a failed test."""
-    report = yield
-    if report.failed:
-        report.sections += [(f"logs of {x.name}", x.logs()) for x in EXISTING_MACHINES]
-        for name, fixture in item.funcargs.items():
-            shared = fixture.pool if isinstance(fixture, LabPool) else fixture
-            if isinstance(shared, RunningPool | RunningCluster):
-                report.sections.append((f"logs of {name}", shared.logs()))
-    return report
 
 
 @pytest.fixture(scope="package")

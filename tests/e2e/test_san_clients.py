@@ -1,7 +1,6 @@
 """The command line, the web UI and Xen Orchestra's calls create SRs on a scripted SAN."""
 
 import json
-import sys
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -35,7 +34,6 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoolWithSan]:
         yield pool
         pool.stop()
     finally:
-        sys.stderr.write(pool.logs())
         pool.kill_all()
 
 

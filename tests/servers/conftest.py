@@ -7,7 +7,10 @@ from typing import Final
 import pytest
 
 from deploy.lab.preflight import LabFailed, lab_unavailable_reason
-from tests.support.pool import tail_of
+from tests.support.failure_logs import (
+    registered_logs,
+    tails_of,
+)
 from tests.support.servers.pool import ServerPool, chosen_release
 from tests.support.servers.server import Server
 
@@ -15,7 +18,6 @@ from tests.support.servers.server import Server
 TEST_TIMEOUT_S: Final = 7_200
 # The end of each server's journal at the start of a test.
 CURSORS: Final = pytest.StashKey[dict[Server, str]]()
-POOL: Final = pytest.StashKey[ServerPool]()
 WAS_RUNNING: Final = pytest.StashKey[bool]()
 
 
@@ -30,9 +32,12 @@ def session_pool(pytestconfig: pytest.Config) -> Iterator[ServerPool]:
         pytest.exit(reason, returncode=1)
     pool = ServerPool(chosen_release())
     was_running = pytestconfig.stash[WAS_RUNNING] = bool(pool.native.pid)
+    logs = [pool.native.changes / "var/log/vmpool/vmpool-master.log"]
+    logs += [x.directory / name for x in pool.servers for name in ("serial.log", "qemu.log")]
     try:
-        pool.up()
-        yield pool
+        with registered_logs("the servers", lambda: tails_of(logs)):
+            pool.up()
+            yield pool
     finally:
         if not was_running:
             pool.down()
@@ -52,7 +57,6 @@ def pool(module_pool: ServerPool, request: pytest.FixtureRequest) -> ServerPool:
     """The running pool, for a test that cleans up after itself."""
     if not module_pool.native.pid:
         module_pool.up()
-    request.node.stash[POOL] = module_pool
     request.node.stash[CURSORS] = {each: each.journal_cursor() for each in module_pool.servers}
     return module_pool
 
@@ -68,11 +72,9 @@ def disposable_pool(pool: ServerPool) -> Iterator[ServerPool]:
 def pytest_runtest_makereport(
     item: pytest.Item,
 ) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Add the logs of all machines to the report of a failed test."""
+    """Add the journals of the servers to the report of a failed test."""
     report = yield
     if report.failed and report.when != "teardown" and CURSORS in item.stash:
-        log = item.stash[POOL].native.changes / "var/log/vmpool/vmpool-master.log"
-        report.sections.append(("master", tail_of(log)))
         with suppress(LabFailed):
             for server, cursor in item.stash[CURSORS].items():
                 report.sections.append((server.name, server.evidence(cursor)))

@@ -13,7 +13,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import time
 import xmlrpc.client
 from collections.abc import Callable, Iterator
@@ -27,6 +26,11 @@ from msgspec.structs import replace
 
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import Credentials, NatsBus
+from tests.support.failure_logs import (
+    register_logs,
+    release_logs,
+    tails_of,
+)
 from tests.support.forked import ForkedProcess, start_process
 from tests.support.keys import authority, client_tls, connection_to, session_at
 from tests.support.nats import connect_with_long_timeouts
@@ -36,7 +40,6 @@ from tests.support.pool import (
     MASTER_UNAVAILABLE_ERRORS,
     WAIT_TIMEOUT_S,
     kill_processes_naming,
-    tail_of,
     until,
 )
 from vmpool.machine.config.machine_files import (
@@ -243,6 +246,7 @@ class RunningCluster:
 
     def start_parts(self) -> None:
         """Start all stopped processes, and wait for one leader with all others as standbys."""
+        register_logs(self.data, self.logs)
         for part in self.parts.values():
             if not part.is_running:
                 part.start()
@@ -266,11 +270,11 @@ class RunningCluster:
         for part in reversed(self.parts.values()):
             part.kill()
         kill_processes_naming(self.data)
+        release_logs(self.logs)
 
     def logs(self) -> str:
         """Return the end of each process's service log."""
-        found = sorted((self.data / "logs").iterdir())
-        return "".join(f"--- {log.name}\n{tail_of(log)}\n" for log in found)
+        return tails_of(sorted((self.data / "logs").iterdir()))
 
     def leader(self) -> str:
         """Return the name of the master that responds as the leader, or "" if there is none."""
@@ -411,9 +415,6 @@ def running_cluster(
     try:
         cluster.start()
         yield cluster
-    except BaseException:
-        sys.stderr.write(cluster.logs())
-        raise
     finally:
         cluster.stop()
 

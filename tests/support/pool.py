@@ -12,7 +12,6 @@ import json
 import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 import xmlrpc.client
@@ -25,6 +24,11 @@ from typing import Any, Final, TypeVar
 import XenAPI
 
 from pool_master.core.api.classes import method_table
+from tests.support.failure_logs import (
+    register_logs,
+    release_logs,
+    tails_of,
+)
 from tests.support.forked import ForkedProcess, fork_vmpool
 from tests.support.parallel import free_port
 from tests.support.refusals import assert_documented
@@ -34,7 +38,6 @@ from vmpool.machine.config.machine_files import AGENT, MASTER, NATS
 WAIT_TIMEOUT_S: Final = 300.0
 POLL_INTERVAL_MIN_S: Final = 0.02
 POLL_INTERVAL_MAX_S: Final = 0.1
-LOG_LINES: Final = 40
 # No test makes a host of this pool fail, so a host must not be declared dead just because a busy
 # machine delays its lease renewal or restart. Tests of host failures use `RunningCluster`, which
 # has production timeouts.
@@ -175,6 +178,7 @@ class RunningPool:
         for port_file in (self.data / "port", self.data / "nats-port"):
             if not port_file.exists():
                 port_file.write_text(str(free_port()))
+        register_logs(self.data, self.logs)
         self._process = self._spawn(self._argv(ready), {**os.environ, **LONG_TIMEOUTS})
         until(
             lambda: ready.exists() or self._has_ended(),
@@ -205,6 +209,7 @@ class RunningPool:
             raise AssertionError(f"vmpool up did not stop within {WAIT_TIMEOUT_S:.0f} s") from None
         finally:
             left = kill_processes_naming(self.data)
+            release_logs(self.logs)
         assert not left, f"vmpool up left processes behind: {left}"
         return code
 
@@ -215,6 +220,7 @@ class RunningPool:
             process.kill()
             process.wait()
             kill_processes_naming(self.data)
+        release_logs(self.logs)
 
     def restart(self) -> None:
         """Stop the pool, and start it again with the same data directory."""
@@ -264,8 +270,7 @@ class RunningPool:
 
     def logs(self) -> str:
         """Return the end of each service log."""
-        found = [self.data / "up.log", *sorted((self.data / "logs").glob("*.log"))]
-        return "".join(f"--- {path}\n{tail_of(path)}\n" for path in found if path.exists())
+        return tails_of([self.data / "up.log", *sorted((self.data / "logs").glob("*.log"))])
 
     def _spawn(self, words: list[str], environment: dict[str, str]) -> Process:
         files = [os.devnull, *(2 * [str(self.data / "up.log")])]
@@ -303,9 +308,6 @@ def running_pool(
         pool.start()
         yield pool
         pool.stop()
-    except BaseException:
-        sys.stderr.write(pool.logs())
-        raise
     finally:
         pool.kill_all()
 
@@ -339,8 +341,3 @@ def _command_lines() -> dict[int, list[str]]:
             except OSError:
                 continue  # the process has exited
     return found
-
-
-def tail_of(path: Path) -> str:
-    """Return the last lines of a log."""
-    return "\n".join(path.read_text(errors="replace").splitlines()[-LOG_LINES:])

@@ -5,7 +5,6 @@ cluster that does not recover indicates a bug: the test that waited for it fails
 logs, and the next test gets a new cluster.
 """
 
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -43,7 +42,6 @@ def cluster(
         else:
             heal(shared)
     except BaseException:
-        sys.stderr.write(shared.logs())
         started_clusters.clear()
         shared.stop()
         raise

@@ -4,7 +4,6 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -54,9 +53,6 @@ def lab_on_small_disk(where: Path, size_mib: int, *, hosts: int) -> Iterator[Lab
             pool.start()
             with pool.session() as api:
                 yield LabPool(pool, api)
-        except BaseException:
-            sys.stderr.write(pool.logs())
-            raise
         finally:
             pool.kill_all()
             with contextlib.suppress(LabUnavailable):

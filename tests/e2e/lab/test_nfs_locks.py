@@ -163,7 +163,6 @@ def lab_pool(*, has_nfs: bool) -> Iterator[LabPool]:
         stack.callback(lab.down)
         stack.callback(pool.kill_all)
         stack.callback(lab.heal_host, lab.hosts[0])
-        stack.callback(lambda: print(pool.logs()))  # noqa: T201 - pytest shows it after a failure
         api = stack.enter_context(pool.session())
         sr = api.SR.create(api.host.get_all()[0], place, "0", "vms", "", "nfs", "user", True, {})
         until(

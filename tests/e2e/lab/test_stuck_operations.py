@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -43,7 +42,6 @@ def stage() -> Iterator[LabPool]:
             ):
                 api.pool.enable_ha([], {"timeout": str(TIMEOUT_S_MIN)})
                 yield LabPool(pool, api)
-                sys.stderr.write(pool.logs())
         finally:
             with suppress(LabUnavailable):
                 Lab.open(directory / "pool/lab").down()

@@ -42,6 +42,5 @@ class CellRunner(ExitStack):
         try:
             run_cell(pool, cell, directory)
         finally:
-            print(pool.logs())  # noqa: T201 - pytest shows this only for a failed cell
             pool.clear()
             self._pool = pool

@@ -286,5 +286,5 @@ def running_workload(
             yield workload
             pool.stop()
         except BaseException as error:
-            error.add_note(f"seed {seed}, at {pool.now:%F %T} UTC\n{pool.logs()}")
+            error.add_note(f"seed {seed}, at {pool.now:%F %T} UTC")
             raise

@@ -16,8 +16,14 @@ from deploy.lab import network as wires
 from deploy.lab.network import LabNetwork
 from shared.process.programs import die_with_parent
 from tests.support.blocking_calls import detector
+from tests.support.failure_logs import (
+    LOG_LINES,
+    register_logs,
+    release_logs,
+    tails_of,
+)
 from tests.support.lab.networks import own_network
-from tests.support.pool import LOG_LINES, kill_processes_naming, tail_of
+from tests.support.pool import kill_processes_naming
 
 SERVICES: Final = ("nats", "master", "agent", "machine")
 PRIVATE_DIRECTORIES: Final = ("etc", "var/lib", "var/log")
@@ -167,7 +173,7 @@ class CleanMachine:
     def logs(self) -> str:
         """Return the end of each service's log, from its file or from the journal."""
         logs = self.directory / "var/log"
-        text = "".join(f"--- {x.name}\n{tail_of(x)}\n" for x in sorted(logs.glob("vmpool/*.log")))
+        text = tails_of(sorted(logs.glob("vmpool/*.log")))
         if (logs / "journal").exists() and shutil.which("journalctl"):
             read = ["journalctl", f"--directory={logs}/journal", f"--lines={LOG_LINES}"]
             text += "".join(_run([*read, f"--unit=vmpool-{x}"]).stdout for x in SERVICES)
@@ -196,10 +202,6 @@ def _run(argv: list[str]) -> subprocess.CompletedProcess[str]:
     )
 
 
-# The machines that exist now. The report of a failed test includes their logs.
-EXISTING_MACHINES: Final[list[CleanMachine]] = []
-
-
 @contextmanager
 def clean_machines(
     directory: Path,
@@ -221,14 +223,11 @@ def clean_machines(
         for number in range(1, count + 1):
             wires.connect_host(network, number)
             machines.append(make(directory, network, number))
-            EXISTING_MACHINES.append(machines[-1])
+            register_logs(machines[-1].directory, machines[-1].logs)
         yield machines
-    except Exception:
-        # The machines are gone by the time of the report.
-        sys.stderr.writelines(f"=== {machine.name}\n{machine.logs()}" for machine in machines)
-        raise
     finally:
-        EXISTING_MACHINES[:] = [x for x in EXISTING_MACHINES if x not in machines]
+        for machine in machines:
+            release_logs(machine.logs)
         for machine in machines:
             machine.stop()
         kill_processes_naming(directory)

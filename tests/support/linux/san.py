@@ -12,6 +12,10 @@ from pathlib import Path
 from typing import Final
 
 from deploy.lab.hosts import default_cache
+from tests.support.failure_logs import (
+    registered_logs,
+    tails_of,
+)
 from tests.support.linux.machine import LinuxMachine, package_layer
 from tests.support.linux.network import STORAGE_NETWORKS, private_networks
 
@@ -132,6 +136,12 @@ def running_san(
             luns=luns,
         )
         machines = (san.target, *san.hosts)
+
+        def read_logs() -> str:
+            consoles = (machine.directory / "console" for machine in machines)
+            return tails_of([*consoles, *sorted(san.target.shared.glob("*.log"))])
+
+        stack.enter_context(registered_logs(directory, read_logs))
         for machine in machines:
             stack.callback(machine.power_off)
             machine.power_on()
