@@ -16,7 +16,7 @@ from typing import Final
 
 import pytest
 
-from deploy.release_check.steps import LONG_FILES, STEPS, TEST_FILES, Step, is_below
+from deploy.release_check.steps import STEPS, TEST_FILES, Step, is_below
 from tests.source_files import ROOT, name_of, python_files
 
 # The patterns of the files that pytest collects.
@@ -108,4 +108,4 @@ def test_a_test_that_belongs_to_nothing_is_found(files_of_ci: set[str]) -> None:
 def test_the_steps_have_distinct_names_and_existing_paths() -> None:
     assert len({step.name for step in STEPS}) == len(STEPS)
     paths = {path for step in STEPS for path in (*step.paths, *step.ignored)}
-    assert [path for path in sorted({*paths, *LONG_FILES}) if not (ROOT / path).exists()] == []
+    assert [path for path in sorted(paths) if not (ROOT / path).exists()] == []

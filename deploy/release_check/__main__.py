@@ -75,8 +75,8 @@ def _summarize(runner: Runner, selection: dict[Step, list[Entry]]) -> int:
     """Print the result and the remaining time of each step, and return the exit code."""
     total_s = 0.0
     for step, entries in selection.items():
-        pending = [runner.estimate_s(step, entry) for entry in entries if entry.is_pending]
-        left_s = max([sum(pending) / step.workers, *pending]) if entries else 60 * step.minutes
+        pending = [entry for entry in entries if entry.is_pending]
+        left_s = runner.plan(step, pending)[1] if entries else 60 * step.minutes
         total_s += left_s
         left = f"about {left_s / 60:3.0f} min remain" if left_s else ""
         print(f"{step.name:18} {status_of(entries):28} {left}".rstrip())

@@ -25,7 +25,8 @@ class Entry:
 
     Attributes:
         digest: identifies the test file's content during the run.
-        seconds: the duration of the last run, which a pending entry retains as an estimate.
+        seconds: the duration of the last run, which a pending entry retains as an estimate. A
+            failure never lowers it. For a file that has yet to run, it may be written by hand.
         skipped: the number of skipped tests, by reason.
         failed: the IDs of the failed tests, or the reason why the file did not finish.
     """

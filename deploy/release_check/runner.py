@@ -5,6 +5,7 @@ A file that hangs, or during which pytest ends, has failed. The step then contin
 files in a new pytest process.
 """
 
+import heapq
 import json
 import math
 import re
@@ -28,7 +29,7 @@ from deploy.release_check.processes import (
     temporary_directory,
 )
 from deploy.release_check.record import COMMAND, PAGE, RECORD, Entry, Record
-from deploy.release_check.steps import ENVIRONMENT, LONG_FILES, TEST_FILES, Step
+from deploy.release_check.steps import ENVIRONMENT, TEST_FILES, Step
 from shared.process.files import write_atomically
 
 LOGS: Final = EXCHANGE.with_name("logs")
@@ -90,12 +91,25 @@ class Runner:
             )
 
     def estimate_s(self, step: Step, entry: Entry) -> float:
-        """Return a file's last duration, or else its own estimate or its share of the step's."""
-        files = [x.file for x in self.record.of_step(step.name)]
-        long = [LONG_FILES[file] for file in files if file in LONG_FILES]
-        minutes = step.minutes * min(step.workers, len(files)) - sum(long)
-        share = max(minutes, 0) / max(len(files) - len(long), 1)
-        return entry.seconds or 60 * LONG_FILES.get(entry.file, share)
+        """Return a file's duration from the record, or else its share of the step's estimate."""
+        if entry.seconds:
+            return entry.seconds
+        count = len(self.record.of_step(step.name))
+        return 60 * step.minutes * min(step.workers, count) / count
+
+    def plan(
+        self, step: Step, entries: Iterable[Entry], limit_s: float = math.inf
+    ) -> tuple[list[Entry], float]:
+        """Return the entries that one run can finish within the limit, and the run's seconds.
+
+        The longest files are first, so that no worker is idle at the end.
+        """
+        chosen, busy_s = [], [60 * step.setup_minutes] * step.workers
+        for entry in sorted(entries, key=lambda entry: -self.estimate_s(step, entry)):
+            if (end_s := busy_s[0] + self.estimate_s(step, entry)) < limit_s:
+                heapq.heapreplace(busy_s, end_s)
+                chosen.append(entry)
+        return chosen, max(busy_s) if chosen else 0.0
 
     def find_files(self, steps: Sequence[Step]) -> None:
         """Collect the tests of these steps, and give each of their files an entry in the record."""
@@ -115,12 +129,7 @@ class Runner:
         A file retains its earlier result until it has a new one.
         """
         self._unfinished = list(files)
-        while latest_starts := {
-            entry.file: latest
-            for entry in self.record.of_step(step.name)
-            if entry.file in self._unfinished
-            if (latest := self._deadline - self.estimate_s(step, entry)) > time.time()
-        }:
+        while latest_starts := self._latest_starts(step):
             print(f"{step.name}: started; see {LOGS / step.name / 'output.log'}", flush=True)
             self._commit = current_commit(self._root)
             self._digests = {file: digest_of(self._root, [file]) for file in latest_starts}
@@ -128,6 +137,14 @@ class Runner:
                 self._run_command(step)
             else:
                 self._run_files(step, latest_starts)
+
+    def _latest_starts(self, step: Step) -> dict[str, float]:
+        """Return the next run's files in order, with the Unix time by which each must start."""
+        entries = [x for x in self.record.of_step(step.name) if x.file in self._unfinished]
+        chosen, _ = self.plan(step, entries, self._deadline - time.time())
+        if step.workers == 1 or "nightly" in step.without:  # CI's tests keep the order of CI.
+            chosen.sort(key=lambda entry: entry.file)
+        return {x.file: self._deadline - self.estimate_s(step, x) for x in chosen}
 
     def _collect(self, paths: Iterable[str]) -> dict[str, list[list[str]]]:
         """Return the distinct sets of markers in each file, or none if they are unknown."""
@@ -185,9 +202,7 @@ class Runner:
         if (workers := min(step.workers, len(files))) > 1:
             options += [f"--numprocesses={workers}", "--dist=loadfile", "--no-loadscope-reorder"]
             options += ["--max-worker-restart=0"]  # A new worker would retry the test that crashed.
-            # The longest files start first, so that no worker is idle at the end.
-            entries = self.record.entries
-            files = sorted(files, key=lambda file: -self.estimate_s(step, entries[step.name, file]))
+        options += ["--show-capture=no"]  # The plugin stores the output of failed tests.
         settings = [x.format(seed=self.record.seed) for x in (*ENVIRONMENT, *step.environment)]
         options += [*(each.format(seed=self.record.seed) for each in step.options), *files]
         if step.release in {"", local_release()}:
@@ -221,6 +236,8 @@ class Runner:
         date = datetime.now(UTC).isoformat(timespec="minutes")
         entry = Entry(step=step.name, file=file, commit=commit, date=date, **result)
         entry.digest = self._digests[file]
+        if entry.failed:  # An early failure says nothing about the duration of the next run.
+            entry.seconds = max(entry.seconds, self.record.entries[step.name, file].seconds)
         reasons, entry.skipped = entry.skipped, {}
         for reason, count in reasons.items():
             text = DIRECTORIES.sub("", reason)

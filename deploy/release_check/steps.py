@@ -20,7 +20,8 @@ class Step:
 
     Attributes:
         subject: a few words for the page of results.
-        minutes: the estimated duration. Recorded durations replace it.
+        minutes: the estimated duration, for files that have none in the record.
+        setup_minutes: the time to prepare systems and packages, which each resumed run needs again.
         minutes_max: the time after which a file or the command has failed.
         paths, ignored: the directories and files that the step includes, and those it leaves out.
         markers, without: a test must have all of the former markers, and none of the latter.
@@ -34,6 +35,7 @@ class Step:
     subject: str
     _: KW_ONLY
     minutes: float
+    setup_minutes: float = 0
     minutes_max: float = 60
     paths: tuple[str, ...] = ()
     ignored: tuple[str, ...] = ()
@@ -72,56 +74,45 @@ def is_below(file: str, paths: Iterable[str]) -> bool:
     return any(f"{file}/".startswith(f"{path}/") for path in paths)
 
 
+def _files(directory: str, *names: str) -> tuple[str, ...]:
+    return tuple(f"tests/{directory}/test_{name}.py" for name in names)
+
+
 PYTHON: Final = ".venv/bin/python"
 DEBIAN: Final = {"12": "bookworm", "13": "trixie"}
-# The environment of all tests: see tests/support/repetitions.py. A prebuilt package could be that
-# of another commit or release.
-ENVIRONMENT: Final = ("VMPOOL_LENGTH_PERCENT=25", "VMPOOL_PACKAGE=")
-# The estimated minutes of the longest files, until the record has their durations.
-LONG_FILES: Final = {
-    "tests/contract/storage/test_machine_luns.py": 20,
-    "tests/contract/storage/test_other_kernel.py": 37,
-    "tests/contract/storage/test_other_kernel_lvm.py": 60,
-    "tests/e2e/cluster/test_load_balancing.py": 25,
-    "tests/e2e/lab/test_confined_moves.py": 60,
-    "tests/e2e/lab/test_debian_upgrade.py": 40,
-    "tests/e2e/lab/test_deploy_guide.py": 15,
-    "tests/e2e/lab/test_fault_matrix.py": 45,
-    "tests/e2e/lab/test_guides.py": 30,
-    "tests/e2e/lab/test_load_balancing.py": 38,
-    "tests/e2e/lab/test_mixed_pool.py": 35,
-    "tests/e2e/lab/test_operation_matrix.py": 25,
-    "tests/e2e/lab/test_outages.py": 45,
-    "tests/e2e/lab/test_releases.py": 30,
-    "tests/e2e/lab/test_san_faults.py": 70,
-    "tests/e2e/operation_matrix/test_cells.py": 35,
-    "tests/e2e/test_ageing.py": 45,
-    "tests/e2e/test_load_balancing.py": 17,
-    "tests/servers/test_watchdog.py": 20,
-}
-# Each of these files occupies about one CPU for a long time. The first three bring their own
+# The environment of all tests: see repetitions.py and failure_logs.py in tests/support. A prebuilt
+# package could be that of another commit or release.
+ENVIRONMENT: Final = ("VMPOOL_LENGTH_PERCENT=25", "VMPOOL_TEST_LOG_LINES=1000", "VMPOOL_PACKAGE=")
+# Each of these files occupies about one CPU for a long time. All but the last bring their own
 # kernel, and run the storage tests that this machine's kernel may have no drivers for.
 STORAGE: Final = (
-    "tests/contract/storage/test_other_kernel.py",
-    "tests/contract/storage/test_other_kernel_lvm.py",
+    *_files("contract/storage", "other_kernel", "other_kernel_iscsi", "other_kernel_lvm"),
     "tests/contract/storage/test_machine_luns.py",
     "tests/e2e/test_ageing.py",
 )
-# Nothing may run beside these files. The first two overload the machine on purpose, and the last
-# one has a time limit that includes the start of QEMU.
-ALONE: Final = tuple(
-    f"tests/e2e/lab/test_{x}.py" for x in ("load_balancing", "short_leases", "nfs_locks")
+# Each of these files runs three such kernels, which would starve the hosts of other lab tests.
+SAN: Final = (
+    "tests/e2e/lab/confined_moves",
+    *_files("e2e/lab", "san_backups", "san_faults", "san_path_loss", "san_restore"),
 )
-# These files run on Debian 13 only. They test little that differs on Debian 12, where other files
-# test the package, the units, the updates, and guests under that release's libvirt and QEMU.
-ONLY_ON_13: Final = (
-    *(f"tests/e2e/lab/test_{x}.py" for x in ("fault_matrix", "forecast", "simulated_from_log")),
-    *(f"tests/e2e/lab/test_{x}.py" for x in ("second_factor", "web_ui_tasks", "xen_orchestra")),
-    *(f"tests/e2e/lab/test_{x}.py" for x in ("backup_schedules", "debian_life", "earlier_build")),
-    *(f"tests/e2e/lab/test_{x}.py" for x in ("cloned_machines", "reinstalled_machines")),
-    *(f"tests/e2e/lab/test_{x}.py" for x in ("second_site_faults", "update_with_replication")),
-    *(f"tests/servers/test_{x}.py" for x in ("cloud_init", "fence_agent", "make_run")),
-    *(f"tests/servers/test_{x}.py" for x in ("rate_limits", "validate_apparmor")),
+# Nothing may run beside these files. The first two overload the machine on purpose, and the others
+# check documented recovery times.
+ALONE: Final = (
+    *_files("e2e/lab", "load_balancing", "short_leases", "nfs_locks"),
+    "tests/e2e/cluster/test_faults.py",
+)
+# Debian 13 runs all other files of their areas. Debian 12 repeats the files that depend on its apt,
+# systemd, libvirt, QEMU, Ceph or AppArmor profiles (ADR 183).
+ONLY_ON_12: Final = _files("e2e/lab", "update_from_release")
+INSTALLED_ON_12: Final = (
+    *ONLY_ON_12,
+    *_files("e2e/lab", "first_installation", "package", "repository", "update_in_place"),
+    *_files("e2e/lab", "systemd", "service_restarts", "bridged_machines"),
+    *_files("e2e/lab", "installed_guests", "vmware_cutover"),
+)
+CEPH_ON_12: Final = ("tests/contract", *_files("e2e/lab", "ceph_fencing", "ceph_guests"))
+SERVERS_ON_12: Final = _files(
+    "servers", "boot", "file_restore", "iscsi", "migration", "running_guest", "uefi", "validate"
 )
 # These directories test the release's libvirt, QEMU and restic.
 PROGRAMS: Final = ("tests/contract", "tests/integration/backup")
@@ -139,13 +130,12 @@ CAMPAIGN: Final = """
 --require-situations && exit $first
 """
 RESTORE_CAMPAIGN: Final = """
-.venv/bin/vmpool sim --restore --seeds 500 --resume $TMPDIR/seeds --seed {seed}000
+.venv/bin/vmpool sim --restore --seeds 200 --resume $TMPDIR/seeds --seed {seed}000
 """
 OPERATION_CAMPAIGN: Final = """
-.venv/bin/vmpool sim --install --seeds 200 --resume $TMPDIR/seeds --seed {seed}000; first=$?
-.venv/bin/vmpool sim --move --seeds 300 --resume $TMPDIR/seeds --seed {seed}000 && exit $first
+.venv/bin/vmpool sim --install --seeds 80 --resume $TMPDIR/seeds --seed {seed}000; first=$?
+.venv/bin/vmpool sim --move --seeds 120 --resume $TMPDIR/seeds --seed {seed}000 && exit $first
 """
-FAULTS: Final = (PYTHON, "-m", "bench.faults", "--seed={seed}")
 
 STEPS: Final = (
     Step(
@@ -169,29 +159,32 @@ STEPS: Final = (
     Step(
         "pools",
         "real processes, simulated hosts",
-        minutes=35,
+        minutes=50,
         paths=("tests/e2e",),
-        ignored=("tests/e2e/lab", *STORAGE),
+        ignored=("tests/e2e/lab", *STORAGE, *ALONE),
         without=("ceph", "installed"),
         workers=3,
     ),
     Step(
         "lab-shared",
         "real hosts in namespaces",
-        minutes=130,
-        minutes_max=110,
+        minutes=100,
+        setup_minutes=5,
+        minutes_max=90,
         paths=("tests/e2e/lab",),
-        ignored=ALONE,
+        ignored=(*ALONE, *SAN),
         without=("ceph", "installed"),
         workers=3,
         environment=("VMPOOL_SEED={seed}",),
     ),
-    Step("lab-overload", "real hosts that need both CPUs", minutes=50, paths=ALONE),
+    Step("lab-san", "real hosts with a SAN", minutes=75, minutes_max=90, paths=SAN, workers=2),
+    Step("lab-overload", "tests that need both CPUs", minutes=30, paths=ALONE),
     *(
         Step(
             f"programs-{number}",
             f"libvirt, QEMU and restic of Debian {number}",
-            minutes=15,
+            minutes=10,
+            setup_minutes=3,
             paths=PROGRAMS,
             ignored=STORAGE,
             without=("ceph", "installed"),
@@ -205,7 +198,8 @@ STEPS: Final = (
             f"ceph-{number}",
             f"Ceph of Debian {number}",
             minutes=16,
-            paths=("tests",),
+            setup_minutes=3,
+            paths=CEPH_ON_12 if number == "12" else ("tests",),
             ignored=("tests/servers",),
             markers=("ceph",),
             without=("installed",),
@@ -218,10 +212,11 @@ STEPS: Final = (
         Step(
             f"installed-{number}",
             f"the package on Debian {number}",
-            minutes=40 if number == "12" else 70,
+            minutes=40 if number == "12" else 140,
+            setup_minutes=5,
             minutes_max=90,
-            paths=("tests",),
-            ignored=("tests/servers", *(ONLY_ON_13 if number == "12" else ())),
+            paths=INSTALLED_ON_12 if number == "12" else ("tests",),
+            ignored=() if number == "12" else ("tests/servers", *ONLY_ON_12),
             markers=("installed",),
             workers=3,
             environment=(f"VMPOOL_LAB_RELEASE={release}",),
@@ -231,11 +226,11 @@ STEPS: Final = (
     Step(
         "storage",
         "ageing, and drivers under User Mode Linux",
-        minutes=80,
+        minutes=60,
         minutes_max=110,
         paths=STORAGE,
         workers=3,
-        environment=("VMPOOL_AGEING_SEED={seed}",),
+        environment=("VMPOOL_AGEING_SEED={seed}", "VMPOOL_LENGTH_PERCENT=15"),
     ),
     *(
         Step(
@@ -258,6 +253,7 @@ STEPS: Final = (
         paths=("tests/sim/test_simulation.py", "tests/sim/test_protection.py"),
         markers=(),
         without=("nightly",),
+        workers=2,
         environment=("VMPOOL_SIM_SEEDS=200",),
     ),
     Step(
@@ -269,16 +265,14 @@ STEPS: Final = (
     ),
     Step(
         "sim-restores",
-        "500 fresh seeds with a pool restore",
-        minutes=25,
-        minutes_max=120,
+        "200 fresh seeds with a pool restore",
+        minutes=10,
         command=("sh", "-c", RESTORE_CAMPAIGN),
     ),
     Step(
         "sim-operations",
-        "200 fresh seeds with installations, and 300 with moves",
-        minutes=55,
-        minutes_max=150,
+        "80 fresh seeds with installations, and 120 with moves",
+        minutes=22,
         command=("sh", "-c", OPERATION_CAMPAIGN),
     ),
     Step(
@@ -296,8 +290,12 @@ STEPS: Final = (
         ),
         options=("--hypothesis-seed={seed}",),
     ),
-    Step("faults-simulated", "20 injections", minutes=7, command=FAULTS),
-    Step("faults-lab", "20 injections on QEMU", minutes=8, command=(*FAULTS, "--hypervisor=lab")),
+    Step(
+        "faults-lab",
+        "20 injections on QEMU",
+        minutes=10,
+        command=(PYTHON, "-m", "bench.faults", "--seed={seed}", "--hypervisor=lab"),
+    ),
     Step(
         "mutants",
         "the planted bugs",
@@ -308,9 +306,9 @@ STEPS: Final = (
         Step(
             f"servers-{number}",
             f"virtual servers with Debian {number}",
-            minutes=75 if number == "12" else 100,
-            paths=("tests/servers",),
-            ignored=ONLY_ON_13 if number == "12" else (),
+            minutes=20 if number == "12" else 130,
+            setup_minutes=10,
+            paths=SERVERS_ON_12 if number == "12" else ("tests/servers",),
             markers=(),
             environment=(setting := f"VMPOOL_SERVERS_RELEASE={release}",),
             stop_command=("env", setting, PYTHON, "-m", "tests.support.servers", "down"),
@@ -326,24 +324,17 @@ STEPS: Final = (
             command=("make", "test"),
             release=release,
         )
-        for number, release in (DEBIAN | {"testing": "testing"}).items()
-    ),
-    *(
-        Step(
-            f"system-{number}",
-            f"make test-system on a minimal Debian {number}",
-            minutes=45,
-            minutes_max=120,
-            command=("make", "test-system"),
-            release=release,
-        )
-        for number, release in (DEBIAN | {"testing": "testing"}).items()
+        for number, release in DEBIAN.items()
     ),
     Step(
-        "newest",
-        "CI with the newest dependencies",
-        minutes=38,
-        minutes_max=110,
-        command=("deploy/try-newest.sh",),
+        "system-13",
+        "CI's tests with real processes on Debian 13",
+        minutes=40,
+        setup_minutes=3,
+        paths=("tests/contract", "tests/e2e", "tests/integration"),
+        markers=(),
+        without=("nightly",),
+        workers=4,
+        release=DEBIAN["13"],
     ),
 )

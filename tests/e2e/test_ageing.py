@@ -35,8 +35,11 @@ pytestmark = pytest.mark.skipif(
 )
 FAULT_PROBABILITY: Final = 0.2
 # `vmpool up` renews the machines' certificates when it starts.
-RESTART_INTERVAL_DAYS: Final = 90
+RESTART_INTERVAL_DAYS: Final = shortened(90, minimum=45)
 RESTORE_INTERVAL_DAYS: Final = 7
+# The minimums outlast the retention of the monthly and of the weekly backups.
+LONG_RUN_DAYS: Final = shortened(400, minimum=65)
+SHORT_RUN_DAYS: Final = shortened(100, minimum=15)
 
 
 class Fault(Enum):
@@ -59,7 +62,7 @@ def test_a_week_with_each_kind_of_fault() -> None:
 @pytest.mark.timeout(6 * 3_600)
 def test_400_days_with_random_faults() -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    age_pool(_random_nights(Random(seed), 400), seed=seed)
+    age_pool(_random_nights(Random(seed), LONG_RUN_DAYS), seed=seed)
 
 
 @pytest.mark.nightly
@@ -67,7 +70,7 @@ def test_400_days_with_random_faults() -> None:
 @pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server")
 def test_100_days_with_backups_on_s3(tmp_path: Path) -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    nights = _random_nights(Random(seed), 100)
+    nights = _random_nights(Random(seed), SHORT_RUN_DAYS)
     with s3_repository(tmp_path) as repository:
         age_pool(nights, seed=seed, repository=repository)
 
@@ -76,12 +79,12 @@ def test_100_days_with_backups_on_s3(tmp_path: Path) -> None:
 @pytest.mark.timeout(3 * 3_600)
 def test_100_days_with_compressed_backups() -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
-    nights = _random_nights(Random(seed), 100)
+    nights = _random_nights(Random(seed), SHORT_RUN_DAYS)
     age_pool(nights, seed=seed, compression=BackupCompression.ZSTD)
 
 
 def _random_nights(random: Random, count: int) -> Iterator[Fault | None]:
-    for night in range(shortened(count)):
+    for night in range(count):
         has_fault = night > 0 and random.random() < FAULT_PROBABILITY
         yield random.choice([*Fault]) if has_fault else None
 

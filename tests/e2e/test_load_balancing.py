@@ -1,16 +1,18 @@
 """The CLI and the web UI show and apply the recommendations of load balancing.
 
-The pool runs in real time, so the test waits 16 minutes for its hosts to become overloaded.
+The pool runs in real time, so the test waits 16 minutes for its hosts to become overloaded. Its
+processes are killed during that time.
 """
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import pytest
 
 from tests.support.browser import logged_in, needs_browser, open_view, region
 from tests.support.cli import json_output, vmpool
-from tests.support.pool import RunningPool, running_pool, until
+from tests.support.pool import MASTER_UNAVAILABLE_ERRORS, RunningPool, running_pool, until
 from tests.support.vms import vm_record
 
 pytestmark = [needs_browser, pytest.mark.nightly, pytest.mark.timeout(2_400)]
@@ -29,8 +31,8 @@ def pool(tmp_path: Any) -> Iterator[RunningPool]:
         yield running
 
 
-def overload_hosts(pool: RunningPool, xenapi: Any) -> None:
-    """Start the guests, and wait for the three alerts. Only `web` and `mail` may move."""
+def start_guests(pool: RunningPool, xenapi: Any) -> None:
+    """Start the guests, and wait until their hosts are busy. Only `web` and `mail` may move."""
     for name, (host, vcpus) in GUESTS.items():
         size = dict.fromkeys(("VCPUs_max", "VCPUs_at_startup"), str(vcpus))
         xenapi.VM.create(vm_record(name, platform={"vmpool-is-busy": "1"}, **size))
@@ -38,18 +40,32 @@ def overload_hosts(pool: RunningPool, xenapi: Any) -> None:
     for name in ("web", "mail"):
         vmpool(pool, "vm", "set", name, "balance=on")
     assert "No host is overloaded." in vmpool(pool, "host", "balance").stdout
+    until(
+        lambda: len(xenapi.event.get_log({"type": "HostLoadChanged"})) >= 3,
+        what="three hosts are busy",
+    )
 
-    def alerts() -> int:
+
+def count_overload_alerts(pool: RunningPool) -> int:
+    with suppress(*MASTER_UNAVAILABLE_ERRORS), pool.session() as xenapi:
         names = [alert["name"] for alert in xenapi.message.get_all_records().values()]
+        xenapi.session.logout()
         return names.count("HOST_OVERLOADED")
-
-    until(lambda: alerts() == 3, what="three hosts are overloaded", timeout_s=OVERLOAD_TIMEOUT_S)
+    return 0
 
 
 def test_recommendations_are_shown_and_applied(
     pool: RunningPool, xenapi: Any, browser: Any
 ) -> None:
-    overload_hosts(pool, xenapi)
+    start_guests(pool, xenapi)
+    for part in ("master", "nats", "host1"):
+        pool.kill(part)
+    until(
+        lambda: count_overload_alerts(pool) == 3,
+        what="three hosts are overloaded",
+        timeout_s=OVERLOAD_TIMEOUT_S,
+        interval_min_s=10.0,
+    )
     listing = vmpool(pool, "host", "balance").stdout
     assert "migrate web to host" in listing
     assert "placed by a user" in listing

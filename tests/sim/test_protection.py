@@ -9,15 +9,15 @@ from typing import Final
 import pytest
 
 from pool_master.shell.leader import reconcile_loop
+from tests.support.repetitions import shortened
 from vmpool.simulator.runs.simulation import simulate
 from vmpool.simulator.world.config import BASIC_FAULTS, SimulationConfig
 
 ONE: Final = os.environ.get("VMPOOL_SIM_SEED")
 PROTECTED: Final = SimulationConfig(kinds=BASIC_FAULTS, is_protected=True)
 FIRST: Final = 10_001
-SEEDS: Final = (
-    [int(ONE)] if ONE else range(FIRST, FIRST + int(os.environ.get("VMPOOL_SIM_SEEDS", "4")))
-)
+COUNT: Final = shortened(int(os.environ.get("VMPOOL_SIM_SEEDS", "4")))
+SEEDS: Final = [int(ONE)] if ONE else range(FIRST, FIRST + COUNT)
 
 
 @pytest.mark.timeout(600)

@@ -11,6 +11,7 @@ from pool_master.core.state.savepoint import decode_pool, encode_pool
 from shared.protocol.messages import DetachDisk
 from shared.xenapi.errors import OperationNotAllowed
 from tests.contract.storage.srs import calm
+from tests.support.repetitions import shortened
 from vmpool.simulator.forecast.cases import find_case
 from vmpool.simulator.forecast.outcomes import forecast_case
 from vmpool.simulator.forecast.reduction import without_snapshots
@@ -29,7 +30,7 @@ vms.web = {{ on = "host2", ha_restart_priority = "restart" }}
 vms.test = {{ on = "host3" }}
 steps = [{{ call = "VM.snapshot web backup" }}, {{ at = "5s", web = "Running" }}]
 """
-SEEDS: Final = range(1, 101)
+SEEDS: Final = sorted({*range(1, shortened(100) + 1), 51})  # 51 has found a bug.
 
 
 @cache

@@ -1,7 +1,8 @@
 """Many seeds: no split brain, no lost write, every operation ends, and the pool recovers.
 
-VMPOOL_SIM_SEEDS=N runs N seeds instead of 6 (release check: 200). VMPOOL_SIM_SEED=S runs only seed
-S, and VMPOOL_SIM_FIRST=S starts at seed S. VMPOOL_SIM_LOG=1 shows the service logs.
+VMPOOL_SIM_SEEDS=N runs N seeds instead of 6, and from 200 also every seed that ever failed.
+VMPOOL_SIM_SEED=S runs only seed S, and VMPOOL_SIM_FIRST=S starts at seed S. VMPOOL_SIM_LOG=1 shows
+the service logs.
 """
 
 import inspect
@@ -14,6 +15,7 @@ import pytest
 
 from host_agent.shell.simulated import storage
 from tests.support.parallel import background_processes
+from tests.support.repetitions import shortened
 from vmpool.simulator.faults.draw import STORAGE_POINTS, TRANSFER_POINTS, draw_faults
 from vmpool.simulator.memory import images
 from vmpool.simulator.runs.campaign import Summary
@@ -52,7 +54,9 @@ def batches() -> list[tuple[int, ...]]:
     if ONE is not None:
         return [(int(ONE),)]
     old = failed_before()
-    return batched(old) + batched([x for x in range(FIRST, FIRST + SEEDS) if x not in old])
+    return batched(old) + batched(
+        [x for x in range(FIRST, FIRST + shortened(SEEDS)) if x not in old]
+    )
 
 
 def batched(seeds: list[int]) -> list[tuple[int, ...]]:

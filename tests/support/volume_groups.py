@@ -37,9 +37,9 @@ LUN_VARIABLE: Final = "VMPOOL_TEST_LUN"
 _KEY: Final = 1
 _REAL: Final = [needs_lvm, pytest.mark.nightly]
 _NEEDS_LUN: Final = pytest.mark.skipif(LUN_VARIABLE not in os.environ, reason="needs an iSCSI LUN")
+# ISCSI is a shared group too, so only the tests that need their own device use SHARED.
 SHARED_KINDS: Final = [
     LOOPS,
-    pytest.param(SHARED, marks=_REAL),
     pytest.param(ISCSI, marks=[*_REAL, _NEEDS_LUN]),
 ]
 KINDS: Final = [pytest.param(LOCAL, marks=_REAL), *SHARED_KINDS]

@@ -2,7 +2,6 @@
 
 import signal
 from collections.abc import Iterator
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -27,8 +26,11 @@ ROWS = (
     ("", "VDI.destroy 2", "VM.start 1", "PowerOnVM 1"),
     ("", "", "VDI.destroy 1", "save 2"),
 )
+READERS = ("curl", "file")
+# Each row runs with both victims and with both readers.
 CASES = [
-    *product(("client", "leader"), ("curl", "file"), range(len(ROWS))),
+    *(("client", READERS[row % 2], row) for row in range(len(ROWS))),
+    *(("leader", READERS[1 - row % 2], row) for row in range(len(ROWS))),
     *(("sigint", "curl", 0), ("host1", "file", 0)),
 ]
 

@@ -43,7 +43,8 @@ pytestmark = [
 
 # Longer than a lease plus the time to self-fence, so that guests survive only by the HA timeout.
 SHORT_OUTAGE_S: Final = 7
-OUTAGES_S: Final = (2, 5, 15, 55)
+# The connections to NATS survive the first outage. The second is just below the HA timeout.
+OUTAGES_S: Final = (5, 55)
 # With the minimum timeout, guests are frozen after 21 s and a host is declared dead after 24 s.
 FREEZING_OUTAGE_S: Final = 26
 PACKET_LOSS_PERCENT: Final = 30
@@ -100,7 +101,7 @@ def machines(
 @pytest.mark.skipif(shutil.which("debootstrap") is None, reason="needs debootstrap")
 @HAS_SYSTEMD
 class TestQemuGuestsSurvive:
-    """All cases with default settings, which take about 40 minutes."""
+    """All cases with default settings, which take about 30 minutes."""
 
     @pytest.mark.parametrize("seconds", OUTAGES_S)
     @pytest.mark.parametrize("role", ROLES)

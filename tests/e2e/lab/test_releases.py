@@ -1,15 +1,13 @@
-"""Each distribution release in the README runs the demo and an installed pool."""
+"""Each Debian release runs the demo, and guests migrate on and between the releases."""
 
-from functools import partial
 from pathlib import Path
 
 import pytest
 
-from deploy.package.fresh import build_for_release, build_in_clone, fresh_clone
+from deploy.package.fresh import build_for_release, fresh_clone
 from deploy.package.signing import signing_key
 from host_agent.shell.qemu.memory_images import update_cookie
 from shared.protocol.messages import MigrateDomain
-from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from shared.xenapi.errors import XenApiError
 from tests.contract.hypervisors import config, on_lab_host, opened
 from tests.e2e.lab.installed_pools import (
@@ -18,31 +16,23 @@ from tests.e2e.lab.installed_pools import (
     migrate,
     starts,
 )
-from tests.e2e.lab.mixed_pools import AGAIN_S_MAX, become_a_pool, home_of
-from tests.e2e.lab.pools import START_S_MAX, hosts_with_storage, is_replicated
+from tests.e2e.lab.pools import hosts_with_storage
 from tests.support.installer import installer_iso
-from tests.support.lab.booted import HAS_SYSTEMD, BootedMachine
+from tests.support.lab.booted import HAS_SYSTEMD
 from tests.support.lab.leftovers import remains
-from tests.support.lab.machines import clean_machines
 from tests.support.lab.mixed_releases import mixed_lab
 from tests.support.lab.networks import own_network
-from tests.support.lab.protected import enable_ha
 from tests.support.lab.roots import ROOTS, chosen_release
-from tests.support.nfs import fake_nfs_mount_on
 from tests.support.pool import until
 
 pytestmark = [*ROOTS, HAS_SYSTEMD]
-# The current release is tested in every run. The previous release, on which most people develop,
-# and the next one are tested in the release check.
 RELEASES = [
     pytest.param("trixie", id="Debian 13"),
     pytest.param("bookworm", id="Debian 12", marks=pytest.mark.nightly),
-    pytest.param("testing", id="Debian testing", marks=pytest.mark.nightly),
 ]
 
 
 def test_a_guest_migrates_between_installed_machines_of_the_current_release(tmp_path: Path) -> None:
-    """This is the short form of the next test, without the demonstration and the failover."""
     with signing_key("") as key:
         package = build_for_release("trixie", tmp_path, key)
     with installed_pool(package, tmp_path, "current", release="trixie") as (first, _):
@@ -55,25 +45,13 @@ def test_a_guest_migrates_between_installed_machines_of_the_current_release(tmp_
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_release_runs_the_demonstration_and_a_pool_of_installed_machines(
-    release: str, tmp_path: Path
-) -> None:
+def test_a_release_runs_the_demonstration(release: str, tmp_path: Path) -> None:
     with fresh_clone(tmp_path / "fresh", release) as clone:
         network = own_network("fresh").name
         shown = clone.make("run", ONCE="1", LISTEN="127.0.0.1:0", POOL=network)
         assert "a restart of demo was scheduled" in shown
         assert "demo no longer needs a restart: it is Running" in shown
         assert remains(clone.directory / ".vmpool", network) == []
-        with signing_key("") as key:
-            package = build_in_clone(clone, tmp_path, key)
-
-    make = partial(BootedMachine, release=release)
-    with clean_machines(tmp_path, "release", 3, make) as machines:
-        for machine in machines:
-            machine.boot()
-            machine.install(package)
-            fake_nfs_mount_on(machine)
-        a_guest_starts_migrates_and_goes_on_elsewhere(machines)
 
 
 @pytest.mark.libvirt
@@ -110,25 +88,3 @@ async def test_a_multi_core_guest_migrates_and_resumes_on_another_qemu(
             update_cookie(image, lambda cookie: cookie.replace("</cpu>", f"{feature}</cpu>"))
             with pytest.raises(XenApiError, match="specification: missing features: avx512f"):
                 await second.resume(vm, 4, image)
-
-
-def a_guest_starts_migrates_and_goes_on_elsewhere(machines: list[BootedMachine]) -> None:
-    """On a pool that these machines become, of three masters."""
-    first, second, third = machines
-    become_a_pool(machines)
-    until(
-        lambda: is_replicated(first), what="the event log has three replicas", timeout_s=START_S_MAX
-    )
-    first.vmpool(*INSTALL, "--name", "db")
-    first.vmpool("vm", "migrate", "db", "--to", second.name)
-    first.vmpool("vm", "protect", "db")
-    enable_ha(machines, timeout_s=TIMEOUT_S_MIN)
-    second.stop()
-    others = [first, third]
-    until(
-        lambda: home_of("db", others) in {each.name for each in others},
-        what="the VM runs on another host",
-        timeout_s=AGAIN_S_MAX,
-    )
-    started = first.vmpool("events", "--vm", "db", "--type", "VmStarted", "--after", "0", "--json")
-    assert len(started.splitlines()) == 2

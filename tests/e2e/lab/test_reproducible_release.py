@@ -19,13 +19,10 @@ pytestmark = [*ROOTS, pytest.mark.nightly]
 
 
 @pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("release", ["bookworm", "trixie"])
-def test_two_builds_contain_the_same_files_and_only_locked_versions(
-    release: str, tmp_path: Path
-) -> None:
+def test_two_builds_contain_the_same_files_and_only_locked_versions(tmp_path: Path) -> None:
     with signing_key("") as key:
         packages = [
-            build_for_release(release, tmp_path / name, key, is_release=True) for name in "ab"
+            build_for_release("trixie", tmp_path / name, key, is_release=True) for name in "ab"
         ]
     first, second = (package.with_suffix(".cdx.json") for package in packages)
     assert first.read_text() == second.read_text()

@@ -33,7 +33,7 @@ pytestmark = [
     pytest.mark.timeout(3600),
     pytest.mark.skipif(bool(lab_unavailable_reason()), reason="needs root and namespaces"),
 ]
-ROUNDS: Final = shortened(30, minimum=16)  # each pair of fault and activity
+ROUNDS: Final = shortened(30, minimum=8)  # each fault and each activity twice
 HA_TIMEOUT_S: Final = 30
 PATH_OUTAGE_S: Final = (20.0, 180.0)
 _ATTEMPTS_MAX: Final = 8
@@ -67,6 +67,16 @@ _LOST_NETWORKS: Final = {
 }
 # The assumed duration of each activity, until it has been measured.
 _ACTIVITY_S: Final = {Activity.SNAPSHOT: 40.0, Activity.MERGE: 30.0, Activity.MIGRATION: 60.0}
+# The agent performs the activities, so even a shortened run crashes it during each of them.
+CRASHES: Final = (
+    *((AGENT_SERVICE, activity) for activity in _ACTIVITY_S),
+    (MASTER_SERVICE, Activity.MERGE),
+    (NATS_SERVER, Activity.MIGRATION),
+    (MASTER_SERVICE, Activity.SNAPSHOT),
+    (MASTER_SERVICE, Activity.MIGRATION),
+    (NATS_SERVER, Activity.SNAPSHOT),
+    (NATS_SERVER, Activity.MERGE),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -257,7 +267,7 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
 
 
 def rounds() -> list[tuple[int, Fault, Activity]]:
-    """Return each pair of fault and activity at least once. Consecutive rounds differ in both."""
+    """Return the rounds. Consecutive ones differ in fault and activity, and 16 have each pair."""
     faults, activities = list(Fault), list(Activity)
     return [(n, faults[n % 4], activities[(n + n // 4) % 4]) for n in range(ROUNDS)]
 
@@ -271,8 +281,7 @@ def test_no_block_is_wrong_and_guests_continue(
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("activity", [x for x in Activity if x is not Activity.NOTHING])
-@pytest.mark.parametrize("service", [AGENT_SERVICE, MASTER_SERVICE, NATS_SERVER])
+@pytest.mark.parametrize(("service", "activity"), CRASHES[: shortened(len(CRASHES), minimum=5)])
 def test_a_crash_of_a_service_stops_no_guest(
     stage: Stage, service: str, activity: Activity
 ) -> None:

@@ -15,6 +15,7 @@ from tests.e2e.lab.pools import client_of, live
 from tests.support.lab.machines import CleanMachine
 from tests.support.lab.protected import cpu_load, events_of, leader_of, protected_pool
 from tests.support.pool import until
+from tests.support.repetitions import shortened
 
 pytestmark = [
     pytest.mark.lab,
@@ -24,11 +25,11 @@ pytestmark = [
 ]
 LOAD = 10 * (os.cpu_count() or 2)
 BUSY_S = 60.0
-CHANGES = 100
+CHANGES = shortened(100)
 RESTARTS = 10
 
 
-def test_guests_survive_a_sudden_load_and_a_hundred_leader_changes(
+def test_guests_survive_a_sudden_load_and_many_leader_changes(
     tmp_path: Path,
 ) -> None:
     with protected_pool(tmp_path, "short", masters=3, timeout_s=TIMEOUT_S_MIN) as machines:

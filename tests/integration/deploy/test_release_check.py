@@ -11,7 +11,8 @@ from typing import Final
 import pytest
 
 from deploy.release_check.record import COMMAND, PAGE, RECORD, Entry, Record
-from deploy.release_check.runner import LOGS, current_commit
+from deploy.release_check.runner import LOGS, Runner, current_commit
+from deploy.release_check.steps import Step
 from tests.source_files import ROOT
 from tests.support.pool import until
 
@@ -205,6 +206,24 @@ def test_no_file_starts_that_would_end_after_the_time_limit(project: Project) ->
 
     assert [project.entry(name).passed for name in "abc"] == [1, 1, 0]
     assert len({*project.notes()}) == 2, "b was postponed to a process with the right time"
+
+
+def test_a_run_takes_only_the_files_that_its_workers_can_finish(project: Project) -> None:
+    minutes = {"a": 5, "b": 20, "c": 30, "d": 40, "e": 50}
+    entries = [Entry(step="all", file=name, seconds=60 * x) for name, x in minutes.items()]
+    step = Step("all", "", minutes=0, setup_minutes=10, workers=2)
+
+    chosen, seconds = Runner(project.root, [step]).plan(step, entries, limit_s=60 * 55)
+
+    assert ([entry.file for entry in chosen], seconds) == (["d", "c", "a"], 60 * 50)
+
+
+def test_an_estimate_outlasts_an_early_failure_and_its_discarding(project: Project) -> None:
+    project.add_tests(a="def test_it(): 1 / 0")
+    long = Entry(step="all", file="tests/test_a.py", seconds=3_600)
+    Record(1, {(long.step, long.file): long}).write(project.root)
+    assert (project.check(), project.check("--discard")) == (1, 0)
+    assert project.entry("a") == long
 
 
 def test_a_hanging_file_fails_and_the_next_one_runs(project: Project) -> None:
