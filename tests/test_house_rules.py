@@ -64,6 +64,8 @@ TESTS_IMPORT: Final = re.compile(
     r"from (?:tests\b|\.)[\w.]* import (?:\([^)]*|.*)|import (?:[\w.]+, )*tests\..*"
 )
 TEST_MODULE: Final = re.compile(r"\btest_\w+")
+SLEEP: Final = re.compile(r"\.(?:sleep|wait_for_timeout)\((?!0[,)])")
+VIRTUAL_TIME_DECORATORS: Final = ("virtual", "in_world")
 UNORDERED_CALLS: Final = ("set", "frozenset")
 KEEPING_ORDER: Final = ("list", "tuple", "enumerate", "iter", "next", "zip", "map", "filter")
 
@@ -504,6 +506,46 @@ def test_untrusted_files_are_read_within_limits() -> None:
 )
 def test_a_reader_without_limits_is_found(source: str) -> None:
     assert is_unsandboxed("vmpool/cli/new.py", source)
+
+
+def unexplained_sleeps(text: str) -> Iterator[int]:
+    """Yield the lines that sleep in real time, outside a `while` loop and without a stated reason.
+
+    A coroutine is known to run in real time only inside an asynchronous test without `@virtual`.
+    """
+    lines = text.split("\n")
+
+    def search(node: ast.AST, names: tuple[str, ...]) -> Iterator[int]:
+        if isinstance(node, ast.AsyncFunctionDef) and node.name.startswith("test_"):
+            is_virtual = any(ast.unparse(x) in VIRTUAL_TIME_DECORATORS for x in node.decorator_list)
+            names += () if is_virtual else ("asyncio.sleep", "anyio.sleep")
+        if (
+            isinstance(node, ast.Call)
+            and SLEEP.search(lines[node.lineno - 1])
+            and ast.unparse(node.func).endswith(names)
+            and "# Fixed delay: " not in lines[node.lineno - 2]
+        ):
+            yield node.lineno
+        if not isinstance(node, ast.While):
+            for child in ast.iter_child_nodes(node):
+                yield from search(child, names)
+
+    if SLEEP.search(text):
+        yield from search(ast.parse(text), ("time.sleep", ".wait_for_timeout"))
+
+
+def test_no_test_sleeps_instead_of_waiting_for_a_condition() -> None:
+    found = [
+        f"{name_of(path)}:{line}"
+        for path in python_files("tests")
+        for line in unexplained_sleeps(path.read_text())
+    ]
+    assert found == [], "use `until` or `eventually`, or see CONTRIBUTING.md for fixed delays"
+
+
+@pytest.mark.parametrize("source", ["time.sleep(1)", "async def test_it(): await anyio.sleep(1)"])
+def test_a_fixed_sleep_is_found(source: str) -> None:
+    assert [*unexplained_sleeps(source)] == [1]
 
 
 def test_timeouts_cannot_discard_a_cancellation() -> None:

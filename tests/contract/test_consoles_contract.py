@@ -192,6 +192,7 @@ async def test_an_unread_console_is_closed(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.setattr(consoles_module, "IDLE_TIMEOUT_S", 0.05)
     async with stage(SIMULATED) as host:
         await host.open("one")
+        # Fixed delay: the idle timer is on this event loop, so it fires first.
         await asyncio.sleep(0.2)
         assert await host.ask(ReadConsole(console="one")) == ConsoleEnded()
 

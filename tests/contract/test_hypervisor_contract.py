@@ -188,7 +188,7 @@ async def test_the_agents_own_actions_cause_no_events(kind: str) -> None:
         await hypervisor.destroy(guest.vm_uuid, 1)
         await hypervisor.start(other, paused=False)
         killed = await hypervisor.destroy_all_fast()
-        # Time for what must not be told.
+        # Fixed delay: a wrong event would arrive in this time.
         await asyncio.sleep(0.3)
 
         assert killed == (other.vm_uuid,)

@@ -365,6 +365,7 @@ async def test_a_guest_may_ignore_a_shutdown_request(kind: str) -> None:
         await cluster.a.start(deaf, paused=False)
 
         await cluster.a.request_shutdown(deaf.vm_uuid, 1)
+        # Fixed delay: another guest would power off in this time.
         await asyncio.sleep(0.2)
 
         assert cluster.whereabouts == [("a", "running")]

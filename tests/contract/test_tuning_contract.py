@@ -1,6 +1,5 @@
 """The hypervisor contract for live changes: VCPUs, memory, scheduling, keys, triggers."""
 
-import asyncio
 from collections.abc import Awaitable, Callable
 
 import pytest
@@ -218,6 +217,8 @@ async def test_the_agents_own_tuning_causes_no_event() -> None:
         await hypervisor.start(guest, paused=False)
 
         await hypervisor.change(guest.vm_uuid, 1, SetDomainVcpus(vcpus=2))
-        await asyncio.sleep(0.3)
+        # Events arrive in order, so an event of the change would precede this one.
+        await hypervisor.request_shutdown(guest.vm_uuid, 1)
+        await listener.wait_for(DomainChange.POWERED_OFF)
 
-        assert listener.changes == []
+        assert listener.changes == [DomainChange.POWERED_OFF]

@@ -127,7 +127,7 @@ def test_all_clients_count_down_to_the_failover(browser: Any, ha_pool: RunningPo
             page.get_by_role("img", name="Running? host unresponsive").wait_for()
             assert "host2 is unresponsive" in vmpool(pool, "ha", "enable", "--tolerate", "0").stdout
             page.get_by_role("link", name="host2").click()
-            page.wait_for_timeout(1500)
+            page.get_by_role("heading", name="host2").first.wait_for()
         finally:
             pool.kill("host2", signal.SIGCONT)
         badge.wait_for(state="detached")

@@ -139,7 +139,8 @@ def test_a_request_made_while_the_master_dies_is_executed_once(
         until(lambda: xenapi.VM.get_snapshots(vm), what="the VM has a snapshot")
         page.get_by_role("link", name="Snapshots", exact=True).click()
         page.get_by_role("button", name="Revert to").wait_for()
-        page.wait_for_timeout(1_000)  # for another one
+        # Fixed delay: a second snapshot would be requested in this time.
+        page.wait_for_timeout(1_000)
         assert lost
         assert len(xenapi.VM.get_snapshots(vm)) == 1
         assert not page.locator(".problem").count()

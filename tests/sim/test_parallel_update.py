@@ -88,6 +88,7 @@ class ClientWithExpiringTasks(Client):
     def _call(self, method: str, parameters: Iterable[Any], key: str = "") -> Any:
         result = super()._call(method, parameters)
         if method == "task.destroy":
+            # Fixed delay: the other evacuations finish in this simulated time.
             time.sleep(10)
             for task, record in self.call("task.get_all_records").items():
                 if record["status"] == "success":

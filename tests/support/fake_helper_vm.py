@@ -51,6 +51,7 @@ class FakeGuest:
     def download(self, path: str, _output: str) -> None:
         os.write(1, str(os.getpid()).encode())
         if path.endswith("/slow"):
+            # Fixed delay: the fake is slow on purpose.
             time.sleep(600)
         if path.endswith("/zeros"):
             os.write(1, bytes(ZERO_BYTES))

@@ -102,4 +102,5 @@ async def test_a_change_of_the_mtu_is_noticed(uplink: str, monkeypatch: pytest.M
             tasks.start_soon(watch_mtus, tasks.cancel_scope.cancel)
             for mtu in range(1501, 9000):
                 ip("set", uplink, "mtu", mtu)
+                # Fixed delay: the polling interval.
                 await anyio.sleep(0.05)

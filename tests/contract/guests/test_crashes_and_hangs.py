@@ -85,10 +85,12 @@ async def test_the_watchdog_resets_a_hung_linux_but_not_a_paused_or_frozen_one()
     async with armed_linux() as guest:
         hypervisor, vm_uuid = guest.hypervisor, guest.config.vm_uuid
         await hypervisor.pause(vm_uuid, 1)
+        # Fixed delay: the pause outlasts the timeout.
         await asyncio.sleep(1.5 * WATCHDOG_TIMEOUT_S)
         await hypervisor.unpause(vm_uuid, 1)
         await guest.says(rf"tick {guest.last_tick + 2} ")
         assert await hypervisor.freeze_guests(NONE_UNBOUND) == (vm_uuid,)
+        # Fixed delay: the freeze outlasts the timeout.
         await asyncio.sleep(1.5 * WATCHDOG_TIMEOUT_S)
         await hypervisor.thaw_guests()
         await guest.says(rf"tick {guest.last_tick + WATCHDOG_TIMEOUT_S} ")

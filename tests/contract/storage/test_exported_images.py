@@ -242,7 +242,8 @@ async def test_an_export_fails_if_the_client_dies_just_before_its_end(
             left = SIZE - (200 << 10)
             while left > 0:
                 left -= len(client.recv(64 << 10))
-            time.sleep(0.2)  # The host has sent the rest, and waits until it is taken.
+            # Fixed delay: the client stalls while the host sends the rest.
+            time.sleep(0.2)
 
     async with transfers.streams.serve("127.0.0.1", 0, advertised="localhost", tls=TlsSettings()):
         exporting = asyncio.create_task(transfers.run("one", action, calm(), lambda: 1))

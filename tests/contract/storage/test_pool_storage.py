@@ -220,7 +220,7 @@ async def test_an_agent_that_stops_leaves_the_command_to_its_successor(
         await written(await host.image(source), tmp_path, 7)
         order = host.order(source)
         making = asyncio.create_task(host.storage.create_disks((order,), calm()))
-        # The temporary file exists, and its content is being written.
+        # Fixed delay: the copy is usually in progress then, but any moment is valid.
         await asyncio.sleep(0.3)
         making.cancel()
         with contextlib.suppress(asyncio.CancelledError):

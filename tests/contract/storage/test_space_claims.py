@@ -73,6 +73,7 @@ async def test_a_job_stops_when_guests_have_used_its_space(small: Path) -> None:
             (small / "guest").write_bytes(bytes(20 * MIB))
             for _ in range(3000):
                 control.check()
+                # Fixed delay: the polling interval.
                 await anyio.sleep(0.01)
 
     with pytest.raises(SrFull) as stop:

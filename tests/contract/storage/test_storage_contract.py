@@ -336,6 +336,7 @@ async def test_an_agent_that_stops_leaves_the_command_to_its_successor(tmp_path:
         source = await empty_disk(storage, sr)
         order = clone_order(sr, source)
         making = asyncio.create_task(storage.create_disks((order,), calm()))
+        # Fixed delay: the moment of the interruption. The test must pass at any moment.
         await asyncio.sleep(0.03)
         making.cancel()
         with contextlib.suppress(asyncio.CancelledError):

@@ -79,6 +79,7 @@ class Writers:
                 except (ApiError, Unreachable) as error:
                     if is_leader_unavailable(error):
                         client.disconnect()
+                    # Fixed delay: the pause before a retry.
                     time.sleep(0.2)
         finally:
             client.logout()
@@ -101,6 +102,7 @@ def kill_and_restart(cluster: RunningCluster, victim: str, chance: random.Random
     until(lambda: cluster.current_replica_count() == 3, what="three servers have the event log")
     name = cluster.wait_for_leader() if victim == "leader" else f"nats{chance.randint(1, 3)}"
     cluster.parts[name].kill()
+    # Fixed delay: the duration of the fault.
     time.sleep(chance.uniform(0, 3))
     cluster.parts[name].start()
 

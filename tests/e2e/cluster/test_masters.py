@@ -180,6 +180,7 @@ def test_quorum_loss_stops_writes_harms_no_guest_and_needs_no_operator(
         assert code in {"HOST_STILL_BOOTING", "HOST_IS_SLAVE"}, code
     # Most of this time has already passed while waiting for the refusal. The hosts can reach each
     # other, so they do not self-fence.
+    # Fixed delay: the duration of the fault.
     time.sleep(max(0.0, lost_at + LEASE_AND_FENCE_S - time.monotonic()))
     assert guests(cluster) == {uuid: 1}
 

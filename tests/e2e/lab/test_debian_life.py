@@ -288,6 +288,7 @@ def migrate(life: Life) -> None:
 
 def suspend_and_resume(life: Life) -> None:
     vmpool(life, "vm suspend web")
+    # Fixed delay: the guest's clock must fall behind.
     time.sleep(DOWNTIME_S)
     vmpool(life, "vm resume web")
     check(life)
@@ -295,6 +296,7 @@ def suspend_and_resume(life: Life) -> None:
 
 def checkpoint_and_revert(life: Life) -> None:
     create_restore_point(life, "checkpoint", "vm snapshot web checkpoint --memory")
+    # Fixed delay: the guest's clock must fall behind.
     time.sleep(DOWNTIME_S)
     vmpool(life, "vm revert checkpoint")
     expect_restore_point(life, WEB, "checkpoint")

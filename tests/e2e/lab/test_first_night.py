@@ -104,6 +104,7 @@ def test_two_machines_are_shut_down_in_order_and_all_guests_continue_on_the_thir
     began, (last, *others) = starts(machines), machines
     for machine in others:
         machine.shut_down()
+    # Fixed delay: the duration of the fault.
     time.sleep(2 * TIMEOUT_S_DEFAULT)
     assert len(last.command("virsh", "list", "--name").split()) == len(machines)
     for machine in others:

@@ -242,7 +242,8 @@ def stall_watchdog(stage: LabPool) -> None:
     processes = processes_naming(stage.pool.data / "host1")
     (watchdog,) = (pid for pid, words in processes.items() if "watchdog.py" in " ".join(words))
     os.kill(watchdog, signal.SIGSTOP)
-    time.sleep(5)  # The duration of the fault.
+    # Fixed delay: the duration of the fault.
+    time.sleep(5)
     with contextlib.suppress(ProcessLookupError):
         os.kill(watchdog, signal.SIGCONT)
 

@@ -33,6 +33,7 @@ def test_a_hostile_guest_agent_is_rate_limited_and_causes_no_internal_error(stag
     names = set[str]()
     for _ in range(OBSERVATION_S):
         names.add(os_name())
+        # Fixed delay: the sampling interval.
         time.sleep(1)
     assert 2 <= len(names) <= AGENT_REPORTS.burst
     assert all(name.isprintable() for name in names)

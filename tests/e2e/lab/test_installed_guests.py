@@ -193,6 +193,7 @@ class Trial:
                 what="the other guest runs on this host too",
             )
         until(partial(self._is_due, kind), what="a replica is due", timeout_s=START_S_MAX)
+        # Fixed delay: the moment of the interruption. The test must pass at any moment.
         time.sleep(random.uniform(0, LATER_S_MAX))
         before, lives, others_lives = self.db.runs[-1], len(self.db.runs), len(self.other.runs)
         found.load = os.getloadavg()[0]

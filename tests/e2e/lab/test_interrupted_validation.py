@@ -37,6 +37,7 @@ def test_a_validation_that_is_killed_at_ten_random_moments_leaves_nothing(stage:
         task = stage.api.pool.validate(*chance.choice(selections))
         progress = chance.uniform(0.0, 0.8)
         until(partial(has_reached, stage.api, task, progress), what="progress", timeout_s=600)
+        # Fixed delay: the moment of the interruption. The test must pass at any moment.
         time.sleep(chance.uniform(0.0, JITTER_S))
         step = stage.api.task.get_name_description(task)
         sys.stderr.write(f"{time.strftime('%X')} VMPOOL_SEED={seed}: {fault} during {step}\n")

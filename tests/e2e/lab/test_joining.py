@@ -257,6 +257,7 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
 def cut_off(machine: CleanMachine) -> None:
     """Pull its cable for some seconds, whatever happens in them."""
     machine.set_cable(is_plugged=False)
+    # Fixed delay: the duration of the fault.
     time.sleep(CUT_S)
     machine.set_cable(is_plugged=True)
 

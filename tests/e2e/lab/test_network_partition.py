@@ -29,6 +29,7 @@ def test_protected_guests_survive_a_network_partition_between_hosts(
 
             for machine in machines:
                 machine.set_cable(is_plugged=False)
+            # Fixed delay: the duration of the fault.
             time.sleep(OUTAGE_S)
             for machine in machines:
                 machine.set_cable(is_plugged=True)

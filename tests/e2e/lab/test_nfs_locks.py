@@ -249,6 +249,7 @@ def test_a_guest_resumes_after_an_outage_longer_than_the_nfs_lease(nfs_pool: Lab
 
     lab.freeze_host(second)
     lab.partition_host(first)
+    # Fixed delay: the duration of the fault.
     time.sleep(LEASE_S + 30)
     assert is_frozen(qemu)
     lab.heal_host(first)
@@ -282,7 +283,8 @@ def test_a_guest_survives_a_restart_of_its_agent_during_an_nfs_outage(nfs_pool: 
         agent = services.pids[host.name]
         services.kill(host.name, signal.SIGTERM)
         until(lambda: services.pids.get(host.name, agent) != agent, what="a new agent runs")
-        time.sleep(TIMEOUT_S_DEFAULT + 2 * RECONNECT_MARGIN_S)  # The rest of the outage.
+        # Fixed delay: the rest of the outage.
+        time.sleep(TIMEOUT_S_DEFAULT + 2 * RECONNECT_MARGIN_S)
         assert is_reported()
         assert not is_frozen(qemu)
         written_at = image.stat().st_mtime_ns

@@ -64,8 +64,9 @@ def test_guests_survive_outages_with_the_minimum_timeout(tmp_path: Path) -> None
             run_outage(machines, outage([machine_with_role(machines, role)]), SHORT_OUTAGE_S)
             assert simulated_guests(machines) == guests, f"{outage.__name__} on the {role}"
         with link_down(machines):
+            # Fixed delay: the duration of the fault.
             time.sleep(FREEZING_OUTAGE_S)
-            assert not simulated_guests(machines), "all guests must be frozen"
+            until(lambda: not simulated_guests(machines), what="all guests are frozen")
         wait_for_leases(machines)
         assert simulated_guests(machines) == guests
         assert count_hosts_declared_dead(machines) == 0
@@ -162,6 +163,7 @@ def run_outage(
 ) -> None:
     """Apply an outage for `seconds`, and wait until all hosts hold leases again."""
     with outage:
+        # Fixed delay: the duration of the fault.
         time.sleep(seconds)
     reconnect_s = wait_for_leases(machines)
     print(f"all hosts held leases {reconnect_s:.1f} s after the outage")  # noqa: T201

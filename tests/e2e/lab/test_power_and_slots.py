@@ -2,7 +2,6 @@
 
 import json
 import subprocess
-import time
 from typing import Any, Final
 
 import pytest
@@ -17,7 +16,7 @@ from tests.support.pool import until
 pytestmark = NIGHTLY_WITH_REAL_GUESTS
 
 WAIT_S: Final = 120.0
-# `lab-sleep-soon` takes effect after 5 s.
+# `lab-sleep-soon` takes effect after 5 s, or later on a busy machine.
 SLEEP_DELAY_S: Final = 8.0
 MEMORY: Final = {
     f"memory_{kind}_{end}": str(256 * MIB)
@@ -57,6 +56,17 @@ def assert_continues(guest: Guest) -> None:
     """Wait for the next tick, and check that the guest has booted only once."""
     guest.wait_for_output(r"tick \d+ ", after=len(guest.output), timeout_s=WAIT_S)
     assert guest.ticks().count(1) == 1
+
+
+def wait_until_silent(guest: Guest) -> None:
+    """Wait until the guest, which ticks while it is awake, has printed nothing for a while."""
+    lengths = [-1]
+
+    def is_silent() -> bool:
+        lengths.append(len(guest.output))
+        return lengths[-1] == lengths[-2]
+
+    until(is_silent, what="the guest sleeps", timeout_s=WAIT_S, interval_min_s=SLEEP_DELAY_S)
 
 
 def test_each_operation_wakes_a_sleeping_guest(stage: LabPool) -> None:
@@ -102,7 +112,7 @@ def test_a_guest_that_falls_asleep_while_libvirtd_is_down_can_be_woken(stage: La
     guest = a_linux_guest(stage, "unnoticed", platform={"acpi_s3": "1"})
     command_agent(stage, guest, "lab-sleep-soon")
     stage.lab.kill_libvirtd(host)
-    time.sleep(SLEEP_DELAY_S)
+    wait_until_silent(guest)
     stage.lab.start_host(host)
     until(
         lambda: api.VM.get_power_state(guest.vm) == "Paused",

@@ -99,6 +99,7 @@ def test_no_change_is_lost_and_the_pool_recovers_within_a_minute(
     others = [each for each in machines if each is not victim]
     with vms_being_created_anywhere(others) as created:
         with FAULTS[fault](victim):
+            # Fixed delay: the duration of the fault.
             time.sleep(FAULT_S)
             assert creates(others, "meanwhile"), "the other two do not go on"
         ended_at = time.monotonic()

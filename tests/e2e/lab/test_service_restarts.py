@@ -126,7 +126,8 @@ def assert_recovers(server: Server, healthy: str) -> None:
 @pytest.mark.parametrize("action", ACTIONS)
 def test_guests_recover_from_a_service_restart(server: Server, healthy: str, action: str) -> None:
     server.command("systemctl", *action.split())
-    time.sleep(ROUND_INTERVAL_S)  # Some services act after systemctl has returned.
+    # Fixed delay: some services act after systemctl has returned.
+    time.sleep(ROUND_INTERVAL_S)
     assert_recovers(server, healthy)
     if "nftables" in action:
         until(
@@ -149,6 +150,7 @@ def test_the_alert_about_an_unrepaired_fault_outlasts_restarts(server: Server) -
     assert "Affected VMs: shop." in raised["body"]
     server.command("systemctl", "restart", "vmpool-agent", "vmpool-master")
     until(alerts, what="the pool has a leader", timeout_s=START_S_MAX)
+    # Fixed delay: a second alert would be raised in this time.
     time.sleep((ROUNDS_TO_REPORT + 2) * ROUND_INTERVAL_S)
     assert alerts() == [raised]
     server.vmpool("vm", "stop", "shop", "--force")

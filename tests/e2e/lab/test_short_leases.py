@@ -13,7 +13,14 @@ from deploy.lab.preflight import lab_unavailable_reason
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
 from tests.e2e.lab.pools import client_of, live
 from tests.support.lab.machines import CleanMachine
-from tests.support.lab.protected import cpu_load, events_of, leader_of, protected_pool
+from tests.support.lab.outages import wait_for_leases
+from tests.support.lab.protected import (
+    cpu_load,
+    events_of,
+    leader_of,
+    protected_pool,
+    simulated_guests,
+)
 from tests.support.pool import until
 from tests.support.repetitions import shortened
 
@@ -36,6 +43,7 @@ def test_guests_survive_a_sudden_load_and_many_leader_changes(
         for number in range(CHANGES):
             change_leader(machines, is_killed=number % 4 == 0)
         with cpu_load(LOAD):
+            # Fixed delay: the duration of the fault.
             time.sleep(BUSY_S)
             for number in range(4):
                 change_leader(machines, is_killed=number % 2 == 0)
@@ -70,9 +78,11 @@ def change_leader(machines: Sequence[CleanMachine], *, is_killed: bool) -> None:
 
 def restart_master(machines: Sequence[CleanMachine], *, stands_still_s: float) -> None:
     os.kill(master := master_of(machines[0]), signal.SIGSTOP)
+    # Fixed delay: the duration of the fault.
     time.sleep(stands_still_s)
     os.kill(master, signal.SIGKILL)
     until(partial(leader_of, machines[:1]), what="the first machine is the leader again")
+    # Fixed delay: the interval between two faults.
     time.sleep(3.0)
 
 
@@ -89,7 +99,8 @@ def master_of(machine: CleanMachine) -> int:
 
 def assert_no_guest_has_ended(machines: Sequence[CleanMachine], *, elections: int) -> None:
     until(lambda: live(machines) == 3, what="all hosts are live")
-    time.sleep(5.0)  # For the report of a guest that has just ended.
+    wait_for_leases(machines)
+    until(lambda: len(simulated_guests(machines)) == len(machines), what="all guests run")
     events = events_of(machines[0])
     assert [
         x["text"]

@@ -97,6 +97,7 @@ def site(shared_pool: ValidatedPool) -> Iterator[ValidatedPool]:
     assert shared_pool.contents() == before
     # A host's condition outlasts the planted fault, and would refuse the next test's VMs. It can
     # even begin after the fault, at the end of the current round of probes.
+    # Fixed delay: the API does not show the end of a round.
     time.sleep(2 * ROUND_INTERVAL_S)
     hosts = shared_pool.api.host.get_all_records
     until(

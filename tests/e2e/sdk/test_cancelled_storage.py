@@ -100,6 +100,7 @@ class Scene:
 
 def cancelled_after(api: Any, begin: Callable[[], str], moment_s: float) -> dict[str, Any]:
     task = begin()
+    # Fixed delay: the moment of the interruption. The test must pass at any moment.
     time.sleep(moment_s)
     # A task that has finished, or has begun its last step, cannot be cancelled.
     with contextlib.suppress(XenAPI.Failure):

@@ -93,7 +93,8 @@ def test_only_the_requested_events_are_reported(xenapi: Any, make_vm: MakeVm) ->
     wanted, other = make_vm(), make_vm()
     token = token_now(xenapi)
     xenapi.VM.set_name_label(other, "other")
-    assert ops(xenapi.event_from([f"vm/{wanted}", "host"], token, QUIET_S)) == []
+    # Unlike hosts, roles never change in the background.
+    assert ops(xenapi.event_from([f"vm/{wanted}", "role"], token, QUIET_S)) == []
     xenapi.VM.set_name_label(wanted, "wanted")
     assert ops(xenapi.event_from([f"vm/{wanted}"], token, WAIT_S)) == [("mod", wanted)]
 

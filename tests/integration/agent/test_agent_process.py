@@ -56,6 +56,7 @@ async def test_an_agent_that_is_killed_and_restarted_keeps_guests_and_answers(
             assert isinstance(started, CommandSucceeded)
             assert program.running() == [VM]
             await leader.send(HOST, command("shutdown", ShutdownDomain(timeout_s=600.0)))
+            # Fixed delay: the moment of the interruption. The test must pass at any moment.
             await anyio.sleep(1.0)
             process.kill()
             await ended(process)
@@ -102,7 +103,7 @@ async def test_a_frozen_agents_guests_are_dead_before_the_pool_may_restart_them(
             assert killed_from <= time.monotonic()
             assert leader.granted_until - LEASE_S < killed_from < leader.granted_until + FENCE_S
             process.send_signal(signal.SIGCONT)
-            await anyio.sleep(3.0)
+            await eventually(lambda: program.watchdog_order["deadline"] != killed_from)
             assert program.running() == []
         finally:
             process.send_signal(signal.SIGCONT)

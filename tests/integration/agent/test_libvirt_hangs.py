@@ -63,8 +63,10 @@ def test_many_callers_outlive_a_libvirtd_that_hangs(tmp_path: Path) -> None:
         with subprocess.Popen(argv, stdin=pipe, stdout=pipe, stderr=pipe) as callers:
             assert callers.stdout is not None
             callers.stdout.readline()
+            # Fixed delay: the moment of the interruption. The test must pass at any moment.
             time.sleep(WORK_S)
             lab.signal_libvirtd(host, signal.SIGSTOP)
+            # Fixed delay: the duration of the fault.
             time.sleep(HANGS_S)
             lab.signal_libvirtd(host, signal.SIGCONT)
             _, said = callers.communicate(timeout=END_S_MAX)

@@ -136,7 +136,7 @@ def test_a_request_to_a_killed_qemu_nbd_fails_as_a_storage_error() -> None:
         ours, theirs = socket.socketpair()
         reader, writer = await asyncio.open_unix_connection(sock=ours)
         writer.write(b"unread")
-        await asyncio.sleep(0.01)
+        await writer.drain()
         theirs.close()
         with pytest.raises(ConnectionError):
             await writer.wait_closed()

@@ -81,6 +81,7 @@ async def test_guests_are_killed_only_when_the_deadline_is_no_longer_extended(
             async with frozen(pid):
                 for ahead_s in (0.5, WAIT_S):
                     await guard.set_deadline(time.monotonic() + ahead_s)
+            # Fixed delay: the deadline must pass.
             await anyio.sleep(1.0)
             assert is_alive(guest)
             deadline = time.monotonic() + 0.5
@@ -126,6 +127,7 @@ async def test_no_guest_is_killed_without_a_deadline(tmp_path: Path) -> None:
             await guard.set_deadline(time.monotonic() + 0.3)
             await guard.set_deadline(math.inf)
             os.kill(watchdog_pid(tmp_path), signal.SIGCONT)
+            # Fixed delay: the deadline must pass.
             await anyio.sleep(1.0)
             assert is_alive(guest)
 
@@ -138,7 +140,7 @@ async def test_a_guest_that_appears_after_the_deadline_dies_too(tmp_path: Path) 
         guard = PipeWatchdog(tmp_path, lambda _unbound: targets)
         await guard.start()
         await guard.set_deadline(time.monotonic())
-        await anyio.sleep(0.5)
+        await eventually(guard.is_up_to_date)
         with sleeper() as guest:
             pid_file.write_text(str(guest.pid))
             await eventually(lambda: not is_alive(guest))
@@ -155,6 +157,8 @@ async def test_a_reused_pid_is_not_killed(
             guard = PipeWatchdog(tmp_path, lambda _unbound: targets)
             await guard.start()
             await guard.set_deadline(time.monotonic())
+            await eventually(guard.is_up_to_date)
+            # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
             await anyio.sleep(1.0)
             assert is_alive(innocent)
             await guard.close()
@@ -229,6 +233,7 @@ async def test_guests_that_thaw_with_their_watchdog_after_the_deadline_die(orpha
         both = watchdog_pid(orphan), guest.pid
         for pid in (*both, frozen.pid):
             os.kill(pid, signal.SIGSTOP)
+        # Fixed delay: the deadline must pass.
         await anyio.sleep(4.5)
         assert is_alive(guest)
         for pid in both:
@@ -282,7 +287,10 @@ async def test_a_watchdog_that_was_stopped_reads_pending_input_before_it_acts(
             await guard.set_deadline(time.monotonic() + 3.0)
             async with frozen(watchdog_pid(tmp_path)):
                 await guard.set_deadline(time.monotonic() + WAIT_S)
+                # Fixed delay: the deadline must pass.
                 await anyio.sleep(3.0)
+            await eventually(guard.is_up_to_date)
+            # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
             await anyio.sleep(0.5)
             assert is_alive(guest)
 
@@ -324,6 +332,7 @@ async def test_a_replaced_watchdog_does_not_act_on_the_old_deadline(
             await guard.set_deadline(time.monotonic() + WAIT_S)
             assert not guard.is_up_to_date(), "the agent must not wait for the new watchdog"
             await eventually(guard.is_up_to_date)
+            # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
             await anyio.sleep(0.5)
             await eventually(lambda: watchdog_pid(tmp_path) != first)
             assert is_alive(guest)
@@ -401,6 +410,7 @@ async def test_the_watchdog_freezes_guests_and_never_thaws_them(tmp_path: Path) 
 
             await guard.set_deadline(time.monotonic() + WAIT_S)
             await eventually(guard.is_up_to_date)
+            # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
             await anyio.sleep(0.5)
 
             assert is_alive(guest)
@@ -430,6 +440,7 @@ async def test_a_guest_that_is_continued_without_a_lease_is_killed(tmp_path: Pat
         async with watchdog(tmp_path, guest.pid) as guard:
             await guard.start()
             await guard.set_deadline(time.monotonic(), freezing(last_s=0.0))
+            # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
             await anyio.sleep(0.5)
             assert is_alive(guest)
 
@@ -520,10 +531,11 @@ async def test_a_guest_is_frozen_although_its_main_thread_waits_for_storage(tmp_
             assert freeze_process(guest.pid)
 
             await eventually(lambda: is_frozen(guest.pid))
-            await anyio.sleep(0.1)
-            written = output.stat().st_size
-            await anyio.sleep(0.3)
-            assert output.stat().st_size == written
+            written = -1
+            with anyio.fail_after(WAIT_S):  # The output of a running guest grows without end.
+                while written != output.stat().st_size:
+                    written = output.stat().st_size
+                    await anyio.sleep(0.3)
         finally:
             guest.kill()
             os.close(os.open(fifo, os.O_RDWR))

@@ -234,6 +234,7 @@ async def test_no_fault_in_a_takeover_leaves_the_deadline_unenforced(
             tasks.start_soon(host.agent().start)
             await eventually(lambda: host.traced(fault) or is_only_for_fencing(operation))
             if is_essential(operation):
+                # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
                 await anyio.sleep(SETTLE_S)
             else:
                 await eventually(lambda: not is_running(first))
@@ -280,6 +281,7 @@ async def test_an_order_that_arrives_during_a_short_stall_is_read_first(tmp_path
     async with a_host(tmp_path) as host:
         deadline = time.monotonic() + 2.0
         agent, _ = await host.running_agent(deadline)
+        # Fixed delay: the stall begins shortly before the deadline.
         await anyio.sleep(max(0.0, deadline - SETTLE_S - time.monotonic()))
         host.inject("stall", "read stdin")
         await eventually(lambda: host.traced("stall"))
@@ -290,6 +292,7 @@ async def test_an_order_that_arrives_during_a_short_stall_is_read_first(tmp_path
         host.repair("stall")
 
         await eventually(agent.is_up_to_date)
+        # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
         await anyio.sleep(SETTLE_S)
         assert is_alive(host.guest) or was_too_late
 
@@ -337,7 +340,8 @@ async def test_a_guest_with_a_pci_device_is_killed_without_any_io(
             host.guest, host.targets = guest, replace(host.targets, process_name="")
             (tmp_path / "run/guest.pid").unlink()
             agent, _ = await host.running_agent()
-            await anyio.sleep(SETTLE_S)  # The first scans are urgent.
+            # Fixed delay: the first scans are urgent.
+            await anyio.sleep(SETTLE_S)
             (tmp_path / "run/guest.pid").write_text(str(guest.pid))
             await eventually(lambda: "open /proc/N/task" in host.traced("ok"))
             host.inject(fault, "!(read stdin)")
@@ -355,6 +359,7 @@ async def test_the_device_is_fed_after_the_deadline_only_if_the_guests_have_stop
         await agent.set_deadline(time.monotonic(), options)
         await eventually(lambda: host.traced("fail"))
         size = host.device.stat().st_size
+        # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
         await anyio.sleep(SETTLE_S)
         assert host.device.stat().st_size <= size + 1  # One write may have been under way.
         assert not agent.is_up_to_date()
@@ -439,6 +444,7 @@ async def test_a_watchdog_stays_until_its_last_order_is_saved(tmp_path: Path) ->
         agent, _ = await host.running_agent(math.inf)
         host.save_order(time.monotonic())
         await agent.close()
+        # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
         await anyio.sleep(EXIT_DELAY_S + 2 * SETTLE_S)
         assert await host.agent().start() == math.inf
 
@@ -520,6 +526,7 @@ async def test_the_watchdog_exits_at_shutdown_when_no_guest_is_left_or_can_start
         for step in ("agent", "launcher", "signal", "guest"):
             if step != last:
                 await perform(step)
+        # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
         await anyio.sleep(2 * SETTLE_S)
         assert is_running(pid)
         assert not host.was_disarmed()
@@ -550,6 +557,7 @@ async def test_without_an_agent_the_guests_are_killed_well_before_the_device_exp
         # The agent itself would have to stop the guests now.
         await agent.set_deadline(time.monotonic() + 2 * WAIT_S, FencingOptions(last_s=2 * WAIT_S))
         await eventually(agent.is_up_to_date)
+        # Fixed delay: a wrong action would occur in this time, and its absence has no sign.
         await anyio.sleep(SETTLE_S)
         assert is_alive(host.guest)
 

@@ -45,6 +45,7 @@ def test_all_processes_clean_up_when_the_run_is_stopped(tmp_path: Path) -> None:
     def do(vm: str, on_progress: OnProgress) -> bool:
         try:
             on_progress(1.0, 0)
+            # Fixed delay: the fake is slow on purpose.
             time.sleep(300)
         finally:
             (tmp_path / vm).touch()

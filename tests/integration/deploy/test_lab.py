@@ -79,7 +79,8 @@ class Console:
 
     def is_silent(self) -> bool:
         said = len(self.ticks())
-        time.sleep(1.0)  # A guest that runs says five ticks in this time.
+        # Fixed delay: a running guest prints five ticks in this time.
+        time.sleep(1.0)
         return len(self.ticks()) == said
 
 

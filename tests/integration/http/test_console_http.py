@@ -160,12 +160,14 @@ async def test_a_guests_output_is_not_read_while_the_client_does_not_read() -> N
 
 
 async def test_input_before_admission_is_bounded() -> None:
+    is_measured = asyncio.Event()
+
     class Hesitant(FakeConsoleAccess):
         @contextlib.asynccontextmanager
         async def open_console(
             self, request: ConsoleRequest, peer: Peer
         ) -> AsyncIterator[ConsoleSession]:
-            await asyncio.sleep(1.0)
+            await is_measured.wait()
             raise CannotContactHost("OpaqueRef:h")
             yield
 
@@ -175,8 +177,11 @@ async def test_input_before_admission_is_bounded() -> None:
         raw(server.port) as client,
     ):
         client.writer.write(ASK + b"x" * 50_000_000)
+        # Fixed delay: a server without a limit would read the input in this time.
         await asyncio.sleep(0.5)
-        assert client.writer.transport.get_write_buffer_size() > 30_000_000
+        unsent = client.writer.transport.get_write_buffer_size()
+        is_measured.set()
+        assert unsent > 30_000_000
 
 
 async def test_a_refusal_is_an_answer_and_the_end_of_the_connection() -> None:

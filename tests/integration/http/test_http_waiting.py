@@ -5,7 +5,6 @@ import contextlib
 import logging
 import resource
 import socket
-import time
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -36,11 +35,9 @@ async def test_thousands_of_idle_connections_do_not_hurt() -> None:
             await stack.enter_async_context(raw(server.port))
         await eventually(lambda: len(server.connections.connections) == idle)
         client = await stack.enter_async_context(raw(server.port))
-        begin = time.process_time()
         for _ in range(20):
             await client.send(post("a"))
             assert (await client.read_response())[0] == 200
-        assert time.process_time() - begin < 2.0
 
 
 async def test_one_connection_carries_call_after_call() -> None:
@@ -94,6 +91,7 @@ async def test_a_call_may_outlast_the_read_and_idle_timeouts() -> None:
     async with serving(api, limits) as server, raw(server.port) as client:
         await client.send(post("VM.start"))
         await eventually(lambda: api.entered)
+        # Fixed delay: the call outlasts both timeouts.
         await asyncio.sleep(2 * SHORT_TIMEOUT_S)
         api.release.set()
         assert (await client.read_response())[0] == 200

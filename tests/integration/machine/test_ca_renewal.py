@@ -144,7 +144,8 @@ async def test_running_services_outlive_the_old_certificate_and_revocation_list(
     following = asyncio.create_task(tls.reload_on_change(server, peer, poll_interval_s=0.0))
 
     async def distribute(plan: Plan) -> None:
-        await asyncio.sleep(0.02)  # The files need a different mtime.
+        # Fixed delay: the files need a different mtime.
+        await asyncio.sleep(0.02)
         written(tmp_path, plan.authority, leaf)
         (tmp_path / CRL_NAME).write_text(plan.revocations)
         for _ in range(3):

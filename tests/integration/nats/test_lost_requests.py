@@ -99,9 +99,11 @@ async def test_a_slow_batch_is_not_requested_again_or_mixed_with_another(tmp_pat
         await respond(inboxes[0], 1)
         await respond(inboxes[1], 1)
         await bus._flush()
+        # Fixed delay: a request that is already due may still be sent.
         await asyncio.sleep(RESEND_INTERVAL_S)
         await bus._flush()
         attempts = len(inboxes)
+        # Fixed delay: a further request would be sent in this time.
         await asyncio.sleep(3 * RESEND_INTERVAL_S)
         await respond(inboxes[0], 2)
         await bus.send(inboxes[0], b"", headers={"Status": "204", "Nats-Last-Sequence": "2"})

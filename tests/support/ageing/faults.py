@@ -39,6 +39,7 @@ def full_storage(workload: Workload) -> Iterator[str]:
 def kill_process(workload: Workload) -> str:
     """Send SIGKILL to one of VICTIMS after a random delay, and return which one."""
     pool, victim = workload.pool, workload.random.choice(VICTIMS)
+    # Fixed delay: the moment of the interruption. The test must pass at any moment.
     time.sleep(workload.random.uniform(0, KILL_DELAY_MAX_S))
     if victim in pool.pids:
         pool.kill(victim)

@@ -161,6 +161,7 @@ class Page(SearchScope):
 
     def wait_for_timeout(self, milliseconds: float) -> None:
         """Sleep for a fixed time."""
+        # Fixed delay: the caller states the reason.
         time.sleep(milliseconds / 1_000)
 
     def set_viewport_size(self, size: dict[str, int]) -> None:

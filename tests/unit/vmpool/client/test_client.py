@@ -340,15 +340,17 @@ def test_who_waits_for_news_soon_leaves_a_master_whose_machine_has_lost_its_powe
     has_power.set()
 
     def slow(method: str, parameters: tuple[Any, ...]) -> Any:
-        if method == "VM.start":
-            time.sleep(0.3)
-        elif method == "event.from" and not has_power.is_set():
-            is_over.wait(10)
+        if method == "event.from" and not has_power.is_set():
+            is_over.wait(60)
         return master(method, parameters)
 
     with serving(slow) as server, open_client(target(server.address)) as client:
-        client.next_events(["vm"], "", 0.1)
         client.call("VM.start", "x", False, False)
+        assert client._session is not None
+        connection = client._session._connection
+        usual_timeout_s = connection.response_timeout_s
+        client.next_events(["vm"], "", 60.0)
+        assert connection.response_timeout_s == usual_timeout_s
         has_power.clear()
         with pytest.raises(Unreachable, match="in time"):
             client.next_events(["vm"], "", 0.1)

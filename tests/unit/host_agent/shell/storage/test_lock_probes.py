@@ -23,6 +23,7 @@ STARTS: Final = 30
 def slow_starts() -> Iterator[Future[None]]:
     def start() -> None:
         for _ in range(STARTS):
+            # Fixed delay: the child holds the inherited descriptors for this time.
             subprocess.run("true", check=True, preexec_fn=lambda: time.sleep(0.01))
 
     with ThreadPoolExecutor(1) as thread:

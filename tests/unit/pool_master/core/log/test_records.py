@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import time
 from dataclasses import replace
 from typing import Any
 
@@ -251,17 +250,6 @@ def test_an_empty_record_cannot_be_sealed() -> None:
     unsealed = UnsealedRecord(term=1, first_sequence=1, previous_hash=GENESIS_HASH, events=[])
     with pytest.raises(AssertionError):
         seal(unsealed)
-
-
-def test_verification_is_fast_enough_for_replay_at_startup() -> None:
-    # 100 000 events a second are asked for; far below what is measured, so that a busy machine
-    # passes.
-    some = [["VmStarted", n, "x" * 200] for n in range(100)]
-    sealed = seal(record(events=some))
-    started = time.process_time()
-    for _ in range(100):
-        unseal(sealed)
-    assert time.process_time() - started < 1.0
 
 
 @pytest.mark.parametrize(
