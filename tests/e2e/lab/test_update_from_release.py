@@ -49,6 +49,10 @@ def pool(base_package: Path, package: Path, tmp_path: Path) -> Iterator[UsedPool
 
 
 def test_an_update_restarts_no_guest_and_loses_nothing(pool: UsedPool, package: Path) -> None:
+    pool.admin.vmpool("log", "verify")
+    for master in pool.machines:
+        master.vmpool("pool", "backup", f"/srv/{master.name}.backup")
+
     pool.admin.vmpool("pool", "update", "--in-place", f"/srv/{package.name}")
 
     wait_until_updated(pool)

@@ -92,6 +92,7 @@ class UsedPool:
             old = self._restore(schedule, f"old-{schedule}")
             vmpool("backup", "run", "--schedule", schedule)
             assert self._restore(schedule, f"new-{schedule}") != old
+            vmpool("backup", "scrub", "--schedule", schedule)
         wait_for_new_replicas(self.admin)
         vmpool("log", "verify")
         events = self.admin.command(PYTHON, "-c", CONSUMER, "once")
@@ -154,7 +155,7 @@ def _create_logins(pool: UsedPool) -> None:
     (admin.shared / "ci").write_text(admin.vmpool("token", "create", "ci", "--role", "read-only"))
     admin.vmpool("consumer", "create", "billing", "--directory", "/srv/billing")
     unit = ("--setenv=VMPOOL_DATA=/srv/billing", "--property=StandardOutput=file:/srv/consumed")
-    pool.site.command("systemd-run", *unit, PYTHON, "-c", CONSUMER)
+    pool.site.command("systemd-run", *unit, "--property=StandardError=journal", PYTHON, "-c", CONSUMER)
 
 
 def _create_guests(pool: UsedPool) -> None:
