@@ -81,14 +81,14 @@ def _confirm_removal(
     copies = client.call("host.preview_evacuation", host, move_disks)
     if parts := [x for x in (list_copies(client, copies), list_losses(losses)) if x]:
         confirm(" ".join(parts), is_confirmed=is_confirmed)
-    if move_disks == "running":  # A guest that has stopped during the prompt would not move.
-        shown = {loss["text"] for loss in losses}
-        current = {loss["text"] for loss in client.call("host.preview_removal", host, move_disks)}
-        if further := sorted(current - shown):
-            raise OperationError(
-                "the host was not removed, because the pool would now also lose "
-                f"{', '.join(further)}. Repeat the command to see and confirm all losses"
-            )
+    # A guest may have stopped during the prompt, or the host may have become unreachable.
+    shown = {(loss["kind"], loss["ref"]) for loss in losses}
+    current = client.call("host.preview_removal", host, move_disks)
+    if further := [loss["text"] for loss in current if (loss["kind"], loss["ref"]) not in shown]:
+        raise OperationError(
+            "the host was not removed, because the pool would now also lose "
+            f"{', '.join(further)}. Repeat the command to see and confirm all losses"
+        )
     return host, move_disks
 
 

@@ -39,7 +39,7 @@ def test_a_host_that_did_not_join_with_a_token_is_not_found() -> None:
 def test_a_guest_that_stops_during_the_confirmation_does_not_lose_its_disks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    losses = [{"text": "disks of the VM old"}]
+    losses = [{"kind": "vm", "ref": "halted", "text": "disks of the VM web"}]
     answers = {
         "pool.get_machines": {"uuid": {"name": "n1"}},
         "host.get_all_records": {"ref": {"uuid": "uuid", "name_label": "n1"}},
@@ -47,10 +47,11 @@ def test_a_guest_that_stops_during_the_confirmation_does_not_lose_its_disks(
         "host.preview_removal": losses,
     }
     client, eject = Mock(call=lambda x, *_: answers.get(x, [])), Mock()
-    stopped = {"text": "disks of the VM web"}
+    stopped = losses[0] | {"ref": "running"}
+    later = {"host.preview_removal": [*losses, stopped]}
     monkeypatch.setattr(removal, "pool_session", lambda _: nullcontext(client))
     monkeypatch.setattr(removal, "run_command_task", eject)
-    monkeypatch.setattr(removal, "confirm", lambda *_, **__: losses.append(stopped))
+    monkeypatch.setattr(removal, "confirm", lambda *_, **__: answers.update(later))
 
     with pytest.raises(OperationError, match="also lose disks of the VM web"):
         removal.remove(Mock(), "n1", abandon_disks=True)
