@@ -21,7 +21,7 @@ from shared.untrusted.sandbox import IMAGE_CHECK_CPU_S_MAX, start_sandboxed
 PARSE_TIMEOUT_S: Final = 600.0
 CPU_S_MAX: Final = 60
 MEMORY_BYTES_MAX: Final = 1024**3
-# Both time limits are granted again for each such part of a file, up to IMAGE_CHECK_CPU_S_MAX. A
+# The CPU time is granted again for each such part of a file, up to IMAGE_CHECK_CPU_S_MAX. A
 # VMDK of this size can hold 512 GiB of compressed data.
 FILE_BYTES_PER_LIMIT: Final = 4 << 30
 REJECTED_EXIT_CODE: Final = 3
@@ -52,22 +52,21 @@ def parse_in_sandbox(
         ParseError: The parser rejected the input, crashed or exceeded a limit.
     """
     files = [] if file is None else [file]
-    factor = min(1 + file_bytes // FILE_BYTES_PER_LIMIT, IMAGE_CHECK_CPU_S_MAX // CPU_S_MAX)
+    cpu_s_max = min((1 + file_bytes // FILE_BYTES_PER_LIMIT) * CPU_S_MAX, IMAGE_CHECK_CPU_S_MAX)
+    timeout_s = PARSE_TIMEOUT_S + 2 * (cpu_s_max - CPU_S_MAX)
     with start_sandboxed(
         (*PYTHON_COMMAND, "-m", module, *map(str, files)),
         files,
-        cpu_s_max=factor * CPU_S_MAX,
+        cpu_s_max=cpu_s_max,
         memory_bytes_max=MEMORY_BYTES_MAX,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
     ) as process:
         try:
-            output, _ = process.communicate(text, timeout=factor * PARSE_TIMEOUT_S)
+            output, _ = process.communicate(text, timeout=timeout_s)
         except subprocess.TimeoutExpired as error:
             process.kill()
-            raise ParseError(
-                f"takes longer than {factor * PARSE_TIMEOUT_S:.0f} s to read"
-            ) from error
+            raise ParseError(f"takes longer than {timeout_s:.0f} s to read") from error
     if process.returncode == REJECTED_EXIT_CODE:
         rejection = ParseError(output.decode())
         rejection.is_rejection = True

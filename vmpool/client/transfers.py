@@ -211,7 +211,7 @@ def _while_progressing(client: PoolClient, task: str, sock: socket.socket) -> It
         yield
     except (OSError, http.client.HTTPException) as error:
         if has_stalled.is_set():
-            reason = "the upload has stopped making progress. Check the host with `vmpool status`"
+            reason = "the import has stopped making progress. Check the host with `vmpool status`"
             raise Unreachable(reason) from error
         raise
     finally:
@@ -238,7 +238,8 @@ def request_download(client: PoolClient, path: str, **query: str) -> str:
     """Like `upload`, but the pool fetches the content from the `url` in `query`."""
     with _request(client, path, query) as (connection, target, task):
         connection.request("PUT", target)
-        _check_status(connection.getresponse())
+        with _while_progressing(client, task, connection.sock):
+            _check_status(connection.getresponse())
         return _task_result(client, task)
 
 
