@@ -24,7 +24,7 @@ def reader(
     directory = tmp_path_factory.mktemp("deploy")
     with reader_of_new_machines(directory, package, name="dply", count=4, usual="n1") as created:
         shutil.copy(next_package, created.usual.directory / "root")
-        created.values["vmpool_0.2.0+debian12_amd64.deb"] = next_package.name
+        created.values["vmpool_0.3.0+debian12_amd64.deb"] = next_package.name
         yield created
 
 
