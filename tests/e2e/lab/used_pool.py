@@ -155,7 +155,9 @@ def _create_logins(pool: UsedPool) -> None:
     (admin.shared / "ci").write_text(admin.vmpool("token", "create", "ci", "--role", "read-only"))
     admin.vmpool("consumer", "create", "billing", "--directory", "/srv/billing")
     unit = ("--setenv=VMPOOL_DATA=/srv/billing", "--property=StandardOutput=file:/srv/consumed")
-    pool.site.command("systemd-run", *unit, "--property=StandardError=journal", PYTHON, "-c", CONSUMER)
+    pool.site.command(
+        "systemd-run", *unit, "--property=StandardError=journal", PYTHON, "-c", CONSUMER
+    )
 
 
 def _create_guests(pool: UsedPool) -> None:
