@@ -78,3 +78,24 @@ def test_an_upload_waits_for_its_host_only_while_its_task_makes_progress(
     client = Mock(call=call, connection=lambda: (connection, ""), translate_errors=nullcontext)
     with host, pytest.raises(error) if error else nullcontext():
         assert transfers.upload(client, "/", io.BytesIO(b"x"), lambda *_: None, size=1) == "done"
+
+
+@pytest.mark.timeout(30)
+def test_an_import_from_a_url_outlasts_its_socket_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pool responds only after a poll of the task."""
+    connection = HTTPConnection("localhost")
+    connection.sock, pool = socket.socketpair()
+    connection.sock.settimeout(0)
+    responses = [b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"]
+
+    def call(method: str, *_: str) -> Any:
+        if method != "task.get_record":
+            return "task"
+        if responses:
+            pool.sendall(responses.pop())
+        return {"status": "success", "progress": 1.0, "error_info": [], "result": "done"}
+
+    monkeypatch.setattr(transfers, "_PROGRESS_POLL_INTERVAL_S", 0.1)
+    client = Mock(call=call, connection=lambda: (connection, ""), translate_errors=nullcontext)
+    with pool:
+        assert transfers.request_download(client, "/") == "done"
