@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import pytest
 
+from host_agent.shell.simulated.actions import HAS_AGENT
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import logged_in, needs_browser, open_view
 from tests.support.cli import json_output, vmpool
@@ -82,11 +83,14 @@ def test_the_advice_for_a_pool_without_internet_access_works(
     upload = ("vm", "import", file, "--template", "--name", "my-image", "--sha256")
     assert "has the sha256 checksum" in vmpool(pool, *upload, "0" * 64, code=1).stderr
     vmpool(pool, *upload, hashlib.sha256(image).hexdigest())
-    options = ("--guest-user", "anna", "--guest-password", "--ip", "192.0.2.9/24", "--start")
+    options = ("--guest-user", "anna", "--guest-password", "--ip", "192.0.2.9/24")
     vmpool(pool, "vm", "create", "off", "--image", "my-image", *options, stdin="hush-hush")
+    (vm,) = xenapi.VM.get_by_name_label("off")
+    xenapi.VM.add_to_platform(vm, HAS_AGENT, "false")  # An agent would report other addresses.
+    vmpool(pool, "vm", "start", "off")
     (row,) = (x for x in json_output(pool, "vm", "list") if x["name"] == "off")
     assert row["addresses"] == ["192.0.2.9"]
-    assert len(xenapi.VM.get_VIFs(*xenapi.VM.get_by_name_label("off"))) == 1
+    assert len(xenapi.VM.get_VIFs(vm)) == 1
     logs = [*pool.data.rglob("*.log"), *pool.data.rglob("*.sqlite*")]
     assert [x for x in logs if b"hush-hush" in x.read_bytes()] == []
 
@@ -126,8 +130,11 @@ def test_the_form_needs_at_most_five_clicks_from_the_catalog_to_an_ssh_command(
     dialog.get_by_text("expected a host address such as").wait_for()
     mouse.write(dialog.get_by_label("IP address"), "192.0.2.9/24")
     mouse.press(dialog.get_by_role("button", name="Create", exact=True))
-    page.get_by_text("ssh debian@192.0.2.9").wait_for()
+    # The command has the static address only until the simulated guest reports its own.
+    page.get_by_text("ssh debian@").wait_for()
     assert mouse.clicks <= 5
+    (vm,) = xenapi.VM.get_by_name_label("clicked")
+    assert xenapi.VM.get_other_config(vm)["static-address"] == "192.0.2.9"
 
     mouse.press(page.get_by_role("button", name="New VM").first)
     mouse.write(dialog.get_by_label("Name", exact=True), "clicked")
