@@ -27,8 +27,8 @@ DIGEST_BYTES: Final = 32
 # Hashing this many bytes takes about as long as decoding one record.
 DIGEST_STEP_BYTES: Final = 4_096
 # Increase this whenever a record changes so that old savepoints decode incorrectly, or old events
-# are applied differently. Otherwise, masters that start from a savepoint would have a different
-# state from those that replay the log. tests/golden/replay.py detects such changes.
+# are applied or indexed differently. Otherwise, masters that start from a savepoint would differ
+# from those that replay the log. tests/golden/replay.py detects such changes.
 SAVEPOINT_SCHEMA: Final = 64
 
 # Indexes have pairs as keys, and the other tables have references.

@@ -64,7 +64,7 @@ async def save_savepoint(replica_path: Path, *, retained: int = 0) -> None:
     replica = await LogReplica.open(replica_path)
     try:
         follower = Follower(NoStream(), replica)
-        await follower.load_replica(saves_progress=True)
+        await follower.load_replica(saves_progress=True, updates_index=True)
         await follower.save_savepoint()
         del follower
         if retained:

@@ -16,10 +16,16 @@ Safety: each record is verified before it is applied: its position, sequence num
 continue the previous record (I3). A gap is an error, and is never skipped. If the replica is longer
 than the stream, or ends with a different valid record, the stream has lost records. The master then
 refuses to run until an operator has restored the stream from a replica.
+
+Updates: the replica indexes each event under the objects that it has changed, and a version with
+another SAVEPOINT_SCHEMA may change other objects. The replay after an update therefore corrects the
+index, before each savepoint, so that a later replay can skip the records up to that savepoint. The
+old master may still be appending. Only the start of the new master marks the index as up to date.
 """
 
 import asyncio
 import contextlib
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
@@ -167,15 +173,20 @@ class Follower:
             LogUnavailable: the stream does not respond. The call can be repeated.
         """
         await self._check_replica()
-        await self.load_replica()
+        await self.load_replica(updates_index=True)
+        await self._replica.set_index_schema(SAVEPOINT_SCHEMA)
         await self.catch_up()
         if await replay_write_ahead(self._log, [self._replica], self.tail) != self.tail:
             await self.catch_up()
 
-    async def load_replica(self, *, saves_progress: bool = False) -> None:
+    async def load_replica(
+        self, *, saves_progress: bool = False, updates_index: bool = False
+    ) -> None:
         """Rebuild the pool state from the log replica alone, using its newest usable savepoint.
 
         With `saves_progress`, a long replay saves savepoints, from which the next one can continue.
+        With `updates_index`, it corrects the index entries that another version has written. Every
+        caller that saves a savepoint afterwards must set it.
 
         Raises:
             HistoryBroken: the replica is damaged, or has an unsupported format.
@@ -187,8 +198,13 @@ class Follower:
         savepoint = await self._replica.latest_savepoint()
         while savepoint is not None and not await self._load_savepoint(savepoint):
             savepoint = await self._replica.latest_savepoint(before=savepoint.position)
+        reindexes = updates_index and await self._replica.index_schema() != SAVEPOINT_SCHEMA
+        end = last.position if (last := await self._replica.tail()) else 0
         try:
-            await self._replay_replica(saves_progress=saves_progress)
+            while self.tail.position < end:
+                await self._replay_interval(end, reindexes=reindexes)
+                if saves_progress and self.tail.position < end:
+                    await self.save_savepoint()
         except UnsupportedLogFormat:
             raise
         except HistoryBroken as broken:
@@ -198,19 +214,26 @@ class Follower:
                 f"the log replica is damaged: {broken}; to rebuild it, see {Runbook.REPLICA_DAMAGED}"
             ) from broken
 
-    async def _replay_replica(self, *, saves_progress: bool) -> None:
-        replica_tail = await self._replica.tail()
-        while replica_tail is not None and self.tail.position < replica_tail.position:
+    async def _replay_interval(self, end: int, *, reindexes: bool) -> None:
+        """Apply about PROGRESS_INTERVAL_EVENTS events of the replica, or up to position `end`."""
+        start = self.pool.sequence
+        object_refs: list[tuple[str, ...]] = []
+
+        def replay(records: list[ReplicaRecord]) -> Iterator[None]:
+            for record in records:
+                applied = self._verify_and_apply(record.position, record.data)
+                for recorded, touched in zip(*applied, strict=True):
+                    if reindexes:  # Equal references share their memory.
+                        object_refs.append(tuple(map(sys.intern, _object_refs(recorded, touched))))
+                    yield
+
+        while self.tail.position < end and self.pool.sequence - start < PROGRESS_INTERVAL_EVENTS:
             records = await self._replica.records(
                 after=self.tail.position, limit=READ_BATCH_RECORDS
             )
-            events = (
-                x for each in records for x in self._verify_and_apply(each.position, each.data)[0]
-            )
-            await run_in_slices(events, SLICE_EVENTS)
-            unsaved = self.pool.sequence - self._savepoint_sequence
-            if saves_progress and unsaved >= PROGRESS_INTERVAL_EVENTS:
-                await self.save_savepoint()
+            await run_in_slices(replay(records), SLICE_EVENTS)
+        if object_refs:
+            await self._replica.replace_object_refs(start + 1, object_refs)
 
     async def _check_replica(self) -> None:
         """Compare the replica's last record with the stream; empty the replica if it is corrupt.
@@ -473,11 +496,7 @@ def _is_intact(record: ReplicaRecord) -> bool:
 
 
 def index_row(position: int, recorded: RecordedEvent, touched: Touched) -> IndexRow:
-    """Return an event's row for the audit index.
-
-    The event is indexed under the objects that it refers to, and those that it changed (`touched`).
-    """
-    refs = (*refs_of(recorded.event), *[ref for _, ref in touched if ref != NULL])
+    """Return an event's row for the audit index, given the objects that the event has changed."""
     return IndexRow(
         sequence=recorded.sequence,
         position=position,
@@ -488,5 +507,11 @@ def index_row(position: int, recorded: RecordedEvent, touched: Touched) -> Index
         command_id=recorded.command_id,
         cause=recorded.cause,
         address=recorded.actor.address,
-        object_refs=tuple(dict.fromkeys(refs)),
+        object_refs=_object_refs(recorded, touched),
     )
+
+
+def _object_refs(recorded: RecordedEvent, touched: Touched) -> tuple[str, ...]:
+    """Return the distinct objects that an event refers to or has changed."""
+    refs = (*refs_of(recorded.event), *[ref for _, ref in touched if ref != NULL])
+    return tuple(dict.fromkeys(refs))

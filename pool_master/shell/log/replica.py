@@ -21,6 +21,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Self, TypeVar
 
@@ -90,6 +92,8 @@ CREATE TABLE IF NOT EXISTS savepoints (
     data BLOB NOT NULL
 );
 """
+_INSERT_OBJECT: Final = "INSERT OR IGNORE INTO event_objects VALUES (?, ?)"
+_DELETE_OBJECT: Final = "DELETE FROM event_objects WHERE object_ref = ? AND sequence = ?"
 
 
 class LogReplicaError(OSError):
@@ -303,7 +307,7 @@ class LogReplica:
                 [row[:-1] for row in index_rows],
             )
             connection.executemany(
-                "INSERT OR IGNORE INTO event_objects VALUES (?, ?)",
+                _INSERT_OBJECT,
                 [(ref, row.sequence) for row in index_rows for ref in row.object_refs],
             )
             connection.execute("DELETE FROM ahead WHERE first_sequence <= ?", (end,))
@@ -459,6 +463,50 @@ class LogReplica:
                 (*(value for pair in causes.items() for value in pair), limit),
             )
         return [RecordMatch._make(row) for row in reversed([*rows])]
+
+    async def index_schema(self) -> int:
+        """Return the value of `set_index_schema`, or 0 for a new replica or one of 0.2.0."""
+        # This field of the file's header needs no table, which 0.2.0 would report as damage.
+        with _translate_errors():
+            ((schema,),) = await self._reader.execute_fetchall("PRAGMA application_id")
+        return int(schema)
+
+    async def set_index_schema(self, schema: int) -> None:
+        """Record the savepoint schema of the version whose rules the whole index follows."""
+        if await self.index_schema() != schema:
+            await self._write(lambda db: db.execute(f"PRAGMA application_id = {schema:d}"))
+
+    async def replace_object_refs(self, first: int, object_refs: Sequence[tuple[str, ...]]) -> None:
+        """Index consecutive events, from sequence number `first` on, under exactly these objects.
+
+        This scans the whole index. It writes only the differences, in small transactions, because a
+        master may be using the replica concurrently.
+        """
+        surplus, counts = list[tuple[str, int]](), [0] * len(object_refs)
+        with _translate_errors():
+            async with self._reader.execute(
+                "SELECT object_ref, sequence FROM event_objects WHERE sequence BETWEEN ? AND ?",
+                (first, first + len(object_refs) - 1),
+            ) as cursor:
+                while found := await cursor.fetchmany(SCAN_BATCH_ROWS):
+                    for ref, sequence in found:
+                        if ref in object_refs[sequence - first]:
+                            counts[sequence - first] += 1
+                        else:
+                            surplus.append((ref, sequence))
+        missing = (
+            (ref, first + offset)
+            for offset, refs in enumerate(object_refs)
+            if counts[offset] < len(refs)
+            for ref in refs
+        )
+        await self._write_rows(_INSERT_OBJECT, missing)
+        await self._write_rows(_DELETE_OBJECT, iter(surplus))
+
+    async def _write_rows(self, statement: str, rows: Iterator[tuple[str, int]]) -> None:
+        """Run a statement for each row, with at most SCAN_BATCH_ROWS in one transaction."""
+        while batch := list(islice(rows, SCAN_BATCH_ROWS)):
+            await self._write(methodcaller("executemany", statement, batch))
 
     async def first_mismatched_event(self, rows: Sequence[IndexRow]) -> int:
         """Return the sequence number of the first row that the index lacks or stores differently.

@@ -36,6 +36,7 @@ from tests.integration.log.followers import (
     follow_and_save,
     records_of,
 )
+from tests.support.facts import VM
 from vmpool.simulator.memory.log import MemoryLog, MemoryRecords
 from vmpool.simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
 
@@ -224,6 +225,42 @@ async def test_an_update_replays_the_log_before_the_master_restarts_and_can_be_r
 
     assert applied == list(range(1, len(records) + 1)), "each record is replayed once"
     assert encode_pool(follower.pool) == encode_pool(example.pool)
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+async def test_an_update_corrects_the_index_that_the_previous_version_has_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_prepared: bool
+) -> None:
+    records = records_of(an_example())
+    monkeypatch.setattr(follower_module, "READ_BATCH_RECORDS", 1)
+    monkeypatch.setattr(follower_module, "PROGRESS_INTERVAL_EVENTS", 2)
+
+    async def follow_as_previous_version(end: int) -> None:
+        with monkeypatch.context() as previous:
+            previous.setattr(follower_module, "SAVEPOINT_SCHEMA", SAVEPOINT_SCHEMA - 1)
+            previous.setattr(follower_module, "refs_of", lambda _: ["OpaqueRef:former-alert"])
+            await follow_and_save(tmp_path, records, end)
+
+    await follow_as_previous_version(len(records) - 2)
+    change(tmp_path, f"DELETE FROM event_objects WHERE object_ref = '{VM}' OR sequence = 1")
+    if is_prepared:
+        await prepare_update(tmp_path / "log.sqlite")
+    await follow_as_previous_version(len(records))
+    await load(tmp_path, records)
+
+    async with copy_in(tmp_path) as replica:
+        assert await verify_derived_data(replica) == []
+
+
+async def test_a_start_without_an_update_leaves_a_changed_index_as_evidence(tmp_path: Path) -> None:
+    records = records_of(an_example())
+    await follow_and_save(tmp_path, records, len(records))
+    change(tmp_path, "DELETE FROM savepoints")
+    change(tmp_path, f"DELETE FROM event_objects WHERE object_ref = '{VM}'")
+    await load(tmp_path, records)
+
+    async with copy_in(tmp_path) as replica:
+        assert [finding.where for finding in await verify_derived_data(replica)] == ["index"]
 
 
 async def test_a_master_without_a_log_replica_needs_no_preparation(tmp_path: Path) -> None:

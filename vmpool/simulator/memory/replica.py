@@ -5,6 +5,7 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA
 from pool_master.shell.archive.records import ReplicaRecord
 from pool_master.shell.log.replica import (
     AUDIT_ROWS_MAX,
@@ -138,6 +139,13 @@ class MemoryLogReplica:
         found.sort(key=lambda row: row.sequence)
         limit = min(query.limit, AUDIT_ROWS_MAX)
         return found[-limit:] if query.before_sequence else found[:limit]
+
+    async def index_schema(self) -> int:
+        """Return this version's schema, because no other version writes to a simulated disk."""
+        return SAVEPOINT_SCHEMA
+
+    async def set_index_schema(self, schema: int) -> None:
+        assert schema == SAVEPOINT_SCHEMA
 
     async def save_savepoint(self, savepoint: Savepoint) -> None:
         async with self._write_lock:
