@@ -360,7 +360,9 @@ def _is_replication_snapshot(vm: Vm, event: ev.VmCreated) -> bool:
     is_source = (
         isinstance(vm.replication, CopyingReplication) and vm.replication.snapshot == event.vm
     )
-    return is_source or bool(event.replicates)
+    working = event.working_snapshot
+    is_for_site = working is not None and working.purpose is SnapshotPurpose.SITE_REPLICATION
+    return is_source or is_for_site or bool(event.replicates)
 
 
 def _restart_failed_alert(pool: Pool, event: ev.VmRestartAbandoned) -> MaybeAlert:

@@ -109,6 +109,11 @@ def test_a_working_snapshot_is_incomplete_until_its_transfer_has_finished() -> N
     example.when_called("VM.complete_working_snapshot", snapshot).then_nothing_new()
 
 
+def test_the_snapshot_for_a_site_raises_no_alert() -> None:
+    example, _ = a_working_snapshot()
+    assert "VM_SNAPSHOTTED" not in {alert.name for alert in example.pool.alerts.values()}
+
+
 def test_a_working_snapshot_that_a_user_has_renamed_is_not_the_jobs_any_more() -> None:
     example, snapshot = a_working_snapshot()
     for name in ("keep this", example.vm(snapshot).config.name_label):
