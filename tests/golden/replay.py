@@ -1,8 +1,9 @@
 """Computes a digest of the pool states that the golden events produce in many orders.
 
-The digest changes when the meaning of an event or record changes. SAVEPOINT_SCHEMA must then be
-raised, or masters that start from an old savepoint would diverge from masters that replay the event
-log. A second digest covers the rows of the audit index, whose change requires a new INDEX_VERSION.
+The digest changes when the meaning of an event or record changes, or the log replica's index does.
+SAVEPOINT_SCHEMA must then be raised, or masters that start from an old savepoint would diverge from
+masters that replay the event log. A second digest covers the rows of the audit index, whose change
+requires a new INDEX_VERSION.
 """
 
 import hashlib
@@ -21,6 +22,7 @@ from pool_master.core.log.hash_chain import GENESIS_HASH, UnsealedRecord, seal
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, encode_pool
 from pool_master.shell.audit.index import INDEX_VERSION, AuditIndex
+from pool_master.shell.log.follower import index_row
 from shared.protocol.codec import encode
 
 EVENTS: Final = Path(__file__).parent / "events"
@@ -35,7 +37,7 @@ class State(msgspec.Struct, kw_only=True):
 
     Attributes:
         savepoint_schema: The value of SAVEPOINT_SCHEMA when the digest was computed.
-        digest: The digest of the pool states that the events produced.
+        digest: The digest of the pool states and index entries that the events produced.
         index_version: The value of INDEX_VERSION when `index_digest` was computed.
         index_digest: The digest of the audit index that the events produced.
         events: The names of the golden event files that were applied.
@@ -64,6 +66,8 @@ def compute_state(events: Sequence[str]) -> State:
     digest = hashlib.sha256()
     for pool in sample_pool_states(events):
         digest.update(encode_pool(pool))
+    for log in _sample_logs(events, INDEX_ORDERINGS):
+        digest.update(repr(list(_indexed_objects(log))).encode())
     return State(
         savepoint_schema=SAVEPOINT_SCHEMA,
         digest=digest.hexdigest()[:16],
@@ -71,6 +75,15 @@ def compute_state(events: Sequence[str]) -> State:
         index_digest=_index_digest(events),
         events=list(events),
     )
+
+
+def _indexed_objects(log: Sequence[bytes]) -> Iterator[list[str]]:
+    """Yield the objects under which the log replica indexes each event."""
+    pool = Pool()
+    for sequence, event in enumerate(log, 1):
+        recorded = event_from_bytes(event, sequence=sequence, term=1)
+        (touched,) = apply_record(pool, [recorded])
+        yield sorted(index_row(sequence, recorded, touched).object_refs)
 
 
 def _index_digest(events: Sequence[str]) -> str:
