@@ -28,6 +28,7 @@ from pool_master.shell.audit.index import (
 from pool_master.shell.audit.index_feed import BATCH_RECORDS
 from pool_master.shell.audit.temporary_space import TemporarySpace
 from pool_master.shell.log.replica import BUSY_TIMEOUT_S, SCHEMA_QUERY, AuditQuery, LogReplica
+from pool_master.shell.log.replica_verify import OTHER_VERSION
 from pool_master.shell.log.verify import Finding, Progress
 
 AUDIT_INDEX: Final = "audit index"
@@ -114,7 +115,7 @@ def _first_difference(stored: sqlite3.Connection, expected: AuditIndex) -> tuple
     """Return a description of the first difference, or "", and its event's sequence number, or 0."""
     ((version,),) = stored.execute("PRAGMA user_version")
     if version not in {0, INDEX_VERSION}:
-        return f"it has version {version} instead of {INDEX_VERSION}, and cannot be verified", 0
+        return OTHER_VERSION, 0
     schema = set(stored.execute(SCHEMA_QUERY))
     if not schema <= set(expected.rows(SCHEMA_QUERY)):
         return "its tables were redefined", 0

@@ -39,6 +39,8 @@ SCHEMA_VERSION: Final = 4
 FIRST_SCHEMA_VERSION: Final = 4
 # Long, because another process writes savepoints to this database, and they may be large.
 BUSY_TIMEOUT_S: Final = 60.0
+# SQLite's longest delay between attempts to take a lock. A shorter pause could starve a writer.
+LOCK_RELEASE_S: Final = 0.1
 BATCH_RECORDS_MAX: Final = 1_000
 READ_RECORDS_MAX: Final = 1_000
 AUDIT_ROWS_MAX: Final = 10_000
@@ -507,6 +509,7 @@ class LogReplica:
         """Run a statement for each row, with at most SCAN_BATCH_ROWS in one transaction."""
         while batch := list(islice(rows, SCAN_BATCH_ROWS)):
             await self._write(methodcaller("executemany", statement, batch))
+            await asyncio.sleep(LOCK_RELEASE_S)
 
     async def first_mismatched_event(self, rows: Sequence[IndexRow]) -> int:
         """Return the sequence number of the first row that the index lacks or stores differently.

@@ -7,6 +7,7 @@ enough, because anyone who can write the file can compute it.
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import replace
 from typing import Final
 
 from pool_master.core.apply.record import apply_record
@@ -20,6 +21,10 @@ from shared.protocol.codec import DecodeError
 
 INDEX: Final = "index"
 SAVEPOINT: Final = "savepoint"
+OTHER_VERSION: Final = (
+    "another version has written this index, so it cannot be verified. Start the updated master, "
+    "and verify again before you repair anything"
+)
 
 # Receives the state of the pool after a record.
 StateObserver = Callable[[Pool, ReplicaRecord], Awaitable[None]]
@@ -48,6 +53,8 @@ async def verify_derived_data(
             findings.extend(await _verify_savepoint(replica, pool, record))
 
     if of_index := await _verify_index(replica, progress, check_savepoint):
+        if await replica.index_schema() != SAVEPOINT_SCHEMA:
+            of_index = [replace(each, error=OTHER_VERSION) for each in of_index]
         return of_index + findings
     problem = "the log replica lacks the record of this savepoint"
     return findings + [_finding(SAVEPOINT, position, 0, problem) for position in sorted(unchecked)]

@@ -25,7 +25,7 @@ from pool_master.shell.log.follower import (
     decode_events,
 )
 from pool_master.shell.log.replica import LogReplica
-from pool_master.shell.log.replica_verify import verify_derived_data
+from pool_master.shell.log.replica_verify import OTHER_VERSION, verify_derived_data
 from pool_master.shell.log.restore import plan_restore, restore
 from pool_master.shell.log.verify import Runbook, verify
 from tests.integration.log.followers import (
@@ -246,6 +246,8 @@ async def test_an_update_corrects_the_index_that_the_previous_version_has_writte
     if is_prepared:
         await prepare_update(tmp_path / "log.sqlite")
     await follow_as_previous_version(len(records))
+    async with copy_in(tmp_path) as replica:
+        assert [x.error for x in await verify_derived_data(replica)] == [OTHER_VERSION]
     await load(tmp_path, records)
 
     async with copy_in(tmp_path) as replica:
