@@ -422,7 +422,8 @@ async def test_a_clone_is_refused_if_hard_links_have_different_inode_numbers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """SMB with noserverino behaves so. The source's guest would write to the clone's base."""
-    monkeypatch.setattr(os.path, "samestat", lambda _one, _other: False)
+    for owner in (os.path, Path):
+        monkeypatch.setattr(owner, "samefile", lambda _one, _other: False)
     async with an_sr(FILES, tmp_path) as (storage, sr):
         source = await empty_disk(storage, sr)
         with pytest.raises(SrBackendFailure, match="inode numbers"):
