@@ -86,6 +86,7 @@ readonly TEST_PACKAGES=(
     "util-linux-extra command -v pivot_root"
     "groff-base command -v groff"
     "libvirt-daemon-lock command -v virtlockd"
+    "qemu-system-modules-spice compgen -G '/usr/lib/*/qemu/hw-display-qxl.so'" # since Debian 13
 )
 # Only `make release-check` uses these packages.
 readonly RELEASE_CHECK_PACKAGES=(
