@@ -224,10 +224,13 @@ def read_metadata(xml: str) -> DomainMetadata | None:
     except ParseError:
         return None
     found = domain.find(_METADATA_PATH)
-    if found is None:
-        return None
+    return None if found is None else decode_metadata(found)
+
+
+def decode_metadata(element: Element) -> DomainMetadata | None:
+    """Return the content of vmpool's metadata element, or None if it is unreadable."""
     try:
-        config = decode(base64.b64decode(found.text or "", validate=True), DomainConfig)
+        config = decode(base64.b64decode(element.text or "", validate=True), DomainConfig)
     except (DecodeError, binascii.Error):
         return None
     return DomainMetadata(vm_uuid=config.vm_uuid, incarnation=config.incarnation, config=config)

@@ -31,6 +31,7 @@ from host_agent.core.domains.clock import (
 )
 from host_agent.core.guest_agent.responses import is_agent_connected
 from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S, UNDECODABLE
+from host_agent.shell.libvirt.live_xml import observe_xml
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.notifier import Notifier
 from shared.hardware.rtc import RtcOffsetSeen
@@ -155,7 +156,7 @@ class LibvirtClocks:
 def _domain_xml(connection: Any, *, vm_uuid: str) -> str:
     """Return the XML of the VM's domain, or "" if it cannot be read."""
     with suppress(libvirt.libvirtError):
-        return str(connection.lookupByUUIDString(vm_uuid).XMLDesc(0))
+        return observe_xml(connection.lookupByUUIDString(vm_uuid))
     return ""
 
 

@@ -57,6 +57,7 @@ from host_agent.shell.libvirt.jobs import (
     is_incoming,
     read_activity,
 )
+from host_agent.shell.libvirt.live_xml import observe_xml
 from host_agent.shell.libvirt.migration import migrate
 from host_agent.shell.libvirt.process import (
     KIB,
@@ -663,7 +664,7 @@ class LibvirtConnection:
 
         As a side effect, the PID file link of an active adopted guest is created if it is missing.
         """
-        xml = domain.XMLDesc(0)
+        xml = observe_xml(domain)
         metadata = read_metadata(xml)
         if metadata is None:
             return None

@@ -18,6 +18,7 @@ from host_agent.core.guest_agent.responses import (
     read_guest_info,
 )
 from host_agent.core.metrics.filesystems import parse_filesystems
+from host_agent.shell.libvirt.live_xml import observe_xml
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import GuestInfo
 
@@ -38,7 +39,7 @@ def query_guest_info(domain: Any) -> GuestInfo | None:
 
     Returns None if no guest agent is connected.
     """
-    if not is_agent_connected(domain.XMLDesc(0)):
+    if not is_agent_connected(observe_xml(domain)):
         return None
     domain.agentSetResponseTimeout(GUEST_AGENT_TIMEOUT_S, 0)
     return read_guest_info(_guest_info(domain), version=_agent_version(domain))
@@ -73,7 +74,7 @@ def request_agent_shutdown(domain: Any, *, deadline: float) -> bool:
     A hung agent would execute it when it recovers, possibly long after the operation has ended.
     libvirt's own function waits for a minute, and cannot be interrupted.
     """
-    is_responding = is_agent_connected(domain.XMLDesc(0)) and _execute(domain, "guest-ping")
+    is_responding = is_agent_connected(observe_xml(domain)) and _execute(domain, "guest-ping")
     if not is_responding or time.monotonic() > deadline:
         return False
     request = json.dumps({"execute": "guest-shutdown", "arguments": {"mode": "powerdown"}})

@@ -5,9 +5,11 @@ The conventions of actions.py apply.
 
 from typing import Any, Final
 
+import defusedxml.ElementTree
 import libvirt
 
-from host_agent.core.domains.xml import read_metadata
+from host_agent.core.domains.xml import METADATA_NAMESPACE, decode_metadata
+from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S
 
 OPERATION: Final = libvirt.VIR_DOMAIN_JOB_OPERATION
@@ -26,7 +28,12 @@ def is_incoming(domain: Any, incarnation: int, job: dict[str, Any]) -> bool:
     """
     if job.get(OPERATION) == MIGRATION_IN or not domain.isPersistent():
         return True
-    defined = read_metadata(domain.XMLDesc(libvirt.VIR_DOMAIN_XML_INACTIVE))
+    defined = None
+    # Unlike XMLDesc, this call never waits for QEMU. It is invalid for a transient domain.
+    with ignoring(libvirt.VIR_ERR_NO_DOMAIN_METADATA, libvirt.VIR_ERR_OPERATION_INVALID):
+        kind, persistent = libvirt.VIR_DOMAIN_METADATA_ELEMENT, libvirt.VIR_DOMAIN_AFFECT_CONFIG
+        element = domain.metadata(kind, METADATA_NAMESPACE, persistent)
+        defined = decode_metadata(defusedxml.ElementTree.fromstring(element))
     return defined is None or defined.incarnation != incarnation
 
 

@@ -35,6 +35,7 @@ from host_agent.core.guest_agent.freeze_marker import (
 from host_agent.core.guest_agent.responses import is_agent_connected
 from host_agent.shell.libvirt.connection import LibvirtConnection
 from host_agent.shell.libvirt.guest import UNDECODABLE
+from host_agent.shell.libvirt.live_xml import observe_xml
 from host_agent.shell.libvirt.process import ignoring
 from host_agent.shell.ports.cleanups import RETRY_DELAY_S_MAX, Cleanups
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -269,7 +270,7 @@ def _on_marked(
     try:
         for domain in link.on_libvirt(lambda connection: connection.listAllDomains(active)):
             with ignoring(libvirt.VIR_ERR_NO_DOMAIN):
-                if vm_uuid in {None, _uuid_of(domain)} and has_freeze_marker(domain.XMLDesc(0)):
+                if vm_uuid in {None, _uuid_of(domain)} and has_freeze_marker(observe_xml(domain)):
                     results.append(action(domain))
     except libvirt.libvirtError as error:
         raise (OSError if link.is_alive() else HypervisorUnavailable)(str(error)) from error

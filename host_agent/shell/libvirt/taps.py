@@ -7,6 +7,7 @@ import libvirt
 from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.domains.xml import NAME_PREFIX, read_metadata
 from host_agent.core.networks.filter_state import Tap
+from host_agent.shell.libvirt.live_xml import observe_xml
 from shared.protocol.requests.frame_filter import GuestNic
 
 
@@ -19,7 +20,7 @@ def list_taps(connection: Any) -> dict[str, Tap]:
     taps = {}
     for domain in connection.listAllDomains(libvirt.VIR_CONNECT_LIST_DOMAINS_ACTIVE):
         try:
-            xml = domain.XMLDesc(0)
+            xml = observe_xml(domain)
         except libvirt.libvirtError as error:
             if error.get_error_code() != libvirt.VIR_ERR_NO_DOMAIN:
                 raise

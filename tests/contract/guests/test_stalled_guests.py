@@ -9,17 +9,26 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Any, cast
 
+import libvirt
 import pytest
 
-from host_agent.shell.libvirt import meter
+from host_agent.shell.libvirt import live_xml, meter
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.libvirt.jobs import monitor_wait_s
-from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S
+from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S, LibvirtSettings
+from host_agent.shell.libvirt.taps import list_taps
 from host_agent.shell.qemu.processes import find_guests
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
 from shared.protocol.storage import DiskConfig
-from tests.contract.hypervisors import EMBEDDED, WAIT_S_MAX, config, opened, running_hypervisor
+from tests.contract.hypervisors import (
+    EMBEDDED,
+    WAIT_S_MAX,
+    config,
+    embedded_root_folder,
+    opened,
+    running_hypervisor,
+)
 from tests.support.thread_shortage import thread_shortage
 
 pytestmark = pytest.mark.libvirt
@@ -95,6 +104,33 @@ async def test_hung_guests_are_found_and_do_not_hide_the_others_on_their_sr(
             pass
         await hypervisor.inventory()
         assert not any(hypervisor.monitor_waits_s().values())
+
+
+async def test_a_hung_guest_is_observed_without_a_request_for_its_xml(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Since libvirt 11, that request waits for 30 s."""
+    monkeypatch.setattr(meter, "_STATS_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(live_xml, "XML_WAITS_FOR_CALLS", True)
+    (disk := tmp_path / "disk.raw").write_bytes(bytes(1 << 20))
+    cd_drive = DiskConfig(device="hdc", source="", is_cdrom=True)
+    guest = config(disks=(DiskConfig(device="vda", source=str(disk)), cd_drive), vcpus_max=2)
+    settings = LibvirtSettings(
+        uri=f"qemu:///embed?root={embedded_root_folder()}", accelerator="tcg"
+    )
+    async with opened(hypervisor := LibvirtHypervisor(settings)), asyncio.timeout(WAIT_S_MAX):
+        await hypervisor.start(guest, paused=True)
+        before, metrics = await hypervisor.inventory(), meter.LibvirtMeter(hypervisor)
+        os.kill(pid := find_guests()[guest.vm_uuid], signal.SIGSTOP)
+        try:
+            while guest.vm_uuid in (await metrics.read()).counts:
+                pass
+            with monkeypatch.context() as patch:
+                patch.delattr(libvirt.virDomain, "XMLDesc")
+                assert await hypervisor.inventory() == before
+                assert await hypervisor.on_libvirt(list_taps) == {}
+        finally:
+            os.kill(pid, signal.SIGCONT)
 
 
 @pytest.mark.nightly
