@@ -23,7 +23,14 @@ from vmpool.cli.vm.replication_edits import (
 )
 from vmpool.client.confirmation import confirm
 from vmpool.client.disks import SnapshotRecord, disks_of, snapshots_of
-from vmpool.client.errors import ApiError, Interrupted, NotFound, OperationError, UsageError
+from vmpool.client.errors import (
+    ApiError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    UsageError,
+    ignore_deleted,
+)
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, table
@@ -53,8 +60,9 @@ def replicas_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
     found = []
     for record in snapshots_of(client, vm):
         replicated = record["replicates"]
-        if replicated and (replicated == record["uuid"] or not _has_snapshots(client, record)):
-            found.append(record)
+        with ignore_deleted():
+            if replicated and (replicated == record["uuid"] or not _has_snapshots(client, record)):
+                found.append(record)
     return sorted(found, key=lambda record: str(record["snapshot_time"]), reverse=True)
 
 

@@ -8,6 +8,7 @@ import pytest
 from shared.xenapi.enums import VdiOperation
 from shared.xenapi.errors import HandleInvalid, OtherOperationInProgress
 from shared.xenapi.refs import TaskRef
+from vmpool.cli.vm.replicas import replicas_of
 from vmpool.client.disks import ensure_destroyed, snapshots_of
 from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
@@ -23,6 +24,18 @@ def test_a_snapshot_that_is_deleted_during_the_listing_is_left_out() -> None:
 
     client = cast("PoolClient", SimpleNamespace(call=call))
     assert [each["ref"] for each in snapshots_of(client, "vm")] == ["new", "old"]
+
+
+def test_a_failover_ignores_a_snapshot_whose_drives_are_deleted_during_the_listing() -> None:
+    def call(method: str, ref: str) -> Any:
+        if method == "VM.get_snapshots":
+            return ["replica", "deleted"]
+        if method == "VBD.get_record":
+            raise ApiError(["HANDLE_INVALID", "VBD", ref])
+        return {"uuid": ref, "replicates": "replica", "VBDs": ["drive"], "snapshot_time": ""}
+
+    client = cast("PoolClient", SimpleNamespace(call=call))
+    assert [each["ref"] for each in replicas_of(client, "vm")] == ["replica"]
 
 
 def busy_with(operation: VdiOperation) -> ApiError:
