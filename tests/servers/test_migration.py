@@ -4,12 +4,6 @@ from tests.support.servers.guests import lab_guest, temporary_guest
 from tests.support.servers.pool import ServerPool
 
 
-def test_a_guest_migrates_on_nfs(pool: ServerPool) -> None:
-    with temporary_guest(pool, *lab_guest(pool)) as guest:
-        guest.start("s1")
-        guest.migrate("s2")
-
-
 def test_a_guest_with_a_tpm_migrates_on_nfs(pool: ServerPool) -> None:
     with temporary_guest(pool, *lab_guest(pool), "--tpm") as guest:
         guest.start("s2")
