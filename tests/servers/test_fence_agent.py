@@ -15,7 +15,9 @@ lanplus = 1
 """
 
 
-def test_the_pool_powers_a_frozen_server_off_and_on(disposable_pool: ServerPool) -> None:
+def test_a_frozen_server_is_powered_off_and_on_and_its_guest_fails_over_with_its_tpm(
+    disposable_pool: ServerPool,
+) -> None:
     pool, server = disposable_pool, disposable_pool.servers[0]
     (host,) = pool.call("host.get_by_name_label", server.name)
     uuid = pool.call("host.get_uuid", host)
@@ -29,7 +31,7 @@ def test_the_pool_powers_a_frozen_server_off_and_on(disposable_pool: ServerPool)
     )
     pool.native.restart_master()
     pool.wait_until_ready()
-    guest = protected_guest(pool)
+    guest = protected_guest(pool, vm_options=("--tpm",))
     until(
         lambda: pool.call("event.get_log", {"type": "FenceDeviceVerified"}),
         what="the pool trusts the fence device",
@@ -39,7 +41,8 @@ def test_the_pool_powers_a_frozen_server_off_and_on(disposable_pool: ServerPool)
 
     server.pause()  # This also stops the server's watchdog.
 
-    wait_for_failover(guest, tick)
+    wait_for_failover(guest, tick)  # The start would fail without the TPM's stored state.
+    assert "lab guest: TPM 2" in guest.output()
     assert not server.is_on
     pool.call("host.power_on", host)
     assert server.is_on
