@@ -46,9 +46,13 @@ def ceph_pool(disposable_pool: ServerPool, tmp_path: Path) -> Iterator[ServerPoo
         ceph.down()
 
 
-def test_a_confined_guest_on_ceph_migrates_and_returns_to_its_snapshot(
+def test_the_sr_passes_its_validation_and_a_confined_guest_migrates_and_reverts(
     ceph_pool: ServerPool,
 ) -> None:
+    output = ceph_pool.vmpool("validate", "--json", "--sr=ceph", timeout_s=VALIDATION_TIMEOUT_S)
+    report = msgspec.json.decode(output, type=Report)
+    assert {row.outcome for row in report.checks} == {Outcome.PASSED}, report
+
     ceph_pool.vmpool("vm", "create", "on-ceph", *lab_guest(ceph_pool), "--sr=ceph")
     guest = Guest(ceph_pool, "on-ceph")
     earliest = guest.start("s1")
@@ -62,9 +66,3 @@ def test_a_confined_guest_on_ceph_migrates_and_returns_to_its_snapshot(
     guest.start("s2")
 
     assert earliest - 1 <= guest.tick_found_on_disk() <= latest
-
-
-def test_a_ceph_sr_passes_every_check_of_its_validation(ceph_pool: ServerPool) -> None:
-    output = ceph_pool.vmpool("validate", "--json", "--sr=ceph", timeout_s=VALIDATION_TIMEOUT_S)
-    report = msgspec.json.decode(output, type=Report)
-    assert {row.outcome for row in report.checks} == {Outcome.PASSED}, report
