@@ -435,7 +435,7 @@ def test_a_new_vm_gets_only_the_networks_of_its_template(
 
     page.get_by_role("button", name="New VM").click()
     dialog = page.get_by_role("dialog")
-    dialog.locator("[name=network] option", has_text="dmz").wait_for(state="attached")
+    dialog.locator("[name=network] option").filter(has_text="dmz").wait_for(state="attached")
     dialog.get_by_label("Name", exact=True).fill("from gold")
     dialog.get_by_role("combobox", name="Template").select_option(label="gold")
     dialog.get_by_label("Memory (GiB)").fill("0.25")

@@ -13,6 +13,7 @@ const ROLES = {
   row: "tr",
   searchbox: "input[type=search]",
   table: "table",
+  textbox: "input:is(:not([type]), [type=text]):not([list]), textarea",
 };
 
 const isShown = (element) => {
