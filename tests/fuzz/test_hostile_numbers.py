@@ -32,6 +32,7 @@ from shared.xenapi.enums import Role
 from tests.fuzz.inputs import FLOATS, INTEGERS, NUMBER_TEXTS, TIMES
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.fuzz.scope_attacks import LEFT_OUT, Attack, calls_of
+from tests.support.repetitions import shortened
 from tests.support.scopes import SECRET, WEB, Teams, two_teams
 from vmpool.simulator.clients.client import NEW_VM
 
@@ -331,7 +332,7 @@ def test_a_scoped_user_cannot_take_the_memory_that_is_reserved_for_restarts() ->
 
 @pytest.mark.nightly
 @pytest.mark.timeout(3_600)
-@pytest.mark.parametrize("seed", range(2, 6))
+@pytest.mark.parametrize("seed", range(2, 2 + shortened(4)))
 @pytest.mark.parametrize("has_old_values", [False, True])
 def test_protected_vms_restart_after_all_hostile_numbers(
     seed: int, *, has_old_values: bool
