@@ -33,7 +33,7 @@ def read_only(lab: Lab, host: LabHost, path: Path) -> Iterator[None]:
 @contextmanager
 def separate_copy(lab: Lab, host: LabHost, directory: Path) -> Iterator[None]:
     """Let one host mount a copy of a shared directory, such as the old NAS after a move."""
-    copy = lab.shared / "copy"
+    copy = lab.shared / f"copy-of-{directory.name}"
     _run_on(lab, host, "cp", "--archive", directory, copy)
     _run_on(lab, host, "mount", "--bind", copy, directory)
     try:
