@@ -463,6 +463,27 @@ def test_a_guest_survives_a_temporarily_unresponsive_disk(stage: LabPool) -> Non
 
 
 @pytest.mark.nightly
+def test_a_running_guest_is_cloned_without_a_restart(stage: LabPool) -> None:
+    api, guest = stage.api, stage.guest("original")
+    plugged(api, guest.vm, a_disk(api, stage.sr))
+    api.VM.start(guest.vm, False, False)
+    guest.wait_for_output(r"tick 3 .* blocks=vda")
+    domain = api.VM.get_domid(guest.vm)
+
+    clone = stage.guest_of(api.VM.clone_live(guest.vm, "clone"))
+
+    api.VM.set_PV_args(clone.vm, f"{FAST_TICKS} vmpool.mark=clone")
+    api.VM.start(clone.vm, False, False)
+    mark, tick = clone.wait_for_output(HELD).groups()
+    assert (mark, int(tick) >= 2) == ("original", True)
+    clone.wait_for_output(r"tick 2 ")
+    assert api.VM.get_domid(guest.vm) == domain
+    for each in (guest, clone):
+        api.VM.hard_shutdown(each.vm)
+    assert [stage.first_disk_line(x.vm).split()[0] for x in (guest, clone)] == ["original", "clone"]
+
+
+@pytest.mark.nightly
 def test_after_a_power_cut_guests_with_auto_poweron_run_again_and_others_stay_off(
     stage: LabPool,
 ) -> None:
@@ -484,24 +505,3 @@ def test_after_a_power_cut_guests_with_auto_poweron_run_again_and_others_stay_of
         assert api.VM.get_power_state(guest.vm) == "Running"
         assert api.VM.get_power_state(other.vm) == "Halted"
         api.VM.hard_shutdown(guest.vm)
-
-
-@pytest.mark.nightly
-def test_a_running_guest_is_cloned_without_a_restart(stage: LabPool) -> None:
-    api, guest = stage.api, stage.guest("original")
-    plugged(api, guest.vm, a_disk(api, stage.sr))
-    api.VM.start(guest.vm, False, False)
-    guest.wait_for_output(r"tick 3 .* blocks=vda")
-    domain = api.VM.get_domid(guest.vm)
-
-    clone = stage.guest_of(api.VM.clone_live(guest.vm, "clone"))
-
-    api.VM.set_PV_args(clone.vm, f"{FAST_TICKS} vmpool.mark=clone")
-    api.VM.start(clone.vm, False, False)
-    mark, tick = clone.wait_for_output(HELD).groups()
-    assert (mark, int(tick) >= 2) == ("original", True)
-    clone.wait_for_output(r"tick 2 ")
-    assert api.VM.get_domid(guest.vm) == domain
-    for each in (guest, clone):
-        api.VM.hard_shutdown(each.vm)
-    assert [stage.first_disk_line(x.vm).split()[0] for x in (guest, clone)] == ["original", "clone"]
