@@ -16,6 +16,7 @@ from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.backups import IncrementalBackup
 from tests.support.lab.guests import OUTPUT_TIMEOUT_S, LabPool
 from tests.support.pool import until
+from tests.support.repetitions import shortened
 
 REASON: Final = real_guests_unavailable_reason()
 pytestmark = [
@@ -26,7 +27,8 @@ pytestmark = [
     pytest.mark.timeout(3_600),
     pytest.mark.skipif(REASON is not None, reason=str(REASON)),
 ]
-CYCLES: Final = int(os.environ.get("VMPOOL_BACKUP_CYCLES", "30"))
+# The minimum has each fate twice, and exceeds the longest chain that the test accepts.
+CYCLES: Final = int(os.environ.get("VMPOOL_BACKUP_CYCLES", shortened(30, minimum=12)))
 # The disk, the image of the last snapshot, and the images that are being merged below them.
 LAYERS_MAX: Final = 5
 SNAPSHOTS_MAX: Final = 20
