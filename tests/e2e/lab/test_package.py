@@ -20,12 +20,13 @@ from tests.support.vms import vm_record
 pytestmark = INSTALLED
 
 # The problems that `vmpool doctor` correctly reports on the lab's machines, which are not real
-# servers: no libvirt, no nft, and possibly no clock synchronization and no KVM.
+# servers: no libvirt, no nft, no GRUB, and possibly no clock synchronization and no KVM.
 OF_THIS_LAB = (
     *("libvirt:", "during an incoming migration", "the clock is not synchronized", "no KVM"),
     *("VMs on this host reach no external network", "qemu-img is not", "swtpm_setup is not"),
     *("the frame filter cannot be loaded", "the accelerator and the kernel watchdog are unknown"),
     *(f"on {x}, the frame filter has failed (nftables: [Errno 2]" for x in ("n1", "n2")),
+    "GRUB is not installed",
 )
 
 
