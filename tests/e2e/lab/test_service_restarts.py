@@ -85,6 +85,8 @@ def server(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[
     with clean_machines(tmp_path_factory.mktemp("services"), "services", 1, Server) as (made,):
         made.boot()
         made.install(package)
+        if made.release != "bookworm":  # Since Debian 13, libvirt only recommends virtlockd.
+            made.install_packages("libvirt-daemon-lock")
         made.use_ifupdown()
         made.command("sh", "-ec", START_NAT_NETWORK)
         made.vmpool("pool", "init", "--shared", "/srv/vms", "--allow-local-disk", "--bridge")
