@@ -68,30 +68,30 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     assert json.loads(first.vmpool("log", "verify", "--json"))["is_valid"]
 
 
-def test_each_machine_may_lose_power_and_only_its_guests_are_restarted(
+def test_the_first_machine_may_lose_power_and_only_its_guests_are_restarted(
     machines: list[BootedMachine],
 ) -> None:
-    for machine in machines:
-        others = [each for each in machines if each is not machine]
-        here = guests_of(machines, machine)
-        assert here
-        began = starts(machines)
-        machine.stop()
-        until(
-            partial(have_started, others, began | {name: began[name] + 1 for name in here}),
-            what=f"the guests of {machine.name} run again",
-            timeout_s=START_S_MAX,
-        )
-        machine.boot()
-        until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
-        until(
-            partial(are_complete, machines),
-            what="the event log has three replicas",
-            timeout_s=START_S_MAX,
-        )
-        machine.command("vmpool", "host", "enable", machine.name)
-        for name in here:
-            machine.vmpool("vm", "migrate", name, "--to", machine.name)
+    """test_forecast.py cuts the power of leaders and standbys in turn."""
+    first, *others = machines
+    here = guests_of(machines, first)
+    assert here
+    began = starts(machines)
+    first.stop()
+    until(
+        partial(have_started, others, began | {name: began[name] + 1 for name in here}),
+        what=f"the guests of {first.name} run again",
+        timeout_s=START_S_MAX,
+    )
+    first.boot()
+    until(lambda: live(machines) == 3, what="all hosts are live", timeout_s=START_S_MAX)
+    until(
+        partial(are_complete, machines),
+        what="the event log has three replicas",
+        timeout_s=START_S_MAX,
+    )
+    first.vmpool("host", "enable", first.name)
+    for name in here:
+        first.vmpool("vm", "migrate", name, "--to", first.name)
 
 
 def test_two_machines_are_shut_down_in_order_and_all_guests_continue_on_the_third(
