@@ -332,6 +332,8 @@ STEPS: Final = (
         minutes=40,
         setup_minutes=3,
         paths=("tests/contract", "tests/e2e", "tests/integration"),
+        # This file creates its own Debian 13, which is not possible inside a minimal system.
+        ignored=("tests/e2e/lab/test_releases.py",),
         markers=(),
         without=("nightly",),
         workers=4,
