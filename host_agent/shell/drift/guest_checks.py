@@ -68,9 +68,11 @@ def _restore(host: Snapshot, nic: Nic, script: str) -> None:
 
 
 def _bind(nic: Nic, connection: Any) -> None:
+    from host_agent.shell.libvirt.live_xml import observe_xml  # noqa: PLC0415 - needs libvirt
+
     # The VM's lock does not exclude a migration or a shutdown, and libvirt reuses tap names.
     owner = defusedxml.ElementTree.fromstring(nic.binding).findtext("owner/uuid")
-    if nic.tap not in read_taps(connection.lookupByUUIDString(owner).XMLDesc(0)).values():
+    if nic.tap not in read_taps(observe_xml(connection.lookupByUUIDString(owner))).values():
         raise OSError(f"the guest no longer has {nic.tap}")
     for binding in connection.listAllNWFilterBindings():
         if binding.portDev() == nic.tap:

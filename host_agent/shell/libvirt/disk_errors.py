@@ -21,6 +21,8 @@ import structlog
 from host_agent.core.domains.migration_xml import pool_disks
 from host_agent.core.domains.xml import read_disks
 from host_agent.shell.libvirt.domain_changes import DomainChangeTracker
+from host_agent.shell.libvirt.jobs import monitor_wait_s
+from host_agent.shell.libvirt.live_xml import observe_xml
 from host_agent.shell.libvirt.merge_jobs import read_disk_stats
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StalledGuest
 from host_agent.shell.qemu.lost_locks import LostLockProbe
@@ -64,8 +66,9 @@ def disk_error(uri: str, domain: Any, state: int, reason: int) -> str:
         is_marked = is_paused_for(uri, domain, PauseMark.NO_SPACE, (state, reason))
         return _SYSTEM_DISK_FULL if is_marked else ""
     errors: dict[str, int] = {}
-    with contextlib.suppress(libvirt.libvirtError):
-        errors = domain.diskErrors()
+    if not monitor_wait_s(domain):  # The query would wait behind a call that hangs.
+        with contextlib.suppress(libvirt.libvirtError):
+            errors = domain.diskErrors()
     texts = (
         f"{name}: {_ERROR_TEXTS.get(error, 'I/O error')}" for name, error in sorted(errors.items())
     )
@@ -170,7 +173,7 @@ def _full_disks(domain: Any) -> tuple[DiskConfig, ...]:
     The kind of the error cannot decide that. QEMU keeps reporting a disk's first error after the
     guest has resumed, and a full thin-provisioned array causes the same error as a full volume.
     """
-    xml = domain.XMLDesc(0)
+    xml = observe_xml(domain)
     in_use = {(disk.device, disk.source) for disk in read_disks(xml)}
     volumes = [
         x for x in pool_disks(xml) if x.storage is not None and (x.device, x.source) in in_use

@@ -18,6 +18,7 @@ from host_agent.shell.libvirt.jobs import monitor_wait_s
 from host_agent.shell.libvirt.settings import DOMAIN_LOCK_TIMEOUT_S, LibvirtSettings
 from host_agent.shell.libvirt.taps import list_taps
 from host_agent.shell.qemu.processes import find_guests
+from host_agent.shell.qemu.status_files import read_saved_xml
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
 from shared.protocol.messages import DomainChange
 from shared.protocol.storage import DiskConfig
@@ -129,6 +130,7 @@ async def test_a_hung_guest_is_observed_without_a_request_for_its_xml(
                 patch.delattr(libvirt.virDomain, "XMLDesc")
                 assert await hypervisor.inventory() == before
                 assert await hypervisor.on_libvirt(list_taps) == {}
+            assert guest.vm_uuid in read_saved_xml(settings.uri)  # As `vmpool doctor` reads it.
         finally:
             os.kill(pid, signal.SIGCONT)
 

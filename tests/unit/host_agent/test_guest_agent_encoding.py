@@ -26,6 +26,7 @@ def test_a_host_name_that_is_not_utf_8_is_ignored(
         return {"os.id": "debian"}
 
     monkeypatch.setattr(libvirt_qemu, "qemuAgentCommand", Mock(side_effect=error))
-    sight = query_guest_info(Mock(XMLDesc=Mock(return_value=XML), guestInfo=guest_info))
+    domain = Mock(XMLDesc=lambda _: XML, controlInfo=lambda: (0, 0, 0), guestInfo=guest_info)
+    sight = query_guest_info(domain)
     assert sight is not None
     assert (sight.hostname, sight.system) == ("", {"id": "debian"})

@@ -6,6 +6,7 @@ from typing import Final
 import defusedxml.ElementTree
 
 from host_agent.core.domains.graphics import has_tcp_console
+from host_agent.shell.qemu.status_files import read_saved_xml
 from shared.process.programs import program_output
 from vmpool.machine.doctor.findings import Finding
 
@@ -23,8 +24,9 @@ def check_consoles(uri: str) -> Iterator[Finding]:
     def virsh(*arguments: str) -> str:
         return program_output(("virsh", "--connect", uri, *arguments), timeout_s=COMMAND_TIMEOUT_S)
 
-    uuids = virsh("list", "--uuid").split()
-    yield from assess_tcp_consoles(virsh("dumpxml", uuid).strip() for uuid in uuids)
+    # Since libvirt 11, `dumpxml` waits for a QEMU that hangs.
+    uuids, saved = virsh("list", "--uuid").split(), read_saved_xml(uri)
+    yield from assess_tcp_consoles(saved.get(x) or virsh("dumpxml", x).strip() for x in uuids)
 
 
 def assess_tcp_consoles(definitions: Iterable[str]) -> Iterator[Finding]:

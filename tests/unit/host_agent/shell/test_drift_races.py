@@ -88,6 +88,7 @@ def test_the_lock_of_a_guest_that_has_left_is_not_bound_again() -> None:
     (fault,) = check_vif_locks(a_host(vnet0={}), GUEST)
     connection = Mock(listAllNWFilterBindings=list)
     connection.lookupByUUIDString().XMLDesc.return_value = "<domain/>"
+    connection.lookupByUUIDString().controlInfo.return_value = (0, 0, 0)
     with pytest.raises(OSError, match="no longer has vnet0"):
         run_on_libvirt(fault, connection)
 

@@ -33,6 +33,7 @@ class Guest:
         methods: dict[str, Callable[..., Any]] = {
             "lookupByUUIDString": lambda _uuid: self,
             "XMLDesc": self._xml,
+            "controlInfo": lambda: (libvirt.VIR_DOMAIN_CONTROL_OK, 0, 0),
             "agentSetResponseTimeout": lambda *_: None,
             "guestInfo": lambda *_: {"os.id": self.os},
             "getTime": lambda: {"seconds": int(time.time()) + self.ahead_s, "nseconds": 0},

@@ -24,3 +24,10 @@ def test_a_pause_for_space_does_not_apply_to_a_guest_that_has_migrated_away_and_
         assert disk_error(uri, domain, *PAUSED) == ""
         pause_and_mark(uri, domain)
         assert disk_error(uri, domain, *PAUSED) == "the host's system disk is full"
+
+
+def test_the_errors_of_a_guest_that_hangs_are_not_queried() -> None:
+    waiting = (libvirt.VIR_DOMAIN_CONTROL_OCCUPIED, 0, 5_000)
+    domain = Mock(controlInfo=lambda: waiting, diskErrors=Mock(side_effect=TimeoutError))
+    paused = (libvirt.VIR_DOMAIN_PAUSED, libvirt.VIR_DOMAIN_PAUSED_IOERROR)
+    assert disk_error("qemu:///system", domain, *paused) == "I/O error"
