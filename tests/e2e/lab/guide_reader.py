@@ -25,7 +25,6 @@ from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.debian_guest import GuestNetwork, guest_network
 from tests.support.lab.debian_image import debian_image
 from tests.support.lab.machines import clean_machines
-from tests.support.lab.roots import ARCHIVES
 from tests.support.lab.terminal import run_in_terminal
 from tests.support.nfs import fake_nfs_mount_on
 from tests.support.pool import until
@@ -60,10 +59,6 @@ class GuideMachine(BootedMachine):
         with (self.directory / "etc/hosts").open("a") as hosts:
             others = (x for x in range(1, 5) if f"n{x}" != self.name)
             hosts.writelines(f"{self.network.address(x)} n{x}\n" for x in others)
-
-    def use_own_package_cache(self) -> None:
-        """Hide the package cache that all labs share, whose lock a guide's command does not take."""
-        self.command("mount", "-t", "tmpfs", "tmpfs", f"/{ARCHIVES}")
 
     @property
     def exit_code(self) -> int | None:

@@ -65,7 +65,6 @@ def _prepare_tiebreaker(reader: Reader) -> None:
     machine.boot()
     # The machine has no route to a Debian mirror.
     machine.install_packages("iproute2", "passwd", "ca-certificates", "gpgv", "tzdata")
-    machine.use_own_package_cache()
     shutil.copy(reader.package, machine.directory / "root")
 
 

@@ -25,7 +25,6 @@ from tests.support.guides import commands_under
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import CURRENT_VERSION, NEXT_VERSION
-from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
 
@@ -59,8 +58,6 @@ class FreshMachine(BootedMachine):
     def prepare(self) -> None:
         super().prepare()
         clone_into(self.directory)
-        # The guide's commands do not take the lock of the package cache that all labs share.
-        subprocess.run(["umount", str(self.directory / ARCHIVES)], check=True)
         sudoers = self.directory / "etc/sudoers.d/lab"
         sudoers.write_text(f'Defaults env_keep += "COLUMNS {" ".join(SETTINGS)}"\n')
         sudoers.chmod(0o440)

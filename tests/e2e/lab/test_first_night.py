@@ -27,13 +27,15 @@ from tests.e2e.lab.installed_pools import (
 from tests.e2e.lab.pools import START_S_MAX, client_of, live, vms_being_created
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.next_version import NEXT_VERSION
-from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 
 pytestmark = BOOTED
 
 # Holds APT's download lock, as unattended upgrades do for a few minutes each night.
-DOWNLOADING = f"import fcntl, time; file = open('/{ARCHIVES}/lock', 'w'); fcntl.lockf(file, fcntl.LOCK_EX); time.sleep(3600)"
+DOWNLOADING = (
+    "import fcntl, time; file = open('/var/cache/apt/archives/lock', 'w'); "
+    "fcntl.lockf(file, fcntl.LOCK_EX); time.sleep(3600)"
+)
 
 
 @pytest.fixture(scope="module")
@@ -54,7 +56,6 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     first.vmpool("backup", "run", "--to", "/srv/backups", "--new")
     shutil.copy(next_package, first.shared)
     for machine in machines:
-        machine.command("umount", f"/{ARCHIVES}")  # which all labs share
         machine.command("systemd-run", "python3", "-c", DOWNLOADING)
     began = starts(machines)
     with vms_being_created(first) as created:

@@ -25,7 +25,7 @@ from tests.support.lab.next_version import (
     NEXT_VERSION,
     next_version,
 )
-from tests.support.lab.roots import ARCHIVES, ROOTS
+from tests.support.lab.roots import ROOTS
 from tests.support.pool import until
 
 pytestmark = [*ROOTS, HAS_SYSTEMD, pytest.mark.nightly]
@@ -63,10 +63,6 @@ def test_each_machine_of_a_mixed_pool_gets_the_package_for_its_release_while_a_g
             timeout_s=START_S_MAX,
         )
         first.vmpool(*INSTALL, "--name", "db")
-        for machine in (
-            machines
-        ):  # Labs take turns at the packages that they share, which an update does not know.
-            machine.command("umount", f"/{ARCHIVES}")
         older, newer = (
             next_version(each, first.shared, NEXT_VERSION) for each in packages.values()
         )

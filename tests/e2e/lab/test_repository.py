@@ -22,7 +22,6 @@ from tests.support.lab.next_version import (
     NEXT_VERSION,
     next_version,
 )
-from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from tests.support.small_package import new_key, small_package
 from tests.support.tampered_repository import TAMPERINGS, modify_package
@@ -51,8 +50,8 @@ def machines(
             machine.command("systemd-run", "--unit=web", *how_to_serve("/srv/repository"))
         address = f"http://{machine.network.address(1)}:{PORT}"
         machine.install_packages("gpgv", "iproute2", "wget")
-        # The machines of this lab can reach no other repository, and share a package directory.
-        alone = f"umount /{ARCHIVES}; rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*"
+        # The machines of this lab can reach no other repository.
+        alone = "rm -rf /etc/apt/sources.list /etc/apt/sources.list.d/*"
         machine.command("sh", "-ec", alone)
         machine.command("sh", "-ec", how_to_install(address))
 

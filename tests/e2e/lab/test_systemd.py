@@ -23,7 +23,6 @@ from tests.support.lab.existing_services import (
 )
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import CURRENT_VERSION, NEXT_VERSION
-from tests.support.lab.roots import ARCHIVES
 from tests.support.pool import until
 from tests.support.small_package import small_package
 from vmpool.machine.config.machine_files import MASTER_DATA
@@ -155,9 +154,6 @@ def test_a_machine_joins_and_a_partial_update_is_rolled_back(
     until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
 
     shutil.copy(next_package, first.shared)
-    # The update does not take the lock of the package cache that all labs share.
-    for machine in machines:
-        machine.command("umount", f"/{ARCHIVES}")
     second.command("dpkg", "--install", f"/srv/{next_package.name}")
     until(
         lambda: agent_versions(first) == {CURRENT_VERSION, NEXT_VERSION},

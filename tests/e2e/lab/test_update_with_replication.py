@@ -29,7 +29,6 @@ from tests.e2e.lab.updates import (
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import NEXT_VERSION
-from tests.support.lab.roots import ARCHIVES
 from tests.support.lab.sites import add_site
 from tests.support.pool import until
 
@@ -49,8 +48,6 @@ def machines(
         for machine in created:
             machine.boot()
             machine.install(base_package)
-            # The update does not take the lock of the package cache that all labs share.
-            machine.command("umount", f"/{ARCHIVES}")
         shutil.copy(next_package, created[0].shared)
         create_pools(*created)
         create_workload(*created)

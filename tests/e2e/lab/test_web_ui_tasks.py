@@ -24,7 +24,6 @@ from tests.support.jobs import jobs_of
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
 from tests.support.lab.next_version import NEXT_VERSION
-from tests.support.lab.roots import ARCHIVES
 from tests.support.page_tasks import (
     SUBJECT,
     TASKS,
@@ -214,9 +213,6 @@ def host_of(xenapi: Any, machine: BootedMachine) -> str:
 
 
 def test_all_machines_are_updated_from_the_web_ui(pool: Pool, vm: str, next_package: Path) -> None:
-    # The update does not take the lock of the package cache that all labs share.
-    for machine in pool.machines:
-        machine.command("umount", f"/{ARCHIVES}")
     pool.calling(lambda x: x.VM.start(vm, False, False))
     server = f"https://{pool.leader().address}"
     with (

@@ -11,7 +11,7 @@ from deploy.package.fresh import build_in_clone, fresh_clone
 from deploy.package.signing import signing_key
 from tests.e2e.lab.pools import client_of
 from tests.support.lab.booted import BootedMachine
-from tests.support.lab.roots import ARCHIVES, chosen_release
+from tests.support.lab.roots import chosen_release
 from tests.support.nfs import fake_nfs_mount_on
 from tests.support.pool import until
 from vmpool.client.errors import ClientError
@@ -63,8 +63,6 @@ def boot_and_install(machine: BootedMachine, package: Path) -> None:
     machine.boot()
     machine.install(package)
     fake_nfs_mount_on(machine)
-    # An update does not take the lock of the package cache that all labs share.
-    machine.command("umount", f"/{ARCHIVES}")
 
 
 def has_console(master: BootedMachine) -> bool:

@@ -134,10 +134,7 @@ class BootedMachine(InstalledMachine):
         return ["nsenter", f"--target={self._init_pid()}", *namespaces, *command]
 
     def purge(self) -> None:
-        """Remove vmpool and its configuration.
-
-        This uses dpkg, because apt-get would lock the package cache that all labs share.
-        """
+        """Remove vmpool and its configuration."""
         self.command("dpkg", "--purge", "vmpool")
 
     def stop(self) -> None:

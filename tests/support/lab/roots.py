@@ -21,11 +21,14 @@ from tests.support.lab.machines import CleanMachine
 
 # The packages that a machine has before vmpool is installed.
 BASE_PACKAGES: Final = ("python3", "libvirt-daemon-system")
+# The package cache that all labs share. Only `install_packages` takes its lock, so the other apt
+# commands of a machine use the machine's default cache.
+SHARED_CACHE: Final = "var/cache/lab-packages"
 APT: Final = (
     *("apt-get", "--yes", "--quiet", "--no-install-recommends", "--allow-downgrades"),
     "--option=DPkg::Options::=--force-confold",
+    f"--option=Dir::Cache::Archives=/{SHARED_CACHE}",
 )
-ARCHIVES: Final = "var/cache/apt/archives"
 # The tests' temporary directory does not exist inside a machine.
 WITHOUT_TMPDIR: Final = ("env", "--unset=TMPDIR")
 
@@ -136,8 +139,9 @@ def _mount_system(root: Path) -> None:
     run("mount", "-t", "proc", "proc", str(root / "proc"))
     run("mount", "--bind", "/dev", str(root / "dev"))
     packages = default_cache() / "packages"
-    packages.mkdir(parents=True, exist_ok=True)
-    run("mount", "--bind", str(packages), str(root / ARCHIVES))
+    for directory in (packages / "partial", root / SHARED_CACHE):
+        directory.mkdir(parents=True, exist_ok=True)
+    run("mount", "--bind", str(packages), str(root / SHARED_CACHE))
     shutil.copy("/etc/resolv.conf", root / "etc/resolv.conf")
 
 
