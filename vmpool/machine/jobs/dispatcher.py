@@ -286,7 +286,7 @@ class JobDispatcher:
             if clock() - heartbeat_at >= WORKER_HEARTBEAT_INTERVAL_S:
                 heartbeat_at = clock()
                 was_busy = moves_data and await asyncio.to_thread(meter.was_busy)
-                self._heartbeats[job.id] = was_busy
+                self._heartbeats[job.id] = was_busy or self._heartbeats.get(job.id, False)
             if queued := self._queued.get(job.id):
                 queued_at = clock()
                 if queued.status is JobStatus.CANCELLING and job.status is not queued.status:

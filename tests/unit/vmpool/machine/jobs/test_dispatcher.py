@@ -168,6 +168,8 @@ async def test_a_worker_is_busy_only_while_it_or_its_child_moves_data(
             assert not pool.busy
             monkeypatch.setattr(job_queue, "BUSY_BYTES_MIN", 20_000)
             await asyncio.to_thread(data.write, bytes(1 << 20))
+            # Fixed delay: idle measurements before the next poll must not hide the activity.
+            await asyncio.sleep(0.1)
             await pool.until(lambda: pool.busy)
 
 
