@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 import structlog
 
+from shared.messaging.bus import BusUnavailable
 from shared.messaging.jetstream import JetStream
 from shared.messaging.link import StreamRefused
 from shared.messaging.nats_bus import Credentials, NatsBus, connect
@@ -40,6 +41,7 @@ class Voter:
     name: str
     peer_id: str
     is_current: bool
+    is_leader: bool = False
 
 
 def surplus_voters(voters: Collection[Voter], masters: Collection[str]) -> list[Voter] | None:
@@ -92,7 +94,8 @@ async def replicate(plan: Plan, machine: Machine) -> bool:
             ]:
                 log.error("nats.server_has_only_replica", server=voter.name, streams=only)
                 return False
-            await _remove_voter(JetStream(buses[0]), voter)
+            if not await remove_voter(JetStream(buses[0]), voter):
+                return False
         return await _raise_replica_counts(JetStream(buses[1]), streams)
 
 
@@ -102,7 +105,7 @@ async def _fetch_voters(system: NatsBus) -> list[Voter]:
         "$SYS.REQ.SERVER.PING.JSZ", request, timeout_s=RESPONSE_TIMEOUT_S
     )
     meta_group = msgspec.json.decode(response)["data"]["meta_cluster"]
-    return [Voter(meta_group["leader"], meta_group["peer"], is_current=True)] + [
+    return [Voter(meta_group["leader"], meta_group["peer"], is_current=True, is_leader=True)] + [
         Voter(each["name"], each["peer"], is_current=each["current"])
         for each in meta_group.get("replicas", [])
     ]
@@ -121,14 +124,27 @@ def _has_only_replica_on(stream: dict[str, Any], voter: Voter) -> bool:
     return replicas == 1 and leader == voter.name
 
 
-async def _remove_voter(system: JetStream, voter: Voter) -> None:
+async def remove_voter(system: JetStream, voter: Voter) -> bool:
+    """Remove a server from the Raft meta group, and return whether NATS has confirmed that.
+
+    The group's leader can step down without a response to its own removal, which is not an error.
+
+    Raises:
+        BusUnavailable: NATS has refused, or has not responded to the removal of a follower.
+    """
     body = {"peer": voter.name, "peer_id": voter.peer_id}
     try:
         await system.api("SERVER.REMOVE", body, timeout_s=RESPONSE_TIMEOUT_S)
     except StreamRefused as refusal:
         if refusal.code != NO_MEMBER:
             raise
+    except BusUnavailable as error:
+        if not voter.is_leader:
+            raise
+        log.info("nats.removal_unconfirmed", server=voter.name, why=str(error))
+        return False
     log.info("nats.server_removed", server=voter.name)
+    return True
 
 
 async def _raise_replica_counts(streams: JetStream, found: list[dict[str, Any]]) -> bool:
