@@ -22,8 +22,8 @@ from shared.protocol.codec import DecodeError
 INDEX: Final = "index"
 SAVEPOINT: Final = "savepoint"
 OTHER_VERSION: Final = (
-    "another version has written this index, so it cannot be verified. Start the updated master, "
-    "and verify again before you repair anything"
+    "another version has written this index, so it cannot be verified. Start or restart the "
+    "updated master, and verify again before you repair anything"
 )
 
 # Receives the state of the pool after a record.
