@@ -6,6 +6,7 @@ A replica is a snapshot of a VM whose disks are stored on another host.
 from collections import Counter
 from dataclasses import replace
 from datetime import datetime, timedelta
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from pool_master.core.log.events import Event
@@ -31,6 +32,7 @@ from pool_master.core.rules.storage.disks import (
     hosts_with_access,
     layers_of,
     srs_of_vm,
+    users_of,
     vbds_of_vdi,
     vdi_in,
 )
@@ -94,14 +96,20 @@ def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     """Return the VM's replicas that the failover plan may use, newest first.
 
     There are none if the replication is late or may exceed its RPO (`max_loss`). The replica of a
-    stopped replication is excluded.
+    stopped replication is excluded. A replica whose disk a guest uses blocks the failover, so it is
+    excluded together with all older ones.
     """
     replication = vm.replication
     if is_overdue(vm) or (
         isinstance(replication, ConfiguredReplication) and _may_exceed_max_loss(pool, replication)
     ):
         return []
-    return [each for each in replicas_of(pool, vm) if not is_stopped_replica(vm, each)]
+    unused = takewhile(lambda each: not _is_in_use(pool, each), replicas_of(pool, vm))
+    return [each for each in unused if not is_stopped_replica(vm, each)]
+
+
+def _is_in_use(pool: Pool, replica: Vm) -> bool:
+    return any(users_of(pool, vdi_in(pool, vbd)) for vbd in disks_of(pool, replica))
 
 
 def release_events(snapshot: Vm) -> list[Event]:

@@ -363,6 +363,19 @@ def test_the_failover_plan_counts_the_host_that_has_a_replica() -> None:
     assert max_failures(layout_of(example.pool)) == 1
 
 
+def test_the_plan_does_not_count_on_a_replica_while_a_guest_uses_its_disk() -> None:
+    example, _ = replicated()
+    example.and_given(
+        ev.FieldSet(object_class="VM", ref=VM, field="ha_restart_priority", value="restart"),
+        ev.FieldSet(object_class="VM", ref=VM, field="ha_always_run", value=True),
+        vm_created(OTHER_VM, OTHER_VM_UUID),
+        vbd_created(SECOND, vm=OTHER_VM, vdi=COPY),
+    )
+    assert max_failures(layout_of(example.pool)) == 1
+    example.when_called("VM.start", OTHER_VM, False, False).then_apply()
+    assert max_failures(layout_of(example.pool)) == 0
+
+
 def test_the_plan_does_not_count_on_a_replica_while_another_host_reaches_the_disks() -> None:
     example, _ = replicated()
     example.record([*live_host(3), *plugged_on(3)])
