@@ -63,6 +63,14 @@ def test_a_repository_with_the_inherited_password_opens_with_both_afterwards(
     assert key_count(repository) == 2
 
 
+def test_the_password_of_a_schedule_never_opens_the_off_site_copies(
+    repository: str, tmp_path: Path
+) -> None:
+    os.environ.update({FILE: str(tmp_path / "password"), "VMPOOL_BACKUP_COPY": f"{repository}/"})
+    assert "its own repository" in start_job(repository, OWN)
+    assert key_count(repository) == 1
+
+
 def test_a_schedule_without_a_password_uses_the_inherited_one(
     repository: str, tmp_path: Path
 ) -> None:

@@ -5,7 +5,8 @@ a directory. restic prefers some of these variables to the schedule's secrets. T
 removed from the environment of a job on S3.
 
 Version 0.2.0 did not remove them, so it may have created a repository with the inherited password.
-Such a repository gets the schedule's password as a second key. No key is ever removed.
+Such a repository gets the schedule's password as a second key, unless it also holds the off-site
+copies. No key is ever removed.
 """
 
 import os
@@ -14,6 +15,7 @@ from typing import Final
 
 from vmpool.backup.errors import BackupError
 from vmpool.backup.targets.restic import (
+    COPY_REPOSITORY_VARIABLE,
     PASSWORD_VARIABLES,
     WrongPassword,
     open_restic,
@@ -79,6 +81,8 @@ def _rejects_password(repository: str, environment: Mapping[str, str]) -> bool:
 
 def _add_key(repository: str, password: str, overrides: Mapping[str, str]) -> str:
     """Add a password to a repository that `overrides` open, and return the error or ""."""
+    if repository.rstrip("/") == os.environ.get(COPY_REPOSITORY_VARIABLE, "").rstrip("/"):
+        return "it would also open the off-site copies. Give the schedule its own repository"
     if not password.isprintable():
         return "it contains a control character"
     try:
