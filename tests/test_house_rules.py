@@ -115,6 +115,18 @@ def test_no_line_of_the_web_ui_is_too_long() -> None:
     assert found == []
 
 
+def test_the_web_ui_preloads_each_module_that_it_imports_later() -> None:
+    """The master that has served the page may be down when the module is needed."""
+    found = [
+        f"{name_of(path)}:{number}"
+        for path in ROOT.glob("ui/src/**/*.ts*")
+        for number, line in enumerate(path.read_text(encoding="utf-8").splitlines(), 1)
+        if re.search(r"(?<!typeof )\bimport\(", line)
+        and not re.search(r"\b(lazy|registerPreload)\(", line)
+    ]
+    assert found == [], "use lazy() or registerPreload()"
+
+
 def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
     unit = ROOT / "tests/unit"
     directories = {path.parent.relative_to(unit) for path in python_files("tests/unit")}

@@ -1,1 +1,1 @@
-import"./chunk-M6EGU556.js";
+import"./chunk-7HRMBTH6.js";

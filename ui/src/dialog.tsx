@@ -83,6 +83,7 @@ function Dialog({
 
   const inputProps = {
     value: text,
+    autofocus: true, // `detail` may have other controls, and Enter in a list does not confirm
     onInput: (event: { currentTarget: HTMLInputElement }) =>
       (text.value = event.currentTarget.value),
   };

@@ -36,7 +36,7 @@ import {
 } from "../model/view";
 import { EmptyState, NoMatches } from "../card";
 import { Icon } from "../icon";
-import { lazy } from "../lazy";
+import { lazy, registerPreload } from "../lazy";
 import { Badge, formatPercent } from "../severity";
 import { currentSection, SectionTabs } from "../tabs";
 import { PowerState } from "../vm/power-state";
@@ -45,6 +45,7 @@ import { Boundary } from "../boundary";
 
 const HostTable = lazy(async () => (await import("./host-table")).HostTable);
 const Recommendations = lazy(async () => (await import("./balance")).Recommendations);
+const loadAddHost = registerPreload(() => import("./add-host"));
 
 // With more VMs than this, the view becomes unreadable and slow. It then shows only a few VMs per host and links to the
 // VM table for the rest.
@@ -138,7 +139,7 @@ function AddHost() {
   const add = () =>
     void reportFailure(
       "Add host",
-      import("./add-host").then(({ addHost }) => addHost()),
+      loadAddHost().then(({ addHost }) => addHost()),
     );
   return (
     <button

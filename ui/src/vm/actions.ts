@@ -7,7 +7,10 @@ import { reportFailure, runAndReport } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { activityOf, type HostView } from "../model/view";
 import type { IconName } from "../icon";
+import { registerPreload } from "../lazy";
 import { lookUp } from "../untrusted";
+
+const loadMigration = registerPreload(() => import("./migration"));
 
 export interface Action {
   label: string;
@@ -90,7 +93,7 @@ export async function performAction(vm: Vm, action: Action): Promise<void> {
   if (action.operation === "pool_migrate")
     return reportFailure(
       title,
-      import("./migration").then(({ migrateTo }) => migrateTo(vm, action.parameters[0] as string)),
+      loadMigration().then(({ migrateTo }) => migrateTo(vm, action.parameters[0] as string)),
     );
   if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive })))
     return;

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-L2DMLMUL.js";import"./chunk-R3FJS2SS.js";import"./chunk-4EEFHZEI.js";import"./chunk-HVLLFG6F.js";import"./chunk-7D7RCQZA.js";import"./chunk-3VJRVDH5.js";import"./chunk-M6EGU556.js";export{o as CreateVm,m as images,r as isos};

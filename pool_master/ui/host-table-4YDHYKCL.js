@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-JRYMVH4D.js";import"./chunk-RSB2SFG4.js";import"./chunk-5MKZDVEZ.js";import"./chunk-Z45Y5IXC.js";import"./chunk-XZYTYZPR.js";import"./chunk-HGGETEO3.js";import"./chunk-M6EGU556.js";export{o as HostTable};

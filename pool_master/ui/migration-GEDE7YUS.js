@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-QYWY5HV7.js";import"./chunk-4DOWX26X.js";import"./chunk-HVLLFG6F.js";import"./chunk-7D7RCQZA.js";import"./chunk-M6EGU556.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
