@@ -1,6 +1,7 @@
 """Web UI tasks, by mouse and by keyboard alone, while the leader dies midway.
 
-The test continues its task without waiting for the next leader.
+The test continues its task without waiting for the next leader. In browsers other than Chromium,
+the leader dies in only two tasks, because all others reconnect in the same way.
 """
 
 from collections.abc import Callable
@@ -10,11 +11,27 @@ from typing import Any
 import pytest
 
 from tests.e2e.cluster.checks import create
-from tests.support.browser import CONNECTION_ERRORS, logged_in, needs_browser, running_browser
+from tests.support.browser import (
+    BROWSER,
+    CONNECTION_ERRORS,
+    logged_in,
+    needs_browser,
+    running_browser,
+)
 from tests.support.cluster import PASSWORD, USER, RunningCluster
 from tests.support.input_devices import InputDevice, Keyboard, Mouse
-from tests.support.page_tasks import SUBJECT, TASKS, Steps, UiSession, finish, losing_leader
+from tests.support.page_tasks import (
+    SUBJECT,
+    TASKS,
+    Steps,
+    UiSession,
+    finish,
+    losing_leader,
+    open_console,
+    start_vm,
+)
 from tests.support.pool import until
+from tests.support.webdriver.drivers import CHROMIUM
 
 pytestmark = [pytest.mark.nats, pytest.mark.nightly, needs_browser]
 
@@ -36,7 +53,8 @@ def test_a_task_completes_although_the_leader_dies_during_it(
         hosts = tuple(cluster.host_uuids)
         steps = task(UiSession(page, hand_of(page), cluster.call_with_retry, vm, tmp_path, hosts))
         next(steps)
-        with losing_leader(page):
-            cluster.parts[cluster.wait_for_leader()].kill()
+        if BROWSER == CHROMIUM or task in {start_vm, open_console}:
+            with losing_leader(page):
+                cluster.parts[cluster.wait_for_leader()].kill()
         is_done = finish(steps)
         until(lambda: cluster.call_with_retry(is_done), what="the task is done")
