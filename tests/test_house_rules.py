@@ -127,6 +127,15 @@ def test_the_web_ui_preloads_each_module_that_it_imports_later() -> None:
     assert found == [], "use lazy() or registerPreload()"
 
 
+def test_each_setting_has_a_title_in_the_web_ui() -> None:
+    """The form for notifications has its own titles for the mail settings."""
+    form = (ROOT / "ui/src/pool/general-settings.tsx").read_text(encoding="utf-8")
+    declared = (ROOT / "ui/src/pool/declared.json").read_text(encoding="utf-8")
+    keys = re.findall(r'"key": "([^"]+)"', declared)
+    assert keys
+    assert [key for key in keys if "mail" not in key and f'"{key}"' not in form] == []
+
+
 def test_each_directory_of_unit_tests_mirrors_a_package() -> None:
     unit = ROOT / "tests/unit"
     directories = {path.parent.relative_to(unit) for path in python_files("tests/unit")}

@@ -1,1 +1,1 @@
-import"./chunk-7HRMBTH6.js";
+import"./chunk-4NJFDEZY.js";

@@ -38,6 +38,7 @@ const SECTIONS: Record<string, Record<string, [title: string, unit?: string]>> =
     "migration-rate-mib": ["Migration rate", "MiB/s"],
     "migration-stall-timeout-s": ["Stall timeout", "seconds"],
   },
+  Storage: { "live-pull": ["Live merge of the last image"] },
   "Replication to other hosts": {
     "replication-every-s": ["Replication interval", "seconds"],
     "replication-rate-mib": ["Replication rate", "MiB/s"],

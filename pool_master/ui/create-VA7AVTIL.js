@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-JO5M5FMP.js";import"./chunk-PN62PHRJ.js";import"./chunk-4TKALPCQ.js";import"./chunk-W5CAO3JJ.js";import"./chunk-DJJQBHEP.js";import"./chunk-WUOHX3MH.js";import"./chunk-7HRMBTH6.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-HEDHWTG2.js";import"./chunk-BUVD3YXF.js";import"./chunk-ONFRCPFW.js";import"./chunk-7UJ6MRQM.js";import"./chunk-GVY5QTNX.js";import"./chunk-HGGETEO3.js";import"./chunk-7HRMBTH6.js";export{o as HostTable};

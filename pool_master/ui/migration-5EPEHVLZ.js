@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-2VD5ZFBY.js";import"./chunk-PEW5HZYF.js";import"./chunk-W5CAO3JJ.js";import"./chunk-DJJQBHEP.js";import"./chunk-7HRMBTH6.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
