@@ -29,7 +29,12 @@ MONITORING: Final = ROOT / "deploy/monitoring"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningCluster]:
-    with running_cluster(tmp_path_factory.mktemp("clients"), hosts=2) as running:
+    """Each master's machine is a host.
+
+    xen-api replaces the address of `pool.master` with the leader's. The pool allows for that, except
+    on loopback, where it assumes that a host listens on all addresses. These hosts do not.
+    """
+    with running_cluster(tmp_path_factory.mktemp("clients"), hosts=3) as running:
         with running.session() as xenapi:
             sr = an_sr(xenapi, str(tmp_path_factory.mktemp("sr")), "file")
             xenapi.pool.set_default_SR(xenapi.pool.get_all()[0], sr)
@@ -175,7 +180,7 @@ def test_prometheus_has_data_for_every_dashboard_query(
     for query in (
         "sum(up) == 3",
         "vmpool_sr_used_bytes < vmpool_sr_size_bytes",
-        'sum(vmpool_host_state{state="live"}) == 2',
+        'sum(vmpool_host_state{state="live"}) == 3',
         'vmpool_vm_power_state{vm="watched", state="Running"}',
         'vmpool_vm_disk_requests_per_second{device="xvda"}',
         'vmpool_vm_disk_latency_seconds{device="xvda"}',
