@@ -87,8 +87,8 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
     Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
     deleted. To keep such a disk, detach it before the revert. The call is refused if the snapshot
-    has lost its copy of one of the VM's disks. A CD that no host with these disks can access is
-    ejected.
+    has lost its copy of one of the VM's disks, or if it is a replica from another pool and the VM
+    is not Halted. A CD that no host with these disks can access is ejected.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -102,6 +102,7 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     if error := merge_error(pool, [vm.ref]):
         raise error  # The old disks could not be deleted afterwards.
     _assert_no_disk_lost(pool, vm, snapshot)
+    _assert_halted_for_replica(vm, snapshot)
     new_disks = _plan_disks(pool, vm, snapshot, context)
     role = role_of_actor(context.actor)
     preceding_events: list[ev.Event] = []
@@ -154,6 +155,21 @@ def _assert_no_disk_lost(pool: Pool, vm: Vm, snapshot: Vm) -> None:
                 f"would leave {vm.config.name_label} without that disk. Use another snapshot, or "
                 f"first detach the VM's disk {device} to revert the rest"
             )
+
+
+def _assert_halted_for_replica(vm: Vm, snapshot: Vm) -> None:
+    """Raise an error if the snapshot is a replica from another pool, and the VM is not Halted.
+
+    A site failover reverts the VM before it starts it. The slower of two concurrent failovers would
+    otherwise stop the guest, and discard its writes.
+    """
+    replica = snapshot.held_replica
+    if replica is not None and replica.copied and vm.power_state is not PowerState.HALTED:
+        raise OperationNotAllowed(
+            f"{vm.config.name_label} has already failed over to this pool. A revert to the replica "
+            f"{snapshot.config.name_label} would discard its writes since then. If you intend "
+            "that, shut the VM down first"
+        )
 
 
 def _check_failover_plan(

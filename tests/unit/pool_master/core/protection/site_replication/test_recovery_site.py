@@ -254,3 +254,18 @@ def test_a_replica_has_the_quiescence_of_its_original() -> None:
     example.when_called("VM.complete_replica", vm, original(1), now, "failed").then_apply()
     (replica,) = complete_replicas(example.pool, example.pool.vms[vm])
     assert replica.snapshot_quiescence == "failed"
+
+
+def test_a_slower_failover_does_not_revert_a_vm_that_has_started() -> None:
+    example = completed(a_replica(), 1)
+    vm = replica_of(example)
+    (replica,) = complete_replicas(example.pool, example.pool.vms[vm])
+    example = example.when_called("VM.revert", replica.ref).then_apply()
+    example = example.when_called("VM.promote_replica", vm).then_apply()
+    example = example.when_called("VM.revert", replica.ref).then_apply()
+    assert "start" in record(example, "VM", vm)["allowed_operations"], "a halted VM may revert"
+
+    example.and_given(vm_started(vm, incarnation=example.pool.vms[vm].incarnation + 1))
+    refusal = example.when_called("VM.revert", replica.ref).refusal
+    assert refusal is not None
+    assert "shut the VM down first" in refusal.parameters[0]
