@@ -37,10 +37,8 @@ from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.capacity.placement import agile_error, eligible_hosts
 from pool_master.core.rules.replica_queries import (
     hosts_for_replica,
-    is_overdue,
-    is_stopped_replica,
     protecting_replicas,
-    replicas_of,
+    usable_replicas,
 )
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS
 from pool_master.core.state.derived import cached
@@ -198,9 +196,7 @@ def _is_tied(pool: Pool, vm: Vm, home: HostRef) -> bool:
     A blocked start and the `max_loss` limit of a replica are ignored.
     """
     hosts = eligible_hosts(pool, vm, srs=srs_needed_for_failover(pool, vm))
-    if not is_overdue(vm):
-        replicas = (x for x in replicas_of(pool, vm) if not is_stopped_replica(vm, x))
-        hosts += [x for each in replicas for x in hosts_for_replica(pool, vm, each)]
+    hosts += [x for each in usable_replicas(pool, vm) for x in hosts_for_replica(pool, vm, each)]
     return not any(host != home and pool.hosts[host].enabled for host in hosts)
 
 

@@ -95,14 +95,21 @@ def replicas_of(pool: Pool, vm: Vm) -> list[Vm]:
 def protecting_replicas(pool: Pool, vm: Vm) -> list[Vm]:
     """Return the VM's replicas that the failover plan may use, newest first.
 
-    There are none if the replication is late or may exceed its RPO (`max_loss`). The replica of a
-    stopped replication is excluded. A replica whose disk a guest uses blocks the failover, so it is
-    excluded together with all older ones.
+    They are the `usable_replicas`, unless the replication may exceed its RPO (`max_loss`).
     """
     replication = vm.replication
-    if is_overdue(vm) or (
-        isinstance(replication, ConfiguredReplication) and _may_exceed_max_loss(pool, replication)
-    ):
+    if isinstance(replication, ConfiguredReplication) and _may_exceed_max_loss(pool, replication):
+        return []
+    return usable_replicas(pool, vm)
+
+
+def usable_replicas(pool: Pool, vm: Vm) -> list[Vm]:
+    """Return the VM's replicas that a failover without an RPO could use, newest first.
+
+    There are none if the replication is late. The replica of a stopped replication is excluded. A
+    replica whose disk a guest uses blocks the failover, so it is excluded with all older ones.
+    """
+    if is_overdue(vm):
         return []
     unused = takewhile(lambda each: not _is_in_use(pool, each), replicas_of(pool, vm))
     return [each for each in unused if not is_stopped_replica(vm, each)]

@@ -18,6 +18,8 @@ from tests.support.facts import (
     GIB,
     HOST_2,
     HOST_3,
+    OTHER_VM,
+    OTHER_VM_UUID,
     POOL,
     VM,
     a_pool,
@@ -204,6 +206,19 @@ def test_a_replica_that_loses_a_disk_is_no_replica(method: str) -> None:
     go_on(example.after(3600))
     (new,) = replicas_of(example.pool, example.vm())
     assert len(disks_of(example.pool, new)) == 1
+
+
+def test_a_guest_cannot_use_the_disk_of_a_replica_on_which_the_plan_depends() -> None:
+    example = replicated()
+    (replica,) = replicas_of(example.pool, example.vm())
+    (vbd,) = disks_of(example.pool, replica)
+    example.and_given(
+        vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(OTHER_VBD, vm=OTHER_VM, vdi=vbd.config.VDI)
+    )
+    start = ("VM.start", OTHER_VM, False, False)
+    example.when_called(*start).then_refused(SR_NOT_SHARED, SR)
+    example.when_called("VM.set_ha_restart_priority", VM, "").then_apply()
+    example.when_called(*start).then_apply()
 
 
 def test_a_replication_cannot_move_to_a_host_without_room_for_the_vm() -> None:
