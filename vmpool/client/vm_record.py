@@ -1,7 +1,8 @@
-"""Builds the record for `VM.create` from command-line options."""
+"""Builds the record for `VM.create` from command-line options, and classifies VM records."""
 
 import json
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,6 +13,15 @@ from vmpool.client.errors import UsageError, wrap_os_error
 MEMORY_DEFAULT: Final = 256 * 2**20
 BOOT_DEVICES: Final = frozenset("acdn")
 FIRMWARES: Final = ("", "bios", "uefi")
+# The fields that `is_ordinary_vm` reads.
+KIND_FIELDS: Final = ("is_a_template", "is_control_domain", "job", "held_replica")
+
+
+def is_ordinary_vm(record: Mapping[str, Any]) -> bool:
+    """Return whether a VM is neither a template, snapshot, control domain, job VM nor replica."""
+    # A snapshot is also a template. An ordinary VM can have a `held_replica` without a source.
+    is_special = record["is_a_template"] or record["is_control_domain"] or record["job"]
+    return not is_special and "source" not in record["held_replica"]
 
 
 def vm_record(

@@ -10,6 +10,7 @@ from vmpool.client.errors import OperationError, ignore_deleted
 from vmpool.client.pool_client import NULL
 from vmpool.client.restarts import pending_restarts
 from vmpool.client.tables import read_tables
+from vmpool.client.vm_record import is_ordinary_vm
 from vmpool.provider.disks import Disks, own_disks, ownership, warn_of_detached_disks
 from vmpool.provider.schema import State
 from vmpool.provider.session import Session
@@ -59,7 +60,7 @@ def read_vm(session: Session, ref: str, state: State) -> State:
 def guest_record(session: Session, ref: str) -> State:
     """Return a VM's record, or raise `OperationError` if it is not an ordinary VM."""
     record: State = session.call("VM.get_record", ref)
-    if any(record[x] for x in ("is_a_template", "is_control_domain", "job", "held_replica")):
+    if not is_ordinary_vm(record):
         raise OperationError(
             f"{record['name_label']} ({record['uuid']}) is a template, snapshot, replica or other "
             "object of the pool, which vmpool_vm cannot manage. If it is in the state, remove it "

@@ -19,6 +19,7 @@ from pool_master.core.migration.migration_plan import (
     MOVE_DISKS,
     plan_migration,
 )
+from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.networks.migration_network import NETWORK
@@ -106,9 +107,7 @@ def mover_of(pool: Pool, content: Content) -> str:
         return ""
     vm = pool.vms[VmRef(content.ref)]
     owner = pool.vms.get(vm.snapshot_of, vm)
-    stays = (
-        vm.replicates or is_working_snapshot(pool, vm) or owner.held_replica or is_test_vm(owner)
-    )
+    stays = vm.replicates or is_working_snapshot(pool, vm) or source_of(owner) or is_test_vm(owner)
     return "" if stays else owner.ref
 
 
@@ -128,7 +127,7 @@ def drives_with_local_isos(pool: Pool, host: HostRef) -> list[Vbd]:
     isos = (VdiRef(ref) for sr in libraries for ref in pool.linked_refs("SR.VDIs", sr))
     drives = (x for iso in isos for x in vbds_of_vdi(pool, iso) if iso == x.config.VDI)
     owned = ((x, pool.vms[x.config.VM]) for x in drives if x.config.type is VbdType.CD)
-    return [drive for drive, vm in owned if not (vm.is_a_snapshot or vm.held_replica)]
+    return [drive for drive, vm in owned if not (vm.is_a_snapshot or source_of(vm))]
 
 
 class CopyPlanner:

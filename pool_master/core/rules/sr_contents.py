@@ -9,6 +9,7 @@ from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
 
+from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state, shares_vtpms
 from pool_master.core.rules.replica_queries import has_replication
 from pool_master.core.rules.storage.disks import srs_of_vm, vbds_of_vdi
@@ -105,7 +106,7 @@ def _users_of(pool: Pool, vdi: Vdi) -> Iterator[Content]:
 
 
 def _kind_of(pool: Pool, vm: Vm) -> ContentKind:
-    if vm.replicates or vm.held_replica:
+    if vm.replicates or (vm.held_replica if vm.is_a_snapshot else source_of(vm)):
         return ContentKind.REPLICA
     if is_working_snapshot(pool, vm):
         return ContentKind.WORKING_SNAPSHOT

@@ -19,12 +19,11 @@ from vmpool.client.errors import NotFound
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.tables import Records, read_tables
+from vmpool.client.vm_record import KIND_FIELDS, is_ordinary_vm
 
-# A VM with one of these fields is not listed. A snapshot is also a template.
-_EXCLUDING: Final = ("is_a_template", "is_control_domain", "job", "held_replica")
 _VM_FIELDS: Final = ("uuid", "name_label", "power_state", "resident_on", "tags", "other_config")
 TABLES: Final = {
-    "vm": (*_VM_FIELDS, "guest_metrics", *_EXCLUDING),
+    "vm": (*_VM_FIELDS, "guest_metrics", *KIND_FIELDS),
     "vm_guest_metrics": ("networks",),
     "host": ("name_label",),
 }
@@ -61,7 +60,7 @@ def inventory(
 
 def build_inventory(tables: Mapping[str, Records]) -> dict[str, Any]:
     """Return the groups and variables of the VMs. `tables` has the fields in TABLES."""
-    vms = [vm for vm in tables["vm"].values() if not any(vm[field] for field in _EXCLUDING)]
+    vms = [vm for vm in tables["vm"].values() if is_ordinary_vm(vm)]
     hosts = {ref: host["name_label"] for ref, host in tables["host"].items()}
     groups = [{*_groups(vm, hosts.get(vm["resident_on"], ""))} for vm in vms]
     names = [re.sub(r"[^\w.-]|^[.-]", "_", vm["name_label"]) for vm in vms]

@@ -47,6 +47,12 @@ def test_vms_are_grouped_by_tag_host_and_power_state() -> None:
     assert listed == {group: {"hosts": ["a"]} for group in groups}
 
 
+def test_a_vm_that_was_reverted_to_a_replica_is_listed_but_a_replica_is_not() -> None:
+    reverted = {"name_label": "a", "held_replica": {"copied": "x"}}
+    replica = {"name_label": "b", "held_replica": {"source": "home", "copied": "x"}}
+    assert [*inventory_of(reverted, replica)["_meta"]["hostvars"]] == ["a"]
+
+
 def test_a_tag_is_nested_as_in_filters() -> None:
     assert {"tag_web", "tag_web_test"} <= inventory_of({"tags": [" /web//test/"]}).keys()
 

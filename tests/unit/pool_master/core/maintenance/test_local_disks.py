@@ -11,8 +11,10 @@ from pool_master.core.maintenance import local_disks
 from pool_master.core.maintenance.evacuation_steps import COPIES_MAX, EJECTIONS_MAX
 from pool_master.core.maintenance.reboot import decide_system_shutdown
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.evacuation import Evacuation
+from shared.backup.managed_state import HeldReplica
 from shared.xenapi.enums import TaskStatus, VdiType
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, NULL_VDI, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
@@ -78,6 +80,13 @@ def test_an_unattended_evacuation_copies_disks_only_if_configured(
             return
         outcome.then_apply()
     assert [*copies(example)] == [vm_ref("web")] * is_configured
+
+
+@pytest.mark.parametrize("source", ["", "home"])
+def test_a_vm_that_was_reverted_to_a_replica_moves_but_a_replica_stays(source: str) -> None:
+    state = set_state(vm_ref("db"), "held_replica", HeldReplica(source=source, copied="x"))
+    example = local_pool(*local_vm("db", is_running=False), state)
+    assert local_disks.stored_objects(example.pool, HOST) == ([] if source else [vm_ref("db")])
 
 
 def test_the_disks_of_all_guests_must_fit_together() -> None:
