@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -9,7 +10,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.dependencies.lock import LOCK_DIRECTORY, list_pins
-from deploy.package.fresh import build_for_release
+from deploy.package.fresh import build_in_clone, fresh_clone
 from deploy.package.rootfs import run
 from deploy.package.sbom import assert_releasable
 from deploy.package.signing import signing_key
@@ -20,10 +21,13 @@ pytestmark = [*ROOTS, pytest.mark.nightly]
 
 @pytest.mark.timeout(3_600)
 def test_two_builds_contain_the_same_files_and_only_locked_versions(tmp_path: Path) -> None:
+    # The working tree can change between the builds, because the release check rewrites its page.
+    commit = subprocess.check_output(["git", "stash", "create"], text=True).strip() or "HEAD"
+    packages = []
     with signing_key("") as key:
-        packages = [
-            build_for_release("trixie", tmp_path / name, key, is_release=True) for name in "ab"
-        ]
+        for directory in (tmp_path / "a", tmp_path / "b"):
+            with fresh_clone(directory / "system", "trixie", commit=commit) as clone:
+                packages.append(build_in_clone(clone, directory, key, is_release=True))
     first, second = (package.with_suffix(".cdx.json") for package in packages)
     assert first.read_text() == second.read_text()
     assert hash_contents(packages[0]) == hash_contents(packages[1])
