@@ -11,7 +11,7 @@ import subprocess
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -210,15 +210,19 @@ def guest_network(directory: Path, lab: LabNetwork) -> Iterator[GuestNetwork]:
 def catalog_network(pool: RunningPool, directory: Path) -> Iterator[GuestNetwork]:
     """Give a lab pool of two hosts DHCP for its guests, and a mirror with the Debian image."""
     lab = LabNetwork(pool.name)
-    for index in (1, 2):
-        uplink, netns = f"{lab.bridge}g{index}", lab.netns(index)
-        for line in (
-            f"link add {uplink} type veth peer name uplink netns {netns}",
-            f"link set {uplink} master {lab.bridge} up",
-            f"-netns {netns} link set uplink master {GUESTS_BRIDGE} up",
-        ):
-            subprocess.run(["ip", *line.split()], check=True)
-    with serving_mirror(directory / "mirror") as mirror, guest_network(directory, lab) as guests:
+    with ExitStack() as stack:
+        for index in (1, 2):
+            uplink, netns = f"{lab.bridge}g{index}", lab.netns(index)
+            for line in (
+                f"link add {uplink} type veth peer name uplink netns {netns}",
+                f"link set {uplink} master {lab.bridge} up",
+                f"-netns {netns} link set uplink master {GUESTS_BRIDGE} up",
+            ):
+                subprocess.run(["ip", *line.split()], check=True)
+            # The kernel would delete it only some time after the host's namespace.
+            stack.callback(subprocess.run, ["ip", "link", "delete", uplink], check=True)
+        mirror = stack.enter_context(serving_mirror(directory / "mirror"))
+        guests = stack.enter_context(guest_network(directory, lab))
         mirror.publish("debian-13", debian_image().read_bytes())
         (pool.data / "images.toml").write_text(mirror.catalog())
         yield guests
