@@ -56,8 +56,8 @@ def is_replicated(first: CleanMachine) -> bool:
 
 
 @contextmanager
-def vms_being_created(first: CleanMachine) -> Iterator[list[str]]:
-    """Create VMs without a pause, in one session; give the names of those that the pool has acknowledged."""
+def vms_being_created(first: CleanMachine, pause_s: float = 0.1) -> Iterator[list[str]]:
+    """Keep creating VMs in one session, and yield the names of the acknowledged ones."""
     created: list[str] = []
 
     def create() -> None:
@@ -65,7 +65,7 @@ def vms_being_created(first: CleanMachine) -> Iterator[list[str]]:
         client.call("VM.create", vm_record(name))
         created.append(name)
 
-    with client_of([first]) as client, polling_in_background(create, pause_s=0.1):
+    with client_of([first]) as client, polling_in_background(create, pause_s=pause_s):
         yield created
     assert created
 

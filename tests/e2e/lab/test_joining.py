@@ -126,7 +126,8 @@ def test_a_running_pool_grows_to_three_masters_and_survives_the_loss_of_any(tmp_
         until(lambda: is_repaired([first], first), what="the only log store is repaired")
         assert creates([first], "after")
 
-        with vms_being_created(first) as created:
+        # More writes would outpace the throttled scan that has to find the damage.
+        with vms_being_created(first, pause_s=0.5) as created:
             for machine, options in ((second, []), (third, ["--no-guests"])):
                 machine.vmpool("pool", "join", told.split()[-1], "--name", machine.name, *options)
                 machine.start("pool", "run")

@@ -173,7 +173,7 @@ class CleanMachine:
     def logs(self) -> str:
         """Return the end of each service's log, from its file or from the journal."""
         logs = self.directory / "var/log"
-        text = tails_of(sorted(logs.glob("vmpool/*.log")))
+        text = tails_of([self.directory / "output", *sorted(logs.glob("vmpool/*.log"))])
         if (logs / "journal").exists() and shutil.which("journalctl"):
             read = ["journalctl", f"--directory={logs}/journal", f"--lines={LOG_LINES}"]
             text += "".join(_run([*read, f"--unit=vmpool-{x}"]).stdout for x in SERVICES)
