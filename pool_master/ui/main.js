@@ -1,1 +1,1 @@
-import"./chunk-4NJFDEZY.js";
+import"./chunk-DSDIUUMX.js";

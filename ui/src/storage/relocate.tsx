@@ -44,7 +44,7 @@ export async function relocate(sr: Sr): Promise<void> {
         {secretKey && (
           <label>
             {old.chapuser ? "CHAP password" : "Ceph key"}
-            <input required type="password" autocomplete="off" ref={secret} />
+            <input required autofocus type="password" autocomplete="off" ref={secret} />
           </label>
         )}
       </>

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-VZRARSMY.js";import"./chunk-NZLXR356.js";import"./chunk-YI7J4G7X.js";import"./chunk-DLKQUGGA.js";import"./chunk-4DFT27OE.js";import"./chunk-454PUU4W.js";import"./chunk-4NJFDEZY.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-HDXVOPQX.js";import"./chunk-63J2ZYH5.js";import"./chunk-2WUZJPYI.js";import"./chunk-SEBGKCY3.js";import"./chunk-HC6C3HKP.js";import"./chunk-HGGETEO3.js";import"./chunk-4NJFDEZY.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-KJADVXJE.js";import"./chunk-GECLTOCP.js";import"./chunk-DLKQUGGA.js";import"./chunk-4DFT27OE.js";import"./chunk-4NJFDEZY.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
