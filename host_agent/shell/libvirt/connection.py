@@ -66,6 +66,7 @@ from host_agent.shell.libvirt.process import (
     free_memory,
     ignoring,
     is_shared_connection,
+    retry_ebtables_conflict,
 )
 from host_agent.shell.libvirt.saved_domains import is_image_of, restore, save
 from host_agent.shell.libvirt.settings import (
@@ -358,7 +359,7 @@ class LibvirtConnection:
         domain = define_with_addresses(connection, xml) if is_boot else connection.defineXML(xml)
         record_response = self._announce_start(vm_uuid, incarnation)
         try:
-            create(domain, xml)
+            retry_ebtables_conflict(create, domain, xml)
         except libvirt.libvirtError:
             if self.is_alive():
                 record_response()

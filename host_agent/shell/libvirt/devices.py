@@ -33,7 +33,7 @@ from host_agent.shell.libvirt.apparmor import allow_new_nic, protect_new_disk
 from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.image_chains import record_disk_in_metadata, use_mirror, use_overlays
 from host_agent.shell.libvirt.merge_jobs import abort_merges
-from host_agent.shell.libvirt.process import run_qmp
+from host_agent.shell.libvirt.process import retry_ebtables_conflict, run_qmp
 from host_agent.shell.libvirt.settings import add_backing_chains, assert_disk_exists
 from host_agent.shell.networks.bridges import create_internal_bridges
 from host_agent.shell.networks.enforcement import prepare_tap_move
@@ -118,12 +118,13 @@ def _attach_nic(domain: Any, xml: str, change: AttachNic, emulation: DomainEmula
         abort_merges(domain)
         if nic.model == "virtio":
             allow_new_nic(domain)
-        domain.attachDeviceFlags(with_hotplug_address(definition, change.address, xml), _LIVE)
+        definition = with_hotplug_address(definition, change.address, xml)
+        retry_ebtables_conflict(domain.attachDeviceFlags, definition, _LIVE)
     elif update_xml := nic_update_xml(xml, nic):
         create_internal_bridges((nic,))
         pin_bridges({nic.bridge: interface_mtu(update_xml)})
         prepare_tap_move(read_taps(xml).get(nic.mac, ""), nic.bridge)
-        domain.updateDeviceFlags(update_xml, _LIVE)
+        retry_ebtables_conflict(domain.updateDeviceFlags, update_xml, _LIVE)
 
 
 def _request_detach(domain: Any, device: str) -> None:

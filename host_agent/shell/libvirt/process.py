@@ -8,7 +8,7 @@ libvirtd hung.
 import contextlib
 import json
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 import libvirt
@@ -24,6 +24,10 @@ from shared.protocol.messages import DomainChange
 KEEPALIVE_INTERVAL_S: Final = 3
 KEEPALIVE_MISSES_MAX: Final = 3
 KIB: Final = 1024
+# ebtables 1.8.9 can report the first text for any command if other nftables rules change at the same
+# moment. For the update of a NIC, libvirt replaces it with the second.
+_EBTABLES_CONFLICTS: Final = ("RULE_DELETE failed", "failed to add new filter rules")
+_EBTABLES_RETRIES_MAX: Final = 3
 
 _process_lock = threading.Lock()
 _event_threads: list[threading.Thread] = []
@@ -189,6 +193,21 @@ def ignoring(*codes: int) -> Iterator[None]:
     except libvirt.libvirtError as error:
         if error.get_error_code() not in codes:
             raise
+
+
+def retry_ebtables_conflict(call: Callable[..., object], *arguments: object) -> None:
+    """Make a libvirt call that may lock a NIC, and repeat it if ebtables meets a conflict.
+
+    libvirt locks the NICs of a new guest before that guest runs, so a start can be repeated.
+    """
+    for retries_left in reversed(range(_EBTABLES_RETRIES_MAX + 1)):
+        try:
+            call(*arguments)
+        except libvirt.libvirtError as error:
+            if not retries_left or not any(x in str(error) for x in _EBTABLES_CONFLICTS):
+                raise
+        else:
+            return
 
 
 def run_qmp(domain: Any, command: str, **arguments: object) -> Any:

@@ -46,6 +46,18 @@ echo '<network><name>nat</name><forward/><bridge name="virbr0" stp="off"/>
 ip link add eth1 type veth peer name eth2
 ip link add other up type bridge
 """
+# While /run/conflict exists, the next `ebtables -A` fails as it does beside another change of rules.
+CONFLICTING_EBTABLES: Final = """
+cp -a /etc/alternatives /run/alternatives; rm /run/alternatives/ebtables
+cat >/run/alternatives/ebtables <<'END'
+#!/bin/sh
+case " $* " in *" -A "*) rm /run/conflict 2>/dev/null && {
+    echo "ebtables v1.8.9 (nf_tables):  RULE_DELETE failed (No such file or directory)" >&2; exit 4
+}; esac
+exec ebtables-nft "$@"
+END
+chmod +x /run/alternatives/ebtables; mount --bind /run/alternatives /etc/alternatives
+"""
 # Each command succeeds if the kernel has the feature.
 FEATURES: Final = {
     "vlan": "ip link add link other name trial type vlan id 9; ip link delete trial",
@@ -309,6 +321,19 @@ async def a_damaged_status_file_is_reported_until_a_pause_replaces_it(stage: Sta
     assert not await stage.settle()
 
 
+async def a_conflict_of_ebtables_does_not_fail_a_locked_nic(stage: Stage) -> None:
+    sh(CONFLICTING_EBTABLES)
+    changed = replace(LOCKED, addresses=("192.0.2.71",))
+    added = replace(LOCKED, device="6", mac="02:00:00:00:00:06", addresses=("192.0.2.72",))
+    booted = replace(LOCKED, mac="02:00:00:00:00:07", addresses=("192.0.2.73",))
+    for nic in (changed, added, booted):
+        sh("touch /run/conflict")
+        await (stage.host.start_guest("second", nic) if nic is booted else stage.update(nic))
+        sh("test ! -e /run/conflict")
+        assert nic.addresses[0] in output(EBTABLES)
+
+
+# A story may leave another guest or NIC behind only if it is the last one.
 STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
     story.__name__: story
     for story in (
@@ -320,6 +345,7 @@ STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
         an_additional_address_in_a_lock_is_removed,
         every_kind_of_lock_is_restored_without_libvirt,
         a_damaged_status_file_is_reported_until_a_pause_replaces_it,
+        a_conflict_of_ebtables_does_not_fail_a_locked_nic,
     )
 }
 
