@@ -203,6 +203,10 @@ class Stage(NamedTuple):
     async def run_rounds(self, count: int) -> None:
         for _ in range(count):
             await asyncio.gather(*map(self.host.watch.repair, await self.host.watch.compare()))
+            # A reload briefly removes libvirt's rules. Two rounds within it would report a lapse.
+            async with asyncio.timeout(REPAIR_TIMEOUT_S):
+                while output(RELOADING):  # noqa: ASYNC110 - no event exists
+                    await asyncio.sleep(0.1)
 
     async def unrepaired(self) -> dict[str, str]:
         await self.run_rounds(ROUNDS_TO_REPORT)
