@@ -178,6 +178,22 @@ def test_a_guest_counts_as_stopped_only_once_its_host_has_confirmed_that_it_will
     assert lists.example.host().unbound == (OTHER_VM_UUID,)
 
 
+def test_the_wildcard_is_replaced_with_all_guests_that_the_host_would_keep() -> None:
+    lists = Lists()
+    lists.renew()
+    lists.renew()
+    lists.switch()
+    lists.ask(is_former=False)
+    lists.switch()  # The pending write now adds no guest to the log.
+    lists.renew()
+    lists.switch()
+    lists.ask(is_former=False)
+    lists.protect(VM, "restart")
+    lists.commit()
+    assert lists.guard.unbound.vms == (VM_UUID, OTHER_VM_UUID)
+    assert {*lists.example.host().unbound} == {VM_UUID, OTHER_VM_UUID}
+
+
 def test_the_list_of_a_former_leader_does_not_replace_a_newer_one() -> None:
     lists = a_protected_pool()
     lists.change_leader()

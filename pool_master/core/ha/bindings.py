@@ -68,8 +68,9 @@ def decide_unbound(pool: Pool, ref: HostRef, confirmed: tuple[str, ...] | None) 
     if host is None:
         return []
     wanted, known = unbound_on(pool, ref), host.unbound
-    added = tuple(vm for vm in wanted if vm not in known)
-    needed = known if confirmed is None else (*wanted, *confirmed)
+    # The log may cover a confirmed VM only through ALL_VMS, which this event may remove.
+    needed = dict.fromkeys((*wanted, *(known if confirmed is None else confirmed)))
+    added = tuple(vm for vm in needed if vm not in known)
     removed = tuple(vm for vm in known if vm not in needed)
     return (
         [FencingExemptionsChanged(host=ref, added=added, removed=removed)]
