@@ -217,6 +217,7 @@ def test_a_guest_cannot_use_the_disk_of_a_replica_on_which_the_plan_depends() ->
     )
     start = ("VM.start", OTHER_VM, False, False)
     example.when_called(*start).then_refused(SR_NOT_SHARED, SR)
+    assert example.when_called("VDI.clone", vbd.config.VDI, {}).refusal is None
     example.when_called("VM.set_ha_restart_priority", VM, "").then_apply()
     example.when_called(*start).then_apply()
 
