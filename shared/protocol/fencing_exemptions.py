@@ -14,8 +14,8 @@ class UnboundGuests(Struct, frozen=True, kw_only=True, omit_defaults=True):
     This is safe because the pool does not restart these VMs elsewhere automatically.
 
     Attributes:
-        version: The leader's term, and the event log position for which the list was computed. A
-            host replaces its list only with one of a higher version.
+        version: The leader's term, and a number that rises with each list of that term. A host
+            replaces its list only with one of a higher version.
         vms: VM UUIDs, or ALL_VMS.
     """
 

@@ -91,8 +91,8 @@ class Lists(RuleBasedStateMachine):
         self.writer = LateWriter(self.example, term)
         self.leaders.append((self.writer, UnboundLists(cast("Writer", self.writer))))
 
-    @rule(is_former=st.booleans())
-    def ask(self, *, is_former: bool) -> None:
+    @rule(is_former=st.booleans(), may_bind=st.booleans())
+    def ask(self, *, is_former: bool, may_bind: bool = True) -> None:
         """The host asks for a lease, and a leader answers, perhaps a former one; the answer may arrive late, or never."""
         writer, lists = self.leaders[-2 if is_former and len(self.leaders) > 1 else -1]
         self.now += 1.0
@@ -103,8 +103,11 @@ class Lists(RuleBasedStateMachine):
             host_epoch=self.guard.host_epoch,
             unbound_known=self.guard.unbound.version,
         )
-        unbound = lists.list_for_lease(writer.pool.hosts[HOST], request)
-        grant = LeaseGranted(term=writer.term, lease_s=6.0, fence_s=3.0, unbound=unbound)
+        host = writer.pool.hosts[HOST]
+        unbound = lists.list_for_lease(host, request, may_bind=may_bind)
+        grant = LeaseGranted(
+            term=writer.term, lease_s=6.0, fence_s=3.0, unbound=unbound, host_epoch=host.lost_count
+        )
         self.under_way.append(Sent(grant, self.now))
 
     @rule()
@@ -146,8 +149,16 @@ class Lists(RuleBasedStateMachine):
         self.writer.fall_behind()
         self.lead(self.writer.term + 1)
 
+    @precondition(lambda self: not self.writer.waiting)
+    @rule()
+    def declare_dead(self) -> None:
+        """An operator declares the host dead with all its guests, although it still runs."""
+        self.example.record([ev.HostDeclaredDead(host=HOST, evidence="an operator")])
+
     @invariant()
     def the_log_knows_who_would_run_on(self) -> None:
+        if self.guard.host_epoch < self.example.host().lost_count:
+            return  # The host gets no guests until it has learned that it was declared dead.
         known = self.example.host().unbound
         kept = [vm_uuid for vm_uuid in GUESTS.values() if vm_uuid in self.guard.unbound]
         assert ALL_VMS in known or not [vm_uuid for vm_uuid in kept if vm_uuid not in known]
@@ -202,4 +213,15 @@ def test_the_list_of_a_former_leader_does_not_replace_a_newer_one() -> None:
         lists.renew()
     lists.ask(is_former=True)
     lists.receive(lists.under_way.pop())
+    assert VM_UUID not in lists.guard.unbound
+
+
+def test_a_guest_is_bound_although_no_event_follows_the_announcement_of_the_grace_period() -> None:
+    lists = a_protected_pool()
+    lists.change_leader()
+    lists.protect(VM, "restart")
+    lists.ask(is_former=False, may_bind=False)
+    lists.receive(lists.under_way.pop())
+    assert VM_UUID in lists.guard.unbound
+    lists.renew()
     assert VM_UUID not in lists.guard.unbound

@@ -445,8 +445,7 @@ class HostLink:
             f"preparation of the lease response for {host.name_label}"
         ):
             # Guests become subject to self-fencing only together with the full HA timeout.
-            if grace_s >= wanted_s:
-                unbound = self.unbound.list_for_lease(host, request)
+            unbound = self.unbound.list_for_lease(host, request, may_bind=grace_s >= wanted_s)
             if request.arriving:
                 arriving = incoming_permits(self._pool, host.ref, request.arriving)
             if is_new:

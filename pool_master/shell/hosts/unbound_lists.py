@@ -31,12 +31,16 @@ class UnboundLists:
         self._changing: dict[str, None] = {}
         self._confirmed_versions: dict[str, tuple[int, int]] = {}
 
-    def list_for_lease(self, host: Host, request: LeaseRequest) -> UnboundGuests | None:
+    def list_for_lease(
+        self, host: Host, request: LeaseRequest, *, may_bind: bool
+    ) -> UnboundGuests | None:
         """Return the list of guests exempt from self-fencing, to be sent with the host's lease.
 
-        The result is None if the host already has the latest list, or none is available yet. This
-        also records the version that `request` confirms, and queues any update of the list in the
-        event log.
+        The result is None if the host already has the latest list. This also records the version
+        that `request` confirms, and queues any update of the list in the event log.
+
+        Without `may_bind`, the list is that of the event log. The host needs a list even then,
+        because its own is longer after it was declared dead, and can be after a power failure.
         """
         self._confirmed_versions[host.uuid] = request.unbound_known
         pool = self._writer.pool
@@ -44,9 +48,11 @@ class UnboundLists:
         # While the list in the log is being changed, a new list could include a VM that is being
         # removed from it.
         if host.uuid not in self._changing:
-            vms = unbound_list_to_send(pool, host)
+            vms = unbound_list_to_send(pool, host) if may_bind else host.unbound
             if sent is None or sent.vms != vms:
-                version = self._writer.term, pool.sequence
+                # `may_bind` changes the list without an event.
+                number = pool.sequence if sent is None else max(pool.sequence, sent.version[1] + 1)
+                version = self._writer.term, number
                 sent = self._sent[host.uuid] = UnboundGuests(version=version, vms=vms)
             self._update_log(host, request, sent)
         return None if sent is None or sent.version == request.unbound_known else sent

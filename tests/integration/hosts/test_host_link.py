@@ -18,7 +18,12 @@ from pool_master.core.leases.authority import Predecessor
 from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.log.ha_events import HostAdmitted, HostBootAccepted
+from pool_master.core.log.ha_events import (
+    FencingExemptionsChanged,
+    HaEnabled,
+    HostAdmitted,
+    HostBootAccepted,
+)
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.migration.pool_migration import pool_migrate
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
@@ -37,6 +42,7 @@ from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us, decode, encode
+from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     CommandBatch,
@@ -625,15 +631,29 @@ async def test_an_internal_error_about_one_vm_costs_neither_a_lease_nor_the_othe
 @virtual
 async def test_guests_become_bound_only_together_with_the_full_grace_period() -> None:
     """The leader's key has to announce the grace period first, which takes a renewal."""
-    async with stage(*a_pool(1)) as pool:
+    exempt = FencingExemptionsChanged(host=host_ref(1), added=(ALL_VMS,), removed=())
+    async with stage(*a_pool(1), exempt, HaEnabled(pool=POOL)) as pool:
         pool.configured_grace_s = 67.0
         granted = await pool.asks_for_a_lease(1)
-        assert (granted.extra_s, granted.unbound) == (0.0, None)
+        assert granted.unbound is not None
+        assert (granted.extra_s, granted.unbound.vms) == (0.0, (ALL_VMS,))
         assert not pool.link.are_hosts_informed()
         pool.grace_s_max = 67.0
         granted = await pool.asks_for_a_lease(1)
-        assert granted.extra_s == 67.0
         assert granted.unbound is not None
+        assert (granted.extra_s, granted.unbound.vms) == (67.0, ())
+
+
+@virtual
+async def test_a_dead_host_loses_its_exemptions_even_before_the_grace_period_is_announced() -> None:
+    """Otherwise it would accept its new epoch, and keep the guests that run elsewhere by now."""
+    exempt = FencingExemptionsChanged(host=host_ref(1), added=(ALL_VMS,), removed=())
+    dead = ev.HostDeclaredDead(host=host_ref(1), evidence="an operator")
+    async with stage(*a_pool(1), exempt, dead, HaEnabled(pool=POOL)) as pool:
+        pool.configured_grace_s = 67.0
+        granted = await pool.asks_for_a_lease(1)
+        assert granted.unbound is not None
+        assert (granted.extra_s, granted.host_epoch, granted.unbound.vms) == (0.0, 1, ())
 
 
 @virtual
