@@ -137,9 +137,6 @@ class LeaseJournal:
                 unbound=guard.unbound,
             )
             self._write_behind(ValueStored(name=LEASE_KEY, value=encode(stored).hex()))
-        elif guard.unbound.version != before.unbound.version:
-            # There is nothing to store, but `durable` must advance after the pending writes.
-            self._write_behind()
         return is_changed
 
     def record_promises(self, guard: LeaseGuard, now: float) -> None:
@@ -220,5 +217,6 @@ def _stored_fields(guard: LeaseGuard) -> tuple[object, ...]:
         guard.fence_s,
         guard.grace_s,
         guard.host_epoch,
-        guard.unbound.vms,
+        # The version makes the next agent ignore the list of a former leader.
+        guard.unbound,
     )

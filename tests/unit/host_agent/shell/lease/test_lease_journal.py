@@ -28,6 +28,7 @@ GRANT: Final = LeaseGranted(
     peers={"a": "own", "b": "peer"},
     unbound=UnboundGuests(version=(1, 1), vms=("vm",)),
 )
+SAME_LIST_OF_THE_NEXT_LEADER: Final = UnboundGuests(version=(2, 1), vms=("vm",))
 FLUSH_S: Final = 1.0
 
 
@@ -62,6 +63,7 @@ def receive(journal: LeaseJournal, **changes: Any) -> bool:
         ({"keeps_peers": True, "peers": {}}, {"others": {"known": "peer"}}),
         ({"peers": {}}, {"others": {}}),
         ({"unbound": None}, {"unbound": UnboundGuests()}),
+        ({"unbound": SAME_LIST_OF_THE_NEXT_LEADER}, {"unbound": SAME_LIST_OF_THE_NEXT_LEADER}),
     ],
     ids=str,
 )
@@ -93,9 +95,6 @@ async def test_a_list_of_guests_is_reported_as_durable_only_after_its_flush(
         for version in ((0, 0), (1, 1), (1, 2)):
             assert journal.durable.unbound.version == version
             await asyncio.sleep(FLUSH_S)
-        receive(journal, unbound=UnboundGuests(version=(1, 3)))
-        await asyncio.sleep(FLUSH_S / 2)
-        assert journal.durable.unbound.version == (1, 3)
 
 
 @virtual
