@@ -22,7 +22,7 @@ from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.live_snapshots import merge_live
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite, Storage
-from shared.protocol.storage import MergeImages, StorageObservation
+from shared.protocol.storage import UNKNOWN_CHILD_ADVICE, MergeImages, StorageObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.errors import HostNotLive, SrBackendFailure
 
@@ -98,5 +98,5 @@ async def assert_no_other_users(storage: Storage, merge: MergeImages) -> None:
     known = {merge.top, merge.above, *merge.siblings, *map(boot_image, changed)}
     for disk in (await storage.scan(merge.storage)).disks:
         if disk.backing and disk.backing in changed and disk.location not in known:
-            why = f"{disk.location} also depends on {disk.backing}; scan the SR to register it"
+            why = f"{disk.location} also depends on {disk.backing}; {UNKNOWN_CHILD_ADVICE}"
             raise SrBackendFailure("", "", why)

@@ -17,6 +17,7 @@ from pool_master.core.log.events import RecordedEvent, TaskFailed, TaskSucceeded
 from pool_master.core.rules.storage.disks import destination_vdis, layers_of, pbd_of
 from pool_master.core.rules.storage.merges import retried_image, updated_retry_state
 from pool_master.core.rules.storage.unknown_disks import (
+    has_found_unknown_child,
     mark_changed_during_scan,
     may_have_changed_volume,
     may_have_left_disks,
@@ -212,16 +213,18 @@ def end_storage_operation(
 ) -> Touched:
     """Record the end of a storage operation, and remove it from all `current_operations`.
 
-    A failure with an unknown result schedules a scan of the operation's SRs, and a failed
-    merge updates the image's `merge_retry`. A scheduled scan is cleared if it succeeded, and
-    otherwise rescheduled. Scans in flight are told that the operation's new images have changed.
+    A failure with an unknown result, or because of an unknown image, schedules a scan of the
+    operation's SRs. A failed merge updates the image's `merge_retry`. A scheduled scan is cleared
+    if it succeeded, and otherwise rescheduled. Scans in flight are told that the operation's new
+    images have changed.
     """
     has_succeeded, now = isinstance(event, TaskSucceeded), datetime_from_us(recorded.time_us)
     record_scan_result(pool, operation, now, has_succeeded=has_succeeded)
     if isinstance(event, TaskFailed):
         _postpone_comparison(pool, operation, event.error_info, now)
-    error_code = "".join(event.error_info[:1]) if isinstance(event, TaskFailed) else ""
-    if may_have_left_disks(pool, operation, error_code):
+    error_info = event.error_info if isinstance(event, TaskFailed) else ()
+    error_code = "".join(error_info[:1])
+    if may_have_left_disks(pool, operation, error_code) or has_found_unknown_child(error_info):
         _schedule_scans(pool, operation, now)
     if isinstance(event, TaskFailed) and (image := retried_image(pool, operation)):
         pool.put(

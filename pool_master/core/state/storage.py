@@ -126,8 +126,8 @@ class Pbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """PBD: the connection of one host to one SR.
 
     Attributes:
-        scan_due: when the host must scan the SR, because the host was lost during an operation
-            there; EPOCH if no scan is due.
+        scan_due: when the host must scan the SR, for example because the host was lost during an
+            operation there; EPOCH if no scan is due.
         maybe_built_on: the images on which that operation may have created overlays that the log
             does not record.
         plug_due: when the pool next plugs the PBD automatically; EPOCH if no plug is due.

@@ -15,7 +15,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, VdiConfig
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.names import is_image_format
-from shared.protocol.storage import DiskObservation, StorageObservation
+from shared.protocol.storage import UNKNOWN_CHILD_ADVICE, DiskObservation, StorageObservation
 from shared.xenapi.errors import HostNotLive, SrBackendFailure, SrBusy
 from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
 
@@ -46,6 +46,15 @@ def may_have_changed_volume(pool: Pool, operation: StorageOperationRecord, error
     is_change = operation.kind in {StorageTask.DESTROY, StorageTask.RESIZE}
     is_on_lun = type_of(pool.srs.get(operation.sr)).needs_fencing
     return is_change and is_on_lun and error_code in _OUTAGE_CODES
+
+
+def has_found_unknown_child(error_info: tuple[str, ...]) -> bool:
+    """Return whether a host has refused a merge because of an image that the log does not link.
+
+    An example is the unused overlay that a pool restore cuts from its chain.
+    """
+    is_backend_failure = error_info[:1] == (SrBackendFailure.code,)
+    return is_backend_failure and error_info[-1].endswith(UNKNOWN_CHILD_ADVICE)
 
 
 def mark_changed_during_scan(pool: Pool, sr: SrRef, name: str) -> None:

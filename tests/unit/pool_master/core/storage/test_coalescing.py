@@ -10,6 +10,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.evacuation_events import EvacuationAccepted
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.halt_causes import HaltCause
+from pool_master.core.reconciler.storage.scans import decide_scans
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.storage.disks import LAYERS_MAX, backing_locations
 from pool_master.core.rules.storage.merges import (
@@ -45,7 +46,7 @@ from shared.backup.managed_state import HeldReplica
 from shared.hardware.host_conditions import Dependency
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.messages import CommandSucceeded
-from shared.protocol.storage import DeleteDisk, DiskObservation
+from shared.protocol.storage import UNKNOWN_CHILD_ADVICE, DeleteDisk, DiskObservation
 from shared.xenapi.enums import HostOperation, OnBoot, VbdMode, VmOperation
 from shared.xenapi.errors import SrFull
 from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef
@@ -314,6 +315,14 @@ def test_a_failing_merge_is_retried_with_backoff_and_raises_one_alert() -> None:
     assert "failed 4 times: SR_BACKEND_FAILURE Input/output error" in alert
     assert settle(example) == ("0",)
     assert not alerts(example, "DISK_MERGE_FAILED")
+
+
+@pytest.mark.parametrize("is_unknown", [True, False])
+def test_a_merge_that_finds_an_unknown_image_is_followed_by_a_scan(is_unknown: bool) -> None:
+    why = f"x also depends on 1; {UNKNOWN_CHILD_ADVICE}" if is_unknown else "Input/output error"
+    example = report_result(coalesce(chain(0, 0)), "SR_BACKEND_FAILURE", "", "", why).after(1)
+    assert bool(decide_scans(example.pool, example.next_context("scans"))) is is_unknown
+    assert is_idle(example) is is_unknown
 
 
 def test_a_merge_that_is_always_interrupted_raises_an_alert() -> None:
