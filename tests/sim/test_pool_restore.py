@@ -11,7 +11,16 @@ from vmpool.simulator.world.config import SimulationConfig
 CONFIG = SimulationConfig(restores_pool=True)
 
 
-@pytest.mark.parametrize("seed", [3, 6, 10], ids=["directories", "ceph", "san"])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(3, id="directories"),
+        pytest.param(6, id="ceph"),
+        pytest.param(10, id="san"),
+        pytest.param(1798913090101, id="backup before the disks", marks=pytest.mark.nightly),
+        pytest.param(1798913090114, id="overlay of a lost snapshot", marks=pytest.mark.nightly),
+    ],
+)
 def test_invariants_hold_across_a_restore(seed: int) -> None:
     outcome = simulate(seed, CONFIG)
     assert not outcome.violations, str(outcome)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from pool_master.core.ha.planner import RESTART
 from pool_master.core.migration.migration_plan import MOVE_DISKS
 from pool_master.core.rules.replica_queries import replicas_of
+from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
     Replication,
@@ -161,6 +162,9 @@ class ReplicationClient(Client):
         The replicas are deleted, except for unique data.
         """
         for vm in self._replicated_vms:
+            # A pool that was restored from an early backup can have the VM without its disks.
+            if (found := self._checks.vm(vm)) and not disks_of(self._checks.pool, found):
+                continue
             await self._call_until_success("VM.replicate", vm, NULL, NULL, *REPLICATION_SETTINGS)
             await self._wait_for_replication(vm, _is_up_to_date)
             await self._call_until_success("VM.stop_replication", vm, True)
