@@ -140,10 +140,11 @@ def rebase_events(
     A host that fails during a clone leaves such a difference. Without the correction, the base
     would be deleted with the clone, and the original disk would lose its content.
 
-    Two cases are not corrected. After a merge whose end was never reported, the log is right: the
+    Three cases are not corrected. After a merge whose end was never reported, the log is right: the
     lower image may lack the merged data, and the disk's next host undoes the merge. An abandoned
     image is about to be deleted, so its base is recorded only if nothing else needs that base,
-    which is then deleted with it.
+    which is then deleted with it. An unused overlay that a pool restore has found on a disk is not
+    linked to that disk, because a disk with a child cannot be snapshotted, moved or deleted.
     """
     refs = {created.location: created.vdi for created in new}
     vdis = [pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr)]
@@ -153,11 +154,12 @@ def rebase_events(
     abandoned = {vdi.location for vdi in vdis if vdi.is_incomplete and not vdi.managed}
     needed = {parent for location, parent in built_on.items() if location not in abandoned}
     needed |= {vdi.parent for vdi in vdis if vdi.location not in abandoned}
-    needed |= {vdi.ref for vdi in vdis if vdi.managed}
+    disks = {vdi.ref for vdi in vdis if vdi.managed}
     return [
         VdiRebased(vdi=vdi.ref, parent=parent, is_found=True)
         for vdi in vdis
-        if (vdi.location not in abandoned or below[vdi.ref] not in needed)
+        if not (vdi.is_incomplete and below[vdi.ref] in disks)
+        and (vdi.location not in abandoned or below[vdi.ref] not in needed)
         and (parent := below[vdi.ref]) not in {NULL_VDI, vdi.parent, below.get(vdi.parent)}
     ]
 

@@ -338,6 +338,13 @@ def test_the_overlay_of_an_interrupted_snapshot_does_not_displace_the_guests_ima
     assert f"vmpool vdi destroy {name.partition('.')[0]}" in leftover
 
 
+def test_a_scan_does_not_let_the_overlay_of_an_interrupted_snapshot_block_the_disk() -> None:
+    pool = RewoundPool().start().back_up()
+    pool.images[SR] = [an_image(successor_name(pool), pool.disk().location)]
+    pool.restore().lost = pool.example
+    pool.call("SR.scan", SR).snapshot()
+
+
 def test_the_overlay_of_a_disk_that_is_reset_at_boot_is_not_its_successor() -> None:
     pool = RewoundPool().call("VDI.set_on_boot", VDI, "reset").start().back_up()
     pool.images[SR] = [an_image(boot_image(pool.disk().location), pool.disk().location)]
