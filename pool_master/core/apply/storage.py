@@ -14,7 +14,13 @@ from pool_master.core.apply.sr_access import forget_sr_access
 from pool_master.core.log import storage_events as ev
 from pool_master.core.log.events import RecordedEvent
 from pool_master.core.rules.storage.deletion_protection import touched_if_protected
-from pool_master.core.rules.storage.disks import device_names, layers_of, vbds_of_vdi, vbds_of_vm
+from pool_master.core.rules.storage.disks import (
+    children_of,
+    device_names,
+    layers_of,
+    vbds_of_vdi,
+    vbds_of_vm,
+)
 from pool_master.core.rules.storage.own_disks import is_subject_to_cleanup
 from pool_master.core.rules.storage.sr_access import lacks_reservations
 from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
@@ -154,6 +160,8 @@ def _(pool: Pool, event: ev.VdiCreated, recorded: RecordedEvent) -> Touched:
     touched = pool.put(vdi)
     if base is not None:
         _forget_retry(pool, base.parent)
+    if event.is_found:
+        _forget_merges_with(pool, event.parent)
     return touched
 
 
@@ -175,7 +183,19 @@ def _(pool: Pool, event: ev.VdiRebased, _recorded: RecordedEvent, vdi: Vdi) -> T
     # An image that lacked space for its commit may have been merged in the other direction.
     touched = pool.put(rebased)
     _forget_retry(pool, vdi.ref)
+    if vdi.parent == NULL_VDI:
+        _forget_merges_with(pool, event.parent)
     return touched
+
+
+def _forget_merges_with(pool: Pool, base: VdiRef) -> None:
+    """Clear the failed merges of a base on which a scan has found another image.
+
+    They are no longer due. An image without children keeps its record, which retries its deletion.
+    """
+    for ref in (base, *children_of(pool, base)) if base in pool.vdis else ():
+        if children_of(pool, VdiRef(ref)):
+            _forget_retry(pool, VdiRef(ref))
 
 
 def _forget_retry(pool: Pool, ref: VdiRef) -> None:

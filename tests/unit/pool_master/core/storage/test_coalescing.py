@@ -325,6 +325,21 @@ def test_a_merge_that_finds_an_unknown_image_is_followed_by_a_scan(is_unknown: b
     assert is_idle(example) is is_unknown
 
 
+@pytest.mark.parametrize("is_new", [True, False])
+def test_the_alert_ends_when_a_found_image_makes_the_merge_unnecessary(is_new: bool) -> None:
+    example = chain(0, 0)
+    for _ in range(FAILURES_TOLERATED + 1):
+        report_result(coalesce(example), "SR_BACKEND_FAILURE", "", "", "Input/output error")
+        example.after(RETRY_DELAY_MAX.total_seconds())
+    assert alerts(example, "DISK_MERGE_FAILED")
+    example.and_given(
+        with_changes(an_image("found", "0" if is_new else "", managed=True), is_found=True)
+    )
+    if not is_new:
+        example.and_given(sev.VdiRebased(vdi=VdiRef("found"), parent=VdiRef("0"), is_found=True))
+    assert not alerts(example, "DISK_MERGE_FAILED")
+
+
 def test_a_merge_that_is_always_interrupted_raises_an_alert() -> None:
     example = chain(0, 0)
     for _ in range(INTERRUPTIONS_TOLERATED + 1):
