@@ -13,7 +13,7 @@ from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.transfer import Content
 from shared.limits.quotas import POOL
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX, IDLE_TIMEOUT_S
-from shared.xenapi.errors import VdiIoError
+from shared.xenapi.errors import VdiIoError, XenApiError
 from vmpool.simulator.world.processes import Process
 
 SCHEME: Final = "memory://"
@@ -85,7 +85,7 @@ class MemoryStreamServer(StreamServer):
         problem, is_moved = None, False
         try:
             is_moved = await self._transfer(peer, sending, stream)
-        except OSError as error:
+        except (OSError, XenApiError) as error:
             problem = error
         if not peer._process.is_dead:
             sending.on_end(problem, is_moved)
