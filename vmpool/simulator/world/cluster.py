@@ -734,7 +734,9 @@ class Cluster:
         `hosts`.
         """
         copy = self._create_host(host.number, f"{host.name}-copy", host.uuid)
-        copy.disk, copy.is_copy = deepcopy(host.disk), is_noticed
+        # The clone's storage does not stall with the original's.
+        copy.disk = deepcopy(host.disk, {id(host.disk.stall): StorageStall()})
+        copy.is_copy = is_noticed
         self.start_agent(copy)
         return copy
 
