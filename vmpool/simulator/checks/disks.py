@@ -44,7 +44,8 @@ class DiskChecks:
     def __init__(self, cluster: Cluster, checks: Checks) -> None:
         self._cluster = cluster
         self._checks = checks
-        self._writable_disks: dict[str, tuple[str, ...]] = {}
+        # The hosts and the writable disks of each VM's guests, by the VM's UUID.
+        self._writable_disks: dict[str, tuple[tuple[str, str], ...]] = {}
         # The suspend image from which each domain was resumed, and the incarnation that ran from
         # each image.
         self._resumed_from: dict[tuple[str, int], str] = {}
@@ -69,8 +70,8 @@ class DiskChecks:
         store = self._cluster.store
         for vm_uuid in vms:
             disks = [
-                disk.source
-                for _, domain in store.find(vm_uuid)
+                (host, disk.source)
+                for host, domain in store.find(vm_uuid)
                 if domain.config.disks and is_executing(domain)
                 for disk in domain.config.disks
                 if not (disk.read_only or disk.is_sharable)
@@ -82,9 +83,12 @@ class DiskChecks:
                 self._writable_disks.pop(vm_uuid, None)
 
     def _check_single_writer(self, vm_uuid: str) -> None:
-        own_disks = self._writable_disks[vm_uuid]
+        """Check the VM's disks. The guests of a frozen host are checked when it resumes."""
+        frozen = self._cluster.store.frozen
+        own = {disk for host, disk in self._writable_disks[vm_uuid] if host not in frozen}
         for other, disks in self._writable_disks.items():
-            if other != vm_uuid and (both := [disk for disk in disks if disk in own_disks]):
+            both = [disk for host, disk in disks if disk in own and host not in frozen]
+            if other != vm_uuid and both:
                 self._checks.fail(ONE_DISK_WRITER, f"{vm_uuid} and {other} both write to {both}")
 
     # --- starts and suspend images
