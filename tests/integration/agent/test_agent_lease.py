@@ -18,6 +18,7 @@ from pool_master.core.leases.lease import LeaseTimes
 from shared.protocol.codec import encode
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
 from shared.protocol.messages import (
+    OTHER_BOOT,
     CommandFailed,
     CommandSucceeded,
     DomainChange,
@@ -379,6 +380,26 @@ async def test_the_only_host_keeps_its_guests_until_it_hears_that_it_was_forgott
         pool.leader.refusal = "forgotten"
         await anyio.sleep(2.0)
         assert pool.running() == []
+
+
+@virtual
+async def test_an_agent_knows_that_its_identity_is_refused_until_its_next_lease() -> None:
+    """It ignores requests meanwhile, because it may run on a clone of the host."""
+    pool = AgentTestBed()
+    await pool.leader.serve()
+    pool.leader.refused = {HOST}
+    async with pool.agent() as agent:
+        for reason, is_refused in (
+            ("no_authority", False),
+            (OTHER_BOOT, True),
+            ("no_authority", True),
+        ):
+            pool.leader.refusal = reason
+            await anyio.sleep(10.0)
+            assert agent.is_identity_refused is is_refused
+        pool.leader.refused = set()
+        await anyio.sleep(10.0)
+        assert not agent.is_identity_refused
 
 
 @virtual

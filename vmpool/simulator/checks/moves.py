@@ -108,13 +108,16 @@ class MoveChecks:
                 self._write(guest.host, guest.vm_uuid)
 
     def recovery_problems(self) -> list[str]:
-        """Describe the temporary disks and the obsolete copies of TPM state that remain."""
-        vdis = self._checks.pool.vdis.values()
+        """Describe the temporary disks and the obsolete copies of TPM state that remain.
+
+        A clone of a machine is not a host of the pool, so its copies do not count.
+        """
+        vdis, hosts = self._checks.pool.vdis.values(), {x.name for x in self._cluster.hosts}
         return [f"the temporary disk {x.location} remains" for x in vdis if x.is_temporary] + [
             f"TPM state of {vm.uuid} remains on {host}"
             for vm in self.vms
             for host, store in self._cluster.vtpms.stores.items()
-            if vm.uuid in store.copies and host != self._host_of(vm)
+            if host in hosts and vm.uuid in store.copies and host != self._host_of(vm)
         ]
 
     def _write(self, host: str, vm_uuid: str) -> None:
