@@ -122,6 +122,8 @@ class VtpmTransfers:
         pool, read = self._writer.pool, ReadVtpm(vm_uuid=copy.source_uuid, has_state=copy.has_state)
         try:
             contents = await send_vtpm_request(self._hosts, host_of(pool, copy.source), read)
+            if copy.may_be_lost and not contents:
+                return None
             write = WriteVtpm(
                 vm_uuid=copy.destination_uuid, contents=contents, incarnation=copy.incarnation
             )

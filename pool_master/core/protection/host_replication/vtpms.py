@@ -53,7 +53,8 @@ _RETAINED: Final = Index[StaleDomain]("stale_domains", lambda x: x.is_retained)
 class VtpmCopy(NamedTuple):
     """A copy of TPM state between the VTPM directories of two hosts, or within one.
 
-    `has_state` is as in `ReadVtpm`, and `incarnation` as in `WriteVtpm`.
+    `has_state` is as in `ReadVtpm`, and `incarnation` as in `WriteVtpm`. If the state `may_be_lost`
+    and the source has none, the copy succeeds without a write, so the state stays missing.
     """
 
     source: HostRef
@@ -62,6 +63,7 @@ class VtpmCopy(NamedTuple):
     destination_uuid: str
     has_state: bool
     incarnation: int = 0
+    may_be_lost: bool = False
 
 
 # --- New replicas
@@ -174,7 +176,8 @@ def pending_vtpm_copy(pool: Pool, entry: StaleDomain) -> VtpmCopy | None:
         return None if replication.has_vtpm_copy else copy
     if not pool.is_reachable(host) or stale_key(host, owner.uuid, VTPM_STATE) in pool.stale_domains:
         return None
-    return VtpmCopy(host, entry.vm_uuid, host, owner.uuid, has_state, entry.heir_incarnation)
+    copy = VtpmCopy(host, entry.vm_uuid, host, owner.uuid, has_state, entry.heir_incarnation)
+    return copy._replace(has_state=False, may_be_lost=True) if entry.may_be_lost else copy
 
 
 def decide_vtpm_entry(

@@ -14,7 +14,11 @@ from pool_master.core.migration.disk_migration import (
     accept_migrate_send,
 )
 from pool_master.core.migration.stranded_vtpms import decide_vtpm_recovered, recoverable_vtpms
-from pool_master.core.protection.host_replication.vtpms import decide_vtpm_entry, due_vtpm_entries
+from pool_master.core.protection.host_replication.vtpms import (
+    decide_vtpm_entry,
+    due_vtpm_entries,
+    pending_vtpm_copy,
+)
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
 from pool_master.core.rules.hardware.vtpms import local_host_of
 from pool_master.core.rules.replica_queries import replicas_of
@@ -168,6 +172,22 @@ def test_the_disks_that_a_failover_has_left_get_their_state(fails_back: bool) ->
     assert stranded.has_state, "the replica had none, but the former disks had"
     assert recover(example) == [HOST_2]
     assert HOST in discarding_hosts(example)
+
+
+def test_the_former_disks_stop_waiting_for_state_that_a_failover_to_the_source_replaced() -> None:
+    example = commit_migration(running_vm(SR)).when_lost(HOST_2).then_apply()
+    fail_over(example, HOST)
+    example.and_given(ev.HostBecameLive(host=HOST_2))
+
+    def needs_state() -> bool:
+        (entry,) = due_vtpm_entries(example.pool)
+        copy = pending_vtpm_copy(example.pool, entry)
+        assert copy is not None
+        return copy.has_state and not copy.may_be_lost
+
+    assert needs_state()
+    assert recover(example) == [HOST]
+    assert not needs_state()
 
 
 def test_the_state_is_deleted_if_the_host_of_the_former_disks_is_removed() -> None:
