@@ -189,11 +189,12 @@ def _(pool: Pool, event: ev.VdiRebased, _recorded: RecordedEvent, vdi: Vdi) -> T
 
 
 def _forget_merges_with(pool: Pool, base: VdiRef) -> None:
-    """Clear the failed merges of a base on which a scan has found another image.
+    """Clear the failed merges of a base if a scan has just found its second child.
 
     They are no longer due. An image without children keeps its record, which retries its deletion.
     """
-    for ref in (base, *children_of(pool, base)) if base in pool.vdis else ():
+    children = children_of(pool, base) if base in pool.vdis else ()
+    for ref in (base, *children) if len(children) == 2 else ():
         if children_of(pool, VdiRef(ref)):
             _forget_retry(pool, VdiRef(ref))
 
