@@ -154,7 +154,8 @@ def rebase_events(
     abandoned = {vdi.location for vdi in vdis if vdi.is_incomplete and not vdi.managed}
     needed = {parent for location, parent in built_on.items() if location not in abandoned}
     needed |= {vdi.parent for vdi in vdis if vdi.location not in abandoned}
-    disks = {vdi.ref for vdi in vdis if vdi.managed}
+    needed |= {vdi.ref for vdi in vdis if vdi.managed}
+    disks = {vdi.ref for vdi in vdis if vdi.managed and not vdi.is_incomplete}
     return [
         VdiRebased(vdi=vdi.ref, parent=parent, is_found=True)
         for vdi in vdis

@@ -1,6 +1,7 @@
 """A restored pool uses no disk until it knows the disk's current image (I47)."""
 
 import re
+import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -343,6 +344,15 @@ def test_a_scan_does_not_let_the_overlay_of_an_interrupted_snapshot_block_the_di
     pool.images[SR] = [an_image(successor_name(pool), pool.disk().location)]
     pool.restore().lost = pool.example
     pool.call("SR.scan", SR).snapshot()
+
+
+def test_a_scan_links_incomplete_found_images_so_that_the_lower_one_is_kept() -> None:
+    pool = RewoundPool().back_up()
+    gone, lower, upper = (f"{uuid.UUID(int=number)}.qcow2" for number in (1, 2, 3))
+    pool.images[SR] = [an_image(lower, gone), an_image(upper, lower)]
+    pool.restore().lost = pool.example
+    vdis = {x.location: x for x in pool.call("SR.scan", SR).example.pool.vdis.values()}
+    assert vdis[upper].parent == vdis[lower].ref
 
 
 def test_the_overlay_of_a_disk_that_is_reset_at_boot_is_not_its_successor() -> None:
