@@ -3,12 +3,13 @@
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.events import RecordedEvent
-from pool_master.core.state.pool import Pool, StaleDomain, Touched, stale_key
+from pool_master.core.rules.hardware.vtpms import stranded_source
+from pool_master.core.state.pool import Pool, StaleDomain, Touched
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.vtpm import Vtpm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import VTPM_STATE
-from shared.xenapi.refs import NULL_HOST, NULL_VM, VtpmRef
+from shared.xenapi.refs import NULL_HOST, VtpmRef
 
 
 @applies
@@ -63,10 +64,6 @@ def _(pool: Pool, event: vev.VtpmStateStranded, _recorded: RecordedEvent, vtpm: 
 
 @applies
 def _(pool: Pool, _event: vev.VtpmStateRecovered, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
-    vm = pool.vms.get(vtpm.VM)
-    entry = vm and pool.stale_domains.get(stale_key(vtpm.stranded_for, vm.uuid, VTPM_STATE))
-    if entry and entry.heir != NULL_VM:
-        pool.stale_domains[entry.key] = with_changes(entry, may_be_lost=True)
     return pool.put(with_changes(vtpm, stranded_on=NULL_HOST, stranded_for=NULL_HOST))
 
 
@@ -93,6 +90,7 @@ def _(pool: Pool, event: vev.VtpmStateRetained, recorded: RecordedEvent) -> Touc
         heir=event.heir,
         heir_incarnation=heir.last_incarnation if heir else 0,
         snapshot=event.snapshot,
+        was_stranded=stranded_source(pool, event.vm_uuid, event.host) != NULL_HOST,
     )
     pool.stale_domains[retained.key] = retained
     return []

@@ -91,7 +91,7 @@ def recoverable_vtpms(pool: Pool) -> list[StrandedVtpm]:
         host = vtpm.stranded_for if heir else local_host_of(pool, vm)
         is_idle = not vm.current_operations and (heir or not awaited_vtpm_state(pool, vm))
         hosts = (host, vtpm.stranded_on)
-        if is_idle and has_local_vtpm(pool, vm) and all(map(pool.is_reachable, hosts)):
+        if is_idle and has_local_vtpm(pool, heir or vm) and all(map(pool.is_reachable, hosts)):
             found.append(StrandedVtpm(vtpm, vm, host, has_vtpm_state(pool, heir or vm)))
     return found
 

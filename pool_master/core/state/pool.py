@@ -137,8 +137,8 @@ class StaleDomain(Struct, frozen=True, gc=False):
     heir_incarnation: int = 0
     # The TPM state is for the incomplete replica of this snapshot.
     snapshot: VmRef = NULL_VM
-    # A failed migration may never have stored the heir's state, and no other host has it any more.
-    may_be_lost: bool = False
+    # A failed migration has given the host the heir's disks, but perhaps not their TPM state.
+    was_stranded: bool = False
 
     @property
     def is_retained(self) -> bool:

@@ -35,6 +35,7 @@ from pool_master.core.rules.hardware.vtpms import (
     has_local_vtpm,
     has_vtpm_state,
     local_host_of,
+    stranded_source,
 )
 from pool_master.core.rules.storage.disks import hosts_with_access, srs_of_vm
 from pool_master.core.state.derived import Index
@@ -177,7 +178,9 @@ def pending_vtpm_copy(pool: Pool, entry: StaleDomain) -> VtpmCopy | None:
     if not pool.is_reachable(host) or stale_key(host, owner.uuid, VTPM_STATE) in pool.stale_domains:
         return None
     copy = VtpmCopy(host, entry.vm_uuid, host, owner.uuid, has_state, entry.heir_incarnation)
-    return copy._replace(has_state=False, may_be_lost=True) if entry.may_be_lost else copy
+    if entry.was_stranded and stranded_source(pool, entry.vm_uuid, host) not in pool.hosts:
+        return copy._replace(has_state=False, may_be_lost=True)  # No other host will supply it.
+    return copy
 
 
 def decide_vtpm_entry(
@@ -194,7 +197,10 @@ def decide_vtpm_entry(
     if (owner := _owner_of(pool, entry)) is None:
         return [released]
     if (replication := _replication_of(pool, owner)) is None:
-        return [released] if error is None else []
+        # The state has replaced any that a failed migration had left on this host.
+        vtpms = (pool.vtpms[ref] for ref in owner.VTPMs)
+        ended = [vev.VtpmStateRecovered(vtpm=x.ref) for x in vtpms if x.stranded_on == entry.host]
+        return [released, *ended] if error is None else []
     if error is None:
         replication = replication.vtpm_copied()
         return [ev.VmReplicationAdvanced(vm=owner.snapshot_of, replication=replication)]

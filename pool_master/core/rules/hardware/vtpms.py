@@ -42,6 +42,16 @@ def has_vtpm_state(pool: Pool, vm: Vm) -> bool:
     return any(pool.vtpms[ref].has_state for ref in vtpms_of(pool, vm) if ref in pool.vtpms)
 
 
+def stranded_source(pool: Pool, vm_uuid: str, destination: HostRef) -> HostRef:
+    """Return the host on which a failed migration to `destination` has left the VM's TPM state.
+
+    The result is NULL_HOST if there is none. The host may have been removed since.
+    """
+    vm = pool.vm_of_uuid(vm_uuid)
+    vtpms = (pool.vtpms[ref] for ref in (vm.VTPMs if vm else ()))
+    return next((x.stranded_on for x in vtpms if x.stranded_for == destination), NULL_HOST)
+
+
 def choose_vtpm_sr(pool: Pool, srs: Sequence[SrRef]) -> str:
     """Return the UUID of the SR for the TPM state of a VM with disks in `srs`, or "" for none.
 

@@ -7,7 +7,7 @@ import pytest
 
 from host_agent.shell.qemu.vtpm_store import VtpmStateMissingError, VtpmStore
 from pool_master.core.log import events as ev
-from pool_master.core.log.vtpm_events import VtpmCreated
+from pool_master.core.log.vtpm_events import VtpmCreated, VtpmMoved
 from pool_master.core.migration.disk_migration import (
     STORAGE_MIGRATION_CAPABILITY,
     Relocation,
@@ -174,20 +174,39 @@ def test_the_disks_that_a_failover_has_left_get_their_state(fails_back: bool) ->
     assert HOST in discarding_hosts(example)
 
 
-def test_the_former_disks_stop_waiting_for_state_that_a_failover_to_the_source_replaced() -> None:
-    example = commit_migration(running_vm(SR)).when_lost(HOST_2).then_apply()
-    fail_over(example, HOST)
+def former_disks_await_state(example: Example) -> bool:
+    """Let host 2 return, and return whether the state must be there for the snapshot's copy."""
     example.and_given(ev.HostBecameLive(host=HOST_2))
+    (entry,) = (x for x in due_vtpm_entries(example.pool) if x.host == HOST_2)
+    copy = pending_vtpm_copy(example.pool, entry)
+    assert copy is not None
+    return copy.has_state and not copy.may_be_lost
 
-    def needs_state() -> bool:
-        (entry,) = due_vtpm_entries(example.pool)
-        copy = pending_vtpm_copy(example.pool, entry)
-        assert copy is not None
-        return copy.has_state and not copy.may_be_lost
 
-    assert needs_state()
-    assert recover(example) == [HOST]
-    assert not needs_state()
+def test_the_former_disks_do_not_get_the_state_that_has_replaced_theirs_on_the_source() -> None:
+    example = commit_migration(running_vm(SR, THIRD)).when_lost(HOST_2).then_apply()
+    fail_over(example, HOST)
+    fail_over(example.when_lost(HOST).then_apply(), HOST_3)
+    assert not former_disks_await_state(example.and_given(ev.HostBecameLive(host=HOST)))
+    assert not recover(example)
+
+
+@pytest.mark.parametrize("loss", ["", "host", "vtpm"])
+def test_the_former_disks_wait_for_their_state_only_while_it_can_arrive(loss: str) -> None:
+    example = commit_migration(running_vm(THIRD)).when_lost(HOST_2).then_apply()
+    fail_over(example, HOST_3)
+    if loss == "host":
+        example.and_given(ev.HostForgotten(host=HOST))
+    elif loss == "vtpm":
+        example.when_called("VTPM.destroy", example.vm().VTPMs[0]).then_apply()
+    assert former_disks_await_state(example) == (not loss)
+
+
+def test_the_former_disks_get_their_state_although_the_vm_has_moved_to_a_shared_sr() -> None:
+    example = commit_migration(running_vm(THIRD)).when_lost(HOST_2).then_apply()
+    fail_over(example, HOST_3)
+    moved = VtpmMoved(vtpm=example.vm().VTPMs[0], sr_uuid="shared")
+    assert recover(example.and_given(moved, ev.HostBecameLive(host=HOST_2))) == [HOST_2]
 
 
 def test_the_state_is_deleted_if_the_host_of_the_former_disks_is_removed() -> None:
