@@ -295,10 +295,15 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
             touched += pool.put(with_changes(vbd, config=empty))
         else:
             touched += pool.drop("VBD", vbd.ref)
-            if (owner := pool.vms.get(vbd.config.VM)) and owner.is_a_snapshot:
-                lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
-                pool.put(with_changes(owner, lost_devices=lost))
+            _record_lost_device(pool, vbd)
     return touched
+
+
+def _record_lost_device(pool: Pool, vbd: Vbd) -> None:
+    """Record a deleted VBD in `lost_devices`, if it belonged to a snapshot."""
+    if (owner := pool.vms.get(vbd.config.VM)) and owner.is_a_snapshot:
+        lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
+        pool.put(with_changes(owner, lost_devices=lost))
 
 
 @applies
@@ -322,8 +327,11 @@ def _(pool: Pool, event: ev.VbdCreated, _recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(pool: Pool, event: ev.VbdDestroyed, _recorded: RecordedEvent) -> Touched:
-    """Delete a VBD, but not its disk."""
-    touched = touched_if_protected(pool, pool.vbds.get(event.vbd))
+    """Delete a VBD, but not its disk. A checkpoint remembers the loss of its guest's drive."""
+    vbd = pool.vbds.get(event.vbd)
+    touched = touched_if_protected(pool, vbd)
+    if vbd is not None and vbd.device:
+        _record_lost_device(pool, vbd)
     return pool.drop("VBD", event.vbd) + touched
 
 

@@ -128,11 +128,11 @@ def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
 def guard_devices(vm: Vm) -> None:
     """Raise OtherOperationInProgress if the VM's VBDs cannot be changed at the moment.
 
-    That is the case while the VM boots, while it migrates in the halted state, and while
-    VM.provision creates its disks.
+    That is the case while the VM boots, while it migrates in the halted state, while VM.provision
+    creates its disks, and during a revert to it.
     """
     operations = vm.current_operations
-    if may_claim_disks(vm) or VmOperation.PROVISION in operations.values():
+    if may_claim_disks(vm) or {VmOperation.PROVISION, VmOperation.REVERT} & {*operations.values()}:
         raise OtherOperationInProgress("VM", vm.ref, operations)
 
 

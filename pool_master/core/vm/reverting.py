@@ -8,7 +8,6 @@ their SR.
 
 from dataclasses import replace
 from functools import partial
-from typing import Final
 
 from pool_master.core.devices.vtpm import abandon_vtpm_copy
 from pool_master.core.ha.overcommit import guard_failover_plan
@@ -74,21 +73,17 @@ from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
 
-_NO_MEMORY: Final = Adjustment(
-    "The checkpoint's memory state",
-    "it would resume without the current VIF locks. The VM is halted, and the checkpoint is unchanged",
-)
-
 
 @call(operation, operation=VmOperation.REVERT, role=Role.VM_POWER_ADMIN, errors=("SR_FULL",))
 def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     """Revert the snapshot's VM to the state that it had when the snapshot was taken.
 
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
-    Suspended, and resumes from the saved state. The disks that the snapshot's disks replace are
-    deleted. To keep such a disk, detach it before the revert. The call is refused if the snapshot
-    has lost its copy of one of the VM's disks, or if it is a replica from another pool and the VM
-    is not Halted. A CD that no host with these disks can access is ejected.
+    Suspended, and resumes from the saved state, unless the checkpoint has lost a drive. The disks
+    that the snapshot's disks replace are deleted. To keep such a disk, detach it before the revert.
+    The call is refused if the snapshot has lost its copy of one of the VM's disks, or if it is a
+    replica from another pool and the VM is not Halted. A CD that no host with these disks can
+    access is ejected.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -106,9 +101,9 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     new_disks = _plan_disks(pool, vm, snapshot, context)
     role = role_of_actor(context.actor)
     preceding_events: list[ev.Event] = []
-    if snapshot.power_state is PowerState.SUSPENDED and _has_other_vifs(pool, snapshot, role):
+    if dropped := _unusable_memory(pool, snapshot, role):
         preceding_events += report_adjustments(
-            vm.uuid, vm.config.name_label, [_NO_MEMORY], context.command_id
+            vm.uuid, vm.config.name_label, [dropped], context.command_id
         )
     elif snapshot.power_state is PowerState.SUSPENDED:
         new_disks = (*new_disks, copy_of_memory_image(pool, snapshot, context, len(new_disks)))
@@ -194,6 +189,23 @@ def _plan_disks(pool: Pool, vm: Vm, snapshot: Vm, context: Context) -> tuple[New
         )
         for number, vdi in enumerate(saved)
     )
+
+
+def _unusable_memory(pool: Pool, snapshot: Vm, role: Role) -> Adjustment | None:
+    """Return why a revert must drop a checkpoint's memory, or None if it need not.
+
+    The saved guest would open a lost drive by its old path, which is now a base image.
+    """
+    if snapshot.power_state is not PowerState.SUSPENDED:
+        return None
+    if snapshot.lost_devices:
+        why = f"it needs the drive {snapshot.lost_devices[0]}, which the checkpoint has lost"
+    elif _has_other_vifs(pool, snapshot, role):
+        why = "it would resume without the current VIF locks"
+    else:
+        return None
+    result = "The VM is halted, and the checkpoint is unchanged"
+    return Adjustment("The checkpoint's memory state", f"{why}. {result}")
 
 
 def _has_other_vifs(pool: Pool, checkpoint: Vm, role: Role) -> bool:

@@ -6,7 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from pool_master.core.log import events as ev
+from pool_master.core.log.storage_events import VbdDestroyed, VdiDestroyed
 from pool_master.core.reconciler.commands import plan_all_commands
+from pool_master.core.rules.storage.disks import vbds_of_vm
 from pool_master.core.rules.storage.lineage import in_lineage
 from pool_master.core.state.savepoint import decode_pool, encode_pool
 from pool_master.core.state.storage import StorageOperationRecord
@@ -15,11 +17,13 @@ from pool_master.core.storage.suspend_images import suspend_image_size
 from pool_master.core.vm.checkpoints import CHECKPOINT_CAPABILITY
 from shared.protocol.messages import ResumeDomain
 from shared.protocol.storage import CreateDisks, DiskObservation, SnapshotLiveDisks
+from shared.xenapi.errors import OtherOperationInProgress
 from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import VM, host_described, vm_started
 from tests.support.spec import Example
 from tests.support.storage import (
     SR,
+    VBD,
     VDI,
     a_disk,
     action_of,
@@ -151,6 +155,29 @@ def test_a_snapshot_that_is_shut_down_loses_its_memory_and_its_vm_is_halted_afte
     example = kept().skip_commands(10).when_called("VM.hard_shutdown", KEPT).then_apply()
     assert record(example, "VM", KEPT)["power_state"] == "Halted"
     example.when_called("VM.clone", KEPT, "new").then_apply()
+
+
+@pytest.mark.parametrize("keeps_disk", [True, False])
+def test_a_checkpoint_that_has_lost_a_drive_is_reverted_without_its_memory(
+    keeps_disk: bool,
+) -> None:
+    """The saved guest would write to the image that it had, which other disks are based on."""
+    example = kept().and_given(ev.VmHalted(vm=VM, reason="x")).skip_commands(10)
+    (vbd,) = vbds_of_vm(example.pool, KEPT)
+    example.and_given(VbdDestroyed(vbd=vbd.ref) if keeps_disk else VdiDestroyed(vdi=vbd.config.VDI))
+    refusal = example.when_called("VM.revert", KEPT).refusal
+    assert refusal is not None
+    assert "first detach the VM's disk 0" in refusal.parameters[0]
+    example.when_called("VBD.destroy", VBD).then_apply().when_called("VM.revert", KEPT).then_apply()
+    assert not example.pool.operations
+    assert record(example, "VM", VM)["power_state"] == "Halted"
+    assert any("needs the drive 0" in x.body for x in example.pool.alerts.values())
+
+
+def test_a_checkpoint_keeps_its_drives_during_a_revert() -> None:
+    example = kept().skip_commands(10).when_called("VM.revert", KEPT).then_apply()
+    (vbd,) = vbds_of_vm(example.pool, KEPT)
+    assert isinstance(example.when_called("VBD.destroy", vbd.ref).refusal, OtherOperationInProgress)
 
 
 def test_a_new_vm_of_a_checkpoint_begins_with_its_disks_alone() -> None:
