@@ -56,7 +56,7 @@ from shared.xenapi.errors import (
     VdiInUse,
     VdiReadonly,
 )
-from shared.xenapi.refs import NULL_VDI, VbdRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_VDI, NULL_VM, VbdRef, VmRef, derive, derive_ref
 
 AUTODETECT: Final = "autodetect"
 
@@ -117,6 +117,10 @@ def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
         raise VdiReadonly(vdi.ref)
     if has_conflicting_user(pool, vdi, for_vm=config.VM, writes=writes):
         raise VdiInUse(vdi.ref, "attach")
+    if vdi.image_of != NULL_VM:
+        raise OperationNotAllowed(
+            "the VDI is left over from a migration or a suspend, and the pool deletes it soon"
+        )
     if any(vbd.config.VM == config.VM for vbd in vbds_of_vdi(pool, vdi.ref)):
         # The hypervisor cannot open one image for two devices of a guest.
         raise VdiInUse(vdi.ref, "attach")

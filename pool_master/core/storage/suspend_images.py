@@ -19,6 +19,7 @@ from pool_master.core.rules.storage.disks import (
     hosts_with_access,
     is_image_held,
     memory_image_of,
+    vbds_of_vdi,
     vdi_in,
 )
 from pool_master.core.rules.storage.sr_types import can_store_memory_images, type_of
@@ -176,9 +177,11 @@ def delete_unused_memory_images(
 
     These remain if no host could delete them earlier. The IDs of the deletions are derived from
     `identity`. `returned_host` may be used although the state does not show it as live yet. Images
-    that are in use by a task or inaccessible are skipped.
+    that are in use by a task or inaccessible are skipped. So are the former disks of a migration
+    that a user has attached to a VM, which 0.2.0 allowed.
     """
-    unused = [vdi.ref for vdi in _MEMORY_IMAGES.find(pool) if not is_image_held(pool, vdi)]
+    images = (vdi for vdi in _MEMORY_IMAGES.find(pool) if not is_image_held(pool, vdi))
+    unused = [vdi.ref for vdi in images if not vbds_of_vdi(pool, vdi.ref)]
     return delete_images(pool, unused, identity, returned_host=returned_host)
 
 

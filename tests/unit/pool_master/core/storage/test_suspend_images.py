@@ -9,7 +9,8 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, VdiConfig
 from pool_master.core.state.task import Operation
-from pool_master.core.storage.suspend_images import suspend_image_size
+from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.suspend_images import delete_unused_memory_images, suspend_image_size
 from shared.protocol import messages as says
 from shared.protocol.messages import (
     CommitResume,
@@ -36,12 +37,15 @@ from tests.support.spec import Example, given
 from tests.support.storage import (
     SR,
     SR_UUID,
+    VDI,
     an_sr,
     host_succeeded,
     pbd_ref,
     record,
     storage_observation,
+    vbd_created,
     vbd_record,
+    vdi_created,
 )
 from tests.unit.pool_master.core.storage.suspend_images import FILE, saved
 
@@ -317,3 +321,15 @@ def test_a_suspend_vdi_that_a_user_created_is_not_deleted() -> None:
     example = example.when_called("SR.scan", SR).then_apply()
     example = host_succeeded(example, 1).then_apply()
     assert list(example.pool.in_flight(StorageOperationRecord)) == []
+
+
+@pytest.mark.parametrize("is_attached", [False, True])
+def test_a_disk_that_awaits_its_deletion_gets_no_user(is_attached: bool) -> None:
+    """A migration has left it behind. If 0.2.0 let a user attach it, it is not deleted."""
+    example = a_guest().and_given(with_changes(vdi_created(), image_of=VM))
+    refusal = example.when_called("VBD.create", vbd_record(vdi=VDI)).refusal
+    assert refusal is not None
+    assert "the pool deletes it" in refusal.parameters[0]
+    if is_attached:
+        example.and_given(vbd_created())
+    assert bool(delete_unused_memory_images(example.pool, "cleanup")) != is_attached
