@@ -10,7 +10,9 @@ the conditions that the pool has recorded. A VM may wait while fencing is imposs
 from typing import Final
 
 from pool_master.core.ha.planner import is_protected
+from pool_master.core.ha.storage_loss import written_srs
 from pool_master.core.rules.capacity.placement import fitting_hosts
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
@@ -113,4 +115,7 @@ class RestartChecks:
             return False
         if self._is_journal_blocked(host):
             return True  # The host cannot report its paths, or confirm that the guest has stopped.
+        pool = self._checks.pool
+        if not all(type_of(pool.srs[sr]).needs_fencing for sr in written_srs(pool, vm)):
+            return True  # Only a LUN can refuse the writes of one host.
         return host.initiator.has_path or not all(lun.has_reservations for lun in luns)
