@@ -24,6 +24,7 @@ from pool_master.core.rules.storage.disks import (
     DISKS_MAX,
     has_conflicting_user,
     has_no_disk,
+    leftover_error,
     may_claim_disks,
     moves_locking,
     vbds_of_vdi,
@@ -56,7 +57,7 @@ from shared.xenapi.errors import (
     VdiInUse,
     VdiReadonly,
 )
-from shared.xenapi.refs import NULL_VDI, NULL_VM, VbdRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL_VDI, VbdRef, VmRef, derive, derive_ref
 
 AUTODETECT: Final = "autodetect"
 
@@ -117,10 +118,8 @@ def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
         raise VdiReadonly(vdi.ref)
     if has_conflicting_user(pool, vdi, for_vm=config.VM, writes=writes):
         raise VdiInUse(vdi.ref, "attach")
-    if vdi.image_of != NULL_VM:
-        raise OperationNotAllowed(
-            "the VDI is left over from a migration or a suspend, and the pool deletes it soon"
-        )
+    if error := leftover_error(vdi):
+        raise error
     if any(vbd.config.VM == config.VM for vbd in vbds_of_vdi(pool, vdi.ref)):
         # The hypervisor cannot open one image for two devices of a guest.
         raise VdiInUse(vdi.ref, "attach")

@@ -11,6 +11,7 @@ from pool_master.core.rules.storage.disks import (
     hosts_with_access,
     is_checkpoint_memory,
     is_image_held,
+    leftover_error,
     srs_of_vm,
     users_of,
     writers_of,
@@ -156,6 +157,8 @@ def _disk_error(  # noqa: PLR0911 - one return per case
     if is_image_held(pool, vdi) and not (operation is _Op.COPY and is_checkpoint_memory(pool, vdi)):
         return VdiInUse(vdi.ref, operation)
     if error := _use_error(pool, vdi, operation):
+        return error
+    if operation in _MODIFYING and (error := leftover_error(vdi)):
         return error
     if operation in _MODIFYING and vdi.config.read_only and not is_upload:
         return VdiReadonly(vdi.ref)

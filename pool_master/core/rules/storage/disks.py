@@ -30,6 +30,7 @@ from pool_master.core.state.vm import Vm
 from shared.storage.disk_names import drive_letters
 from shared.xenapi.enums import OnBoot, PowerState, VbdMode, VbdType, VdiType, VmOperation
 from shared.xenapi.errors import (
+    OperationNotAllowed,
     OtherOperationInProgress,
     VdiIncompatibleType,
     VdiInUse,
@@ -234,6 +235,13 @@ def is_image_held(pool: Pool, vdi: Vdi) -> bool:
         return bool(pool.linked_refs(MOVE_LINK, vdi.ref))
     vm = pool.vms.get(vdi.image_of)
     return vm is not None and vdi.ref in held_vdis_of(pool, vm)
+
+
+def leftover_error(vdi: Vdi) -> XenApiError | None:
+    """Return the error for new data in a disk that the pool deletes automatically, or None."""
+    if vdi.image_of == NULL_VM and not vdi.is_temporary:
+        return None
+    return OperationNotAllowed("the VDI is left over from an operation, and the pool deletes it")
 
 
 def is_checkpoint_memory(pool: Pool, vdi: Vdi) -> bool:

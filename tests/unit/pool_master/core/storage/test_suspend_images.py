@@ -21,7 +21,7 @@ from shared.protocol.messages import (
 )
 from shared.protocol.storage import DeleteDisk, DiskObservation
 from shared.xenapi.enums import PowerState, VdiType
-from shared.xenapi.refs import NULL_VDI, SrRef, VdiRef, derive, derive_ref
+from shared.xenapi.refs import NULL, NULL_VDI, SrRef, VdiRef, derive, derive_ref
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -35,6 +35,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.storage import (
+    OTHER_VDI,
     SR,
     SR_UUID,
     VDI,
@@ -323,13 +324,16 @@ def test_a_suspend_vdi_that_a_user_created_is_not_deleted() -> None:
     assert list(example.pool.in_flight(StorageOperationRecord)) == []
 
 
-@pytest.mark.parametrize("is_attached", [False, True])
-def test_a_disk_that_awaits_its_deletion_gets_no_user(is_attached: bool) -> None:
-    """A migration has left it behind. If 0.2.0 let a user attach it, it is not deleted."""
+@pytest.mark.parametrize("mark", [{"image_of": VM}, {"is_temporary": True}], ids=str)
+def test_a_disk_that_awaits_its_deletion_gets_no_new_data(mark: dict[str, Any]) -> None:
+    example = a_guest().and_given(with_changes(vdi_created(), **mark), vdi_created(OTHER_VDI))
+    for call in (("VBD.create", vbd_record(vdi=VDI)), ("VDI.copy", OTHER_VDI, NULL, NULL, VDI)):
+        refusal = example.when_called(*call).refusal
+        assert refusal is not None
+        assert "the pool deletes it" in refusal.parameters[0]
+
+
+def test_a_leftover_that_an_earlier_version_let_a_user_attach_is_not_deleted() -> None:
     example = a_guest().and_given(with_changes(vdi_created(), image_of=VM))
-    refusal = example.when_called("VBD.create", vbd_record(vdi=VDI)).refusal
-    assert refusal is not None
-    assert "the pool deletes it" in refusal.parameters[0]
-    if is_attached:
-        example.and_given(vbd_created())
-    assert bool(delete_unused_memory_images(example.pool, "cleanup")) != is_attached
+    assert delete_unused_memory_images(example.pool, "cleanup")
+    assert not delete_unused_memory_images(example.and_given(vbd_created()).pool, "cleanup")
