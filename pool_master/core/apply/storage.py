@@ -17,6 +17,7 @@ from pool_master.core.rules.storage.deletion_protection import touched_if_protec
 from pool_master.core.rules.storage.disks import (
     children_of,
     device_names,
+    is_in_saved_guest,
     layers_of,
     vbds_of_vdi,
     vbds_of_vm,
@@ -295,15 +296,18 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
             touched += pool.put(with_changes(vbd, config=empty))
         else:
             touched += pool.drop("VBD", vbd.ref)
-            _record_lost_device(pool, vbd)
+            if (owner := pool.vms.get(vbd.config.VM)) and owner.is_a_snapshot:
+                lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
+                pool.put(with_changes(owner, lost_devices=lost))
+            _record_lost_drive(pool, vbd)
     return touched
 
 
-def _record_lost_device(pool: Pool, vbd: Vbd) -> None:
-    """Record a deleted VBD in `lost_devices`, if it belonged to a snapshot."""
-    if (owner := pool.vms.get(vbd.config.VM)) and owner.is_a_snapshot:
-        lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
-        pool.put(with_changes(owner, lost_devices=lost))
+def _record_lost_drive(pool: Pool, vbd: Vbd) -> None:
+    """Set `lost_drive` if a saved guest has this deleted VBD."""
+    owner = pool.vms.get(vbd.config.VM)
+    if owner is not None and is_in_saved_guest(owner, vbd):
+        pool.put(with_changes(owner, lost_drive=vbd.config.userdevice))
 
 
 @applies
@@ -330,8 +334,8 @@ def _(pool: Pool, event: ev.VbdDestroyed, _recorded: RecordedEvent) -> Touched:
     """Delete a VBD, but not its disk. A checkpoint remembers the loss of its guest's drive."""
     vbd = pool.vbds.get(event.vbd)
     touched = touched_if_protected(pool, vbd)
-    if vbd is not None and vbd.device:
-        _record_lost_device(pool, vbd)
+    if vbd is not None:
+        _record_lost_drive(pool, vbd)
     return pool.drop("VBD", event.vbd) + touched
 
 

@@ -24,6 +24,7 @@ from pool_master.core.rules.storage.disks import (
     DISKS_MAX,
     has_conflicting_user,
     has_no_disk,
+    is_in_saved_guest,
     leftover_error,
     may_claim_disks,
     moves_locking,
@@ -216,6 +217,11 @@ def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:
                 "the drive is attached to the guest; unplug it, or shut down the VM"
             )
         raise DeviceAlreadyAttached(vbd.ref)
+    if method in {"set_mode", "set_type"} and is_in_saved_guest(pool.vms[vbd.config.VM], vbd):
+        # A revert would not clone the disk, although the saved guest writes to it.
+        raise OperationNotAllowed(
+            "the checkpoint's saved guest has this drive, so it cannot change"
+        )
     return vbd
 
 

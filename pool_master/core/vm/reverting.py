@@ -198,8 +198,8 @@ def _unusable_memory(pool: Pool, snapshot: Vm, role: Role) -> Adjustment | None:
     """
     if snapshot.power_state is not PowerState.SUSPENDED:
         return None
-    if snapshot.lost_devices:
-        why = f"it needs the drive {snapshot.lost_devices[0]}, which the checkpoint has lost"
+    if snapshot.lost_drive:
+        why = f"it needs the drive {snapshot.lost_drive}, which the checkpoint has lost"
     elif _has_other_vifs(pool, snapshot, role):
         why = "it would resume without the current VIF locks"
     else:

@@ -68,7 +68,12 @@ from shared.protocol.messages import (
     image_name,
 )
 from shared.xenapi.enums import PowerState, Role, VmOperation
-from shared.xenapi.errors import VmHasNoSuspendVdi, VmIncompatibleWithThisHost, XenApiError
+from shared.xenapi.errors import (
+    OperationNotAllowed,
+    VmHasNoSuspendVdi,
+    VmIncompatibleWithThisHost,
+    XenApiError,
+)
 from shared.xenapi.refs import NULL_VDI, HostRef
 
 
@@ -149,7 +154,12 @@ def accept_resume_on(
 
 
 def _resume_error(pool: Pool, vm: Vm) -> XenApiError | None:
-    """Return an error if the VM has no memory image or a merge blocks it, and otherwise None."""
+    """Return an error if the VM has no memory image, has lost a drive, or a merge blocks it."""
+    if vm.lost_drive:
+        return OperationNotAllowed(
+            f"the saved guest needs the drive {vm.lost_drive}, which {vm.config.name_label} has "
+            "lost. Discard the guest with `vmpool vm stop --force`, and start the VM"
+        )
     has_image = vm.suspend_image or vm.suspend_VDI in pool.vdis
     return merge_error(pool, [vm.ref]) if has_image else VmHasNoSuspendVdi(vm.ref)
 

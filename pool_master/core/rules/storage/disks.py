@@ -244,6 +244,11 @@ def leftover_error(vdi: Vdi) -> XenApiError | None:
     return OperationNotAllowed("the VDI is left over from an operation, and the pool deletes it")
 
 
+def is_in_saved_guest(vm: Vm, vbd: Vbd) -> bool:
+    """Return whether the VM is suspended or a checkpoint, and its saved guest has the VBD."""
+    return vm.power_state is PowerState.SUSPENDED and bool(vbd.device)
+
+
 def is_checkpoint_memory(pool: Pool, vdi: Vdi) -> bool:
     """Return whether the VDI is the memory image of a checkpoint.
 

@@ -22,6 +22,8 @@ from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import VM, host_described, vm_started
 from tests.support.spec import Example
 from tests.support.storage import (
+    OTHER_VBD,
+    OTHER_VDI,
     SR,
     VBD,
     VDI,
@@ -31,6 +33,7 @@ from tests.support.storage import (
     host_failed,
     host_succeeded,
     record,
+    vbd_created,
     vdi_created,
 )
 
@@ -165,13 +168,40 @@ def test_a_checkpoint_that_has_lost_a_drive_is_reverted_without_its_memory(
     example = kept().and_given(ev.VmHalted(vm=VM, reason="x")).skip_commands(10)
     (vbd,) = vbds_of_vm(example.pool, KEPT)
     example.and_given(VbdDestroyed(vbd=vbd.ref) if keeps_disk else VdiDestroyed(vdi=vbd.config.VDI))
-    refusal = example.when_called("VM.revert", KEPT).refusal
-    assert refusal is not None
-    assert "first detach the VM's disk 0" in refusal.parameters[0]
     example.when_called("VBD.destroy", VBD).then_apply().when_called("VM.revert", KEPT).then_apply()
     assert not example.pool.operations
     assert record(example, "VM", VM)["power_state"] == "Halted"
     assert any("needs the drive 0" in x.body for x in example.pool.alerts.values())
+
+
+def test_a_checkpoint_keeps_its_memory_if_the_saved_guest_never_had_the_lost_disk() -> None:
+    added = vbd_created(OTHER_VBD, vm=KEPT, vdi=OTHER_VDI, userdevice="1")
+    example = kept().and_given(vdi_created(OTHER_VDI), added, VdiDestroyed(vdi=OTHER_VDI))
+    example.and_given(ev.VmHalted(vm=VM, reason="x")).skip_commands(10)
+    example.when_called("VM.revert", KEPT).then_apply()
+    host_succeeded(example, 11, *made("c11", "VDI/0", "VDI/1")).then_apply()
+    assert record(example, "VM", VM)["power_state"] == "Suspended"
+
+
+def test_a_suspended_vm_that_has_lost_a_disk_starts_but_does_not_resume() -> None:
+    example = reverted()
+    (vbd,) = vbds_of_vm(example.pool, VM)
+    example.and_given(VdiDestroyed(vdi=vbd.config.VDI)).skip_commands(10)
+    refusal = example.when_called("VM.resume", VM, False, False).refusal
+    assert refusal is not None
+    assert "needs the drive 0" in refusal.parameters[0]
+    example.when_called("VM.hard_shutdown", VM).then_apply()
+    assert not example.vm().lost_drive
+    example.when_called("VM.start", VM, False, False).then_apply()
+
+
+def test_the_disk_of_a_checkpoint_cannot_become_a_cd_that_a_revert_would_share() -> None:
+    example = kept()
+    (vbd,) = vbds_of_vm(example.pool, KEPT)
+    for method, value in (("VBD.set_mode", "RO"), ("VBD.set_type", "CD")):
+        refusal = example.when_called(method, vbd.ref, value).refusal
+        assert refusal is not None
+        assert "saved guest" in refusal.parameters[0]
 
 
 def test_a_checkpoint_keeps_its_drives_during_a_revert() -> None:
