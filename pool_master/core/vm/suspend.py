@@ -158,7 +158,7 @@ def _resume_error(pool: Pool, vm: Vm) -> XenApiError | None:
     if vm.lost_drive:
         return OperationNotAllowed(
             f"the saved guest needs the drive {vm.lost_drive}, which {vm.config.name_label} has "
-            "lost. Discard the guest with `vmpool vm stop --force`, and start the VM"
+            f"lost. Discard the guest with `vmpool vm stop {vm.uuid} --force`, and start the VM"
         )
     has_image = vm.suspend_image or vm.suspend_VDI in pool.vdis
     return merge_error(pool, [vm.ref]) if has_image else VmHasNoSuspendVdi(vm.ref)
