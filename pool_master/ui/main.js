@@ -1,1 +1,1 @@
-import"./chunk-DSDIUUMX.js";
+import"./chunk-JKBXJ77W.js";

@@ -1,8 +1,9 @@
 // The Snapshots tab of a VM: take, revert to, clone and delete snapshots.
 
 import { records } from "../api/live";
-import type { Ref, Vm } from "../api/records";
+import type { PowerState, Ref, Vm } from "../api/records";
 import { reportFailure, reportError, runTask } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Icon } from "../icon";
 import { parseTime } from "../model/view";
@@ -147,14 +148,10 @@ async function revert(vm: Vm, snapshot: Vm): Promise<void> {
 
 async function revertAndStart(vm: Ref, snapshot: Vm, shouldStart: boolean): Promise<void> {
   await runTask("VM.revert", snapshot.ref);
-  // Reverting to a snapshot with memory leaves the VM suspended.
-  if (shouldStart)
-    await runTask(
-      snapshot.power_state === "Suspended" ? "VM.resume" : "VM.start",
-      vm,
-      false,
-      false,
-    );
+  if (!shouldStart) return;
+  // A revert to a snapshot with memory leaves the VM suspended, unless it has dropped the memory.
+  const isSuspended = (await call<PowerState>("VM.get_power_state", vm)) === "Suspended";
+  await runTask(isSuspended ? "VM.resume" : "VM.start", vm, false, false);
 }
 
 async function remove({ ref, name_label: name }: Vm): Promise<void> {

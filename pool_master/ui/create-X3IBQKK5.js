@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-V4KSYBQ5.js";import"./chunk-EF42ZWPA.js";import"./chunk-QLPKP7MI.js";import"./chunk-4ENWVP5X.js";import"./chunk-ISEPJYZO.js";import"./chunk-EK7JI7I6.js";import"./chunk-DSDIUUMX.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-VIQ2A6NP.js";import"./chunk-DSPANLPC.js";import"./chunk-2CA44UP2.js";import"./chunk-DGKMWB4I.js";import"./chunk-V2DUI3EV.js";import"./chunk-HGGETEO3.js";import"./chunk-DSDIUUMX.js";export{o as HostTable};

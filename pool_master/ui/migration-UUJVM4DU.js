@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-S3IXFU22.js";import"./chunk-QQCCVBK2.js";import"./chunk-4ENWVP5X.js";import"./chunk-ISEPJYZO.js";import"./chunk-DSDIUUMX.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
