@@ -57,7 +57,13 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
 from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
 from shared.protocol.messages import CancelCommand, CommandFailed, DestroyDomain, HostCommand
-from shared.protocol.storage import AttachStorage, DetachStorage, ReleaseStorage, ScanStorage
+from shared.protocol.storage import (
+    AttachStorage,
+    DetachStorage,
+    ReleaseStorage,
+    ScanStorage,
+    StorageAction,
+)
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
 ABANDONED_TIMEOUT_S: Final = 120.0
@@ -256,10 +262,13 @@ class VmQueues:
 
     def _dequeue_if_unstarted(self, target: PendingCommand) -> None:
         queue = self._vm_queues.get(target.command.vm_uuid)
-        has_begun = self._journal.state.entry(target.command.command_id) is not None
-        if queue and target.creates_guest and not has_begun and target in queue.waiting:
+        is_unstarted = target.creates_guest and not self._has_begun(target)
+        if queue and is_unstarted and target in queue.waiting:
             queue.waiting.remove(target)
             self._tasks.start_soon(self._process, target)
+
+    def _has_begun(self, pending: PendingCommand) -> bool:
+        return self._journal.state.entry(pending.command.command_id) is not None
 
     async def _process(self, pending: PendingCommand) -> None:
         """Admit and execute a command, and report an internal error as its failure.
@@ -295,7 +304,8 @@ class VmQueues:
     async def _wait_for_admission(self, pending: PendingCommand) -> Admission:
         """Return the admission decision for a command, waiting for a lease if it needs one.
 
-        A command that is cancelled or overtaken during the wait is refused. Otherwise the current
+        A command that is cancelled or overtaken during the wait is refused, unless it is a storage
+        command that an earlier agent has begun. Only its handler can undo its changes. The current
         count of lease losses is stored in `pending.lease_losses`.
         """
         while True:
@@ -303,7 +313,8 @@ class VmQueues:
             if not isinstance(admission, Wait):
                 pending.lease_losses = self._lease.losses()
                 return admission
-            if pending.must_stop:
+            is_storage_command = isinstance(pending.command.action, StorageAction)
+            if pending.must_stop and not (is_storage_command and self._has_begun(pending)):
                 return Refuse(TaskCancelled.code)
             remaining_s = pending.arrived_at + self._lease_wait_s_max - self._clock()
             await self._lease.wait_changed(timeout_s=min(1.0, max(0.0, remaining_s)))
@@ -337,8 +348,7 @@ class VmQueues:
                 log.info("command.stale", command=pending.command.command_id, reason=reason)
                 return
             case Refuse(code=code):
-                has_begun = self._journal.state.entry(pending.command.command_id) is not None
-                pending.is_resumed = pending.may_have_removed_domain = has_begun
+                pending.is_resumed = pending.may_have_removed_domain = self._has_begun(pending)
                 parameters = (pending.command.task,) if code == TaskCancelled.code else ()
                 outcome = await self._runner.refuse(pending, ReportedError(code, *parameters))
             case Run():

@@ -1,6 +1,7 @@
-"""Storage commands on a host that is still busy after the pool has declared it dead."""
+"""Storage commands on a host that loses its lease, or that the pool declares dead."""
 
 import asyncio
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -9,7 +10,7 @@ from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
-from shared.protocol.messages import CommandFailed, CommandSucceeded, HostCommand
+from shared.protocol.messages import CancelCommand, CommandFailed, CommandSucceeded, HostCommand
 from shared.protocol.storage import (
     CopyVtpm,
     CreateDisks,
@@ -19,6 +20,7 @@ from shared.protocol.storage import (
     StorageConfig,
 )
 from shared.xenapi.errors import SrFull
+from tests.support import agents
 from tests.support.commands import pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -125,3 +127,43 @@ async def test_new_disks_are_deleted_if_the_tpm_state_cannot_be_copied() -> None
 
     assert isinstance(outcome, CommandFailed)
     assert (outcome.code, await storage.has_all((disk,))) == ("SR_FULL", False)
+
+
+@pytest.mark.parametrize(
+    ("outage_s", "code", "is_left"),
+    [(5.0, "TASK_CANCELLED", False), (60.0, "HOST_NOT_LIVE", True)],
+)
+@virtual
+async def test_a_cancelled_disk_of_an_earlier_agent_is_deleted_or_left_to_a_scan(
+    monkeypatch: pytest.MonkeyPatch, outage_s: float, code: str, is_left: bool
+) -> None:
+    """The pool scans an SR after HOST_NOT_LIVE, but not after TASK_CANCELLED."""
+    create_disks = SimulatedStorage.create_disks
+
+    async def create_and_hang(*arguments: Any) -> None:
+        await create_disks(*arguments)
+        await asyncio.Event().wait()
+
+    disk = DiskSpec(storage=SAN, name="disk.raw", size=1, format="raw")
+    create = agents.command("create", CreateDisks(specs=(disk,)), vm_uuid="")
+    cancel = agents.command("cancel", CancelCommand(cancelled_command_id="create"), vm_uuid="")
+    async with agents.agent_test_bed() as pool:
+        storage = SimulatedStorage(pool.storage, "host1")
+        await storage.attach(SAN, is_new=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(SimulatedStorage, "create_disks", create_and_hang)
+            async with pool.agent():
+                await pool.leader.send(agents.HOST, create)
+                await asyncio.sleep(3.0)
+        assert await storage.has_all((disk,))
+
+        pool.leader.is_silent = True
+        await asyncio.sleep(agents.LEASE_S)
+        async with pool.agent():
+            await pool.leader.send(agents.HOST, create, cancel)
+            await asyncio.sleep(outage_s)
+            pool.leader.is_silent = False
+            outcome = await pool.leader.outcome("create")
+
+        assert isinstance(outcome, CommandFailed)
+        assert (outcome.code, await storage.has_all((disk,))) == (code, is_left)
