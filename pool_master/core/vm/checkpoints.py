@@ -24,6 +24,7 @@ from pool_master.core.storage.live_disks import DeviceNames, accept_live
 from pool_master.core.storage.suspend_images import image_config, suspend_sr
 from pool_master.core.storage.vdi import copied_disk, new_disk
 from pool_master.core.vm.creation import created_vm
+from pool_master.core.vm.suspend import lost_drive_error
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VdiType, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, VmHasNoSuspendVdi, VmNoSuspendSr
 from shared.xenapi.refs import NULL_VM, VmRef
@@ -56,6 +57,8 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
     new_ref, disks = created_vm(context), disks_of(pool, vm)
     if new_ref in pool.vms:
         return []
+    if error := lost_drive_error(vm):
+        raise error
     memory = _new_memory_disk(pool, vm, context, len(disks))
 
     def build_arguments(places: DeviceNames) -> args.Checkpoint:

@@ -153,13 +153,20 @@ def accept_resume_on(
     return [accepted, *decide_always_run_for_operation(vm, VmOperation.RESUME_ON)]
 
 
+def lost_drive_error(vm: Vm) -> XenApiError | None:
+    """Return an error if a suspended VM has lost a drive, so that its guest must not run again."""
+    if not vm.lost_drive:
+        return None
+    return OperationNotAllowed(
+        f"the saved guest needs the drive {vm.lost_drive}, which {vm.config.name_label} has "
+        f"lost. Discard the guest with `vmpool vm stop {vm.uuid} --force`, and start the VM"
+    )
+
+
 def _resume_error(pool: Pool, vm: Vm) -> XenApiError | None:
     """Return an error if the VM has no memory image, has lost a drive, or a merge blocks it."""
-    if vm.lost_drive:
-        return OperationNotAllowed(
-            f"the saved guest needs the drive {vm.lost_drive}, which {vm.config.name_label} has "
-            f"lost. Discard the guest with `vmpool vm stop {vm.uuid} --force`, and start the VM"
-        )
+    if error := lost_drive_error(vm):
+        return error
     has_image = vm.suspend_image or vm.suspend_VDI in pool.vdis
     return merge_error(pool, [vm.ref]) if has_image else VmHasNoSuspendVdi(vm.ref)
 

@@ -191,6 +191,9 @@ def test_a_suspended_vm_that_has_lost_a_disk_starts_but_does_not_resume() -> Non
     assert refusal is not None
     assert "needs the drive 0" in refusal.parameters[0]
     assert f"`vmpool vm stop {example.vm().uuid} --force`" in refusal.parameters[0]
+    bypass = example.when_called("VM.checkpoint", VM, "bypass").refusal
+    assert bypass is not None
+    assert bypass.parameters == refusal.parameters
     example.when_called("VM.hard_shutdown", VM).then_apply()
     assert not example.vm().lost_drive
     example.when_called("VM.start", VM, False, False).then_apply()
