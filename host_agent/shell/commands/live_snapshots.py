@@ -67,8 +67,10 @@ async def snapshot_live(
         SrFull: there is not enough space for the memory image.
         Cancelled: the command was cancelled.
     """
+    earlier_memory = action.memory if is_resumed else None
     try:
-        control.check()
+        async with _deleted_on_failure(storage, earlier_memory):
+            control.check()
         if is_resumed and _has_captures(action):
             if any([await storage.has_all((spec,)) for spec in action.specs]):
                 return await _finish_snapshot(storage, hypervisor, action, control)
@@ -83,10 +85,10 @@ async def snapshot_live(
         # The event log already records the overlays as the guest's disks. If the guest kept writing
         # to the old images, every merge and migration would fail until its next start.
         if action.overlays and isinstance(error, HypervisorUnavailable):
-            _watch_switch(hypervisor, action)
+            watch_switch(hypervisor, action)
         elif action.overlays:
             await _complete_switch(storage, hypervisor, _switch_only(action), control)
-        if _has_captures(action):
+        if _has_captures(action) or is_resumed:
             await storage.roll_back_disks(action.specs)
         raise
 
@@ -104,7 +106,7 @@ async def _finish_snapshot(
 ) -> StorageObservation:
     """Create the remaining disks of a snapshot that a previous agent has captured."""
     memory = action.memory
-    async with _deleted_on_failure(storage, memory) if memory else nullcontext():
+    async with _deleted_on_failure(storage, memory):
         await _use_overlays(storage, hypervisor, _switch_only(action))
         created = await storage.create_disks(action.specs, control)
         if memory is None:
@@ -114,11 +116,12 @@ async def _finish_snapshot(
 
 
 @asynccontextmanager
-async def _deleted_on_failure(storage: Storage, memory: DiskSpec) -> AsyncIterator[None]:
+async def _deleted_on_failure(storage: Storage, memory: DiskSpec | None) -> AsyncIterator[None]:
     try:
         yield
     except (XenApiError, OSError) as error:
-        if not isinstance(error, HypervisorUnavailable):  # QEMU may still be writing.
+        # While the hypervisor is unavailable, QEMU may still be writing.
+        if memory is not None and not isinstance(error, HypervisorUnavailable):
             await storage.delete(memory.storage, memory.name)
         raise
 
@@ -141,14 +144,14 @@ async def _complete_switch(
             is_over = control.is_cancelled() or anyio.current_time() >= deadline
             if is_over or not (is_outage and await _may_be_running(hypervisor, action)):
                 log.warning("snapshot.guest_not_switched", vm=action.vm_uuid, why=str(error))
-                _watch_switch(hypervisor, action)
+                watch_switch(hypervisor, action)
                 return
         else:
             return
         await anyio.sleep(SWITCH_RETRY_DELAY_S)
 
 
-def _watch_switch(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> None:
+def watch_switch(hypervisor: Hypervisor, action: SnapshotLiveDisks) -> None:
     """Keep a cleanup open for as long as the guest writes to an image below one of its overlays.
 
     The switch is not repeated after the command has ended, because it could undo a later snapshot.

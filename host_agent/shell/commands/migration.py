@@ -223,7 +223,7 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
         TaskCancelled: the guest keeps running on its old disk, as after any other failure.
     """
     hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
-    control = CommandControl(partial(host.on_progress, pending.command), lambda: pending.must_stop)
+    control = _control_for(host, pending)
     try:
         if move.vtpm_target is not None:
             await hypervisor.begin_vtpm_move(vm_uuid, move.vtpm_target)
@@ -238,22 +238,39 @@ async def _(host: Host, pending: PendingCommand, move: MoveDisk) -> Result:
         await hypervisor.pause(vm_uuid, incarnation)
         return await hypervisor.change(vm_uuid, incarnation, UseMirror(disk=move.disk))
     except XenApiError:
-        seen = await hypervisor.observe(vm_uuid)
-        wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
-        if seen is not None and seen.incarnation == incarnation and wanted in (seen.disks or ()):
-            return seen
-        # A mirror that stayed running would keep the new disk open, and prevent its deletion.
-        try:
-            abort = AbortJob(job=MirrorDisk(disk=move.disk))
-            with suppress(VmBadPowerState):
-                await hypervisor.run_disk_job(vm_uuid, incarnation, abort, control)
-        except XenApiError as error:
-            cleanup = Cleanup(kind=CleanupKind.ABORT_MIRROR, vm_uuid=vm_uuid)
-            hypervisor.cleanups.give_up(cleanup, error)
+        if (moved := await end_disk_move(host, pending, move)) is not None:
+            return moved
         # Only the pool may resume the guest on the new disk. Resuming it on the old disk is safe.
         with suppress(VmBadPowerState):
             await hypervisor.unpause(vm_uuid, incarnation)
         raise
+
+
+async def end_disk_move(
+    host: Host, pending: PendingCommand, move: MoveDisk
+) -> DomainObservation | None:
+    """Return the domain if it already uses the new disk. Otherwise abort its mirror, if any.
+
+    The pool deletes the new disk of a failed move, so a move must not fail after its switch. This
+    function needs no lease.
+    """
+    hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
+    seen = await hypervisor.observe(vm_uuid)
+    wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
+    if seen is not None and seen.incarnation == incarnation and wanted in (seen.disks or ()):
+        return seen
+    # A mirror that stayed running would keep the new disk open, and prevent its deletion.
+    abort = AbortJob(job=MirrorDisk(disk=move.disk))
+    try:
+        with suppress(VmBadPowerState):
+            await hypervisor.run_disk_job(vm_uuid, incarnation, abort, _control_for(host, pending))
+    except XenApiError as error:
+        hypervisor.cleanups.give_up(Cleanup(kind=CleanupKind.ABORT_MIRROR, vm_uuid=vm_uuid), error)
+    return None
+
+
+def _control_for(host: Host, pending: PendingCommand) -> CommandControl:
+    return CommandControl(partial(host.on_progress, pending.command), lambda: pending.must_stop)
 
 
 @command_handler

@@ -20,14 +20,21 @@ from host_agent.core.control.admission import CommandOutcome
 from host_agent.core.control.outcomes import failure_report, success_report
 from host_agent.shell.commands import changes, lifecycle, merges, migration, storage, suspend
 from host_agent.shell.commands.handlers import HANDLERS, Host, Result
+from host_agent.shell.commands.live_snapshots import watch_switch
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.storage import Cancelled
 from host_agent.shell.transfers.disks import DiskUntouched
 from shared.process.backoff import Backoff
-from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainObservation, HostCommand
-from shared.protocol.storage import StorageAction, StorageObservation
+from shared.protocol.messages import (
+    CommandFailed,
+    CommandSucceeded,
+    DomainObservation,
+    HostCommand,
+    MoveDisk,
+)
+from shared.protocol.storage import SnapshotLiveDisks, StorageAction, StorageObservation
 from shared.xenapi.errors import (
     HostNotLive,
     SrBackendFailure,
@@ -68,7 +75,9 @@ class CommandRunner:
     async def refuse(self, pending: PendingCommand, error: XenApiError) -> CommandOutcome:
         """Return a failure with `error` and the domain's current state, without running a handler.
 
-        The domain is queried with backoff until the hypervisor responds.
+        The domain is queried with backoff until the hypervisor responds. A disk move succeeds
+        instead if an earlier agent has switched the disk. A guest that is left below the overlays
+        of a live snapshot raises an alert.
         """
         return await self._run_watched(pending, partial(self._refuse, error=error))
 
@@ -84,9 +93,18 @@ class CommandRunner:
         return outcome
 
     async def _refuse(self, pending: PendingCommand, error: XenApiError) -> CommandOutcome:
+        action = pending.command.action
+        if isinstance(action, SnapshotLiveDisks) and action.overlays:
+            watch_switch(self._host.hypervisor, action)
         backoff = Backoff(initial_s=RETRY_DELAY_S, max_s=RETRY_DELAY_S_MAX)
         while True:
             try:
+                if (
+                    isinstance(action, MoveDisk)
+                    and pending.is_resumed
+                    and (moved := await migration.end_disk_move(self._host, pending, action))
+                ):
+                    return success_report(pending.command, moved)
                 observation = await self._host.hypervisor.observe(pending.command.vm_uuid)
             except (HypervisorUnavailable, XenApiError) as query_error:
                 log.warning("command.state_not_read", why=str(query_error))

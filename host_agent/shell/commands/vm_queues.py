@@ -62,7 +62,7 @@ from shared.protocol.storage import (
     DetachStorage,
     ReleaseStorage,
     ScanStorage,
-    StorageAction,
+    SnapshotLiveDisks,
 )
 from shared.xenapi.errors import InternalError, ReportedError, TaskCancelled
 
@@ -304,20 +304,29 @@ class VmQueues:
     async def _wait_for_admission(self, pending: PendingCommand) -> Admission:
         """Return the admission decision for a command, waiting for a lease if it needs one.
 
-        A command that is cancelled or overtaken during the wait is refused, unless it is a storage
-        command that an earlier agent has begun. Only its handler can undo its changes. The current
-        count of lease losses is stored in `pending.lease_losses`.
+        A command that is cancelled or overtaken during the wait is refused, unless it needs its
+        handler. The current count of lease losses is stored in `pending.lease_losses`.
         """
         while True:
             admission = self._admit(pending)
             if not isinstance(admission, Wait):
                 pending.lease_losses = self._lease.losses()
                 return admission
-            is_storage_command = isinstance(pending.command.action, StorageAction)
-            if pending.must_stop and not (is_storage_command and self._has_begun(pending)):
+            if pending.is_overtaken or (pending.is_cancelled and not self._needs_handler(pending)):
                 return Refuse(TaskCancelled.code)
             remaining_s = pending.arrived_at + self._lease_wait_s_max - self._clock()
             await self._lease.wait_changed(timeout_s=min(1.0, max(0.0, remaining_s)))
+
+    def _needs_handler(self, pending: PendingCommand) -> bool:
+        """Return whether the command's handler has changes to complete or undo even if cancelled.
+
+        An earlier agent may have created a disk or begun a migration. The overlays of a live
+        snapshot are in the event log before the command is sent.
+        """
+        action = pending.command.action
+        if isinstance(action, SnapshotLiveDisks) and action.overlays:
+            return True
+        return self._has_begun(pending) and not action.starts_guest
 
     def _admit(self, pending: PendingCommand) -> Admission:
         command, state = pending.command, self._journal.state

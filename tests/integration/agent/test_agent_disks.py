@@ -3,10 +3,13 @@
 from typing import Final
 
 import anyio
+import pytest
 from msgspec.structs import replace
 
+from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.fabric import after_stop
 from shared.protocol.messages import (
+    CancelCommand,
     CleanupChanged,
     CommandFailed,
     CommandSucceeded,
@@ -16,11 +19,12 @@ from shared.protocol.messages import (
     MoveDisk,
     StartDomain,
 )
-from shared.protocol.storage import DiskConfig
+from shared.protocol.storage import DiskConfig, SnapshotLiveDisks
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
 from tests.support.agents import (
     HOST,
+    LEASE_S,
     VM,
     agent_test_bed,
     bodies,
@@ -30,6 +34,7 @@ from tests.support.agents import (
     migrate,
     one_host,
 )
+from vmpool.simulator.world.virtual_time import virtual
 
 OLD: Final = DiskConfig(device="vda", source="/srv/old/disk.qcow2", format="qcow2")
 NEW: Final = replace(OLD, source="/srv/new/disk.qcow2")
@@ -85,6 +90,45 @@ async def test_a_completed_disk_switch_counts_although_its_response_was_lost() -
         assert moved.observation is not None
         # On the new disk it may run only once the pool knows.
         assert moved.observation.state is DomainState.PAUSED
+
+
+@pytest.mark.parametrize("outage_s", [5.0, 60.0])
+@virtual
+async def test_a_disk_switch_of_an_earlier_agent_counts_without_a_lease(outage_s: float) -> None:
+    """The pool would otherwise delete the disk that the guest uses."""
+    async with agent_test_bed() as pool:
+        async with pool.agent():
+            pool.faults = {"change_device.answer": HypervisorUnavailable("no answer")}.get
+            await pool.leader.send(HOST, START, MOVE)
+            await anyio.sleep(3.0)
+            assert "move" not in await pool.leader.outcomes()
+        pool.faults, pool.leader.is_silent = lambda _: None, True
+        await anyio.sleep(LEASE_S)
+        async with pool.agent():
+            cancel = command("cancel", CancelCommand(cancelled_command_id="move"))
+            await pool.leader.send(HOST, MOVE, cancel)
+            await anyio.sleep(outage_s)
+            pool.leader.is_silent = False
+            assert isinstance(await pool.leader.outcome("move"), CommandSucceeded)
+
+
+@virtual
+async def test_a_snapshot_that_is_cancelled_without_a_lease_still_switches_the_guest() -> None:
+    snapshot = SnapshotLiveDisks(vm_uuid=VM, incarnation=1, overlays=(NEW,), specs=())
+    cancel = CancelCommand(cancelled_command_id="snapshot")
+    async with one_host() as pool:
+        await pool.leader.send(HOST, START)
+        await pool.leader.outcome("start")
+        pool.leader.is_silent = True
+        await anyio.sleep(LEASE_S + 1)
+        await pool.leader.send(HOST, command("snapshot", snapshot), command("cancel", cancel))
+        await anyio.sleep(1.0)
+        pool.leader.is_silent = False
+        outcome = await pool.leader.outcome("snapshot")
+        assert isinstance(outcome, CommandFailed)
+        assert outcome.code == "TASK_CANCELLED"
+        (guest,) = pool.fabric.domains("host1")
+        assert [disk.source for disk in guest.config.disks] == [NEW.source]
 
 
 async def test_a_guest_that_ends_while_it_is_resumed_is_reported_as_shut_off() -> None:

@@ -1,4 +1,4 @@
-"""A live snapshot whose SAN fails after the event log has recorded the overlay."""
+"""A live snapshot that fails after the event log has recorded the overlay."""
 
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
@@ -16,11 +16,12 @@ from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
-from shared.protocol.storage import DiskConfig, SnapshotLiveDisks, StorageConfig
+from shared.protocol.storage import DiskConfig, DiskSpec, SnapshotLiveDisks, StorageConfig
 from shared.storage.sr_types import LVM_HBA
-from shared.xenapi.errors import SrBackendFailure
+from shared.xenapi.errors import HostNotLive, SrBackendFailure, TaskCancelled
 from tests.contract.hypervisors import config
 from tests.support.cleanups import next_report
+from tests.support.commands import pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual
 
 SR: Final = StorageConfig(sr_uuid="sr", type=LVM_HBA)
@@ -88,3 +89,27 @@ async def test_a_guest_that_was_not_switched_is_reported_until_it_stops() -> Non
     assert await next_report(hypervisor.cleanups) == ("switch_disks", True)
     await hypervisor.destroy(guest.vm_uuid, 1)
     assert await next_report(hypervisor.cleanups) == ("switch_disks", False)
+
+
+@virtual
+async def test_a_guest_whose_snapshot_is_refused_without_a_lease_is_reported() -> None:
+    hypervisor, guest = SimulatedHypervisor(SimulatedFabric(), "host"), config(disks=(BASE,))
+    await hypervisor.start(guest, paused=False)
+    action = SnapshotLiveDisks(vm_uuid=guest.vm_uuid, incarnation=1, overlays=(OVERLAY,), specs=())
+    await runner_on(hypervisor, FailingSan(0)).refuse(pending_for(action), HostNotLive())
+    assert await next_report(hypervisor.cleanups) == ("switch_disks", True)
+
+
+@virtual
+async def test_a_cancelled_checkpoint_deletes_the_images_of_an_earlier_agent() -> None:
+    hypervisor, storage = SimulatedHypervisor(SimulatedFabric(), "host"), FailingSan(0)
+    disk, memory = (DiskSpec(storage=SR, name=x, size=1, format="raw") for x in ("disk", "memory"))
+    await storage.attach(SR, is_new=True)
+    await storage.create_disks((disk, memory), CommandControl(lambda _: None, lambda: False))
+    action = SnapshotLiveDisks(
+        vm_uuid="vm", incarnation=1, overlays=(OVERLAY,), specs=(disk,), memory=memory
+    )
+    cancelled = CommandControl(lambda _: None, lambda: True)
+    with pytest.raises(TaskCancelled):
+        await snapshot_live(storage, hypervisor, action, cancelled, is_resumed=True)
+    assert [await storage.has_all((x,)) for x in (disk, memory)] == [False, False]
