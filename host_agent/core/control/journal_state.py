@@ -118,6 +118,13 @@ class JournalState:
         """Return the entry of a command, or None if the command is unknown."""
         return self.ended.get(command_id) or self.begun.get(command_id)
 
+    def has_released_guest(self, task: str) -> bool:
+        """Return whether a finished command of the task has allowed a guest to run."""
+        return any(
+            entry.was_guest_released and entry.outcome is not None and entry.outcome.task == task
+            for entry in self.ended.values()
+        )
+
     def apply(self, change: JournalChange) -> None:
         """Apply one change to the state, in place.
 
@@ -158,8 +165,11 @@ class JournalState:
 
     def _end(self, outcome: CommandOutcome) -> None:
         command_id = outcome.command_id
-        self.begun.pop(command_id, None)
-        self.ended[command_id] = JournalEntry(command_id=command_id, outcome=outcome)
+        begun = self.begun.pop(command_id, None)
+        is_released = begun is not None and begun.was_guest_released
+        self.ended[command_id] = JournalEntry(
+            command_id=command_id, was_guest_released=is_released, outcome=outcome
+        )
         evict_oldest(self.ended, self._commands_max)
 
     def _add_report(self, report: HostReport) -> None:
@@ -183,13 +193,13 @@ class JournalState:
         yield TermSeen(term=self.highest_term)
         for vm_uuid, incarnation in self.incarnations.items():
             yield IncarnationSeen(vm_uuid=vm_uuid, incarnation=incarnation)
-        for entry in self.ended.values():
-            if entry.outcome is not None:
-                yield CommandEnded(outcome=entry.outcome)
-        for command_id, entry in self.begun.items():
-            yield CommandStarted(command_id=command_id)
+        for command_id, entry in (*self.ended.items(), *self.begun.items()):
+            if entry.was_guest_released or entry.outcome is None:
+                yield CommandStarted(command_id=command_id)
             if entry.was_guest_released:
                 yield GuestReleased(command_id=command_id)
+            if entry.outcome is not None:
+                yield CommandEnded(outcome=entry.outcome)
         yield ReportsDelivered(sequence=self.delivered_sequence)
         for report in self.undelivered.values():
             yield ReportQueued(report=report)

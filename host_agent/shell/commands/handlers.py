@@ -88,8 +88,12 @@ class Host:
     incoming_disks: IncomingDisks = field(default_factory=IncomingDisks)
 
     def has_lost_lease(self, pending: PendingCommand) -> bool:
-        """Return whether the lease was lost since the command was admitted."""
-        return self.lease_losses() != pending.lease_losses
+        """Return whether the lease was lost since the command was admitted.
+
+        The count decreases if the command was admitted without a lease, as after the agent's start,
+        and a grant then proves that the host was not declared dead.
+        """
+        return self.lease_losses() > pending.lease_losses
 
     async def activate(self, pending: PendingCommand, disks: tuple[DiskConfig, ...]) -> None:
         """Activate the disks that the command's domain will open, until the command has ended.

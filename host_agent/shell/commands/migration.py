@@ -255,10 +255,8 @@ async def end_disk_move(
     function needs no lease.
     """
     hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
-    seen = await hypervisor.observe(vm_uuid)
-    wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
-    if seen is not None and seen.incarnation == incarnation and wanted in (seen.disks or ()):
-        return seen
+    if (moved := await _observe_switched(host, pending, move)) is not None:
+        return moved
     # A mirror that stayed running would keep the new disk open, and prevent its deletion.
     abort = AbortJob(job=MirrorDisk(disk=move.disk))
     try:
@@ -266,7 +264,22 @@ async def end_disk_move(
             await hypervisor.run_disk_job(vm_uuid, incarnation, abort, _control_for(host, pending))
     except XenApiError as error:
         hypervisor.cleanups.give_up(Cleanup(kind=CleanupKind.ABORT_MIRROR, vm_uuid=vm_uuid), error)
-    return None
+    # The hypervisor may have completed a switch in the meantime.
+    return await _observe_switched(host, pending, move)
+
+
+async def _observe_switched(
+    host: Host, pending: PendingCommand, move: MoveDisk
+) -> DomainObservation | None:
+    """Return the domain if it uses the new disk, and complete the records of that switch."""
+    vm_uuid, incarnation = pending.domain
+    seen = await host.hypervisor.observe(vm_uuid)
+    wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
+    if seen is None or seen.incarnation != incarnation or wanted not in (seen.disks or ()):
+        return None
+    with suppress(XenApiError):
+        return await host.hypervisor.change(vm_uuid, incarnation, UseMirror(disk=move.disk))
+    return seen
 
 
 def _control_for(host: Host, pending: PendingCommand) -> CommandControl:

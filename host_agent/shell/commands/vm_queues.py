@@ -56,7 +56,13 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.reports.reporter import Reporter
 from shared.limits.quotas import HOST_COMMANDS, POOL, SlotPool
-from shared.protocol.messages import CancelCommand, CommandFailed, DestroyDomain, HostCommand
+from shared.protocol.messages import (
+    CancelCommand,
+    CommandFailed,
+    CommitMigration,
+    DestroyDomain,
+    HostCommand,
+)
 from shared.protocol.storage import (
     AttachStorage,
     DetachStorage,
@@ -387,10 +393,17 @@ class VmQueues:
         await self._reporter.report_end(outcome)
 
     def _attach_journal(self, pending: PendingCommand) -> None:
-        """Restore `was_guest_released` from the journal, and set the command's journal callbacks."""
-        command_id = pending.command.command_id
-        entry = self._journal.state.entry(command_id)
-        pending.was_guest_released = entry is not None and entry.was_guest_released
+        """Restore `was_guest_released` from the journal, and set the command's journal callbacks.
+
+        The pool repeats a failed commit of a migration as a new command. It inherits the release,
+        because the guest may have written to its new disks.
+        """
+        command, state = pending.command, self._journal.state
+        command_id = command.command_id
+        entry = state.entry(command_id)
+        pending.was_guest_released = (entry is not None and entry.was_guest_released) or (
+            isinstance(command.action, CommitMigration) and state.has_released_guest(command.task)
+        )
 
         async def journal_guest_release() -> None:
             await self._journal.write(GuestReleased(command_id=command_id))

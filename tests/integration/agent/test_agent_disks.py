@@ -131,6 +131,23 @@ async def test_a_snapshot_that_is_cancelled_without_a_lease_still_switches_the_g
         assert [disk.source for disk in guest.config.disks] == [NEW.source]
 
 
+@virtual
+async def test_a_repeated_commit_knows_that_the_guest_has_run() -> None:
+    """The pool would otherwise return the VM to its old disks."""
+    async with agent_test_bed() as pool:
+        async with pool.agent():
+            pool.faults = {"settle_incoming": RuntimeError("a bug")}.get
+            await pool.leader.send(HOST, PAUSED, SETTLE)
+            assert isinstance(await pool.leader.outcome("settle"), CommandFailed)
+        pool.faults = lambda _: None
+        pool.fabric.change("host1", VM, lambda _: None)
+        async with pool.agent():
+            await pool.leader.send(HOST, replace(SETTLE, command_id="again"))
+            settled = await pool.leader.outcome("again")
+        assert settled.observation is not None
+        assert settled.observation.state is DomainState.SHUTOFF
+
+
 async def test_a_guest_that_ends_while_it_is_resumed_is_reported_as_shut_off() -> None:
     async with one_host() as pool:
 

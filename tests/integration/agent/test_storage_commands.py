@@ -21,7 +21,7 @@ from shared.protocol.storage import (
 )
 from shared.xenapi.errors import SrFull
 from tests.support import agents
-from tests.support.commands import pending_for, runner_on
+from tests.support.commands import host_on, pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual
 
 SR = StorageConfig(sr_uuid="sr", type="nfs", shared=True, device_config={"location": "/disks"})
@@ -109,6 +109,14 @@ async def test_a_copy_from_or_to_a_san_is_rolled_back_when_the_lease_is_lost(
     outcome = await copying
     assert isinstance(outcome, CommandFailed)
     assert (outcome.code, await storage.has_all((copy,))) == ("HOST_NOT_LIVE", False)
+
+
+def test_a_grant_that_disproves_a_loss_of_the_lease_is_not_a_loss() -> None:
+    """A suspend that a new agent resumes before its first grant would delete its memory image."""
+    host = host_on(SimulatedHypervisor(SimulatedFabric(), "a"), SimulatedStorage({}, "a"))
+    pending = pending_for(ScanStorage(storage=SR))
+    pending.lease_losses = host.lease_losses() + 1
+    assert not host.has_lost_lease(pending)
 
 
 @virtual
