@@ -10,6 +10,7 @@ import base64
 import errno
 import json
 import os
+import signal
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -17,6 +18,8 @@ from functools import partial
 from pathlib import Path
 from subprocess import Popen
 from typing import IO, Any, Final
+
+import structlog
 
 from host_agent.core.domains.ceph_pools import ceph_config
 from host_agent.shell.images.qemu_img import tool_environment
@@ -36,6 +39,9 @@ FULL_CHECK_INTERVAL_S: Final = 5.0
 _COMMANDS_THAT_NEED_SPACE: Final = ("create ", "clone ", "flatten ", "resize ", "snap create ")
 _CANCEL_POLL_INTERVAL_S: Final = 0.2
 _REASON_CHARACTERS_MAX: Final = 500
+_CRASH_CODES: Final = (-signal.SIGABRT, -signal.SIGSEGV)
+
+log = structlog.get_logger(__name__)
 
 
 class RbdError(SrBackendFailure):
@@ -93,8 +99,14 @@ class Rbd:
         return await self._execute(("rbd", *options), arguments, wait)
 
     async def query(self, *arguments: str, timeout_s: float | None = None) -> Any:
-        """Run a command as `run` does, and return its output as parsed JSON."""
-        return json.loads(await self.run(*arguments, "--format=json", timeout_s=timeout_s))
+        """Run a read-only command as `run` does, and return its output as parsed JSON.
+
+        The command is repeated once if it crashes, as `rbd du` of Ceph 18 can.
+        """
+        run = partial(self.run, *arguments, "--format=json", timeout_s=timeout_s)
+        with ignoring(*_CRASH_CODES):
+            return json.loads(await run())
+        return json.loads(await run())
 
     async def query_cluster(self, *arguments: str) -> Any:
         """Run a command of the `ceph` tool, and return its output as parsed JSON, or None."""
@@ -147,6 +159,10 @@ class Rbd:
         # The `ceph` tool exits with 1 for many causes, and not only for EPERM.
         advice = self._advice(code, arguments[0]) if program[0] == "rbd" or code != 1 else ""
         where = f"{program[0]} {arguments[0]} in {self.storage.location}"
+        if code in _CRASH_CODES:
+            # The cause comes first, and is followed by a dump of recent events.
+            reason = reason[:_REASON_CHARACTERS_MAX]
+            log.warning("ceph.tool_crashed", command=where, why=reason)
         raise RbdError(code, f"{where}: {advice or reason[-_REASON_CHARACTERS_MAX:]}")
 
     def _advice(self, code: int, command: str) -> str:
