@@ -392,6 +392,8 @@ class ImportDisk(Action, frozen=True, kw_only=True):
             A qcow2 delta is then written while it arrives, instead of being staged in a file.
     """
 
+    needs_lease: ClassVar[bool] = True
+
     storage: StorageConfig
     location: str
     format: str

@@ -156,7 +156,7 @@ HOSTS: Final = (
     Planted(
         rule="a finished command is answered from the journal, not run again",
         file="host_agent/core/control/journal_state.py",
-        old="        self.ended[command_id] = JournalEntry(command_id=command_id, outcome=outcome)\n",
+        old="        evict_oldest(self.ended, self._commands_max)\n",
         new="        self.ended.pop(command_id, None)\n",
         tests=("tests/integration/agent/test_journal.py", "tests/integration/agent/test_agent.py"),
     ),

@@ -15,6 +15,7 @@ from shared.protocol.storage import (
     CopyVtpm,
     CreateDisks,
     DiskSpec,
+    ImportDisk,
     ScanStorage,
     StorageAction,
     StorageConfig,
@@ -175,3 +176,16 @@ async def test_a_cancelled_disk_of_an_earlier_agent_is_deleted_or_left_to_a_scan
 
         assert isinstance(outcome, CommandFailed)
         assert (outcome.code, await storage.has_all((disk,))) == (code, is_left)
+
+
+@virtual
+async def test_an_import_does_not_begin_without_a_lease() -> None:
+    """It could not tell a later loss of the lease from the lack of one at its start."""
+    action = ImportDisk(storage=SR, location="disk.raw", format="raw", size=1)
+    async with agents.agent_test_bed() as pool:
+        pool.leader.is_silent = True
+        async with pool.agent():
+            await pool.leader.send(agents.HOST, agents.command("import", action, vm_uuid=""))
+            outcome = await pool.leader.outcome("import")
+    assert isinstance(outcome, CommandFailed)
+    assert (outcome.code, outcome.was_started) == ("HOST_NOT_LIVE", False)
