@@ -34,7 +34,7 @@ from shared.protocol.messages import (
     HostCommand,
     MoveDisk,
 )
-from shared.protocol.storage import ImportDisk, SnapshotLiveDisks, StorageAction, StorageObservation
+from shared.protocol.storage import SnapshotLiveDisks, StorageAction, StorageObservation
 from shared.xenapi.errors import (
     HostNotLive,
     SrBackendFailure,
@@ -94,9 +94,6 @@ class CommandRunner:
 
     async def _refuse(self, pending: PendingCommand, error: XenApiError) -> CommandOutcome:
         action = pending.command.action
-        if isinstance(action, ImportDisk):
-            # The pool blocks the disk unless it learns that the import has not begun.
-            return replace(failure_report(pending.command, error), was_started=pending.is_resumed)
         if isinstance(action, SnapshotLiveDisks) and action.overlays:
             watch_switch(self._host.hypervisor, action)
         backoff = Backoff(initial_s=RETRY_DELAY_S, max_s=RETRY_DELAY_S_MAX)

@@ -66,6 +66,7 @@ from shared.protocol.messages import (
 from shared.protocol.storage import (
     AttachStorage,
     DetachStorage,
+    ImportDisk,
     ReleaseStorage,
     ScanStorage,
     SnapshotLiveDisks,
@@ -366,6 +367,9 @@ class VmQueues:
                 pending.is_resumed = pending.may_have_removed_domain = self._has_begun(pending)
                 parameters = (pending.command.task,) if code == TaskCancelled.code else ()
                 outcome = await self._runner.refuse(pending, ReportedError(code, *parameters))
+                if isinstance(pending.command.action, ImportDisk):
+                    # The pool blocks the disk unless it learns that the import has not begun.
+                    outcome = structs.replace(outcome, was_started=pending.is_resumed)
             case Run():
                 await self._begin(pending)
                 outcome = await self._runner.run(pending)

@@ -20,7 +20,7 @@ from shared.protocol.storage import (
     StorageAction,
     StorageConfig,
 )
-from shared.xenapi.errors import SrFull
+from shared.xenapi.errors import InternalError, SrFull
 from tests.support import agents
 from tests.support.commands import host_on, pending_for, runner_on
 from vmpool.simulator.world.virtual_time import virtual
@@ -189,3 +189,13 @@ async def test_an_import_does_not_begin_without_a_lease() -> None:
             outcome = await pool.leader.outcome("import")
     assert isinstance(outcome, CommandFailed)
     assert (outcome.code, outcome.was_started) == ("HOST_NOT_LIVE", False)
+
+
+@virtual
+async def test_an_import_with_an_internal_error_counts_as_begun() -> None:
+    """The pool would otherwise unblock a partly written disk."""
+    action = ImportDisk(storage=SR, location="disk.raw", format="raw", size=1)
+    runner = runner_on(SimulatedHypervisor(SimulatedFabric(), "a"), SimulatedStorage({}, "a"))
+    outcome = await runner.refuse(pending_for(action), InternalError("a bug"))
+    assert isinstance(outcome, CommandFailed)
+    assert outcome.was_started
