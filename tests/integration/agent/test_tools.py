@@ -85,23 +85,24 @@ def test_an_agent_removes_the_temporary_files_of_killed_agents(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not those of agents that run: one that is still empty is just about to be used."""
-    disk, temporary = tmp_path / "disk", tmp_path / "temporary"
+    disk = tmp_path / "disk"
     disk.write_bytes(bytes(4096))
-    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
-    in_use = temporary / f"vmpool-nbd-{os.getpid()}-new"
-    in_use.mkdir(parents=True)
-    argv = [sys.executable, "-c", READING, str(disk)]
-    environment = os.environ | {"TMPDIR": str(temporary)}
-    with subprocess.Popen(argv, stdout=subprocess.PIPE, env=environment) as agent:
-        assert agent.stdout is not None
-        assert agent.stdout.readline() == b"opened\n"
-        agent.kill()
-    until(lambda: not [*temporary.glob("*/socket")], what="qemu-nbd has ended")
-    assert len([*temporary.iterdir()]) == 2
+    with short_directory() as temporary:
+        monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+        in_use = temporary / f"vmpool-nbd-{os.getpid()}-new"
+        in_use.mkdir()
+        argv = [sys.executable, "-c", READING, str(disk)]
+        environment = os.environ | {"TMPDIR": str(temporary)}
+        with subprocess.Popen(argv, stdout=subprocess.PIPE, env=environment) as agent:
+            assert agent.stdout is not None
+            assert agent.stdout.readline() == b"opened\n"
+            agent.kill()
+        until(lambda: not [*temporary.glob("*/socket")], what="qemu-nbd has ended")
+        assert len([*temporary.iterdir()]) == 2
 
-    remove_stale_socket_directories()
+        remove_stale_socket_directories()
 
-    assert [*temporary.iterdir()] == [in_use]
+        assert [*temporary.iterdir()] == [in_use]
 
 
 @pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="needs qemu-nbd")
