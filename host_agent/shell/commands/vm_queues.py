@@ -311,8 +311,8 @@ class VmQueues:
     async def _wait_for_admission(self, pending: PendingCommand) -> Admission:
         """Return the admission decision for a command, waiting for a lease if it needs one.
 
-        A command that is cancelled or overtaken during the wait is refused, unless it needs its
-        handler. The current count of lease losses is stored in `pending.lease_losses`.
+        A command that is overtaken during the wait is refused. So is a cancelled one, unless it
+        needs its handler. The current count of lease losses is stored in `pending.lease_losses`.
         """
         while True:
             admission = self._admit(pending)
