@@ -91,6 +91,7 @@ STORAGE: Final = (
     "tests/e2e/test_ageing.py",
 )
 # Each of these files runs three such kernels, which would starve the hosts of other lab tests.
+# They also run one at a time, because an idle host can already need a third of a CPU.
 SAN: Final = (
     "tests/e2e/lab/confined_moves",
     *_files("e2e/lab", "san_backups", "san_faults", "san_path_loss", "san_restore"),
@@ -177,7 +178,7 @@ STEPS: Final = (
         workers=3,
         environment=("VMPOOL_SEED={seed}",),
     ),
-    Step("lab-san", "real hosts with a SAN", minutes=75, minutes_max=90, paths=SAN, workers=2),
+    Step("lab-san", "real hosts with a SAN", minutes=75, minutes_max=90, paths=SAN),
     Step("lab-overload", "tests that need both CPUs", minutes=30, paths=ALONE),
     *(
         Step(
