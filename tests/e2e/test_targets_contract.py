@@ -45,7 +45,12 @@ pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there 
 QUIET: Final = BackgroundProgress()
 DISKS: Final = 2
 WRITERS: Final = ("folder", "s3", "pool")
-with_writers: Final = pytest.mark.parametrize("target", WRITERS, indirect=True)
+# Each run of restic is slow, so CI runs only the first test with S3.
+with_writers: Final = pytest.mark.parametrize(
+    "target",
+    [pytest.param(x, marks=pytest.mark.nightly if x == "s3" else ()) for x in WRITERS],
+    indirect=True,
+)
 
 Write = Callable[[SnapshotDisk, ResumePoint, MonitorFactory], None]
 

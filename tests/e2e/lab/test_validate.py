@@ -122,6 +122,7 @@ def rows(report: Report, outcome: Outcome) -> dict[tuple[str, str], CheckResult]
     return {(x.subject, x.check): x for x in report.checks if x.outcome is outcome}
 
 
+@pytest.mark.nightly
 def test_a_healthy_pool_passes_and_nothing_is_left_behind(site: ValidatedPool) -> None:
     site.api.pool.enable_ha([], {})
     alerts = site.api.message.get_all_records_where('field "status" = "active"').keys()

@@ -95,6 +95,7 @@ def test_lost_responses_leave_no_duplicate_or_orphan(
         lossy.logout()
 
 
+@pytest.mark.nightly
 def test_a_repeated_confirmation_of_an_upload_is_not_an_error(stage: Stage) -> None:
     task = stage.admin.call("task.create", "upload", "")
     for _ in range(2):
@@ -144,6 +145,7 @@ def test_a_disk_that_is_attached_again_with_another_number_keeps_its_data(
     assert vm.apply(disks={"0": SMALL, "2": {"size_gib": 2}}).state["disk_ids"]["2"] == own
 
 
+@pytest.mark.nightly
 def test_a_plan_names_the_disk_that_a_revert_has_detached(stage: Stage, vm: Managed) -> None:
     admin = stage.admin
     snapshot = admin.run("VM.snapshot", admin.ref("VM", vm.apply().id), "before")
@@ -168,6 +170,7 @@ def test_a_protected_vm_is_neither_stopped_nor_stripped(stage: Stage, vm: Manage
     stage.cli("vm", "set", vm.id, "--no-deletion-protection")
 
 
+@pytest.mark.nightly
 def test_a_network_in_use_by_a_halted_vm_is_not_deleted(stage: Stage, vm: Managed) -> None:
     network = Managed(stage.admin, "network", name="used").apply()
     vm.apply(nics={"0": {"network": network.id}}, power_state="halted")
@@ -202,6 +205,7 @@ def test_only_its_own_pool_can_declare_a_vm_deleted(
         assert not vm.state
 
 
+@pytest.mark.nightly
 def test_a_missing_vm_is_an_error_for_a_scoped_token(stage: Stage, vm: Managed) -> None:
     with stage.token_session("--role", "vm-power-admin", "--scope", "tag:team") as vm.session:
         image = Managed(vm.session, "image", catalog="debian-13").apply()
@@ -242,6 +246,7 @@ def test_a_refreshed_image_or_changed_cloud_init_changes_no_vm(stage: Stage, vm:
     stage.cli("vm", "destroy", new, "--disks", "--yes")
 
 
+@pytest.mark.nightly
 def test_a_vm_with_additional_disks_uses_a_shared_default_sr(tmp_path: Path) -> None:
     with running_stage(tmp_path, masters=1) as stage:
         image = Managed(stage.admin, "image", catalog="debian-13").apply()
@@ -305,6 +310,7 @@ def test_a_guest_that_keeps_a_disk_is_stopped_only_if_reboots_are_allowed(
     assert vm.apply(allow_reboot=True).state["power_state"] == "running"
 
 
+@pytest.mark.nightly
 def test_a_raw_disk_grows_only_if_reboots_are_allowed(stage: Stage, vm: Managed) -> None:
     sr = stage.admin.ref("SR", vm.apply().state["disks"]["0"]["sr"])
     raw = stage.admin.run("VDI.create", disk_record("raw", sr, 1 << 20, sm_config={"type": "raw"}))
@@ -315,6 +321,7 @@ def test_a_raw_disk_grows_only_if_reboots_are_allowed(stage: Stage, vm: Managed)
     assert vm.apply(allow_reboot=True).state["power_state"] == "running"
 
 
+@pytest.mark.nightly
 def test_secure_boot_is_read_as_the_pool_reads_it(stage: Stage, vm: Managed) -> None:
     ref = stage.admin.ref("VM", vm.apply(firmware="uefi-secure", power_state="halted").id)
     stage.admin.call("VM.set_platform", ref, {"secureboot": "1"})
@@ -331,6 +338,7 @@ def test_a_replacement_with_a_wrong_uuid_fails_in_the_plan(stage: Stage, vm: Man
         new.plan(image=vm.id)
 
 
+@pytest.mark.nightly
 def test_a_template_does_not_inherit_the_checksum_of_its_image(
     stage: Stage, vm: Managed, image: str
 ) -> None:
@@ -374,6 +382,7 @@ def test_a_migration_or_a_revert_is_not_undone_and_orphans_no_disk(
     vm.assert_empty_plan()
 
 
+@pytest.mark.nightly
 def test_an_imported_vm_keeps_its_disks_after_a_migration_and_a_revert(
     stage: Stage, vm: Managed, image: str
 ) -> None:
@@ -405,6 +414,7 @@ def test_the_disks_of_a_new_vm_are_on_one_host(stage: Stage, vm: Managed) -> Non
     other.destroy()
 
 
+@pytest.mark.nightly
 def test_a_schedule_decides_the_power_state(stage: Stage, vm: Managed) -> None:
     stage.cli("pool", "set", "time-zone=Europe/Berlin")
     vm.apply(power_state="running", settings={"start-at": "Sun 03:00", "stop-at": "Sun 02:59"})
@@ -444,6 +454,7 @@ def test_an_image_with_a_wrong_checksum_never_exists(stage: Stage) -> None:
     stage.await_census(before)
 
 
+@pytest.mark.nightly
 def test_a_read_only_token_lists_the_inventory(stage: Stage, vm: Managed) -> None:
     vm.apply(tags=["shop"], cloud_init={"user": "anna", "address": "192.0.2.9/24"})
     token = stage.cli("token", "create", "--role", "read-only")

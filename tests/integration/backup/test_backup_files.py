@@ -19,6 +19,7 @@ from vmpool.backup.store.images import set_backing_image
 from vmpool.client.errors import OperationError
 
 
+@pytest.mark.nightly
 def test_files_of_a_disk_are_listed_and_extracted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
