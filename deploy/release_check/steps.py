@@ -178,7 +178,7 @@ STEPS: Final = (
         workers=3,
         environment=("VMPOOL_SEED={seed}",),
     ),
-    Step("lab-san", "real hosts with a SAN", minutes=75, minutes_max=90, paths=SAN),
+    Step("lab-san", "real hosts with a SAN", minutes=100, minutes_max=90, paths=SAN),
     Step("lab-overload", "tests that need both CPUs", minutes=30, paths=ALONE),
     *(
         Step(
