@@ -91,7 +91,7 @@ STORAGE: Final = (
     "tests/e2e/test_ageing.py",
 )
 # Each of these files runs three such kernels, which would starve the hosts of other lab tests.
-# They also run one at a time, because an idle host can already need a third of a CPU.
+# They also run one at a time, because the periodic checks of their agents take much of the CPU.
 SAN: Final = (
     "tests/e2e/lab/confined_moves",
     *_files("e2e/lab", "san_backups", "san_faults", "san_path_loss", "san_restore"),
