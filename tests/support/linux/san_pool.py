@@ -275,8 +275,8 @@ class SanPool:
         names = {other.name: other.address() for other in self.san.hosts}
         write_host_files(libvirt, uuid=member.uuid, address=member.address, addresses_by_name=names)
         # The lab's keepalive timeout of 4 s would abort migrations between these slow machines.
-        # Their kernel lacks the inet family of nftables. Each run of nft would therefore fail, and
-        # the agent's retries would take much of the CPU.
+        # nft is removed because their kernel lacks its inet family, and the agent's retries would
+        # take much of the CPU. These hosts therefore have no frame filter or migration firewall.
         host.check(
             f"cp -r {self.files.directory / host.name}/etc/. /etc; cp {libvirt}/hosts /etc\n"
             f"cp {libvirt}/etc/*.conf /etc/libvirt; sed -i /^keepalive_/d /etc/libvirt/qemu.conf\n"
