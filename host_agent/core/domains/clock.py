@@ -1,5 +1,6 @@
 """Reads a guest's RTC offset from its domain, and decides how its system clock is corrected."""
 
+from enum import Enum, auto
 from typing import Final
 
 import defusedxml.ElementTree
@@ -56,16 +57,30 @@ def allows_time_sync(xml: str) -> bool:
     return metadata.config.platform.get(SYNC_TIME, "").lower() not in {"false", "0"}
 
 
-def is_clock_correct(guest_s: float, host_s: tuple[float, float], *, offset_s: int) -> bool:
+class ClockState(Enum):
+    """The result of comparing a guest's system clock. UNCERTAIN is due to a slow query."""
+
+    CORRECT = auto()
+    WRONG = auto()
+    UNCERTAIN = auto()
+
+
+def compare_clock(guest_s: float, host_s: tuple[float, float], *, offset_s: int) -> ClockState:
     """Return whether a guest's system clock agrees with the host's clock or with the guest's RTC.
 
     Args:
         guest_s: the guest's Unix time.
-        host_s: the host's Unix time before and after the query of the guest.
+        host_s: the host's Unix time before and after the query of the guest. The guest may have
+            read its clock at any time in between.
         offset_s: the offset of the guest's RTC.
     """
-    earliest_s, latest_s = host_s[0] - CLOCK_ERROR_S_MAX, host_s[1] + CLOCK_ERROR_S_MAX
-    return any(earliest_s <= guest_s - each <= latest_s for each in (0, offset_s))
+    before_s, after_s = host_s
+    readings_s = (guest_s, guest_s - offset_s)
+    if any(after_s - CLOCK_ERROR_S_MAX <= x <= before_s + CLOCK_ERROR_S_MAX for x in readings_s):
+        return ClockState.CORRECT
+    if any(before_s - CLOCK_ERROR_S_MAX <= x <= after_s + CLOCK_ERROR_S_MAX for x in readings_s):
+        return ClockState.UNCERTAIN
+    return ClockState.WRONG
 
 
 def is_intentional_offset(offset_s: int) -> bool:

@@ -23,8 +23,10 @@ import libvirt
 import structlog
 
 from host_agent.core.domains.clock import (
+    CLOCK_ERROR_S_MAX,
+    ClockState,
     allows_time_sync,
-    is_clock_correct,
+    compare_clock,
     is_intentional_offset,
     rtc_offset_s,
     rtc_report,
@@ -179,24 +181,29 @@ def correct_clock(connection: Any, *, vm_uuid: str, event_offset_s: int | None) 
     try:
         domain = connection.lookupByUUIDString(vm_uuid)
         domain.agentSetResponseTimeout(GUEST_AGENT_TIMEOUT_S, 0)
-        if not _has_correct_clock(domain, offset_s):
+        state = _query_clock(domain, offset_s)
+        if state is ClockState.WRONG:
+            started_at = time.monotonic()
             _set_clock(domain, offset_s)
             log.info("guest.clock_set", vm=vm_uuid)
+            # A guest that receives the time late sets its clock late by as much.
+            is_slow = time.monotonic() - started_at > CLOCK_ERROR_S_MAX
+            state = ClockState.UNCERTAIN if is_slow else ClockState.CORRECT
     except _AGENT_ERRORS as error:
         # The guest controls the text.
         return f"the guest agent has failed: {str(error)[:200]!r}"
-    return ""
+    return "" if state is ClockState.CORRECT else "the guest agent is too slow to verify the clock"
 
 
-def _has_correct_clock(domain: Any, offset_s: int) -> bool:
-    """Return whether the guest's clock is correct; False if its agent does not report the time."""
+def _query_clock(domain: Any, offset_s: int) -> ClockState:
+    """Return the state of the guest's clock; WRONG if its agent does not report the time."""
     before_s = time.time()
     try:
         found = domain.getTime()
     except _AGENT_ERRORS:
-        return False
+        return ClockState.WRONG
     guest_s = found["seconds"] + found["nseconds"] / 1e9
-    return is_clock_correct(guest_s, (before_s, time.time()), offset_s=offset_s)
+    return compare_clock(guest_s, (before_s, time.time()), offset_s=offset_s)
 
 
 def _set_clock(domain: Any, offset_s: int) -> None:

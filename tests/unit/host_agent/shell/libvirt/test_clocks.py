@@ -4,14 +4,19 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
+from unittest import mock
 
 import anyio
 import libvirt
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
+from host_agent.core.domains.clock import CLOCK_ERROR_S_MAX
 from host_agent.core.domains.xml import DomainEmulation, domain_xml
 from host_agent.core.guest_agent.responses import CHANNEL
 from host_agent.shell.libvirt.clocks import ATTEMPT_DELAYS_S, LibvirtClocks, correct_clock
+from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S
 from tests.contract.hypervisors import config
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -24,7 +29,7 @@ class Guest:
     """A libvirt connection and its only domain, whose guest agent records how its clock is set."""
 
     platform: dict[str, str] = field(default_factory=dict)
-    ahead_s: int = -60
+    ahead_s: float = -60
     os: str = "debian"
     is_hung: bool = False
     requests: list[int] = field(default_factory=list)
@@ -36,7 +41,7 @@ class Guest:
             "controlInfo": lambda: (libvirt.VIR_DOMAIN_CONTROL_OK, 0, 0),
             "agentSetResponseTimeout": lambda *_: None,
             "guestInfo": lambda *_: {"os.id": self.os},
-            "getTime": lambda: {"seconds": int(time.time()) + self.ahead_s, "nseconds": 0},
+            "getTime": self._get_time,
             "setTime": self._set_time,
         }
         return methods[name]
@@ -44,6 +49,9 @@ class Guest:
     def _xml(self, _flags: int) -> str:
         xml = domain_xml(config(vm_uuid=VM, platform=self.platform), DomainEmulation(driver="qemu"))
         return xml.replace(f'"{CHANNEL}"', f'"{CHANNEL}" state="connected"')
+
+    def _get_time(self) -> dict[str, float]:
+        return {"seconds": time.time() + self.ahead_s, "nseconds": 0}
 
     def _set_time(self, _time: object, flags: int) -> None:
         self.requests.append(flags)
@@ -69,6 +77,55 @@ def test_only_a_wrong_clock_is_set_and_an_intentional_offset_survives(
 ) -> None:
     assert correct_clock(guest, vm_uuid=VM, event_offset_s=None) == ""
     assert guest.requests == expected
+
+
+@dataclass
+class SlowGuest(Guest):
+    """A guest and the host's clock. The first requests each take one of `delays_s`.
+
+    A query is delayed on its way back, and a new time on its way to the guest, unless `is_reversed`.
+    """
+
+    delays_s: list[float] = field(default_factory=list)
+    is_reversed: bool = False
+    now_s: float = 1_000_000.0
+
+    def _delay(self) -> float:
+        delay_s = self.delays_s.pop(0) if self.delays_s else 0.0
+        self.now_s += delay_s
+        return delay_s
+
+    def _get_time(self) -> dict[str, float]:
+        delay_s = self._delay()
+        read_at_s = self.now_s - (0 if self.is_reversed else delay_s)
+        return {"seconds": read_at_s + self.ahead_s, "nseconds": 0}
+
+    def _set_time(self, _time: object, flags: int) -> None:
+        self.requests.append(flags)
+        self.ahead_s = -self._delay()
+        if -self.ahead_s > GUEST_AGENT_TIMEOUT_S:
+            raise libvirt.libvirtError("timed out")
+
+
+@given(
+    ahead_s=st.sampled_from([-60, -3, 0, 3]),
+    delays_s=st.lists(st.sampled_from([0.0, 1.5, 3.0, 4.5, 6.0]), max_size=6),
+    is_reversed=st.booleans(),
+)
+@example(ahead_s=-60, delays_s=[0.0, 3.0], is_reversed=False)
+@example(ahead_s=-60, delays_s=[0.0, 6.0, 4.5], is_reversed=True)
+def test_a_slow_guest_ends_with_a_correct_clock(
+    ahead_s: int, delays_s: list[float], is_reversed: bool
+) -> None:
+    guest = SlowGuest(ahead_s=ahead_s, delays_s=[*delays_s], is_reversed=is_reversed)
+    with mock.patch("host_agent.shell.libvirt.clocks.time") as clock:
+        clock.time = clock.monotonic = lambda: guest.now_s
+        clock.time_ns = lambda: int(guest.now_s * 1e9)
+        retries = (correct_clock(guest, vm_uuid=VM, event_offset_s=None) for _ in ATTEMPT_DELAYS_S)
+        assert "" in retries
+
+    assert abs(guest.ahead_s) <= CLOCK_ERROR_S_MAX
+    assert ahead_s or not guest.requests, "a correct clock was set"
 
 
 @virtual
