@@ -102,6 +102,10 @@ ALONE: Final = (
     *_files("e2e/lab", "load_balancing", "short_leases", "nfs_locks"),
     "tests/e2e/cluster/test_faults.py",
 )
+# Each of these files boots Debian many times, and needs a whole CPU to end within its time limit.
+DEBIAN_GUESTS: Final = _files("e2e/lab", "debian_life", "guides")
+# This file runs three installed pools. A Debian guest beside them does not boot in 15 minutes.
+FAULT_MATRIX: Final = _files("e2e/lab", "fault_matrix")
 # Debian 13 runs all other files of their areas. Debian 12 repeats the files that depend on its apt,
 # systemd, libvirt, QEMU, Ceph or AppArmor profiles (ADR 183).
 ONLY_ON_12: Final = _files("e2e/lab", "update_from_release")
@@ -111,6 +115,7 @@ INSTALLED_ON_12: Final = (
     *_files("e2e/lab", "systemd", "service_restarts", "bridged_machines"),
     *_files("e2e/lab", "installed_guests", "vmware_cutover"),
 )
+NOT_INSTALLED_13: Final = ("tests/servers", *ONLY_ON_12, *DEBIAN_GUESTS, *FAULT_MATRIX)
 CEPH_ON_12: Final = ("tests/contract", *_files("e2e/lab", "ceph_fencing", "ceph_guests"))
 SERVERS_ON_12: Final = _files(
     "servers", "boot", "file_restore", "iscsi", "migration", "running_guest", "uefi", "validate"
@@ -213,16 +218,36 @@ STEPS: Final = (
         Step(
             f"installed-{number}",
             f"the package on Debian {number}",
-            minutes=40 if number == "12" else 140,
+            minutes=40 if number == "12" else 110,
             setup_minutes=5,
             minutes_max=90,
             paths=INSTALLED_ON_12 if number == "12" else ("tests",),
-            ignored=() if number == "12" else ("tests/servers", *ONLY_ON_12),
+            ignored=() if number == "12" else NOT_INSTALLED_13,
             markers=("installed",),
             workers=3,
             environment=(f"VMPOOL_LAB_RELEASE={release}",),
         )
         for number, release in DEBIAN.items()
+    ),
+    Step(
+        "installed-guests",
+        "Debian guests and the guides on Debian 13",
+        minutes=45,
+        setup_minutes=5,
+        minutes_max=90,
+        paths=DEBIAN_GUESTS,
+        markers=("installed",),
+        workers=2,
+        environment=(f"VMPOOL_LAB_RELEASE={DEBIAN['13']}",),
+    ),
+    Step(
+        "installed-faults",
+        "the fault matrix on Debian 13",
+        minutes=20,
+        setup_minutes=5,
+        paths=FAULT_MATRIX,
+        markers=("installed",),
+        environment=(f"VMPOOL_LAB_RELEASE={DEBIAN['13']}",),
     ),
     Step(
         "storage",
