@@ -16,6 +16,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -32,7 +33,7 @@ from host_agent.core.domains.clock import (
     rtc_report,
 )
 from host_agent.core.guest_agent.responses import is_agent_connected
-from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S, UNDECODABLE
+from host_agent.shell.libvirt.guest import GUEST_AGENT_TIMEOUT_S, NO_RESPONSE, UNDECODABLE
 from host_agent.shell.libvirt.live_xml import observe_xml
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.ports.notifier import Notifier
@@ -44,6 +45,21 @@ _WOKE: Final = libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_STARTE
 _AGENT_ERRORS: Final = (libvirt.libvirtError, *UNDECODABLE)
 
 log = structlog.get_logger(__name__)
+
+
+@dataclass(kw_only=True)
+class Correction:
+    """The progress in correcting one guest's clock after a pause.
+
+    Attributes:
+        due_at: the event loop's time of the next attempt.
+        attempts: the number of attempts so far.
+        has_sent_time: whether an attempt has tried to set the clock.
+    """
+
+    due_at: float = 0.0
+    attempts: int = 0
+    has_sent_time: bool = False
 
 
 class LibvirtClocks:
@@ -65,8 +81,7 @@ class LibvirtClocks:
         self._needs_scan = False
         # Domains that have booted paused, and whose guests have not run yet.
         self._unreleased: set[str] = set()
-        # The time and the number of the next attempt to correct each clock, by VM.
-        self._attempts: dict[str, tuple[float, int]] = {}
+        self._corrections: dict[str, Correction] = {}
         self._rtc_changed, self._attempt_queued = Notifier(), Notifier()
 
     def on_connected(self) -> None:
@@ -88,7 +103,7 @@ class LibvirtClocks:
             self.queue_correction((vm_uuid,))
         elif event in {libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_UNDEFINED}:
             self._event_offsets.pop(vm_uuid, None)
-            self._attempts.pop(vm_uuid, None)
+            self._corrections.pop(vm_uuid, None)
             self._unreleased.discard(vm_uuid)
             booted = libvirt.VIR_DOMAIN_EVENT_STARTED, libvirt.VIR_DOMAIN_EVENT_STARTED_BOOTED
             if (event, detail) == booted:
@@ -101,11 +116,12 @@ class LibvirtClocks:
     def queue_correction(self, vm_uuids: Iterable[str]) -> None:
         """Queue the first attempt to correct the clocks of these guests."""
         for vm_uuid in vm_uuids:
-            self._queue_attempt(vm_uuid, 0)
+            self._queue_attempt(vm_uuid, Correction())
 
-    def _queue_attempt(self, vm_uuid: str, number: int) -> None:
-        due_at = asyncio.get_running_loop().time() + ATTEMPT_DELAYS_S[number]
-        self._attempts[vm_uuid] = due_at, number
+    def _queue_attempt(self, vm_uuid: str, correction: Correction) -> None:
+        delay_s = ATTEMPT_DELAYS_S[correction.attempts]
+        correction.due_at = asyncio.get_running_loop().time() + delay_s
+        self._corrections[vm_uuid] = correction
         self._attempt_queued.notify()
 
     async def rtc_offset(self, vm_uuid: str) -> RtcOffsetSeen | None:
@@ -125,20 +141,28 @@ class LibvirtClocks:
         return changed
 
     async def correct_after_pauses(self) -> None:
-        """Make the queued attempts one at a time, in the order in which they are due."""
+        """Make the queued attempts one at a time. Of those that are due, retries come last."""
         loop = asyncio.get_running_loop()
+
+        def priority(vm_uuid: str) -> tuple[float, int]:
+            correction = self._corrections[vm_uuid]
+            return max(correction.due_at - now, 0.0), correction.attempts
+
         while True:
-            vm_uuid = min(self._attempts, key=self._attempts.__getitem__, default=None)
+            now = loop.time()
+            vm_uuid = min(self._corrections, key=priority, default=None)
             if vm_uuid is None:
                 await self._attempt_queued.wait()
-            elif (delay_s := self._attempts[vm_uuid][0] - loop.time()) > 0:
+            elif (delay_s := self._corrections[vm_uuid].due_at - now) > 0:
                 await self._attempt_queued.wait(timeout_s=delay_s)
             else:
-                await self._attempt(vm_uuid, self._attempts.pop(vm_uuid)[1])
+                await self._attempt(vm_uuid, self._corrections.pop(vm_uuid))
 
-    async def _attempt(self, vm_uuid: str, number: int) -> None:
+    async def _attempt(self, vm_uuid: str, correction: Correction) -> None:
         offset_s = self._event_offsets.get(vm_uuid)
-        correct = partial(correct_clock, vm_uuid=vm_uuid, event_offset_s=offset_s)
+        correct = partial(
+            correct_clock, vm_uuid=vm_uuid, event_offset_s=offset_s, correction=correction
+        )
         try:
             why = (
                 "guests are frozen"
@@ -147,10 +171,11 @@ class LibvirtClocks:
             )
         except HypervisorUnavailable as error:
             why = str(error)
-        if not why or vm_uuid in self._attempts:
+        if not why or vm_uuid in self._corrections:
             return
-        if number + 1 < len(ATTEMPT_DELAYS_S):
-            self._queue_attempt(vm_uuid, number + 1)
+        correction.attempts += 1
+        if correction.attempts < len(ATTEMPT_DELAYS_S):
+            self._queue_attempt(vm_uuid, correction)
         else:
             log.info("guest.clock_not_set", vm=vm_uuid, why=why)
 
@@ -170,7 +195,9 @@ def _active_vms(connection: Any) -> list[str]:
     return [domain.UUIDString() for domain in domains]
 
 
-def correct_clock(connection: Any, *, vm_uuid: str, event_offset_s: int | None) -> str:
+def correct_clock(
+    connection: Any, *, vm_uuid: str, event_offset_s: int | None, correction: Correction
+) -> str:
     """Set a guest's system clock if it is wrong, and return the reason for a retry, or ""."""
     xml = _domain_xml(connection, vm_uuid=vm_uuid)
     if not xml or not allows_time_sync(xml):
@@ -178,12 +205,14 @@ def correct_clock(connection: Any, *, vm_uuid: str, event_offset_s: int | None) 
     if not is_agent_connected(xml):
         return "no guest agent is connected"
     offset_s = rtc_offset_s(xml, event_offset_s) or 0
+    if correction.has_sent_time and not is_intentional_offset(offset_s):
+        offset_s = 0  # A guest that has received the time late has also set its RTC late.
     try:
         domain = connection.lookupByUUIDString(vm_uuid)
         domain.agentSetResponseTimeout(GUEST_AGENT_TIMEOUT_S, 0)
         state = _query_clock(domain, offset_s)
         if state is ClockState.WRONG:
-            started_at = time.monotonic()
+            correction.has_sent_time, started_at = True, time.monotonic()
             _set_clock(domain, offset_s)
             log.info("guest.clock_set", vm=vm_uuid)
             # A guest that receives the time late sets its clock late by as much.
@@ -196,11 +225,13 @@ def correct_clock(connection: Any, *, vm_uuid: str, event_offset_s: int | None) 
 
 
 def _query_clock(domain: Any, offset_s: int) -> ClockState:
-    """Return the state of the guest's clock; WRONG if its agent does not report the time."""
+    """Return the state of the guest's clock; WRONG if its agent refuses to report the time."""
     before_s = time.time()
     try:
         found = domain.getTime()
-    except _AGENT_ERRORS:
+    except libvirt.libvirtError as error:
+        return ClockState.UNCERTAIN if error.get_error_code() in NO_RESPONSE else ClockState.WRONG
+    except UNDECODABLE:
         return ClockState.WRONG
     guest_s = found["seconds"] + found["nseconds"] / 1e9
     return compare_clock(guest_s, (before_s, time.time()), offset_s=offset_s)

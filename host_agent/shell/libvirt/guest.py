@@ -26,7 +26,7 @@ GUEST_AGENT_TIMEOUT_S: Final = 5
 # A guest agent responds to a shutdown request only to refuse it.
 _REFUSAL_TIMEOUT_S: Final = 1
 # virErrorNumber: AGENT_UNRESPONSIVE, and AGENT_COMMAND_TIMEOUT of libvirt 11.2 and later.
-_NO_RESPONSE: Final = (86, 112)
+NO_RESPONSE: Final = (86, 112)
 # virDomainGuestInfoTypes: the operating system, the host name and the interfaces.
 _INFO_TYPES: Final = (2, 8, 64)
 # libvirt's Python binding raises one of these for a string that is not UTF-8, also in an error
@@ -81,7 +81,7 @@ def request_agent_shutdown(domain: Any, *, deadline: float) -> bool:
     try:
         libvirt_qemu.qemuAgentCommand(domain, request, _REFUSAL_TIMEOUT_S, 0)
     except libvirt.libvirtError as error:
-        return error.get_error_code() in _NO_RESPONSE
+        return error.get_error_code() in NO_RESPONSE
     except UNDECODABLE:
         return False
     return True
