@@ -40,7 +40,8 @@ INSIDE: Final = "; ".join(
         'shift; exec "$@"',
     )
 )
-COMMAND_TIMEOUT_S: Final = 400.0
+# The longest command is `pool update`, which takes two minutes per machine beside other pools.
+COMMAND_TIMEOUT_S: Final = 1_200.0
 
 M = TypeVar("M", bound="CleanMachine")
 
