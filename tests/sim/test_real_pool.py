@@ -21,12 +21,15 @@ from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
 from tests.sim.installed_pool import extended, installed, write_export
 from tests.support.facts import vm_created
+from vmpool.simulator.clients import replication_client
 from vmpool.simulator.clients.client import Session
 from vmpool.simulator.faults.schedule import CableCut, MasterCrash, SwitchOutage
-from vmpool.simulator.runs import incident_world
+from vmpool.simulator.runs import incident_world, simulation
 from vmpool.simulator.runs.incident import Incident, IncidentError, load_incident
+from vmpool.simulator.runs.incident_run import run_seed
 from vmpool.simulator.runs.stepped import SteppedWorld
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S, BootTime
+from vmpool.simulator.world.config import SimulationConfig
 from vmpool.simulator.world.isolation import IsolationError
 from vmpool.simulator.world.virtual_time import OWNER, Owner
 
@@ -273,3 +276,25 @@ def test_a_pool_with_a_dead_host_and_a_pending_restart_recovers() -> None:
     assert incident.unreachable_hosts == ("n2",)
     with SteppedWorld(log=incident) as world:
         assert (world.recover(), world.problems(), world.protected_vms_down()) == ([], [], [])
+
+
+def replicate_protected_vms(directory: Path) -> simulation.Outcome:
+    """Run a seed whose client replicates protected VMs, in a pool that tolerates a host failure."""
+    log = write_export(directory / "log", extended())
+    return run_seed(1, SimulationConfig(log=str(log), kinds=("copies",), fault_phase_s=20.0))
+
+
+@pytest.mark.nightly
+def test_a_client_ends_the_protection_of_a_vm_to_stop_its_replication(tmp_path: Path) -> None:
+    outcome = replicate_protected_vms(tmp_path)
+    assert not outcome.violations, str(outcome)
+
+
+@pytest.mark.nightly
+def test_the_merges_of_an_endless_replication_do_not_keep_a_run_from_ending(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replication_client, "FAILOVER_PLAN_ERRORS", frozenset())
+    monkeypatch.setattr(simulation, "MERGES_TIMEOUT_S", 10.0)
+    violations = replicate_protected_vms(tmp_path).violations
+    assert any("client copies has not finished" in violation for violation in violations)

@@ -6,6 +6,7 @@ Replication is then stopped and its replicas are deleted, except for unique data
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from pool_master.core.ha.planner import RESTART
@@ -16,6 +17,7 @@ from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
     Replication,
 )
+from shared.xenapi.errors import HaConstraintViolationSrNotShared, HaOperationWouldBreakFailoverPlan
 from shared.xenapi.refs import NULL
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.checks.vm_replication import CLIENT_NAME, ReplicationChecks
@@ -30,6 +32,9 @@ DISKS_PER_VM: Final = 2
 # Replicate every 10 s, with no limit on the data loss of a failover.
 REPLICATION_SETTINGS: Final = ("10", "0")
 POLL_INTERVAL_S: Final = 0.5
+FAILOVER_PLAN_ERRORS: Final = frozenset(
+    {HaOperationWouldBreakFailoverPlan.code, HaConstraintViolationSrNotShared.code}
+)
 MEMORY_MIN: Final = str(2 * MIB)
 MINIMAL_MEMORY: Final = {
     f"memory_{name}": MEMORY_MIN
@@ -182,7 +187,11 @@ class ReplicationClient(Client):
             await asyncio.sleep(POLL_INTERVAL_S)
 
     async def _call_until_success(self, method: str, vm: str, *values: Any) -> None:
-        """Repeat a call until it succeeds or the VM no longer exists."""
+        """Repeat a call until it succeeds or the VM no longer exists.
+
+        If the failover plan depends on the VM's replica, this ends the VM's protection, as the
+        error advises.
+        """
         while self._checks.vm(vm) is not None:
             try:
                 await self.session.call(method, vm, *values)
@@ -190,6 +199,9 @@ class ReplicationClient(Client):
                 continue
             except Refused as refused:
                 self.record_failure(str(refused))
+                if refused.code in FAILOVER_PLAN_ERRORS:
+                    with suppress(ConnectionDropped, Refused):
+                        await self.session.call("VM.set_ha_restart_priority", vm, "")
                 await asyncio.sleep(POLL_INTERVAL_S)
                 continue
             return

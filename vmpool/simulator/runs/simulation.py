@@ -79,9 +79,9 @@ from vmpool.simulator.world.timeline import Timeline
 # Within this time after the last fault, every operation must end, and the pool and its hosts must
 # converge. See `recovery_timeout_s`.
 RECOVERY_TIMEOUT_S: Final = 90.0
-# After a restore, merges extend the recovery only for this long. Replication would cause new ones
-# forever if its client were stuck.
-MERGES_TIMEOUT_S: Final = 300.0
+# Merges extend the recovery only for this long. Replication would cause new ones forever if its
+# client were stuck.
+MERGES_TIMEOUT_S: Final = 600.0
 STABLE_PERIOD_S: Final = 2.0
 START_TIMEOUT_S: Final = 10.0
 CHECK_INTERVAL_S: Final = 2.0
@@ -501,16 +501,17 @@ class Simulation:
         """Wait for the fault phase to end at `until`, and then for the pool to recover (I5, I9).
 
         The pool must be free of problems for STABLE_PERIOD_S, and `recovered_s` is set to the time
-        that it needed. After the recovery timeout, which each new merge restarts, the remaining
-        problems are violations, and `client_tasks` are cancelled.
+        that it needed. After the recovery timeout, which each new merge within MERGES_TIMEOUT_S
+        restarts, the remaining problems are violations, and `client_tasks` are cancelled.
         """
         await asyncio.sleep(until - self.loop.time())
         timeout_s = recovery_timeout_s(self.checks)
-        deadline = self.loop.time() + timeout_s + self._backoff_s()
+        retries_due = self.loop.time() + self._backoff_s()
+        deadline = retries_due + timeout_s
         healthy_since, merging = None, self.disk_checks.merge_tasks()
         while True:
             # A VM's images are merged one after another, so each new merge restarts the timeout.
-            is_overdue = self.checks.is_restored and self.loop.time() > until + MERGES_TIMEOUT_S
+            is_overdue = self.loop.time() > retries_due + MERGES_TIMEOUT_S
             if (merges := self.disk_checks.merge_tasks()) - merging and not is_overdue:
                 deadline = self.loop.time() + timeout_s
             merging = merges
