@@ -56,8 +56,11 @@ def is_replicated(first: CleanMachine) -> bool:
 
 
 @contextmanager
-def vms_being_created(first: CleanMachine, pause_s: float = 0.1) -> Iterator[list[str]]:
-    """Keep creating VMs in one session, and yield the names of the acknowledged ones."""
+def vms_being_created(*machines: CleanMachine, pause_s: float = 0.1) -> Iterator[list[str]]:
+    """Keep creating VMs in one session, and yield their names. No call may fail.
+
+    A client with only one address depends on that machine, so name several if they restart.
+    """
     created: list[str] = []
 
     def create() -> None:
@@ -65,7 +68,7 @@ def vms_being_created(first: CleanMachine, pause_s: float = 0.1) -> Iterator[lis
         client.call("VM.create", vm_record(name))
         created.append(name)
 
-    with client_of([first]) as client, polling_in_background(create, pause_s=pause_s):
+    with client_of(machines) as client, polling_in_background(create, pause_s=pause_s):
         yield created
     assert created
 

@@ -58,7 +58,7 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     for machine in machines:
         machine.command("systemd-run", "python3", "-c", DOWNLOADING)
     began = starts(machines)
-    with vms_being_created(first) as created:
+    with vms_being_created(*machines) as created:
         first.vmpool("pool", "update", f"/srv/{next_package.name}")
     assert versions(machines) == {NEXT_VERSION}
     with client_of(machines) as client:
