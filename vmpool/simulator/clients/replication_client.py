@@ -189,8 +189,9 @@ class ReplicationClient(Client):
     async def _call_until_success(self, method: str, vm: str, *values: Any) -> None:
         """Repeat a call until it succeeds or the VM no longer exists.
 
-        If the failover plan depends on the VM's replica, this ends the VM's protection, as the
-        error advises.
+        If the failover plan depends on the VM's replica, the client ends the VM's protection, as
+        docs/how-to/replicate-vms.md advises. A pool that tolerates no failure has no reason for
+        that refusal, so there the client does not finish, which is a violation.
         """
         while self._checks.vm(vm) is not None:
             try:
@@ -199,7 +200,8 @@ class ReplicationClient(Client):
                 continue
             except Refused as refused:
                 self.record_failure(str(refused))
-                if refused.code in FAILOVER_PLAN_ERRORS:
+                has_plan = self._checks.pool.record.ha_host_failures_to_tolerate > 0
+                if has_plan and refused.code in FAILOVER_PLAN_ERRORS:
                     with suppress(ConnectionDropped, Refused):
                         await self.session.call("VM.set_ha_restart_priority", vm, "")
                 await asyncio.sleep(POLL_INTERVAL_S)
