@@ -18,11 +18,20 @@ SHORT_TIMEOUT = "--timeout=10"
 ARMED_TIMEOUT = "cd /sys/class/watchdog/watchdog0; grep -qx active state; cat timeout"
 
 
+def wait_until_armed(server: Server) -> None:
+    """Wait until the agent arms the hardware watchdog, a few seconds after HA is enabled."""
+    until(
+        lambda: server.run("cat /sys/class/watchdog/watchdog0/state").strip() == "active",
+        what="the watchdog is armed",
+        timeout_s=OPERATION_TIMEOUT_S,
+    )
+
+
 def test_a_hung_server_is_reset(disposable_pool: ServerPool) -> None:
     server = disposable_pool.servers[0]
     guest = protected_guest(disposable_pool, SHORT_TIMEOUT)
     tick = guest.next_tick()
-    server.run(ARMED_TIMEOUT)
+    wait_until_armed(server)
 
     # After a panic, the kernel neither runs any process nor reboots.
     server.run("sysctl kernel.panic=0; (sleep 1; echo c >/proc/sysrq-trigger) >/dev/null 2>&1 &")
@@ -75,7 +84,7 @@ def watched(disposable_pool: ServerPool) -> Server:
     """A server with a protected guest. If its armed watchdog expires, QEMU stops and reports it."""
     server = disposable_pool.servers[0]
     protected_guest(disposable_pool, SHORT_TIMEOUT)
-    server.run(ARMED_TIMEOUT)
+    wait_until_armed(server)
     server.monitor("watchdog-set-action", action="pause")
     return server
 
