@@ -8,6 +8,7 @@ import pytest
 from msgspec import structs
 
 from host_agent.core.control.admission import HostState
+from host_agent.core.control.journal_state import JournalState
 from host_agent.core.control.lease import LeaseGuard
 from host_agent.shell.agent import Agent
 from host_agent.shell.commands import lifecycle, vm_queues
@@ -106,7 +107,7 @@ def starts_a_former_incarnation(patch: Patch) -> None:
 
 
 def forgets_what_it_has_done(patch: Patch) -> None:
-    _admits(patch, lambda _entry, command, known: (None, command, known))
+    patch.setattr(JournalState, "entry", lambda self, command_id: self.begun.get(command_id))
 
 
 def begins_without_writing_it_down(patch: Patch) -> None:
