@@ -52,6 +52,7 @@ from vmpool.machine.config.machine_files import (
     MASTER,
     MASTER_DATA,
     NATS,
+    NATS_UNIT,
     ROOT,
     Identity,
     authority_files,
@@ -98,7 +99,7 @@ from vmpool.machine.joining.messages import MemberRequest
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import make_app
 from vmpool.machine.log_store.local_store import MachineAlerts, monitor_local_store
-from vmpool.machine.log_store.replication import replicate
+from vmpool.machine.log_store.replication import replaced_masters, replicate
 from vmpool.machine.log_store.system_disk import Ballast, MasterDiskAlert
 from vmpool.machine.system.addresses import AddressTracker
 from vmpool.machine.system.install import install_master, replace_files
@@ -114,6 +115,7 @@ from vmpool.machine.system.services import (
 # A revocation reaches the other masters within this interval.
 MASTER_POLL_INTERVAL_S: Final = 2.0
 HOST_POLL_INTERVAL_S: Final = 60.0
+CANCELLATION_TIMEOUT_S: Final = 5.0
 AGENT_UNIT: Final = "vmpool-agent.service"
 MASTER_UNIT: Final = "vmpool-master.service"
 # The configuration files that services read only at startup.
@@ -183,6 +185,8 @@ async def _run() -> None:
                 log.warning("machine.revoked", why=str(error))
                 if master_tasks is not None:
                     master_tasks.cancel()
+                    # A cancelled repair of the log store starts the nats-server again.
+                    await asyncio.wait({master_tasks}, timeout=CANCELLATION_TIMEOUT_S)
                 await asyncio.to_thread(member.leave)
                 await services.start()
             except (DeployError, OSError) as error:
@@ -290,7 +294,7 @@ class Member:
         self._handled_requests: tuple[int, ...] = ()
         self._installation_lock = asyncio.Lock()
         self._failed: Installation | None = None
-        # The masters to which the event log has been fully replicated.
+        # The masters for which `replicate` has finished.
         self._replicated: list[Machine] = []
 
     def machine(self, plan: Plan) -> Machine:
@@ -381,12 +385,12 @@ class Member:
         return plan, self.keys.installed
 
     def leave(self) -> None:
-        """Permanently stop the agent and the master of a revoked machine.
+        """Permanently stop the nats-server, the agent and the master of a revoked machine.
 
-        They would otherwise keep working through a local nats-server. That server keeps running,
-        because the other servers may still need its replica of the event log.
+        The nats-server stops first. The other servers close their routes to it once they know the
+        keys of all masters. The pool's masters and agents would stay connected to it nevertheless.
         """
-        for unit in (AGENT_UNIT, MASTER_UNIT):
+        for unit in (NATS_UNIT, AGENT_UNIT, MASTER_UNIT):
             if unit_file(unit).exists():
                 self._services.remove(unit)
 
@@ -395,15 +399,18 @@ class Member:
     async def replicate_log(self) -> None:
         """On the first of three masters, replicate the event log to any new masters.
 
-        Once all replicas are current, the arbiter is removed from the plan.
+        Once all replicas are current, the arbiter is removed from the plan. The first of two
+        masters only removes the voters of replaced masters, which would raise the quorum.
         """
         plan = await asyncio.to_thread(self._store.read)
         masters = plan.master_machines
         is_first = masters[:1] == [plan.member_by_host_key(self._identity.host.public)]
-        if masters == self._replicated or not is_first or len(masters) < MASTERS:
+        has_all_masters = len(masters) >= MASTERS
+        is_due = masters != self._replicated and (has_all_masters or replaced_masters(plan))
+        if not (is_first and is_due and await replicate(plan, masters[0])):
             return
-        if await replicate(plan, masters[0]):
-            self._replicated = masters
+        self._replicated = masters
+        if has_all_masters:
             await asyncio.to_thread(self._store.change, without_arbiter)
             log.info("machine.log_replicated", masters=[each.name for each in masters])
 

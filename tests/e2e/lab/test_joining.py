@@ -4,6 +4,8 @@ No file is written manually.
 """
 
 import json
+import os
+import signal
 import socket
 import ssl
 import subprocess
@@ -44,9 +46,27 @@ from tests.support.pool import until
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.machine.config.machine_files import SYSTEMD
+from vmpool.machine.config.nats_config import CLIENT_PORT
 
 pytestmark = NEEDS_MACHINES
 CUT_S = 15.0
+QUORUM_LOSS_S = 35.0
+PRINT_VOTERS = """
+import asyncio, sys
+from shared.messaging.nats_bus import Credentials, connect
+from shared.tls.contexts import TlsSettings
+from vmpool.machine.joining.plan_store import PlanStore
+from vmpool.machine.log_store.replication import _fetch_voters
+
+async def main():
+    tls = TlsSettings(authority="/etc/vmpool/cacert.pem").client_context()
+    login = Credentials(user="server", password=PlanStore().read().nats_passwords["server"], tls=tls)
+    bus = await connect([f"tls://{sys.argv[1]}:4222"], name="test", credentials=login)
+    print(*(each.name for each in await _fetch_voters(bus)))
+    await bus.close()
+
+asyncio.run(main())
+"""
 
 
 def token_of_new_admin(master: CleanMachine, root: PoolClient, name: str) -> tuple[str, str]:
@@ -182,6 +202,9 @@ def test_a_host_replaces_a_master_that_leaves_or_dies(
 
         first.vmpool("host", "remove", third.name)
         assert copies([first]) == {first.name, second.name, hosts[0].name}
+        # Masters and agents would stay connected to its nats-server, which has no routes.
+        assert not is_open(third, CLIENT_PORT)
+        assert live([first]) == 4
         third.shut_down()
 
         second.stop()
@@ -199,6 +222,7 @@ def test_a_host_replaces_a_master_that_leaves_or_dies(
             what="the removed machine has deleted its agent unit",
             timeout_s=START_S_MAX,
         )
+        until(lambda: not is_open(second, CLIENT_PORT), what="its nats-server has stopped")
         assert copies([first]) == masters
         assert live([first]) == len(masters)
 
@@ -207,6 +231,37 @@ def test_a_host_replaces_a_master_that_leaves_or_dies(
         with client_of(hosts) as client:
             names = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
         assert {"before", "after"} <= names
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(900)
+def test_a_pool_of_two_survives_the_loss_of_a_second_machine_that_has_replaced_another(
+    tmp_path: Path,
+) -> None:
+    """The removed machine's nats-server must not count towards the quorum."""
+    with clean_machines(tmp_path, "swap", 3, CleanMachine) as machines:
+        first, second, third = machines
+        first.vmpool("pool", "init", "--name", first.name)
+        first.start("pool", "run")
+        until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
+        joins(first, second)
+        until(lambda: live([first]) == 2, what="both hosts are live", timeout_s=START_S_MAX)
+        until(lambda: second.name in voters(first), what="the second server votes")
+        first.vmpool("host", "remove", second.name)
+        second.shut_down()
+        joins(first, third)
+        until(lambda: live([first]) == 2, what="the new host is live", timeout_s=START_S_MAX)
+        expected = {first.name, f"{first.name}-arbiter", third.name}
+        until(lambda: voters(first) == expected, what="the third server has replaced it")
+
+        third.stop()
+        # Fixed delay: NATS needs this long to notice a lost quorum.
+        time.sleep(QUORUM_LOSS_S)
+        # A master that already leads would continue without the quorum.
+        (master,) = first.pids("vmpool-master\0--config")
+        os.kill(master, signal.SIGKILL)
+
+        until(partial(creates, [first], "after"), what="the first machine works alone")
 
 
 @pytest.mark.nightly
@@ -291,6 +346,11 @@ def assert_clients_are_led_from(host: CleanMachine, master: CleanMachine) -> Non
 
         found = until(legend, what="the host has metrics", timeout_s=START_S_MAX)
         assert {entry.split(":")[2] for entry in found} == {uuid}
+
+
+def voters(machine: CleanMachine) -> set[str]:
+    """Return the names of the nats-servers in JetStream's Raft meta group."""
+    return {*machine.command(sys.executable, "-c", PRINT_VOTERS, machine.address).split()}
 
 
 def is_open(machine: CleanMachine, port: int) -> bool:

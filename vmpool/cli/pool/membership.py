@@ -259,7 +259,8 @@ def revoke(
     if was_master:
         terminal.print_text(
             "It was a master, so it has the pool's password and the private key of the pool's "
-            "CA. If it was stolen, create a new pool."
+            "CA. If it was stolen, create a new pool. Switch it off or disconnect it, so that the "
+            "other machines leave its nats-server."
         )
     terminal.print_text(
         "Its VMs restart elsewhere once it is confirmed to be off. Run `vmpool host "

@@ -118,8 +118,8 @@ def removable_machines(plan: Plan) -> dict[str, dict[str, str]]:
 def _removal_warning(plan: Plan) -> str:
     """Return the text that clients show before they remove one of the plan's masters."""
     effect = (
-        "Another machine will take over that role. Keep this machine powered on until the removal "
-        "has finished."
+        "Another machine will take over that role. Keep the other masters running until the "
+        "removal has finished."
         if len(plan.members) > len(plan.master_machines)
         else "No other machine can take over that role. Until a new machine joins, the pool cannot "
         "make changes while another master is down."
@@ -290,7 +290,7 @@ class MachineRemoval:
             return
         self._advance(REPLICATING)
         assert_replicated = partial(self._assert_replicated, masters)
-        condition = f"{masters[-1]} has a complete log store; leave {self._name} running until then"
+        condition = f"{masters[-1]} has a complete log store"
         self._retry(assert_replicated, condition, REPLICATION_TIMEOUT_S)
 
     def _assert_replicated(self, names: list[str]) -> None:

@@ -2,7 +2,8 @@
 
 A new pool has a single replica of each stream and a vote-only arbiter. After a master has been
 replaced, its nats-server is likewise still a voter. `replicate` removes such surplus servers from
-JetStream's Raft meta group, and then raises each stream's replica count to three.
+JetStream's Raft meta group, and then raises each stream's replica count to three. With two masters
+and the arbiter, it only removes the servers of former masters.
 
 Safety:
 - No server is removed before the servers of all masters are current voters, which preserves the
@@ -44,15 +45,29 @@ class Voter:
     is_leader: bool = False
 
 
-def surplus_voters(voters: Collection[Voter], masters: Collection[str]) -> list[Voter] | None:
-    """Return the voters that are not masters, and should be removed.
+def replaced_masters(plan: Plan) -> set[str]:
+    """Return the names of the removed masters of a pool that has two masters and an arbiter.
 
-    The result is None until there are three masters, and all of them are current voters.
+    With one master, such a server does not raise the quorum, and its machine may join again. NATS
+    does not accept a removed voter's name for some minutes.
     """
-    if len(masters) < MASTERS or not {*masters} <= {
-        each.name for each in voters if each.is_current
-    }:
+    masters = {each.name for each in plan.master_machines}
+    if not plan.arbiter or len(masters) != MASTERS - 1:
+        return set()
+    return {each.name for each in plan.machines if plan.is_master(each)} - masters
+
+
+def surplus_voters(
+    voters: Collection[Voter], masters: Collection[str], replaced: Collection[str]
+) -> list[Voter] | None:
+    """Return the voters to remove, or None until all masters are current voters.
+
+    With three masters, these are all other voters. With fewer, they are the `replaced` ones.
+    """
+    if not {*masters} <= {each.name for each in voters if each.is_current}:
         return None
+    if len(masters) < MASTERS:
+        return [each for each in voters if each.name in replaced]
     return [each for each in voters if each.name not in masters]
 
 
@@ -60,8 +75,11 @@ async def replicate(plan: Plan, machine: Machine) -> bool:
     """Expand the NATS streams to three replicas, and return whether all replicas are current.
 
     Raft voters that are not masters, such as the arbiter, are removed first. Nothing is changed
-    until three masters are current voters and streams exist. If a voter to be removed has the only
+    until all masters are current voters and streams exist. If a voter to be removed has the only
     replica of a stream, an error is logged and the result is False.
+
+    With fewer than three masters, only the `replaced_masters` are removed, and the result is True
+    once they are gone.
 
     The function does not wait, so call it until it returns True. `machine` is the master to whose
     nats-server it connects.
@@ -81,9 +99,8 @@ async def replicate(plan: Plan, machine: Machine) -> bool:
             )
             stack.push_async_callback(bus.close)
             buses.append(bus)
-        leaving = surplus_voters(
-            await _fetch_voters(buses[0]), [each.name for each in plan.master_machines]
-        )
+        masters = [each.name for each in plan.master_machines]
+        leaving = surplus_voters(await _fetch_voters(buses[0]), masters, replaced_masters(plan))
         if leaving is None:
             return False
         if not (streams := await _fetch_streams(JetStream(buses[1]))):
@@ -96,7 +113,7 @@ async def replicate(plan: Plan, machine: Machine) -> bool:
                 return False
             if not await remove_voter(JetStream(buses[0]), voter):
                 return False
-        return await _raise_replica_counts(JetStream(buses[1]), streams)
+        return len(masters) < MASTERS or await _raise_replica_counts(JetStream(buses[1]), streams)
 
 
 async def _fetch_voters(system: NatsBus) -> list[Voter]:

@@ -46,7 +46,7 @@ from vmpool.machine.config.plan import (
     with_member_address,
 )
 from vmpool.machine.jobs.ejection import removable_machines
-from vmpool.machine.log_store.replication import Voter, surplus_voters
+from vmpool.machine.log_store.replication import Voter, replaced_masters, surplus_voters
 from vmpool.machine.system.install import replace_files
 
 
@@ -105,10 +105,28 @@ def test_a_machine_without_guests_joins_only_as_a_master(four: Plan) -> None:
 def test_a_server_stops_voting_only_when_all_masters_vote() -> None:
     masters = ["n1", "n2", "n3"]
     voters = [Voter(name, name, is_current=True) for name in ("n1", "n1-arbiter", "n2", "n3")]
-    assert surplus_voters(voters, masters) == [voters[1]]
-    assert surplus_voters(voters[:3], masters) is None
-    assert surplus_voters([*voters[:3], Voter("n3", "n3", is_current=False)], masters) is None
-    assert surplus_voters(voters[:3], masters[:2]) is None
+    assert surplus_voters(voters, masters, ()) == [voters[1]]
+    assert surplus_voters(voters[:3], masters, ()) is None
+    assert surplus_voters([*voters[:3], Voter("n3", "n3", is_current=False)], masters, ()) is None
+    assert surplus_voters(voters[:3], masters[:2], ()) == []
+
+
+def test_a_removed_master_of_a_small_pool_votes_until_another_name_has_replaced_it(
+    four: Plan,
+) -> None:
+    two = reduce(admit, four.machines[:2], replace(new_plan("lab", 3), arbiter="n1"))
+    alone = revoke(two, two.machines[1])
+    assert replaced_masters(two) == replaced_masters(alone) == set()
+    assert replaced_masters(admit(alone, machine("n2"))) == set()
+    assert replaced_masters(admit(alone, machine("n3"))) == {"n2"}
+    without_arbiter = revoke(revoke(four, four.machines[3]), four.machines[1])
+    assert replaced_masters(without_arbiter) == set()
+
+
+def test_the_arbiter_keeps_voting_when_a_replaced_master_stops() -> None:
+    voters = [Voter(name, name, is_current=True) for name in ("n1", "n1-arbiter", "n2", "n3")]
+    assert surplus_voters(voters, ["n1", "n3"], {"n2"}) == [voters[2]]
+    assert surplus_voters(voters[:3], ["n1", "n3"], {"n2"}) is None
 
 
 def test_new_masters_are_configured_and_manual_settings_are_preserved(four: Plan) -> None:
