@@ -1,1 +1,1 @@
-import"./chunk-JKBXJ77W.js";
+import"./chunk-FHUE6KGU.js";

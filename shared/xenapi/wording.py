@@ -17,10 +17,11 @@ _BYTES: Final = re.compile(r"\b(?:\d{5,20}|\d{1,3}(?:,\d{3}){2,6}|\d{2,3},\d{3})
 _SIZE_FIELD: Final = re.compile(
     r"\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)"
 )
-# The errors whose numbers are all sizes, with their parameters.
+# The errors whose numbers are all sizes, with their parameters. The numbers already have units if
+# a client quotes a text that the pool has rewritten.
 _SIZE_ERROR: Final = re.compile(
     r"\b(?:HOST_NOT_ENOUGH_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)"
-    r"(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b)){1,3}"
+    r"(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes| [KMGTP]iB))){1,3}"
 )
 # A size that shares the unit of another one, as in "only 1048576 of 2097152 bytes".
 _PAIRED: Final = re.compile(

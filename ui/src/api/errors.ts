@@ -125,7 +125,7 @@ export function errorMessageForCode(code: string, parameters: string[]): string 
 const BYTES = /\b\d{5,20} bytes\b/g;
 const SIZE_FIELD = /\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)/g;
 const SIZE_ERROR =
-  /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b)){1,3}/g;
+  /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes|\s[KMGTP]iB))){1,3}/g;
 const PAIRED =
   /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
 const DECIMALS_MAX = 16;

@@ -74,6 +74,13 @@ def test_sizes_get_units_that_keep_them_apart(text: str, expected: str) -> None:
     assert readable(text) == expected
 
 
+@pytest.mark.parametrize("size", ["0", "900", "401408", "1610612736"])
+def test_a_client_does_not_change_a_text_that_the_pool_has_reworded(size: str) -> None:
+    for description in ERRORS:
+        text = readable(" ".join(description).replace(str(SIZE), size))
+        assert readable(text) == text
+
+
 @pytest.mark.parametrize("name", ["VBD-1", "VBD", "size 10000000", "65536 bytes", "OpaqueRef:x"])
 def test_the_name_of_the_subject_is_not_reworded(name: str) -> None:
     error = ApiError(["VM_IS_PROTECTED", VM])

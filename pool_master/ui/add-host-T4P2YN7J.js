@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-RBUHPATP.js";import"./chunk-JKBXJ77W.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-7QKBNKHK.js";import"./chunk-TL7RDVX2.js";import"./chunk-PCN3UO5J.js";import"./chunk-VDD4FDJG.js";import"./chunk-RFUBNKLJ.js";import"./chunk-4BVVQB3S.js";import"./chunk-JKBXJ77W.js";export{o as CreateVm,m as images,r as isos};

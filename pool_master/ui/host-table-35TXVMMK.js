@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-4XCQYGP2.js";import"./chunk-2D7KLWCB.js";import"./chunk-EKDPJHAX.js";import"./chunk-5X7OEVIB.js";import"./chunk-IALXAFLF.js";import"./chunk-HGGETEO3.js";import"./chunk-JKBXJ77W.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-EKKHNK2M.js";import"./chunk-EGKUWPF4.js";import"./chunk-VDD4FDJG.js";import"./chunk-RFUBNKLJ.js";import"./chunk-JKBXJ77W.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
