@@ -9,7 +9,9 @@ from typing import Final
 
 import pytest
 
+from shared.hardware.host_facts import TCG, AcceleratorReason, Virtualization
 from tests.support.linux.small_guest import require_sandbox
+from vmpool.backup.file_restore import sandbox
 from vmpool.backup.file_restore.sandbox import SCRATCH_BYTES_MAX, sandbox_command
 from vmpool.client.errors import OperationError
 
@@ -64,6 +66,17 @@ def test_the_sandbox_hides_files_networks_processes_and_secrets(tmp_path: Path) 
         "writable": ["/tmp"],
         "scratch": SCRATCH_BYTES_MAX,
     }
+
+
+@pytest.mark.parametrize(
+    "emulation", [None, Virtualization(accelerator=TCG, reason=AcceleratorReason.NO_CPU_SUPPORT)]
+)
+def test_a_helper_vm_gets_kvm_only_with_hardware_support(
+    emulation: Virtualization | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    require_sandbox()
+    monkeypatch.setattr(sandbox, "check_hardware_support", lambda: emulation)
+    assert ("/dev/kvm" in sandbox_command(("true",), {})) == (emulation is None)
 
 
 def test_no_helper_vm_starts_without_the_sandbox(monkeypatch: pytest.MonkeyPatch) -> None:

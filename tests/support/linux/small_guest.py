@@ -45,8 +45,6 @@ def prepare_helper_vm(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     if subprocess.run(has_module, check=False, capture_output=True).returncode:
         pytest.skip("needs libguestfs")
     require_sandbox()
-    # On some test machines, KVM is advertised but does not work.
-    monkeypatch.setenv("LIBGUESTFS_BACKEND_SETTINGS", "force_tcg")
     if [*Path("/boot").glob("vmlinuz-*")]:
         return
     try:

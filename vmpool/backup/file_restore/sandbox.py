@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from host_agent.shell.qemu.accelerator import check_hardware_support
 from shared.process.programs import run_for_error
 from shared.untrusted.sandbox import MEMORY_BYTES_MAX
 from vmpool.backup.errors import BackupError
@@ -165,7 +166,10 @@ def _mount_options(files: dict[str, Path], scratch_bytes: int) -> Iterator[str]:
         yield from ("--ro-bind-try", path, path)
     for inside, outside in files.items():
         yield from ("--ro-bind", str(outside), inside)
-    yield from ("--proc", "/proc", "--dev", "/dev", "--dev-bind-try", str(_KVM), str(_KVM))
+    yield from ("--proc", "/proc", "--dev", "/dev")
+    # A software implementation of KVM can pause the helper VM forever (ADR 108).
+    if check_hardware_support() is None:
+        yield from ("--dev-bind-try", str(_KVM), str(_KVM))
     yield from ("--perms", "1777", "--size", str(scratch_bytes), "--tmpfs", _SCRATCH)
     # QEMU creates its temporary overlays here.
     yield from ("--symlink", _SCRATCH, "/var/tmp")  # noqa: S108
