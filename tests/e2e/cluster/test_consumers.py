@@ -52,6 +52,15 @@ CREATE TRIGGER b AFTER UPDATE OF name ON vms BEGIN INSERT INTO names VALUES (new
 
 def consumer_directory(cluster: RunningCluster, directory: Path) -> Path:
     """Create a consumer's credentials in a new directory, and return the directory."""
+
+    def addresses(xenapi: Any) -> set[str]:
+        return {master["address"] for master in xenapi.pool.get_masters().values()} - {""}
+
+    # The leader learns of a master that has just started only at its next announcement.
+    until(
+        lambda: len(cluster.call_with_retry(addresses)) == len(cluster.addresses),
+        what="the leader knows the addresses of all masters",
+    )
     vmpool_on(cluster, "consumer", "create", "inventory", "--directory", str(directory))
     return directory
 
