@@ -16,7 +16,7 @@ import pytest
 
 from examples.inventory import SCHEMA
 from shared.xenapi.positions import position_of
-from tests.e2e.cluster.checks import assert_one_history, create
+from tests.e2e.cluster.checks import assert_one_history, create, followers
 from tests.e2e.cluster.lost_logs import wipe_servers
 from tests.source_files import ROOT
 from tests.support.cli import run_vmpool, vmpool_on
@@ -52,15 +52,8 @@ CREATE TRIGGER b AFTER UPDATE OF name ON vms BEGIN INSERT INTO names VALUES (new
 
 def consumer_directory(cluster: RunningCluster, directory: Path) -> Path:
     """Create a consumer's credentials in a new directory, and return the directory."""
-
-    def addresses(xenapi: Any) -> set[str]:
-        return {master["address"] for master in xenapi.pool.get_masters().values()} - {""}
-
     # The leader learns of a master that has just started only at its next announcement.
-    until(
-        lambda: len(cluster.call_with_retry(addresses)) == len(cluster.addresses),
-        what="the leader knows the addresses of all masters",
-    )
+    until(lambda: len(followers(cluster)) == 2, what="the leader knows both standbys")
     vmpool_on(cluster, "consumer", "create", "inventory", "--directory", str(directory))
     return directory
 
