@@ -1,9 +1,15 @@
 """Queries JetStream for the replication state of a pool's streams."""
 
+import asyncio
+from typing import Final
+
 import msgspec
 from msgspec import Struct
 
 from shared.messaging.bus import Bus, BusUnavailable
+
+RECHECKS_MAX: Final = 6
+RECHECK_DELAY_S: Final = 0.03
 
 
 class _Replica(Struct):
@@ -49,11 +55,23 @@ class _StreamList(Struct):
 async def fetch_replica_status(bus: Bus, *, timeout_s: float) -> dict[str, bool]:
     """Return, by nats-server name, whether all of that server's stream replicas are up to date.
 
-    The result is empty for a standalone server.
+    NATS reports the slowest server as lagging during each write. A server therefore counts as up to
+    date if any of a few queries says so. The result is empty for a standalone server.
 
     Raises:
         BusUnavailable: No response arrived in time, or it did not cover all streams.
     """
+    status = await _query_replica_status(bus, timeout_s=timeout_s)
+    for _ in range(RECHECKS_MAX):
+        if all(status.values()):
+            break
+        await asyncio.sleep(RECHECK_DELAY_S)
+        latest = await _query_replica_status(bus, timeout_s=timeout_s)
+        status = {name: x or status.get(name, False) for name, x in latest.items()}
+    return status
+
+
+async def _query_replica_status(bus: Bus, *, timeout_s: float) -> dict[str, bool]:
     is_current: dict[str, bool] = {}
     for stream in await _list_streams(bus, timeout_s=timeout_s):
         cluster = stream.cluster
