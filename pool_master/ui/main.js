@@ -1,1 +1,1 @@
-import"./chunk-FHUE6KGU.js";
+import"./chunk-X6YNWYWD.js";

@@ -124,8 +124,9 @@ export function errorMessageForCode(code: string, parameters: string[]): string 
 // The same rules as in shared/xenapi/wording.py.
 const BYTES = /\b\d{5,20} bytes\b/g;
 const SIZE_FIELD = /\b(memory\w{0,20}|\w{0,20}size)(:? | cannot be | \()(\d{7,20})\b(?! bytes)/g;
-const SIZE_ERROR =
-  /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)(?:[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes|\s[KMGTP]iB))){1,3}/g;
+const SIZE_CODE = /\b(?:\w+_FREE_MEMORY|SR_FULL|SR_SUSPEND_SPACE_INSUFFICIENT|VDI_TOO_SMALL)/;
+const PARAMETER = /[ ,](?:OpaqueRef:[\w-]+|\d{1,20}\b(?!\.\d| bytes|\s[KMGTP]iB))/;
+const SIZE_ERROR = new RegExp(`${SIZE_CODE.source}(?:${PARAMETER.source}){1,3}`, "g");
 const PAIRED =
   /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
 const DECIMALS_MAX = 16;

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-FWNISWLR.js";import"./chunk-I353W643.js";import"./chunk-VAWSLBLY.js";import"./chunk-2RLBCZ2R.js";import"./chunk-5PQWCXPT.js";import"./chunk-D2PL6JSK.js";import"./chunk-FHUE6KGU.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-74TNHVR5.js";import"./chunk-H2HQI5FB.js";import"./chunk-P4DPJPYO.js";import"./chunk-37YRZPDI.js";import"./chunk-VH74IS67.js";import"./chunk-HGGETEO3.js";import"./chunk-FHUE6KGU.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-JSZMAEDR.js";import"./chunk-EB5XP74M.js";import"./chunk-2RLBCZ2R.js";import"./chunk-5PQWCXPT.js";import"./chunk-FHUE6KGU.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
