@@ -1,6 +1,7 @@
 """Queries JetStream for the replication state of a pool's streams."""
 
 import asyncio
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -10,6 +11,8 @@ from shared.messaging.bus import Bus, BusUnavailable
 
 RECHECKS_MAX: Final = 6
 RECHECK_DELAY_S: Final = 0.03
+# For all rechecks together. Short, because a master that shuts down waits for the result.
+RECHECKS_TIMEOUT_S: Final = 0.5
 
 
 class _Replica(Struct):
@@ -56,18 +59,21 @@ async def fetch_replica_status(bus: Bus, *, timeout_s: float) -> dict[str, bool]
     """Return, by nats-server name, whether all of that server's stream replicas are up to date.
 
     NATS reports the slowest server as lagging during each write. A server therefore counts as up to
-    date if any of a few queries says so. The result is empty for a standalone server.
+    date if any of a few queries says so. A recheck that fails or is slow leaves the result as it
+    is. The result is empty for a standalone server.
 
     Raises:
-        BusUnavailable: No response arrived in time, or it did not cover all streams.
+        BusUnavailable: The first response did not arrive in time, or did not cover all streams.
     """
     status = await _query_replica_status(bus, timeout_s=timeout_s)
-    for _ in range(RECHECKS_MAX):
-        if all(status.values()):
-            break
-        await asyncio.sleep(RECHECK_DELAY_S)
-        latest = await _query_replica_status(bus, timeout_s=timeout_s)
-        status = {name: x or status.get(name, False) for name, x in latest.items()}
+    with suppress(BusUnavailable, TimeoutError):
+        async with asyncio.timeout(RECHECKS_TIMEOUT_S):
+            for _ in range(RECHECKS_MAX):
+                if all(status.values()):
+                    break
+                await asyncio.sleep(RECHECK_DELAY_S)
+                latest = await _query_replica_status(bus, timeout_s=timeout_s)
+                status = {name: x or status.get(name, False) for name, x in latest.items()}
     return status
 
 
