@@ -11,6 +11,7 @@ import pytest
 
 from deploy.lab.preflight import lab_unavailable_reason
 from shared.settings.definitions import STORAGE_LOSS_DELAY
+from tests.support.linux.machine import LinuxMachine
 from tests.support.linux.network import STORAGE_NETWORKS
 from tests.support.linux.san_pool import SanPool, running_san_pool, wait_until
 
@@ -32,6 +33,24 @@ multipathd reconfigure
 def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SanPool]:
     with running_san_pool(tmp_path_factory.mktemp("san")) as running:
         yield running
+
+
+def is_mapped(host: LinuxMachine, volume: str) -> bool:
+    return volume.replace("-", "--") in host.run("dmsetup ls").output
+
+
+def was_released_before_claim(pool: SanPool, volume: str) -> bool:
+    """Return whether the old host's release of the volume reached the leader before the new claim.
+
+    The two hosts act concurrently, so either order is possible if no write is queued.
+    """
+    (stop,) = pool.call("event.get_log", {"type": "VmStoppedForStorageLoss"})
+    for event in pool.call("event.get_log", {"after": stop["sequence"], "limit": "1000"}):
+        if event["type"] == "SrKeyRevoked":
+            return False
+        if event["type"] == "VolumesDeactivated" and volume in event["detail"]:
+            return True
+    pytest.fail("the guest was restarted without a release of its disk or a revocation")
 
 
 @pytest.mark.parametrize("writes", ["queued", "failed"])
@@ -58,7 +77,13 @@ def test_the_protected_guest_moves_and_the_other_one_resumes(pool: SanPool, writ
 
     assert pool.is_live(source)
     assert pool.runs_process_of(source, protected) == (writes == "queued")
-    assert bool(pool.preemption_times()) == (writes == "queued")
+    volume = pool.call("VDI.get_location", protected.vdi)
+    assert bool(pool.preemption_times()) == (not was_released_before_claim(pool, volume))
+    if writes == "queued":
+        assert is_mapped(source, volume)
+        assert pool.preemption_times()
+    else:
+        wait_until(lambda: not is_mapped(source, volume), "the host unmaps the disk without a path")
 
     # The queued writes reach the SAN now.
     source.set_connected(*STORAGE_NETWORKS, is_connected=True)
