@@ -34,8 +34,6 @@ from vmpool.machine.config.machine_files import MASTER, MASTER_DATA
 
 pytestmark = pytest.mark.nats
 
-# Below the time for which a reader waits in one call.
-
 
 @pytest.fixture(scope="module")
 def pool(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RunningPool]:
@@ -73,10 +71,12 @@ def test_the_audit_log_shows_who_did_what_to_one_vm(pool: RunningPool) -> None:
     only = json_output(pool, "audit", "--vm", uuid, "--type", "VmStarted")
     assert [event["type"] for event in only] == ["VmStarted"]
     assert json_output(pool, "audit", "--vm", uuid, "--until", "1h") == []
+    # The pool may append events in the background, between any two commands.
+    before = int(vmpool(pool, "event-get-current-id").stdout)
     newest = json_output(pool, "audit", "--limit", "3")
     sequences = [int(event["sequence"]) for event in newest]
     assert sequences == list(range(sequences[0], sequences[0] + 3))
-    assert sequences[-1] == int(vmpool(pool, "event-get-current-id").stdout)
+    assert before <= sequences[-1] <= int(vmpool(pool, "event-get-current-id").stdout)
 
 
 def test_the_audit_log_shows_the_last_deleted_vm_with_a_name(pool: RunningPool) -> None:
