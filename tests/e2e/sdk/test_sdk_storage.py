@@ -195,8 +195,9 @@ def test_a_vm_is_snapshotted_while_it_runs_and_halted_and_reverted(
         xenapi.VM.hard_shutdown(vm)
 
         def disks() -> list[str]:
-            made: list[str] = [x for x in xenapi.SR.get_VDIs(sr) if xenapi.VDI.get_managed(x)]
-            return made
+            # One call, because the pool may delete a disk between two calls.
+            records = xenapi.VDI.get_all_records()
+            return [ref for ref, vdi in records.items() if vdi["SR"] == sr and vdi["managed"]]
 
         until(lambda: len(disks()) == 4, what="the replaced disks are deleted")
         for each in (vm, live, halted, checkpoint):

@@ -154,8 +154,12 @@ def test_a_vm_is_copied_reverted_and_given_a_larger_disk(pool: RunningPool) -> N
     assert json_output(pool, "vm", "show", "origin")["name_description"] == ""
 
     twins = [json_output(pool, "vm", how, "origin", how)["uuid"] for how in ("clone", "copy")]
-    names = [disk["name_label"] for disk in json_output(pool, "vdi", "list")]
-    assert [names.count(f"{vm} disk") for vm in ("origin", "clone", "copy")] == [2, 1, 1]
+
+    def count_disks() -> list[int]:
+        names = [disk["name_label"] for disk in json_output(pool, "vdi", "list")]
+        return [names.count(f"{vm} disk") for vm in ("origin", "clone", "copy")]
+
+    until(lambda: count_disks() == [2, 1, 1], what="the disk that the revert replaced is deleted")
     disk = vmpool(pool, "vbd-list", f"vm-uuid={twins[0]}", "params=vdi-uuid", "--minimal").stdout
     vmpool(pool, "vdi-param-set", f"uuid={disk.strip()}", "name-label=origin disk")
     several = refusal(pool, "vdi", "resize", "origin disk", "16MiB")

@@ -18,7 +18,7 @@ from tests.support.cli import (
     vmpool,
     xe_on,
 )
-from tests.support.pool import RunningPool, running_pool
+from tests.support.pool import RunningPool, running_pool, until
 from vmpool.client.errors import NotFound, OperationError
 from vmpool.client.pool_client import open_client
 from vmpool.client.settings import options_from_directory, resolve_target
@@ -107,7 +107,8 @@ def test_a_vms_life_as_an_administrator_of_xenserver_types_it(xe: Xe) -> None:
     assert xe("vm-list power-state=running params=name-label --minimal").count(",") == 2
     xe("vm-uninstall power-state=running --multiple force=true")
     assert xe("vm-list --minimal") == ""
-    assert xe(f"vdi-list sr-uuid={sr} --minimal") == ""
+    assert xe(f"vdi-list sr-uuid={sr} managed=true --minimal") == ""
+    until(lambda: not xe(f"vdi-list sr-uuid={sr} --minimal"), what="the base image is deleted")
     assert xe(f"vdi-list sr-uuid={isos} params=name-label --minimal") == "debian.iso"
 
 
