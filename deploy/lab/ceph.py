@@ -52,6 +52,9 @@ public addr = {address}
 cluster addr = {address}
 osd pool default size = 1
 osd pool default min size = 1
+# An OSD that was stopped for longer than its read lease can hold requests forever after it
+# continues. The only OSD needs no lease, so let it last 100 times the heartbeat grace of 20 s.
+osd pool default read lease ratio = 100
 osd crush chooseleaf type = 0
 osd objectstore = memstore
 osd client watch timeout = {watch_timeout_s}
