@@ -32,7 +32,7 @@ def test_the_installed_packages_have_no_known_vulnerabilities() -> None:
     packages = json.loads(done.stdout)["dependencies"]
     looked_up = [package for package in packages if "vulns" in package]
     if not looked_up:
-        pytest.skip(f"pip-audit found reports of none of {len(packages)} packages")
+        pytest.skip(f"pip-audit could not look up any of the {len(packages)} packages")
     found = [
         f"{package['name']} {package['version']}: {vulnerability['id']},"
         f" repaired in {', '.join(vulnerability['fix_versions']) or 'no version yet'}"
