@@ -1,6 +1,7 @@
 """Every OVF packaging yields complete disks, and no file outside the package is read."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -16,6 +17,7 @@ from vmpool.client.input_file import HEAD_BYTES, open_input, read_chunks
 HOLE = HEAD_BYTES + 5
 FIRST, SECOND = b"first" + bytes(HOLE) + os.urandom(1014), os.urandom(HEAD_BYTES + 512)
 MANIFEST = "sha256sum --tag * | sed 's/^SHA256 /SHA256/' > /tmp/$$.mf && mv /tmp/$$.mf vm.mf"
+NEEDS_XZ = pytest.mark.skipif(not shutil.which("xz"), reason="needs the Debian package xz-utils")
 
 
 @pytest.fixture
@@ -59,7 +61,7 @@ def disks_in(place: Path) -> list[bytes]:
         "tar -cf ../vm.ova --sparse .",
         "tar -cf ../vm.ova --sparse --format=pax .",
         "tar -czf ../vm.ova .",
-        "tar -cJf ../vm.ova .",
+        pytest.param("tar -cJf ../vm.ova .", marks=NEEDS_XZ),
         "cp vm.ovf ._vm.ovf; tar -cf ../vm.ova .",
         "gzip -n a.img; mv a.img.gz a.img; tar -cf ../vm.ova .",
         "split -b 90K -a 9 -d a.img a.img.; rm a.img; tar -cf ../vm.ova .",
