@@ -8,7 +8,7 @@ release therefore has an archive of them, which never changes. test_released_for
 code against each archive, and needs no Git history for that.
 
 A commit cannot contain its own hash, so a later commit records it. The tests of updates start from
-the newest recorded commit.
+the commit of the last release before the current version.
 """
 
 import argparse

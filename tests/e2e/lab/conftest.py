@@ -109,14 +109,9 @@ def packages(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 
 
 @pytest.fixture(scope="session")
-def base_package(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The package of BASE_VERSION, from which the tests of updates start (ADR 139).
-
-    It is built from the commit of the last release. While none is recorded, it is `package`.
-    """
-    release = recorded_releases().get(BASE_VERSION)
-    if release is None:
-        return Path(request.getfixturevalue("package"))
+def base_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The package from which the tests of updates start, built from BASE_VERSION's commit."""
+    release = recorded_releases()[BASE_VERSION]
     if not has_commit(release.commit):
         pytest.fail(
             f"this clone lacks the release {BASE_VERSION}: run `git fetch origin {release.commit}`"

@@ -15,14 +15,13 @@ from tests.e2e.lab.pools import live
 from tests.e2e.lab.site_leaders import leader_of
 from tests.e2e.lab.used_pool import UsedPool, used_pool
 from tests.support.lab.booted import BOOTED, BootedMachine
-from tests.support.lab.next_version import BASE_VERSION, CURRENT_VERSION
+from tests.support.lab.next_version import CURRENT_VERSION
 from tests.support.linux.san_pool import wait_until
 from tests.support.s3 import has_s3_server
 
 pytestmark = [
     *BOOTED,
     pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server"),
-    pytest.mark.skipif(BASE_VERSION == CURRENT_VERSION, reason="this is the last release"),
 ]
 # Commands that the last release lacks, or that now use new calls. `{}` makes a name unique.
 NEW_FEATURES: Final = (

@@ -17,8 +17,8 @@ def _later_release(steps: int) -> str:
 
 
 CURRENT_VERSION: Final = installed_version()
-# The version from which the tests of updates start: the last release, or else the current version.
-BASE_VERSION: Final = max(recorded_releases(), key=version_key, default=CURRENT_VERSION)
+# The version from which the tests of updates start: the last release before the current version.
+BASE_VERSION: Final = max(recorded_releases().keys() - {CURRENT_VERSION}, key=version_key)
 # The versions of two updates in a row. Neither is a part of CURRENT_VERSION, so tests can search a
 # text for them.
 NEXT_VERSION: Final = _later_release(1)
