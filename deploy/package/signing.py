@@ -8,6 +8,7 @@ ID of a key in the user's GnuPG keyring. The default is a dedicated key of the u
 generated on first use.
 """
 
+import fcntl
 import getpass
 import os
 import socket
@@ -15,7 +16,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -97,14 +98,12 @@ def signing_key(name: str) -> Iterator[SigningKey]:
     # Ignore TMPDIR, because gpg-agent creates a socket here, whose path must be short.
     with tempfile.TemporaryDirectory(prefix="vmpool-", dir="/tmp") as directory:
         key = SigningKey(Path(directory) if name else default_key_home())
-        try:
+        if not key.home.exists():
+            _generate_key(key.home)
+        with _using_agent(key.home):
             if name:
                 key.gpg("--import", name)
-            elif not key.home.exists():
-                _generate_key(key.home)
             yield key
-        finally:
-            _stop_agent(key.home)
 
 
 def _generate_key(home: Path) -> None:
@@ -116,12 +115,10 @@ def _generate_key(home: Path) -> None:
     user_id = f"vmpool packages of {getpass.getuser()} at {socket.gethostname()}"
     with tempfile.TemporaryDirectory(prefix="", dir=home.parent) as directory:
         draft = SigningKey(Path(directory))
-        try:
+        with _using_agent(draft.home):
             draft.gpg(
                 "--passphrase", "", "--quick-generate-key", user_id, "ed25519", "sign", "never"
             )
-        finally:
-            _stop_agent(draft.home)
         subprocess.run(["sync", "--file-system", directory], check=True)
         try:
             draft.home.rename(home)
@@ -131,8 +128,19 @@ def _generate_key(home: Path) -> None:
     fsync_directory(home.parent)
 
 
-def _stop_agent(home: Path) -> None:
-    subprocess.run(["gpgconf", "--homedir", str(home), "--kill", "all"], check=False)
+@contextmanager
+def _using_agent(home: Path) -> Iterator[None]:
+    """Stop the gpg-agent of `home` after the block, unless a concurrent build still uses it."""
+    descriptor = os.open(home, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_SH)
+        yield
+    finally:
+        with suppress(BlockingIOError):
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            argv = ["gpgconf", "--homedir", str(home), "--kill", "all"]
+            subprocess.run(argv, check=False, timeout=GPG_TIMEOUT_S)
+        os.close(descriptor)
 
 
 def default_key_home() -> Path:
