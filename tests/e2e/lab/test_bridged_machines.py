@@ -57,7 +57,8 @@ class MachineWithEachWay(BootedMachine):
         subprocess.run(inside, input=text, text=True, check=True, capture_output=True)
 
     def has_address(self, interface: str) -> bool:
-        shown = self.command("ip", "-4", "-o", "address", "show", "dev", interface)
+        # Unlike "dev", "label" does not fail for an interface that has yet to be created.
+        shown = self.command("ip", "-4", "-o", "address", "show", "label", interface)
         return f" {self.address}/24 " in shown
 
     def cut_power(self) -> None:
