@@ -6,11 +6,24 @@
 TMPDIR=${vmpool_directory_to_remove:-$(mktemp --directory "${TMPDIR:-/tmp}/vmtest-XXXX")}
 export TMPDIR
 
+# Removes the lab network with the bridge $1 (deploy/lab/network.py), and kills its hosts' processes.
+remove_network() {
+    local netns
+    for netns in $(ip -oneline link | sed -n "s/^[0-9]*: $1h.* link-netns \([^ \\]*\).*/\1/p"); do
+        ip netns pids "$netns" | xargs --no-run-if-empty kill -KILL || true
+        ip netns delete "$netns"
+    done
+    ip rule delete to "10.77.${1#vmlab}.0/24" prohibit
+    ip link delete "$1"
+}
+
 clean_up() {
-    local data
-    # The alias of a lab's bridge is the lab's data directory.
-    for data in $(cat /sys/class/net/vmlab*/ifalias /dev/null 2>/dev/null); do
-        [[ $data != "$TMPDIR"/* ]] || .venv/bin/vmpool lab down --data "$data" || true
+    local bridge data
+    for bridge in /sys/class/net/vmlab*; do
+        # The alias of a lab's bridge is the lab's data directory.
+        data=$(cat "$bridge/ifalias" 2>/dev/null) && [[ $data == "$TMPDIR"/* ]] || continue
+        # Installed machines use such a network too, but have no lab.
+        .venv/bin/vmpool lab down --data "$data" 2>/dev/null || remove_network "${bridge##*/}" || true
     done
     pkill -KILL --full -- "$TMPDIR/" || true
     # A killed test leaves its machines mounted, and with them this machine's /dev.

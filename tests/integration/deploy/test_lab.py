@@ -16,9 +16,10 @@ import pytest
 
 from deploy.lab.guest import build_guest
 from deploy.lab.hosts import Lab, LabConfig, LabHost, default_cache
-from deploy.lab.network import GUESTS_BRIDGE
+from deploy.lab.network import GUESTS_BRIDGE, connect_bridge, connect_host
 from deploy.lab.preflight import LabFailed, LabUnavailable, lab_unavailable_reason
 from deploy.lab.processes import command_of, wait_until
+from tests.source_files import ROOT
 from tests.support.lab.leftovers import remains
 from tests.support.lab.networks import own_network
 
@@ -368,3 +369,18 @@ def test_down_cleans_up_after_a_crashed_lab(
     Lab.open(tmp_path).down()
 
     assert remains(tmp_path, other) == []
+
+
+def test_the_machines_of_an_interrupted_test_are_removed_with_its_directory(tmp_path: Path) -> None:
+    network = own_network("left")
+    connect_bridge(network, tmp_path / "machines")
+    connect_host(network, 1)
+    boot = ["ip", "netns", "exec", network.netns(1), "sh", "-c", "echo booted; exec sleep 60"]
+    with subprocess.Popen(boot, stdout=subprocess.PIPE) as machine:
+        assert machine.stdout is not None
+        machine.stdout.readline()
+        script = "vmpool_directory_to_remove=$0; . deploy/test-directory.sh"
+        subprocess.run(["bash", "-c", script, tmp_path], cwd=ROOT, check=True)
+
+    assert machine.returncode == -signal.SIGKILL
+    assert remains(tmp_path, network.name) == []

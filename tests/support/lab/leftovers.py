@@ -1,5 +1,6 @@
 """Finds the processes, mounts and other resources that a lab has left behind."""
 
+import re
 import subprocess
 from pathlib import Path
 
@@ -15,7 +16,7 @@ def remains(data: Path, *names: str) -> list[str]:
         line
         for name in names
         for line in (*links.splitlines(), *netns.splitlines(), *rules.splitlines())
-        if LabNetwork(name).bridge in line
+        if re.search(rf"{LabNetwork(name).bridge}(?!\d)", line)
         or f"{name}-host" in line
         or str(LabNetwork(name).subnet) in line
     ]
