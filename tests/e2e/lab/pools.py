@@ -1,5 +1,6 @@
 """Forms pools of lab machines, and queries them as a client does."""
 
+import json
 import ssl
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -7,13 +8,15 @@ from itertools import count
 
 from tests.support.lab.booted import BootedMachine
 from tests.support.lab.machines import CleanMachine
-from tests.support.pool import polling_in_background
+from tests.support.pool import polling_in_background, until
 from tests.support.vms import vm_record
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 
 START_S_MAX = 600.0
+# NATS repeats a stalled catch-up after five seconds.
+CATCH_UP_TIMEOUT_S = 30.0
 
 
 def joins(first: CleanMachine, machine: CleanMachine) -> None:
@@ -21,6 +24,23 @@ def joins(first: CleanMachine, machine: CleanMachine) -> None:
     token = first.vmpool("pool", "token").split()[-1]
     machine.vmpool("pool", "join", token, "--name", machine.name)
     machine.start("pool", "run")
+
+
+def verify_log(machine: CleanMachine) -> None:
+    """Assert that the event log is valid, once all nats-servers have caught up.
+
+    `pool.get_masters` can report a log store as complete a few seconds before that.
+    """
+
+    def has_caught_up() -> bool:
+        done = machine.run("log", "verify", "--json", "--config", "/etc/vmpool/master.toml")
+        assert done.stdout, done.stderr
+        report = json.loads(done.stdout)
+        is_behind = any("are missing" in (x or "") for x in report["servers"].values())
+        assert report["is_valid"] or (is_behind and not report["findings"]), done.stdout
+        return bool(report["is_valid"])
+
+    until(has_caught_up, what="all log stores have all records", timeout_s=CATCH_UP_TIMEOUT_S)
 
 
 @contextmanager

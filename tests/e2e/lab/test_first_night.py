@@ -4,7 +4,6 @@ The only manual steps are those in the how-to guide. Guests on surviving machine
 guests of a dead machine are restarted.
 """
 
-import json
 import shutil
 import time
 from collections.abc import Iterator
@@ -24,7 +23,7 @@ from tests.e2e.lab.installed_pools import (
     starts,
     versions,
 )
-from tests.e2e.lab.pools import START_S_MAX, client_of, live, vms_being_created
+from tests.e2e.lab.pools import START_S_MAX, client_of, live, verify_log, vms_being_created
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.next_version import NEXT_VERSION
 from tests.support.pool import until
@@ -66,7 +65,7 @@ def test_all_machines_are_updated_under_load_after_snapshots_and_backups(
     assert {*created} <= vms
     assert starts(machines) == began, "a guest was restarted"
     assert all(is_at(machines, machine) for machine in machines)
-    assert json.loads(first.vmpool("log", "verify", "--json"))["is_valid"]
+    verify_log(first)
 
 
 def test_the_first_machine_may_lose_power_and_only_its_guests_are_restarted(

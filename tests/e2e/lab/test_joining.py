@@ -32,6 +32,7 @@ from tests.e2e.lab.pools import (
     listens,
     live,
     target_of,
+    verify_log,
     vms_being_created,
     vms_being_created_anywhere,
 )
@@ -307,7 +308,7 @@ def test_nothing_acknowledged_is_lost_if_the_network_breaks_while_masters_join_a
         with client_of(machines) as client:
             names = {vm["name_label"] for vm in client.call("VM.get_all_records").values()}
         assert {*created, "before"} <= names
-        first.vmpool("log", "verify", "--config", "/etc/vmpool/master.toml")
+        verify_log(first)
 
 
 def cut_off(machine: CleanMachine) -> None:

@@ -1,6 +1,5 @@
 """Transient faults on one of three installed machines lose no change, and self-heal."""
 
-import json
 import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
@@ -11,7 +10,14 @@ from typing import Final, cast
 import pytest
 
 from tests.e2e.lab.installed_pools import are_complete, installs, pool_with_guests, running
-from tests.e2e.lab.pools import client_of, creates, leader_of, live, vms_being_created_anywhere
+from tests.e2e.lab.pools import (
+    client_of,
+    creates,
+    leader_of,
+    live,
+    verify_log,
+    vms_being_created_anywhere,
+)
 from tests.support.lab.booted import BOOTED, MachineWithDisk
 from tests.support.lab.clocks import MachineWithClock
 from tests.support.pool import until
@@ -112,7 +118,7 @@ def test_no_change_is_lost_and_the_pool_recovers_within_a_minute(
         assert {*made.values()} == {*created}
         for ref in made:
             client.call("VM.destroy", ref)
-    assert json.loads(victim.vmpool("log", "verify", "--json"))["is_valid"]
+    verify_log(victim)
 
 
 def is_healthy(machines: list[Machine]) -> bool:
