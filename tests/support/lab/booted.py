@@ -235,10 +235,10 @@ class MachineWithDisk(BootedMachine):
             os.close(disk)
             self._has_lost_power = True
 
-    def remove(self) -> None:
-        """Unmount the root file system and the disk image."""
-        super().remove()
+    def delete_layers(self) -> None:
+        """Unmount and delete the disk image."""
         subprocess.run(["umount", "--lazy", str(self._disk)], check=True)
+        self._image.unlink()
 
     @property
     def _disk(self) -> Path:

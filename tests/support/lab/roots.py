@@ -89,8 +89,13 @@ class InstalledMachine(CleanMachine):
         install_packages(f"/root/{package.name}", inside=self.inside())
 
     def remove(self) -> None:
-        """Unmount the machine's root file system."""
+        """Unmount the machine's root file system, and delete what the machine has written to it."""
         run("umount", "--recursive", "--lazy", str(self.directory))
+        self.delete_layers()
+
+    def delete_layers(self) -> None:
+        """Free about 800 MB, which pytest would keep until the end of its run."""
+        run("rm", "--recursive", "--force", "--one-file-system", *map(str, self.layers()))
 
 
 def chosen_release() -> str:
