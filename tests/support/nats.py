@@ -150,3 +150,12 @@ def _state(stat: Path) -> str:
         return stat.read_text().rpartition(")")[2].split()[0]
     except (FileNotFoundError, ProcessLookupError):
         return ""
+
+
+async def confirm_subscriptions(client: Client) -> None:
+    """Wait until the server has processed the client's subscriptions.
+
+    nats-py sends the PING of a flush ahead of its buffered commands, so one flush is not enough.
+    """
+    await client.flush()
+    await client.flush()

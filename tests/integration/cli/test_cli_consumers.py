@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.cli import create_vm, json_output, refusal, run_vmpool, vmpool
 from tests.support.event_schema import assert_matches_schema
-from tests.support.nats import RESPONSE_TIMEOUT_S
+from tests.support.nats import RESPONSE_TIMEOUT_S, confirm_subscriptions
 from tests.support.nats_consumers import can_read_events, connected_consumer, nats_settings
 from tests.support.pool import RunningPool, running_pool, until
 
@@ -57,7 +57,7 @@ async def follow_until_revoked(pool: RunningPool, files: Path, url: str) -> list
     uuid = await asyncio.to_thread(create_vm, pool, "web")
     async with connected_consumer(files, url) as client, asyncio.timeout(RESPONSE_TIMEOUT_S):
         live = await client.subscribe(settings["subject"].replace(">", f"VM.{uuid}.*"))
-        await client.flush()
+        await confirm_subscriptions(client)
         await run("vm", "start", "web")
         await run("vm", "stop", "web", "--force")
         await run("vm", "destroy", "web", "--yes")

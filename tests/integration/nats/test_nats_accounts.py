@@ -20,7 +20,12 @@ from nats.js.errors import NotFoundError
 from shared.messaging.bus import BusUnavailable
 from shared.messaging.nats_bus import Credentials, NatsBus, connect_in_background
 from tests.integration.nats.attacks import POOL, TOPICS, attacks, attempt, intruder
-from tests.support.nats import RESPONSE_TIMEOUT_S, connect_with_long_timeouts, running_nats
+from tests.support.nats import (
+    RESPONSE_TIMEOUT_S,
+    confirm_subscriptions,
+    connect_with_long_timeouts,
+    running_nats,
+)
 from tests.support.nats_consumers import CONSUMER, OTHER_CONSUMER, consumer_login
 from tests.support.plans import write_files
 from tests.support.pool import until
@@ -145,7 +150,7 @@ async def test_a_consumer_receives_events_and_reads_earlier_ones(tmp_path: Path)
         subject = TOPICS.event("vm", "1", "add")
         await master.publish(subject, b"before")
         live = await client.subscribe(TOPICS.all_events)
-        await client.flush()
+        await confirm_subscriptions(client)
         await master.publish(subject, b"now")
 
         assert (await live.next_msg(RESPONSE_TIMEOUT_S)).data == b"now"
@@ -166,8 +171,8 @@ async def test_a_consumer_neither_hears_nor_reaches_other_clients(tmp_path: Path
         subject, inbox = TOPICS.event("vm", "1", "add"), other.new_inbox()
         await master.publish(subject, b"old")
         heard = [await client.subscribe(">") for client in (other, spy)]
-        await other.flush()
-        await spy.flush()
+        await confirm_subscriptions(other)
+        await confirm_subscriptions(spy)
         requests = [f"$JS.API.STREAM.{verb}.{TOPICS.event_stream}" for verb in ("PURGE", "DELETE")]
         for target in (subject, inbox, *requests):
             await attempt(url, consumer_login(plan, CONSUMER), target, b"{}")
@@ -219,7 +224,7 @@ async def test_revoking_a_consumer_closes_its_connections_and_no_others(tmp_path
         AsyncExitStack() as stack,
     ):
         live = await other.subscribe(TOPICS.all_events)
-        await other.flush()
+        await confirm_subscriptions(other)
         reload_with(tmp_path / "nats", accounts_of(with_consumers(plan, revoked=[CONSUMER])))
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             while revoked.is_connected:  # noqa: ASYNC110 - the library sets no event
