@@ -94,7 +94,7 @@ class InstalledMachine(CleanMachine):
         self.delete_layers()
 
     def delete_layers(self) -> None:
-        """Free about 800 MB, which pytest would keep until the end of its run."""
+        """Delete the overlay's layers. pytest would keep their 800 MB until its run ends."""
         run("rm", "--recursive", "--force", "--one-file-system", *map(str, self.layers()))
 
 
