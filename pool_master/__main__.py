@@ -57,6 +57,7 @@ from pool_master.shell.leader.credentials import BACKUPS, SITES, CredentialStore
 from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
 from pool_master.shell.leader.missing_secrets import StoredSecrets
+from pool_master.shell.leader.password_files import PasswordFileAlerts
 from pool_master.shell.leader.savepoints import NICE, prepare_update, savepoint_runner
 from pool_master.shell.log.follower import HistoryBroken, assert_readable_format
 from pool_master.shell.log.integrity.checkpoint_loop import (
@@ -76,7 +77,7 @@ from pool_master.shell.server.authority import authority_route, only_certificate
 from pool_master.shell.server.oidc_login import oidc_login_routes
 from pool_master.shell.server.protocol import HttpLimits
 from pool_master.shell.server.server import HttpServer, TcpListener, UnixListener, serve_http
-from pool_master.shell.sessions.accounts import LoginSecrets, User, read_users
+from pool_master.shell.sessions.accounts import LoginSecrets, users_of
 from pool_master.shell.sessions.credentials import CONSUMER_SECRET_FILE
 from pool_master.shell.sessions.directory import LdapDirectory
 from pool_master.shell.sessions.oidc import OidcProvider
@@ -109,6 +110,7 @@ from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.priority import reset_priority_on_fork
 from shared.protocol.certificate import HostCa
 from shared.protocol.machine_login import MACHINE_DIGEST_FILE
+from shared.protocol.password_file import PasswordFile, read_password_file
 from shared.tls.certificates import CertificateFiles, ensure_certificate
 from shared.tls.client_proofs import ClientProofs
 from shared.tls.contexts import CRL_NAME, TlsSettings
@@ -247,7 +249,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
         async with _serve_http(config, app, tls, limits, transfers) as http:
             url, address = api_addresses(config, http.port)
             api.leader.is_leading = partial(is_leader_at, port=http.port, uses_tls=config.uses_tls)
-            leadership, master_registry = _election_components(config, bus, topics, address)
+            leadership, registry = _election_components(config, bus, topics, address)
             parts = MasterParts(
                 name=config.name,
                 address=address,
@@ -260,7 +262,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 replica=replica,
                 audit=audit,
                 leadership=leadership,
-                master_registry=master_registry,
+                master_registry=registry,
                 lease_times=config.lease_times,
                 api=api,
                 wall_clock_us=lambda: time.time_ns() // 1_000,
@@ -275,7 +277,7 @@ async def _serve(config: MasterConfig, bus: NatsBus) -> None:
                 leader_tasks=(partial(exit_on_hang, config.authority_s),),
                 host_ca=partial(_host_ca, config),
                 flooding=hosts.flooding,
-                leader_jobs=(*calls.jobs, incoming.abandon_stalled, stored.report),
+                leader_jobs=(*calls.jobs, incoming.abandon_stalled, *_alerts(stored, registry)),
                 worker_heartbeats=calls.worker_heartbeats,
                 wait_for_complete_log=wait_for_log,
             )
@@ -459,6 +461,7 @@ def _election_components(
         reads=LOG_FORMAT,
         version=PRODUCT["vmpool"],
         system=PRODUCT["system"],
+        password_file_problem=_password_file(config).problem,
     )
     master_registry = MasterRegistry(key("masters"), entry)
     leadership = Leadership(
@@ -478,7 +481,7 @@ def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics, proxy: PoolPro
         totp=_bucket_key(bus, topics, "totp"), directory=_bucket_key(bus, topics, "directory")
     )
     sessions = Sessions(
-        _load_users(config), directory=directory, provider=provider, secrets=secrets
+        users_of(_password_file(config)), directory=directory, provider=provider, secrets=secrets
     )
     if config.nats_nkey_seed_file:
         sessions.machine_digest_file = Path(config.nats_nkey_seed_file).with_name(
@@ -487,13 +490,13 @@ def _sessions(config: MasterConfig, bus: NatsBus, topics: Topics, proxy: PoolPro
     return sessions
 
 
-def _load_users(config: MasterConfig) -> dict[str, User]:
-    """Return the local users in `password_file` by name; raise ConfigError if it is invalid."""
+def _password_file(config: MasterConfig) -> PasswordFile:
+    """Read `password_file`; raise ConfigError if it is not set or cannot be read."""
     if not config.password_file:
         raise ConfigError("password_file: required")
     try:
-        return read_users(config.user, Path(config.password_file))
-    except (OSError, ValueError) as error:
+        return read_password_file(config.user, Path(config.password_file))
+    except OSError as error:
         raise ConfigError(f"password_file: {error}") from error
 
 
@@ -554,6 +557,13 @@ def _stored_secrets(
         _alert_settings(config, bus, Topics(config.pool)),
         api.sessions.accounts,
     )
+
+
+def _alerts(
+    stored: StoredSecrets, registry: MasterRegistry
+) -> tuple[Callable[[], Awaitable[float | None]], ...]:
+    """Return the leader's jobs that raise alerts about the masters' secrets."""
+    return stored.report, PasswordFileAlerts(stored.current_writer, registry).report
 
 
 def _bucket_key(bus: NatsBus, topics: Topics, name: str) -> NatsKeyValue:

@@ -1,1 +1,1 @@
-import"./chunk-X6YNWYWD.js";
+import"./chunk-27IS3YSO.js";

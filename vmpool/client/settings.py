@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from shared.protocol.machine_login import MachineLogin
+from shared.protocol.password_file import parse_password_file
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 from vmpool.client.second_factor import SecondFactor
 
@@ -255,12 +256,13 @@ def _password(
     explicit_file = options.password_file or os.environ.get("VMPOOL_PASSWORD_FILE", "")
     user = str(options.user or config.get("user") or USER_DEFAULT)
     if explicit_file:
-        return password_in(_read_password_file(Path(explicit_file)), user)
+        return _explicit_password(Path(explicit_file), user)
     if config.get("password_file"):
-        text = _read_password_file(data / str(config["password_file"]))
         # On a master, the file has root's password, which is wrong for `--user anna`.
-        if user == config.get("user", user) or _listed_password(text, user) is not None:
-            return password_in(text, user)
+        path, owner = data / str(config["password_file"]), str(config.get("user", user))
+        password = master_password(path, user, default_user=owner)
+        if password is not None or user == owner:
+            return password or ""
     if all(server.startswith("unix:") for server in servers):
         return ""  # Local root needs no password on the Unix socket.
     if not config and servers == (SERVER_DEFAULT,) and MACHINE_DIRECTORY.is_dir():
@@ -270,27 +272,35 @@ def _password(
     return _prompt_for_password(user)
 
 
-def _read_password_file(path: Path) -> str:
-    with wrap_os_error(f"the password file {path} cannot be read"):
-        return path.read_text()
+def master_password(path: Path, user: str, *, default_user: str) -> str | None:
+    """Return the password that a master with this password file accepts for a user, if any.
 
-
-def password_in(text: str, user: str) -> str:
-    """Return a user's password from the content of a password file.
-
-    This is the password in the user's `user:role:password` line, as in the master's own file. If
-    there is no such line, it is the first non-empty line.
+    Raises:
+        OperationError: The file cannot be read, or the user's password is ambiguous.
     """
-    listed = _listed_password(text, user)
-    return next(filter(None, text.splitlines()), "") if listed is None else listed
+    parsed = parse_password_file(default_user, _read_password_file(path))
+    if parsed.is_ambiguous and user == default_user:
+        raise OperationError(f"in the password file {path}, {parsed.problem}: {parsed.advice}")
+    return parsed.password_of(user)
 
 
-def _listed_password(text: str, user: str) -> str | None:
-    """Return the password in the line user:role:password of this user, if there is such a line."""
-    for line in text.splitlines():
-        if line.startswith(f"{user}:") and line.count(":") >= 2:  # as the master reads it
-            return line.split(":", 2)[2]
-    return None
+def _explicit_password(path: Path, user: str) -> str:
+    """Return a user's password from --password-file, which may be a master's password file.
+
+    If that format gives the user no password, the result is the first non-empty line.
+    """
+    content = _read_password_file(path)
+    parsed = parse_password_file(user, content)
+    if (password := parsed.password_of(user)) is not None:
+        return password
+    if parsed.undecodable:
+        raise OperationError(f"the password file {path} is not UTF-8 text: save it as UTF-8")
+    return next(filter(None, content.decode("utf-8-sig").splitlines()), "")
+
+
+def _read_password_file(path: Path) -> bytes:
+    with wrap_os_error(f"the password file {path} cannot be read"):
+        return path.read_bytes()
 
 
 def _no_pool_message() -> str:

@@ -82,6 +82,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         log_damage: the damage that its latest verification of the event log has found, if any.
         is_log_intact: whether that verification has found none. False before the first one.
         certificate: None without TLS, in 0.2.0, and until the master has read its certificate.
+        password_file_problem: `PasswordFile.problem` at the master's start; None before 0.4.0.
     """
 
     name: str
@@ -95,6 +96,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_damage: LogDamage | None = None
     is_log_intact: bool = False
     certificate: ServedCertificate | None = None
+    password_file_problem: str | None = None
 
 
 class _RegistryValue(Struct, frozen=True):

@@ -26,7 +26,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from pathlib import Path
 from typing import Final
 
 from pool_master.core.api.accounts.external_auth import directory_of
@@ -43,7 +42,6 @@ from pool_master.shell.sessions.credentials import (
     DUMMY_HASH,
     PASSWORD_CHARACTERS_MAX,
     is_outdated,
-    read_password_file,
     subject_uuid_in,
     verify_password,
     verify_token,
@@ -57,6 +55,7 @@ from pool_master.shell.sessions.totp import CodeRejected, TotpStore, is_recovery
 from shared.messaging.bus import KeyValue
 from shared.process.cache import evict_oldest
 from shared.protocol.codec import datetime_from_us
+from shared.protocol.password_file import PasswordFile
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import LoginRefused, SessionAuthenticationFailed
 from shared.xenapi.refs import NULL_SUBJECT, SubjectRef
@@ -101,17 +100,9 @@ class User:
         return cls(name, role, _digest(password))
 
 
-def read_users(admin_name: str, password_file: Path) -> dict[str, User]:
-    """Read a password file, and return its users by name.
-
-    Each line has the form `user:role:password`. Any other non-empty line is the password of the
-    pool-admin `admin_name`.
-
-    Raises:
-        OSError: the file cannot be read.
-        ValueError: the file is not UTF-8 text.
-    """
-    accounts = read_password_file(admin_name, password_file).items()
+def users_of(file: PasswordFile) -> dict[str, User]:
+    """Return the users of a password file by name."""
+    accounts = file.accounts.items()
     return {user: User.with_password(user, password, role) for user, (role, password) in accounts}
 
 

@@ -11,10 +11,7 @@ import hmac
 import os
 import re
 import secrets
-from pathlib import Path
 from typing import Final
-
-from shared.xenapi.enums import Role
 
 # Of the parameter sets that OWASP recommends, this one needs little memory: 16 MiB for each check
 # in progress.
@@ -75,22 +72,6 @@ def _scrypt(password: str, salt: bytes, cost_log2: int, block_size: int, paralle
         maxmem=MEMORY_BYTES_MAX,
         dklen=32,
     )
-
-
-def read_password_file(admin_name: str, file: Path) -> dict[str, tuple[Role, str]]:
-    """Read a password file, and return (role, password) by user.
-
-    A non-empty line that is not `user:role:password` is the password of the pool-admin
-    `admin_name`.
-    """
-    accounts: dict[str, tuple[Role, str]] = {}
-    for line in file.read_text().splitlines():
-        parts = line.split(":", 2)
-        if len(parts) == 3 and parts[1] in set(Role):
-            accounts[parts[0]] = Role(parts[1]), parts[2]
-        elif line:
-            accounts[admin_name] = Role.POOL_ADMIN, line
-    return accounts
 
 
 def new_token(subject_uuid: str) -> str:

@@ -11,12 +11,13 @@ from typing import Final
 from pool_master.shell.process.nats_server import find_binary, free_port
 from shared.network.listener import assert_port_free
 from shared.process.extras import LIBVIRT_PYTHON
+from vmpool.client.errors import OperationError
 from vmpool.client.settings import (
     CONFIG_FILE,
     default_data_directories,
     is_in_pool,
     is_up_directory,
-    password_in,
+    master_password,
 )
 from vmpool.machine.config.plan import MASTERS
 
@@ -111,12 +112,12 @@ def read_password(file: Path, user: str) -> str:
     """Return a user's password from a password file.
 
     Raises:
-        UpError: The file cannot be read.
+        UpError: The file cannot be read, or the password is ambiguous.
     """
     try:
-        return password_in(file.read_text(), user)
-    except (OSError, ValueError) as error:
-        raise UpError(f"the password file {file} cannot be read: {error}") from error
+        return master_password(file, user, default_user=user) or ""
+    except OperationError as error:
+        raise UpError(str(error)) from error
 
 
 @contextlib.contextmanager

@@ -16,8 +16,8 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from pool_master.shell.sessions.credentials import read_password_file
 from shared.process.files import remove_durably
+from shared.protocol.password_file import read_password_file
 from vmpool.machine.config.certificate_authority import longer_crl
 from vmpool.machine.config.machine_files import ETC, NEW_PLAN, write_private
 from vmpool.machine.config.plan import DeployError, Plan, merge, parse_plan
@@ -77,8 +77,8 @@ class PlanStore:
         plan's copy, and a new master receives it.
         """
         try:
-            _, password = read_password_file("root", self._root / ETC / "password")["root"]
-        except (OSError, ValueError, KeyError):
+            _, password = read_password_file("root", self._root / ETC / "password").accounts["root"]
+        except (OSError, KeyError):
             return
         self.change(lambda plan: replace(plan, password=password) if plan.has_secrets else plan)
 

@@ -69,6 +69,7 @@ from pool_master.shell.leader.backups import run_backup_schedules
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
 from pool_master.shell.leader.loop_lag import LoopLag
+from pool_master.shell.leader.password_files import PasswordFileAlerts
 from pool_master.shell.leader.publishing import FAILED_CHECKS_MIN, PublisherMonitor
 from pool_master.shell.leader.stalled_jobs import StalledJobs
 from pool_master.shell.leader.standbys import report_masters
@@ -506,6 +507,19 @@ def a_lost_second_factor_is_reset() -> Steps:
     example = given(*a_pool(1), PasswordFileTotpEnrolled(user="root", enrolment="lost"))
     yield run_job(example, check)
     run_job(example.and_given(PasswordFileTotpReset(user="root")), check)
+
+
+@scenario(catalog.PASSWORD_FILE_LINE_IGNORED)
+def a_master_restarts_with_a_corrected_password_file() -> Steps:
+    def check(problem: str) -> Example:
+        me = MasterEntry(name="n1", address="", reads=1, password_file_problem=problem)
+        registry = MasterRegistry(cast("Any", None), me)
+        return run_job(example, lambda x: PasswordFileAlerts(lambda: x, registry).report())
+
+    example = given(*a_pool(1))
+    yield check("line 2 is ignored")
+    yield check("line 3 is ignored")
+    check("")
 
 
 @scenario(catalog.JOB_CANNOT_START)

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-GJ6GLPUL.js";import"./chunk-ZIIS75GG.js";import"./chunk-IMZSW22P.js";import"./chunk-SFXBKON5.js";import"./chunk-7C63I2MS.js";import"./chunk-5FTIN67K.js";import"./chunk-X6YNWYWD.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-347YAL7A.js";import"./chunk-YE6GE6EE.js";import"./chunk-Z36WHQMI.js";import"./chunk-N2VHRFDX.js";import"./chunk-NIKYZX2F.js";import"./chunk-HGGETEO3.js";import"./chunk-X6YNWYWD.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-DP3QED6G.js";import"./chunk-35MWWDHI.js";import"./chunk-SFXBKON5.js";import"./chunk-7C63I2MS.js";import"./chunk-X6YNWYWD.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
