@@ -82,6 +82,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "vm update-certificates": Place("VMs > Overview > Update certificates", "vm/certificates.tsx"),
     "vm upgrade-hardware": Place("VMs > Overview > Upgrade hardware", "vm/hardware-version.tsx"),
     "vm add-disk": Place("VMs > Devices > Add disk", "vm/devices.tsx"),
+    "vm accept-disk-loss": Place("Devices > Accept loss", "vm/lost-disks.tsx"),
     "vm detach-disk, vm destroy-disk, vm remove-nic": Place("Devices > Remove", "vm/devices.tsx"),
     "vm exclude-disk, vm include-disk": Place("Devices > Exclude from backups", "vm/devices.tsx"),
     "vm limit-disk, vm limit-nic": Place("VMs > Devices > Limits", "vm/devices.tsx"),

@@ -1,1 +1,1 @@
-import"./chunk-27IS3YSO.js";
+import"./chunk-BGPZ3G7Y.js";

@@ -486,6 +486,15 @@ DISK_CHAIN_TOO_DEEP: Final = _STORAGE.condition(
     remedy="See the [runbook](../how-to/runbook/disk-chains.md).",
     until="the chain is shorter again, or the disk is deleted",
 )
+VM_DISK_LOST: Final = _STORAGE.condition(
+    "VM_DISK_LOST",
+    CRITICAL,
+    "A disk of a VM has vanished with its SR or its host. The VM does not start, and is not "
+    "replicated. Its other disks are still backed up.",
+    remedy="See [If an SR is lost](../how-to/runbook/restore.md#if-an-sr-is-lost).",
+    until="the disk returns, or a user accepts the loss",
+    link=Link.VM_DEVICES,
+)
 SR_OVERCOMMITTED: Final = _STORAGE.condition(
     "SR_OVERCOMMITTED",
     WARNING,

@@ -53,6 +53,7 @@ NULL: Final = "OpaqueRef:NULL"
 NULL_VM: Final = VmRef(NULL)
 NULL_HOST: Final = HostRef(NULL)
 NULL_TASK: Final = TaskRef(NULL)
+NULL_VBD: Final = VbdRef(NULL)
 NULL_VDI: Final = VdiRef(NULL)
 NULL_PCI_GROUP: Final = PciGroupRef(NULL)
 NULL_SR: Final = SrRef(NULL)

@@ -112,6 +112,7 @@ SUBCOMMANDS: Final = {
         "add-disk": "vm.hotplug:add_disk",
         "detach-disk": "vm.hotplug:detach_disk",
         "destroy-disk": "vm.hotplug:destroy_disk",
+        "accept-disk-loss": "vm.disk_loss:accept_disk_loss",
         "eject-cd": "vm.hotplug:eject_cd",
         "add-nic": "vm.hotplug:add_nic",
         "remove-nic": "vm.hotplug:remove_nic",

@@ -71,6 +71,7 @@ class VmRecord(TypedDict):
     is_control_domain: bool
     snapshot_time: str
     snapshot_quiescence: str
+    lost_disks: dict[str, str]
     job: StringMap
     working_snapshot: StringMap
     held_replica: StringMap

@@ -9,6 +9,7 @@ from pool_master.core.apply.control_domain import (
     drop_control_domain,
     update_control_domain,
 )
+from pool_master.core.apply.lost_disks import refresh_users_of_srs
 from pool_master.core.apply.operation_task import move_task
 from pool_master.core.apply.pci import without_withdrawn_claims
 from pool_master.core.apply.pool import update_master_host
@@ -106,7 +107,9 @@ def _(pool: Pool, event: ev.HostJoined, _recorded: ev.RecordedEvent) -> Touched:
 @applies
 def _(pool: Pool, event: ev.HostForgotten, _recorded: ev.RecordedEvent, gone: Host) -> Touched:
     touched = forget_usb_devices(pool, gone.ref)
+    srs = [pool.pbds[PbdRef(ref)].SR for ref in pool.linked_refs("host.PBDs", gone.ref)]
     touched += pool.drop("host", gone.ref) + drop_control_domain(pool, gone.ref)
+    touched += refresh_users_of_srs(pool, srs)
     pool.residents.pop(gone.ref, None)
     mark_host_confirmed(pool, gone.ref)
     forget_host_access(pool, gone.ref)

@@ -4,6 +4,12 @@ from datetime import timedelta
 from typing import Final
 
 from pool_master.core.apply.applies import applies
+from pool_master.core.apply.lost_disks import (
+    is_out_of_reach,
+    record_dropped_disk,
+    refresh_users_of_srs,
+    refresh_vm,
+)
 from pool_master.core.apply.plugging import (
     mark_written,
     pluggable_vbds,
@@ -68,7 +74,7 @@ def _(pool: Pool, event: ev.SrForgotten, _recorded: RecordedEvent) -> Touched:
     forget_sr_access(pool, pool.srs[event.sr].uuid)
     touched = _forget_as_default(pool, event.sr) + pool.drop("SR", event.sr)
     for vdi in pool.linked_refs("SR.VDIs", event.sr):
-        touched += _drop_vdi(pool, VdiRef(vdi))
+        touched += _drop_vdi(pool, VdiRef(vdi), is_lost=True)
     return touched
 
 
@@ -92,12 +98,12 @@ def _(pool: Pool, event: ev.PbdCreated, _recorded: RecordedEvent) -> Touched:
         device_config=event.device_config,
         other_config=event.other_config,
     )
-    return pool.put(pbd)
+    return pool.put(pbd) + refresh_users_of_srs(pool, [event.sr])
 
 
 @applies
-def _(pool: Pool, event: ev.PbdDestroyed, _recorded: RecordedEvent) -> Touched:
-    return pool.drop("PBD", event.pbd)
+def _(pool: Pool, event: ev.PbdDestroyed, _recorded: RecordedEvent, pbd: Pbd) -> Touched:
+    return pool.drop("PBD", event.pbd) + refresh_users_of_srs(pool, [pbd.SR])
 
 
 @applies
@@ -272,14 +278,17 @@ def _(pool: Pool, event: ev.VdisSwapped, _recorded: RecordedEvent) -> Touched:
 
 @applies
 def _(pool: Pool, event: ev.VdiDestroyed | ev.VdiForgotten, _recorded: RecordedEvent) -> Touched:
-    return _drop_vdi(pool, event.vdi)
+    # A large SR is forgotten disk by disk. A user who forgets an accessible disk loses no data.
+    vdi = pool.vdis.get(event.vdi) if isinstance(event, ev.VdiForgotten) else None
+    return _drop_vdi(pool, event.vdi, is_lost=vdi is not None and is_out_of_reach(pool, vdi))
 
 
-def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
+def _drop_vdi(pool: Pool, ref: VdiRef, *, is_lost: bool) -> Touched:
     """Delete a disk, its crash dump and its VBDs. CD drives are emptied instead of deleted.
 
     A VM's `suspend_VDI` that refers to it is cleared, and interrupted merges of its backing images
-    may resume. A snapshot remembers the loss, for its reverts. An unknown disk is ignored.
+    may resume. A snapshot remembers the loss, for its reverts. With `is_lost`, the disk also
+    stays in the `lost_disks` of its VMs. An unknown disk is ignored.
     """
     deleted = pool.vdis.get(ref)
     if deleted is None:
@@ -300,6 +309,7 @@ def _drop_vdi(pool: Pool, ref: VdiRef) -> Touched:
                 lost = tuple(dict.fromkeys((*owner.lost_devices, vbd.config.userdevice)))
                 pool.put(with_changes(owner, lost_devices=lost))
             _record_lost_drive(pool, vbd)
+            touched += record_dropped_disk(pool, vbd, deleted, is_lost=is_lost)
     return touched
 
 
@@ -336,7 +346,9 @@ def _(pool: Pool, event: ev.VbdDestroyed, _recorded: RecordedEvent) -> Touched:
     touched = touched_if_protected(pool, vbd)
     if vbd is not None:
         _record_lost_drive(pool, vbd)
-    return pool.drop("VBD", event.vbd) + touched
+    touched = pool.drop("VBD", event.vbd) + touched
+    owner = pool.vms.get(vbd.config.VM) if vbd else None
+    return touched + (refresh_vm(pool, owner) if owner and owner.lost_disks else [])
 
 
 def attach_disks(pool: Pool, vm: VmRef) -> Touched:

@@ -206,6 +206,8 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
             target_storage=vtpm_storage(pool, vm, operation.host, arguments.vtpm_target),
             has_state=has_vtpm_state(pool, vm),
         )
+    if isinstance(arguments, args.Snapshot) and arguments.working_snapshot and vm.lost_disks:
+        return None  # The state may have vanished too, which must not prevent the backup.
     if isinstance(arguments, args.Snapshot) and operation.host in _hosts_with_state(pool, vm):
         return CopyVtpm(
             source=vm.uuid,

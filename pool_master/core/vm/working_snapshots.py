@@ -25,6 +25,7 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.managed_state import assert_pool_operator, is_test_vm, set_state
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.disks import disks_of, is_merge, vdi_in
+from pool_master.core.rules.storage.lost_disks import lost_disk_error
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
@@ -40,7 +41,7 @@ from shared.backup.managed_state import WorkingSnapshot
 from shared.limits.names import is_uuid
 from shared.xenapi.enums import Role, SnapshotPurpose, SnapshotState, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
-from shared.xenapi.refs import NULL_SR, VdiRef
+from shared.xenapi.refs import NULL_SR, NULL_VBD, VdiRef
 from shared.xenapi.tags import matches_tags
 from shared.xenapi.vm_keys import SITE_NAME
 
@@ -70,7 +71,8 @@ def create_working_snapshot(
     `target` is the UUID of the backup store, or the name of the pool to which the VM is replicated.
     With `resumable`, the snapshot is incomplete until VM.complete_working_snapshot is called. Roles
     below pool-operator can take working snapshots only for a backup store that no schedule uses.
-    A backup omits its excluded disks with `ignore_vdis`.
+    A backup omits its excluded disks with `ignore_vdis`. It also omits the VM's `lost_disks`,
+    with which no other purpose is allowed.
 
     The snapshot for an `export` has the VM's name and is no template, so that it is imported as that
     VM. Its `target` is any UUID. The pool deletes it when it is idle and a day old.
@@ -89,6 +91,9 @@ def create_working_snapshot(
         raise OperationNotAllowed(f"{vm.config.name_label} is not replicated to pool {target}")
     if is_for_site and ignore_vdis:
         raise ValueNotSupported("ignore_vdis", ignore_vdis[0], "a replica needs all disks")
+    if purpose is not SnapshotPurpose.BACKUP and (error := lost_disk_error(vm)):
+        raise error
+    ignore_vdis += tuple(pool.vbds[x.vbd].config.VDI for x in vm.lost_disks if x.vbd != NULL_VBD)
     state = SnapshotState.INCOMPLETE if resumable else SnapshotState.COMPLETE
     name = f"for the replica in pool {target}" if is_for_site else f"backup for store {target}"
     name = vm.config.name_label if purpose is SnapshotPurpose.EXPORT else name

@@ -65,6 +65,7 @@ export const NETWORK_MTU_MISMATCH = "NETWORK_MTU_MISMATCH";
 export const HOST_DRIFT_UNREPAIRED = "HOST_DRIFT_UNREPAIRED";
 export const DISK_MERGE_FAILED = "DISK_MERGE_FAILED";
 export const DISK_CHAIN_TOO_DEEP = "DISK_CHAIN_TOO_DEEP";
+export const VM_DISK_LOST = "VM_DISK_LOST";
 export const SR_OVERCOMMITTED = "SR_OVERCOMMITTED";
 export const SR_HOST_FENCED = "SR_HOST_FENCED";
 export const SR_RESERVATION_LOST = "SR_RESERVATION_LOST";
@@ -175,6 +176,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   NETWORK_DEGRADED: "networks",
   PBD_PLUG_FAILED_ON_SERVER_START: "storage",
   PIF_PLUG_FAILED: "networks",
+  VM_DISK_LOST: "vm-devices",
   UNSAFE_IMAGE: "vm-devices",
   VM_CRASHED: "vm-output",
   VM_WATCHDOG_RESET: "vm-output",

@@ -26,6 +26,7 @@ import { diskSrs, srOptions } from "../storage/sr-options";
 import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
+import { LostDisks } from "./lost-disks";
 import { PciDevices } from "./pci";
 import { Tpm } from "./tpm";
 import { hasDeletionProtection } from "./protection";
@@ -53,6 +54,7 @@ export function Devices({ vm }: { vm: Vm }) {
         {vbds.map((vbd) =>
           vbd.type === "CD" ? <Drive key={vbd.ref} vbd={vbd} /> : <Disk key={vbd.ref} vbd={vbd} />,
         )}
+        <LostDisks vm={vm} />
         {vm.VBDs.length === 0 && (
           <li>
             <span class="detail">No disks</span>

@@ -181,8 +181,19 @@ def describe_snapshot(
         drives=tuple(vbd for vbd in vbds if vbd["type"] == "CD"),
         vifs=vifs,
         networks={x["network"]: api(client).network.get_record(x["network"]) for x in vifs},
-        vtpm=next((api(client).VTPM.get_contents(ref) for ref in record["VTPMs"]), None),
+        vtpm=_vtpm_state(client, record),
     )
+
+
+def _vtpm_state(client: PoolClient, vm: VmRecord) -> str | None:
+    """Return the state of the VM's TPM, or None if it has none, or has lost it with a disk."""
+    try:
+        return next((api(client).VTPM.get_contents(ref) for ref in vm["VTPMs"]), None)
+    except ApiError:
+        # Retention keeps the last backup of the lost disk, which also has the TPM state.
+        if not vm.get("lost_disks"):
+            raise
+        return None
 
 
 def working_snapshot_of(record: VmRecord) -> WorkingSnapshot | None:

@@ -236,6 +236,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
                 ("restart", restarts.get(ref, "")),
                 ("hardware", f"version {record['platform'].get(HARDWARE_VERSION) or 1}"),
                 *devices,
+                *(("lost disk", f"{x}: {y}") for x, y in record.get("lost_disks", {}).items()),
                 *(("replica", f"{x['name_label']}, as of {replica_time(x)}") for x in replicas),
                 ("replication", describe_replication(record["replication"])),
                 ("replication", describe_replication(record["site_replication"])),

@@ -57,7 +57,7 @@ _SCOPED_METHODS: Final = {
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
         get_own_disks get_allowed_VIF_devices get_allowed_VBD_devices set_is_a_template set_actions_after_crash
         get_console_log set_VCPUs_max set_VCPUs_at_startup set_VCPUs_number_live add_to_VCPUs_params_live
-        resize cancel_pending_changes
+        resize cancel_pending_changes accept_disk_loss
         set_memory set_memory_limits set_memory_static_max set_memory_static_min set_memory_static_range
         set_memory_dynamic_range set_memory_dynamic_max set_memory_dynamic_min set_memory_dynamic_max_live
         set_memory_dynamic_min_live set_NVRAM add_to_NVRAM remove_from_NVRAM set_uefi_mode set_bios_strings
@@ -271,7 +271,7 @@ def assign_to_scope(
             case NetworkCreated():
                 text = f"creating the network {event.config.name_label} requires a role for the"
                 raise PermissionDenied(method, f"{text} whole pool: choose an existing network")
-            case sev.VbdDestroyed() if method == "VBD.destroy":
+            case sev.VbdDestroyed() if method in {"VBD.destroy", "VM.accept_disk_loss"}:
                 amended.append(event)
                 detached.append(rights.pool.vbds[event.vbd])
             case ev.VmDestroyed():

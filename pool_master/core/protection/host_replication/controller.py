@@ -49,6 +49,7 @@ from pool_master.core.rules.replica_queries import (
 )
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_access, vbds_of_vdi, vdi_in
 from pool_master.core.rules.storage.lineage import as_replica
+from pool_master.core.rules.storage.lost_disks import lost_disk_error
 from pool_master.core.rules.storage.merges import cancel_blocking_merges
 from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.state.derived import vms_where
@@ -403,6 +404,8 @@ def _start_replica(
     Raises:
         XenApiError: the VM cannot be replicated to its SR, or the snapshot is refused.
     """
+    if loss := lost_disk_error(vm):
+        raise loss  # The last replica may have the only copy of that disk.
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, vm)]
     has_moved = any(replication.sr == disk.config.SR for disk in disks)
     if has_moved and (target := choose_replica_sr(pool, vm, NULL_HOST)) is not None:

@@ -55,6 +55,7 @@ from pool_master.core.rules.storage.disks import (
     vdi_in,
     vms_of_vdi,
 )
+from pool_master.core.rules.storage.lost_disks import lost_disks_map
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
@@ -226,6 +227,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     draft.add(
         *(sev.VbdEjected(vbd=vbd.ref) for vbd in media),
         *exchange_vtpms(pool, vm, self, context),
+        *_replace_forgotten_disks(pool, vm, self, context),
         *_exchange_disks(pool, vm, self, context),
         _set(self, "name_label", _lost_data_snapshot_name(pool, vm, context)),
         # The snapshot now holds newer data than the replica did.
@@ -234,12 +236,16 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         *renew_generation_id(vm, context.command_id),
         _failover_alert(pool, vm, self, context),
     )
-    if days := LOST_DISK_RETENTION.value_in(pool.record.other_config):
+    if (days := LOST_DISK_RETENTION.value_in(pool.record.other_config)) and disks_of(pool, vm):
         end = context.now + timedelta(days=days)
         former_sr = vdi_in(draft.pool, disks_of(draft.pool, self)[0]).config.SR
         retention = PendingDeletion(sr=former_sr, unused=(self.ref,), retained_until=end)
         draft.add(ev.VmReplicationAdvanced(vm=self.ref, replication=retention))
-    if isinstance(vm.replication, ActiveReplication):
+    if isinstance(vm.replication, ActiveReplication) and not disks_of(pool, vm):
+        # The SR to which the replication would turn is forgotten.
+        stopped = vm.replication.stopped(keeps_replica=False)
+        draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=stopped))
+    elif isinstance(vm.replication, ActiveReplication):
         draft.add(*_reverse_replication(draft.pool, vm, self, context))
     elif isinstance(vm.replication, StoppedReplication) and is_stopped_replica(vm, self):
         replication = vm.replication.without_replica()
@@ -476,6 +482,26 @@ def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[e
             events.append(new_vbd(context.command_id, next(numbers), config))
         moved = new_vbd(context.command_id, next(numbers), with_changes(vbd.config, VM=replica.ref))
         events.append(with_changes(moved, is_added=True))
+    return events
+
+
+def _replace_forgotten_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+    """Return the events that move the replica's copies of the VM's forgotten disks to the VM."""
+    free = lost_disks_map(vm).keys() - {x.config.userdevice for x in vbds_of_vm(pool, vm.ref)}
+    copies = {
+        x.config.userdevice: x for x in disks_of(pool, replica) if x.config.userdevice in free
+    }
+    if not copies:
+        return []
+    remaining = [x for x in vm.lost_disks if x.userdevice not in copies]
+    events: list[ev.Event] = [set_state(vm.ref, "lost_disks", remaining)]
+    for number, copy in enumerate(copies.values()):
+        config = with_changes(copy.config, VM=vm.ref)
+        events += [
+            sev.VbdDestroyed(vbd=copy.ref),
+            *_prepare_as_replacement(copy.config.VDI, vdi_in(pool, copy)),
+            new_vbd(f"{context.command_id}/forgotten", number, config),
+        ]
     return events
 
 

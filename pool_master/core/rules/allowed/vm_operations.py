@@ -9,6 +9,7 @@ has its row. Every advertised operation is implemented, as an API method or over
 from functools import partial
 from typing import Final
 
+from pool_master.core.rules.storage.lost_disks import has_forgotten_disks, lost_disk_error
 from pool_master.core.rules.vm_traits import ROWS, Trait, operations_with
 from pool_master.core.state.vm import Vm, is_set_in_platform
 from pool_master.core.state.with_changes import with_changes
@@ -112,6 +113,8 @@ _WITHOUT_VUSBS: Final = (
     *(_Op.MIGRATE_SEND, _Op.POOL_MIGRATE),
 )
 _COPYING: Final = (_Op.CLONE, _Op.COPY, _Op.EXPORT)
+# These would use a VM as if it were complete, or give it to a pool that does not know the loss.
+_NEEDS_ALL_DISKS: Final = (_Op.START, _Op.START_ON, _Op.MIGRATE_SEND, *_COPYING)
 _SNAPSHOTTING: Final = (_Op.SNAPSHOT, _Op.CHECKPOINT)
 _ALLOWED_DURING_MIGRATE_SEND: Final = (_Op.METADATA_EXPORT, _Op.CLEAN_SHUTDOWN, _Op.CLEAN_REBOOT)
 _MOVING: Final = operations_with(Trait.MOVES_MEMORY)
@@ -150,6 +153,7 @@ def operation_error(
         return OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     return (
         _kind_error(vm, operation)
+        or _loss_error(vm, operation)
         or _limit_error(vm, operation)
         or _mobility_error(vm, operation, is_forced=is_forced)
         or _resident_host_error(
@@ -224,6 +228,11 @@ def _kind_error(vm: Vm, operation: VmOperation) -> XenApiError | None:
     return None
 
 
+def _loss_error(vm: Vm, operation: VmOperation) -> XenApiError | None:
+    is_refused = vm.lost_disks and operation in _NEEDS_ALL_DISKS and has_forgotten_disks(vm)
+    return lost_disk_error(vm) if is_refused else None
+
+
 def _limit_error(vm: Vm, operation: VmOperation) -> XenApiError | None:
     """Return an error if the operation is unsupported, or conflicts with a device or a schedule."""
     if operation is _Op.SNAPSHOT_WITH_QUIESCE:
@@ -272,7 +281,7 @@ def allowed_operations(
     an idle VM that `operation_error` reads.
     """
     config = vm.config
-    if vm.current_operations or config.blocked_operations or _is_immobile(vm):
+    if vm.current_operations or config.blocked_operations or vm.lost_disks or _is_immobile(vm):
         return _compute_allowed(vm, is_host_offline=is_host_offline, cannot_migrate=cannot_migrate)
     key = (
         vm.power_state,

@@ -56,6 +56,7 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
+from pool_master.core.vm.disk_loss import decide_disk_loss_alerts
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
 from pool_master.core.vm.readiness import decide_readiness, vms_awaiting_readiness
 from pool_master.core.vm.time_zones import decide_unknown_zones
@@ -1113,6 +1114,13 @@ def an_operator_approves_a_failover() -> Steps:
     example.and_given(ev.VmPowerStateReset(vm=VM, evidence="x"))
     yield run(example, lambda pool, context: decide_automatic_failover(pool, pool.vms[VM], context))
     call(example, "VM.fail_over", replicas_of(example.pool, example.vm())[0].ref)
+
+
+@scenario(catalog.VM_DISK_LOST)
+def the_loss_of_a_disk_is_accepted() -> Steps:
+    example = run(a_disk(sev.SrForgotten(sr=SR)), decide_disk_loss_alerts)
+    yield example
+    run(call(example, "VM.accept_disk_loss", VM, ["0"]), decide_disk_loss_alerts)
 
 
 def a_replicated_vm() -> Example:

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-CNHL3CQJ.js";import"./chunk-JBJGS4JV.js";import"./chunk-L5MVZS4E.js";import"./chunk-IRHKZBRG.js";import"./chunk-MXBM5UVI.js";import"./chunk-JUGVY5XN.js";import"./chunk-27IS3YSO.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-6Z5JU622.js";import"./chunk-SIVC5NYM.js";import"./chunk-PENIEEEO.js";import"./chunk-VAGBOGRB.js";import"./chunk-O4SIT5OS.js";import"./chunk-HGGETEO3.js";import"./chunk-27IS3YSO.js";export{o as HostTable};

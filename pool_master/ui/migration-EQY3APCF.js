@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-22AVSIHL.js";import"./chunk-FUZWDPNE.js";import"./chunk-IRHKZBRG.js";import"./chunk-MXBM5UVI.js";import"./chunk-27IS3YSO.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
