@@ -108,6 +108,7 @@ from shared.process.hang import exit_on_hang
 from shared.process.logs import log_as_json
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.priority import reset_priority_on_fork
+from shared.process.text_files import read_text_file
 from shared.protocol.certificate import HostCa
 from shared.protocol.machine_login import MACHINE_DIGEST_FILE
 from shared.protocol.password_file import PasswordFile, read_password_file
@@ -514,7 +515,7 @@ def _oidc_provider(config: MasterConfig, proxy: PoolProxy) -> OidcProvider | Non
         return None
     try:
         file = config.oidc_secret_file
-        secret = Path(file).read_text().strip() if file else ""
+        secret = read_text_file(Path(file)).strip() if file else ""
     except OSError as error:
         raise ConfigError(f"oidc_secret_file: {error}") from error
     return OidcProvider(

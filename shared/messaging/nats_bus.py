@@ -41,6 +41,7 @@ from shared.messaging.rate_limit import HOST_WILDCARD, LimitedSubscription, Pool
 from shared.messaging.reconnect import ReconnectingClient
 from shared.messaging.service import Service
 from shared.messaging.topics import Topics
+from shared.process.text_files import read_text_file
 from shared.tls.trust import explain_verification_error
 
 PING_INTERVAL_S: Final = 0.5
@@ -409,7 +410,7 @@ class NatsBus:
         if not credentials.nkey_seed_file:
             return None
         try:
-            key = Nkey.from_seed(Path(credentials.nkey_seed_file).read_text().strip())
+            key = Nkey.from_seed(read_text_file(Path(credentials.nkey_seed_file)).strip())
         except NotAnNkey as error:
             raise BusUnavailable(f"{credentials.nkey_seed_file}: {error}") from error
         # nats-py sets this only if it reads the seed itself, which needs an additional package.

@@ -15,6 +15,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from shared.process.text_files import read_text_file
+
 T = TypeVar("T")
 
 
@@ -74,8 +76,8 @@ def as_toml(values: Mapping[str, object]) -> str:
 
 def _from_file(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
+        return tomllib.loads(read_text_file(path))
+    except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: not TOML: {error}") from error
@@ -94,4 +96,4 @@ def _convert_value(name: str, annotation: Any, value: Any) -> Any:
     try:
         return msgspec.convert(value, annotation, strict=False)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"{name}: {value!r}: {error}") from error
+        raise ConfigError(f"{name}: {error}") from error

@@ -7,7 +7,15 @@ docs/reference/durability.md lists the files that must survive.
 import errno
 import mmap
 import os
+import stat
+from contextlib import suppress
 from pathlib import Path
+from typing import Final
+
+# The modes of files and directories with guest data, secrets or log content.
+PRIVATE_FILE: Final = 0o600
+PRIVATE_DIRECTORY: Final = 0o700
+_OTHER_USERS: Final = 0o077
 
 
 def write_atomically(
@@ -34,13 +42,35 @@ def write_atomically(
     ) as file:
         if owner is not None:
             os.fchown(file.fileno(), *owner)
-        if mode is not None:
+        # Only these bits are subject to a umask, and a share without modes refuses the call.
+        if mode is not None and mode & _OTHER_USERS:
             os.fchmod(file.fileno(), mode)
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
     temporary.replace(path)
     fsync_directory(path.parent)
+
+
+def open_private(path: str | Path, flags: int) -> int:
+    """Open a file, and create it without access for other users. This is an `opener` for `open`."""
+    return os.open(path, flags, PRIVATE_FILE)
+
+
+def is_private(path: Path) -> bool:
+    """Return whether the mode of a file or directory gives only its owner access."""
+    return not path.lstat().st_mode & _OTHER_USERS
+
+
+def make_private(path: Path) -> None:
+    """Remove the access of other users to a file or directory. Links and devices are skipped.
+
+    A failure is ignored, because some shares have no modes. `vmpool doctor` reports those.
+    """
+    with suppress(OSError):
+        mode = path.lstat().st_mode
+        if mode & _OTHER_USERS and (stat.S_ISREG(mode) or stat.S_ISDIR(mode)):
+            path.chmod(stat.S_IMODE(mode) & ~_OTHER_USERS)
 
 
 def temporary_path(path: Path) -> Path:

@@ -78,4 +78,6 @@ def from_plain(plain: object, annotation: type[T]) -> T:
 
 
 def _decode_error(annotation: object, error: Exception) -> DecodeError:
-    return DecodeError(f"not a {getattr(annotation, '__name__', annotation)}: {error!r}")
+    return DecodeError(
+        f"not a {getattr(annotation, '__name__', annotation)}: {type(error).__name__}: {error}"
+    )

@@ -248,9 +248,13 @@ def _as_client_error(error: Exception) -> ClientError:
         )
     if os.environ.get(DEBUG_VARIABLE):
         raise error
+    import traceback
+
+    # The exception's arguments may contain data that was read from a file, such as a password.
+    place = traceback.extract_tb(error.__traceback__)[-1]
     return OperationError(
-        f"internal error in vmpool, please report it: {error!r} (set {DEBUG_VARIABLE}=1 to print a "
-        "traceback)"
+        f"internal error in vmpool, please report it: {type(error).__name__} at {place.filename}:"
+        f"{place.lineno} (set {DEBUG_VARIABLE}=1 to print a traceback)"
     )
 
 

@@ -294,7 +294,9 @@ def _explicit_password(path: Path, user: str) -> str:
     if (password := parsed.password_of(user)) is not None:
         return password
     if parsed.undecodable:
-        raise OperationError(f"the password file {path} is not UTF-8 text: save it as UTF-8")
+        raise OperationError(
+            f"the password file {path} is not UTF-8 text: save it as UTF-8, not UTF-16"
+        )
     return next(filter(None, content.decode("utf-8-sig").splitlines()), "")
 
 

@@ -19,7 +19,7 @@ from threading import Event, Thread
 from typing import Any, BinaryIO, Final, Protocol
 from urllib.parse import urlencode, urlsplit
 
-from shared.process.files import rename_durably
+from shared.process.files import open_private, rename_durably
 from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
 from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.compression import Compressor, create_compressor
@@ -389,8 +389,8 @@ def download(
 def atomic_output(destination: Path) -> Iterator[BinaryIO]:
     """Yield a temporary ".part" file, and rename it to `destination` if the block succeeds.
 
-    An existing `destination` is replaced, and the new file is flushed to disk. If the block fails,
-    the temporary file is deleted.
+    An existing `destination` is replaced, and the new file is flushed to disk. Only its owner can
+    read it. If the block fails, the temporary file is deleted.
 
     Raises:
         OperationError: The file cannot be written.
@@ -526,9 +526,10 @@ def _with_size_estimate(
 
 @contextmanager
 def _open_for_writing(path: Path) -> Iterator[BinaryIO]:
-    """Open a file, and convert OSErrors other than connection errors to `OperationError`."""
+    """Create a private file, and convert OSErrors but connection errors to `OperationError`."""
     try:
-        with path.open("wb") as file:
+        path.unlink(missing_ok=True)  # Other users may have a leftover open.
+        with open(path, "xb", opener=open_private) as file:
             yield file
     except http.client.HTTPException:
         raise

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from pool_master.core.schema.default_records import PLAIN_VM, with_crash_restart
+from shared.process.text_files import read_text_file
 from shared.xenapi import windows
 from vmpool.client.errors import UsageError, wrap_os_error
 
@@ -149,7 +150,7 @@ def read_record(path: str) -> dict[str, Any]:
         UsageError: The content is not a JSON object.
     """
     with wrap_os_error(f"{path} cannot be read"):
-        text = sys.stdin.read() if path == "-" else Path(path).read_text()
+        text = sys.stdin.read() if path == "-" else read_text_file(Path(path))
     try:
         record = json.loads(text)
     except ValueError as error:

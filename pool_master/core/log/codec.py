@@ -90,7 +90,9 @@ def event_from_bytes(data: bytes | Raw, *, sequence: int, term: int) -> Recorded
     except DecodeError:
         raise
     except Exception as error:  # Any error means that the data is not a valid event.
-        raise DecodeError(f"cannot decode event {sequence}: {error!r}") from error
+        raise DecodeError(
+            f"cannot decode event {sequence}: {type(error).__name__}: {error}"
+        ) from error
     actor = _actor(stored.actor_kind, stored.actor, stored.session, stored.role, stored.address)
     return RecordedEvent(
         sequence, term, stored.time_us, actor, stored.command_id, stored.cause, event

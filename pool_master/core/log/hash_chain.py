@@ -289,13 +289,13 @@ def unseal(data: bytes) -> CommitRecord:
         body, stated_hash = _unpack(data)
         actual_hash = _sha256(body).digest()
     except Exception as error:  # Any error means that the data is not a record.
-        raise RecordDamaged(f"not a record: {error!r}") from error
+        raise RecordDamaged(f"not a record: {type(error).__name__}: {error}") from error
     if actual_hash != stated_hash:
         raise RecordDamaged("the record does not match its hash")
     try:
         schema_version, term, first_sequence, previous_hash, events = _unpack_body(body)
     except Exception as error:
-        raise RecordDamaged(f"invalid record body: {error!r}") from error
+        raise RecordDamaged(f"invalid record body: {type(error).__name__}: {error}") from error
     if not events or min(schema_version, term, first_sequence) < 0:
         raise RecordDamaged("invalid record body")
     return CommitRecord(

@@ -216,4 +216,6 @@ def _parse_line(line: bytes, number: int) -> tuple[bytes, str]:
             raise InvalidExport(
                 f"line {number}: the file is truncated; export the log again"
             ) from error
-        raise InvalidExport(f"line {number}: not a log record: {error!r}") from error
+        raise InvalidExport(
+            f"line {number}: not a log record: {type(error).__name__}: {error}"
+        ) from error

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from shared.process.files import rename_durably
+from shared.process.files import PRIVATE_DIRECTORY, PRIVATE_FILE, rename_durably
 from shared.protocol.codec import DecodeError, decode, encode
 
 # Blocks are small, because an audit query must read a whole block to get one event.
@@ -128,10 +128,11 @@ class Archive:
             ArchiveDamaged: the data that was read back differs.
             OSError: the file cannot be written.
         """
-        self.directory.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(parents=True, exist_ok=True, mode=PRIVATE_DIRECTORY)
         last = first + len(records) - 1
         path = self.directory / f"records-{first:012}-{last:012}{SUFFIX}"
         temporary = path.with_suffix(".part")
+        temporary.touch(mode=PRIVATE_FILE)
         with zipfile.ZipFile(temporary, "w", zipfile.ZIP_DEFLATED) as file:
             for position, block in _split_into_blocks(first, records):
                 file.writestr(_block_name(position), encode(block))

@@ -27,6 +27,7 @@ import structlog
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.network.http_proxy import without_proxy_variables
 from shared.process.config import ConfigError
+from shared.process.text_files import read_text_file
 
 log = structlog.get_logger(__name__)
 
@@ -243,8 +244,8 @@ def read_devices(path: Path) -> dict[str, FenceAgent]:
             raise ConfigError(
                 f"{path}: contains secrets, but other users can access it; run chmod 600 on it"
             )
-        tables: dict[str, Any] = tomllib.loads(path.read_text(encoding="utf-8"))
-    except (OSError, UnicodeDecodeError) as error:
+        tables: dict[str, Any] = tomllib.loads(read_text_file(path))
+    except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from error
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"{path}: invalid TOML: {error}") from error

@@ -36,6 +36,7 @@ from shared.limits.names import MailAddress, Server, is_mail_address, is_server
 from shared.network.http_proxy import HttpProxy
 from shared.process.config import ConfigError
 from shared.process.control_characters import sanitize_line, sanitize_text
+from shared.process.text_files import read_text_file
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import UTC_NAME, load_zone
 from shared.xenapi.errors import ImportFailed
@@ -298,8 +299,8 @@ def read_channels(path: Path) -> dict[str, Channel]:
                 f"{path}: the file contains secrets, but is accessible to all users; run "
                 "chmod 640 on it"
             )
-        config = msgspec.convert(tomllib.loads(path.read_text(encoding="utf-8")), _Channels)
-    except (OSError, UnicodeDecodeError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        config = msgspec.convert(tomllib.loads(read_text_file(path)), _Channels)
+    except (OSError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
         raise ConfigError(f"{path}: {error}") from error
     found: dict[str, Channel] = {f"mail.{name}": mail for name, mail in config.mail.items()}
     return found | {f"webhook.{name}": webhook for name, webhook in config.webhook.items()}

@@ -116,7 +116,7 @@ def test_a_restored_file_survives(disk: PluggedDisk) -> None:
 @pytest.mark.nightly
 def test_exported_events_and_their_position_survive(disk: PluggedDisk) -> None:
     file = disk.mount_point / "events"
-    destination = FileDestination(str(file), append=True, mode=0o600)
+    destination = FileDestination(str(file), append=True)
     destination.write([b"event"])
     destination.close()
     disk.restart(disk.capture())

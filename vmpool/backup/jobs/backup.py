@@ -44,6 +44,7 @@ from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
 from vmpool.backup.store.listing import Problem, foreign_items
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE
+from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, WrongPassword, copy_store
 from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
@@ -214,6 +215,8 @@ class BackupWorker:
         boot test only raises an alert. The result for the task is always "".
         """
         self._scan(job)
+        if isinstance(store := self.target, Store):
+            correct_permissions(store.directory, store.listing().items, self._records.owner)
         (pool,) = api(self.client).pool.get_all()
         schedule = api(self.client).pool.get_backup_schedules(pool)[self.schedule]
         if job.is_scheduled:

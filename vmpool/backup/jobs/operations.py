@@ -172,7 +172,9 @@ def boot_test_each(
                 # Nothing has verified the records in a description without checksums.
                 if backup.has_checksums:
                     raise
-                raise BackupError(f"its description is invalid: {error!r}") from error
+                raise BackupError(
+                    f"its description is invalid: {type(error).__name__}: {error}"
+                ) from error
             text = (
                 f"The backup of {backup.name} from {backup.made} passed its boot test: "
                 f"{boot_test.sign}."

@@ -25,6 +25,7 @@ from msgspec import Struct
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_hexdigest
 
 from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.process.files import open_private
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.description import DESCRIPTION, Backup
 from vmpool.backup.store.file_io import open_regular, read_file
@@ -273,7 +274,7 @@ def write_table(image: Path, segments: Iterable[tuple[int, bytes]]) -> tuple[int
     contain only zeros are omitted from the table.
     """
     checksum = xxh3_64()
-    with image.with_suffix(TABLE_SUFFIX).open("wb") as file:
+    with open(image.with_suffix(TABLE_SUFFIX), "wb", opener=open_private) as file:
         for segment, checksums in segments:
             if checksums != ZERO_SEGMENT:
                 record = _RECORD.pack(segment, checksums)

@@ -22,6 +22,7 @@ from typing import IO, Final
 import zstandard
 
 from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.process.files import open_private
 from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.file_io import spool_file
 from vmpool.backup.store.qcow2_tables import (
@@ -196,7 +197,7 @@ def compressed_output(image: Path) -> Iterator[CompressingSink]:
     The image must not exist. The caller must delete it after an error.
     """
     with ExitStack() as cleanup:
-        with image.open("xb") as file:
+        with open(image, "xb", opener=open_private) as file:
             sink = CompressingSink(image, file, cleanup)
             yield sink
         sink.write_tables()

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Struct
 
 from shared.alerts import catalog
-from shared.process.files import write_atomically
+from shared.process.files import PRIVATE_FILE, write_atomically
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import (
     METADATA_BYTES_MAX,
@@ -285,7 +285,7 @@ def read_scrub_result(directory: Path) -> ScrubResult:
 
 def write_scrub_result(directory: Path, result: ScrubResult) -> None:
     """Replace a backup's scrub result."""
-    write_atomically(directory / SCRUB_RESULT, msgspec.json.encode(result))
+    write_atomically(directory / SCRUB_RESULT, msgspec.json.encode(result), mode=PRIVATE_FILE)
 
 
 def record_damage(directory: Path, found: Iterable[Damage]) -> None:

@@ -58,7 +58,14 @@ from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX, restore_points_of
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.limits.names import is_uuid
-from shared.process.files import fsync_path, rename_durably, write_atomically
+from shared.process.files import (
+    PRIVATE_DIRECTORY,
+    PRIVATE_FILE,
+    fsync_path,
+    make_private,
+    rename_durably,
+    write_atomically,
+)
 from shared.schedules.time_zones import UTC_NAME, utc_offset_s
 from shared.settings.definitions import BACKUP_RATE
 from shared.storage.disk_images import QCOW2
@@ -96,6 +103,7 @@ from vmpool.backup.store.layout import (
 )
 from vmpool.backup.store.listing import Item, Listing, Problem
 from vmpool.backup.store.ownership import Owner, Takeover, next_takeover
+from vmpool.backup.store.permissions import make_backup_private
 from vmpool.backup.store.recording import Base, find_bases, record_checksums
 from vmpool.backup.store.space import guard_download
 from vmpool.backup.transfer.parallel import MonitorFactory
@@ -313,6 +321,7 @@ class Store:
                 with suppress(OSError):
                     _remove_unless_regular(path)
                     write_atomically(path, msgspec.json.encode(_Identity(id=identity)))
+        make_private(self.directory / IDENTITY_COPY_FILE)
 
     @contextmanager
     def boot_test_lock(self) -> Iterator[None]:
@@ -559,7 +568,7 @@ class Store:
         The directory is deleted on exit, unless `publish` has renamed it.
         """
         directory = self.directory / vm / f"{backup_name}{DRAFT_SUFFIX}"
-        directory.mkdir(parents=True)
+        directory.mkdir(parents=True, mode=PRIVATE_DIRECTORY)
         try:
             yield directory
         finally:
@@ -573,6 +582,7 @@ class Store:
         write_atomically(draft / DESCRIPTION, _encode_description(backup))
         if backup.sequence:
             (draft / SEQUENCE.format(backup.sequence)).touch()
+        make_backup_private(draft)
         for file in draft.iterdir():
             if not is_system_entry(file.name):
                 fsync_path(file)
@@ -580,7 +590,9 @@ class Store:
 
     def write_description(self, backup: Backup) -> None:
         """Atomically replace the description (backup.json) of an existing backup."""
-        write_atomically(self.path(backup) / DESCRIPTION, _encode_description(backup))
+        write_atomically(
+            self.path(backup) / DESCRIPTION, _encode_description(backup), mode=PRIVATE_FILE
+        )
 
     def pin(self, item: Item, *, is_pinned: bool) -> None:
         """Pin a backup, which protects it from deletion, or unpin it.

@@ -108,7 +108,7 @@ def forecast(
         print_forecast(terminal, result, is_detailed=bool(kill or case))
     if save is not None:
         with wrap_os_error(f"the scenario cannot be saved to {save}"):
-            write_atomically(save, result.cases[0].scenario.encode())
+            write_atomically(save, result.cases[0].scenario.encode(), mode=0o600)
         terminal.print_note(f"Saved the scenario to {save}.")
     if defective := [each for each in result.cases if each.defects]:
         raise OperationError(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from shared.process.control_characters import sanitize_line
+from shared.process.text_files import read_text_file
 from shared.xenapi.wording import format_size
 from vmpool.client.batch import Batch
 from vmpool.client.confirmation import confirm
@@ -162,7 +163,7 @@ def _password(plan: "VmwarePlan") -> str:
         password = read_secret(f"Password of {plan.user} at {plan.server}: ")
     else:
         with wrap_os_error("the file with VMware's password cannot be read"):
-            password = Path(plan.password_file).read_text(errors="replace").rstrip("\r\n")
+            password = read_text_file(Path(plan.password_file)).rstrip("\r\n")
     if not password:
         raise UsageError("VMware's password is empty: type it, or name a password file")
     return password

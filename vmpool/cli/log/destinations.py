@@ -13,13 +13,12 @@ import stat
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from pool_master.shell.http.post import post
-from shared.process.files import fsync_path
+from shared.process.files import fsync_path, make_private, open_private
 from vmpool.cli.log.formats import Format
 from vmpool.client.errors import UsageError
 
@@ -50,7 +49,7 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
 
     tcp:// and tls:// name a syslog server, and http:// and https:// a CloudEvents receiver. A file
     accepts any format and is opened immediately. It is overwritten unless `append` is true. Only
-    its owner can read a new file in the format `records`.
+    its owner can read a new or overwritten file.
 
     Raises:
         UsageError: The URL scheme does not support this format.
@@ -60,12 +59,10 @@ def open_destination(target: str, export_format: Format, *, append: bool) -> Des
     match scheme, export_format:
         case ("", _) if target == STDOUT:
             if append and (path := _file_of_standard_output()):
-                return FileDestination(path, append=True, mode=0o600)
+                return FileDestination(path, append=True)
             return StandardOutput()
         case ("", _):
-            # The format `records` contains password hashes and migration tickets.
-            mode = 0o600 if export_format is Format.RECORDS else 0o666
-            return FileDestination(target, append=append, mode=mode)
+            return FileDestination(target, append=append)
         case ("tcp" | "tls", Format.SYSLOG):
             return SyslogServer(target)
         case ("https" | "http", Format.CLOUDEVENTS):
@@ -97,11 +94,12 @@ class StandardOutput:
 
 
 class FileDestination:
-    """A destination that writes to a file. `mode` applies if the file is created."""
+    """A destination that writes to a file."""
 
-    def __init__(self, target: str, *, append: bool, mode: int) -> None:
-        opener = partial(os.open, mode=mode)
-        self._file = open(target, "ab" if append else "wb", buffering=0, opener=opener)  # noqa: SIM115 - closed by `close`
+    def __init__(self, target: str, *, append: bool) -> None:
+        if not append and Path(target).is_file():
+            make_private(Path(target).resolve())
+        self._file = open(target, "ab" if append else "wb", buffering=0, opener=open_private)  # noqa: SIM115 - closed by `close`
         self.path = Path(target).absolute()
         self.inode = os.fstat(self._file.fileno()).st_ino
         # The number of bytes that a failed write has left in the file.

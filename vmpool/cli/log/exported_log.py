@@ -77,7 +77,9 @@ class ExportedLog:
         try:
             self._rows += apply_and_index(self._pool, record)
         except Exception as error:  # The events may be forged, so that any error is possible.
-            raise InvalidExport(f"line {line.number}: cannot replay it: {error!r}") from error
+            raise InvalidExport(
+                f"line {line.number}: cannot replay it: {type(error).__name__}: {error}"
+            ) from error
         self._records.append(record)
         self._batch_bytes += len(record.data)
         if len(self._records) == BATCH_RECORDS_MAX or self._batch_bytes > BATCH_BYTES_MAX:

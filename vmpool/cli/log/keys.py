@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from shared.process.text_files import read_text_file
 from vmpool.cli.log.restore import ConfigOption, DataOption
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.log_location import LogLocation, locate_log
@@ -130,7 +131,7 @@ def parse_keys(values: list[str]) -> list["TrustedKey"]:
             continue
         problem = f"--key {value} is neither a public key nor a file from `vmpool log keys`"
         try:
-            lines = [line.split() for line in Path(value).read_text().splitlines()]
+            lines = [line.split() for line in read_text_file(Path(value)).splitlines()]
             in_file = [TrustedKey.parse(x[0]) for x in lines if x and not x[0].startswith("#")]
         except (OSError, ValueError) as error:
             raise OperationError(f"{problem}: {error}") from error

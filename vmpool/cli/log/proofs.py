@@ -6,7 +6,7 @@ from typing import Annotated, Final
 
 import typer
 
-from shared.process.files import write_atomically
+from shared.process.files import PRIVATE_FILE, write_atomically
 from vmpool.client.errors import ApiError, OperationError, wrap_os_error
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
@@ -47,7 +47,9 @@ def write_proofs(
             refused.append(str(sequence))
             continue
         with wrap_os_error(f"cannot write to {directory}"):
-            write_atomically(directory / f"{sequence:012}{PROOF_SUFFIX}", proof.encode())
+            write_atomically(
+                directory / f"{sequence:012}{PROOF_SUFFIX}", proof.encode(), mode=PRIVATE_FILE
+            )
         saved += 1
     terminal.print_note(f"proofs saved in {directory}: {saved}. {LIMITS_OF_PROOFS}")
     if refused:

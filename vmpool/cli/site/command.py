@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from shared.alerts import catalog
+from shared.process.text_files import read_text_file
 from shared.xenapi.tags import omitted_tags
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
@@ -24,7 +25,7 @@ from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import AlertingBatch
 from vmpool.client.api import VmRecord
 from vmpool.client.batch import Batch
-from vmpool.client.errors import ClientError, NotFound, Unreachable, UsageError
+from vmpool.client.errors import ClientError, NotFound, Unreachable, UsageError, wrap_os_error
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal
@@ -250,7 +251,8 @@ def add(
             password_file=password_file or "",
             ca_file=ca_file or "",
         )
-        authority = Path(ca_file).read_text() if ca_file else ""
+        with wrap_os_error(f"{ca_file} cannot be read"):
+            authority = read_text_file(Path(ca_file)) if ca_file else ""
         authority = old.get("authority", "") if ca_file is None else authority
         remote = replace(resolve_target(options), authority=authority)
         with open_client(remote, response_timeout_s=RESPONSE_TIMEOUT_S):

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from host_agent.shell.images.space_claims import SYSTEM_RESERVE_BYTES
@@ -63,6 +64,14 @@ def _check_sr(directory: str) -> Iterator[Finding]:
 
 def _check_store(directory: str) -> Iterator[Finding]:
     found = _find_file_system(directory)
+    if _ignores_modes(directory):
+        yield Finding(
+            "warning",
+            f"the backup store {directory} ignores file modes, so other local users can read the "
+            "backups",
+            "mount it below a directory that only root can enter; for SMB, you can instead add "
+            "file_mode=0600,dir_mode=0700 to its options in /etc/fstab",
+        )
     if found.type in _SMB and "nobrl" not in found.options:
         yield Finding(
             "error",
@@ -77,6 +86,16 @@ def _check_store(directory: str) -> Iterator[Finding]:
         )
     elif found.type == "zfs":
         yield from _check_zfs(directory, found)
+
+
+def _ignores_modes(directory: str) -> bool:
+    """Return whether other users could read a new private file in the directory."""
+    if not (probe := _output("mktemp", f"--tmpdir={directory}", ".vmpool-XXXXXX").rstrip("\n")):
+        return False
+    modes = _output("stat", "--dereference", "--format=%a", probe, *map(str, Path(probe).parents))
+    _output("rm", "--", probe)
+    file, *parents = (int(mode, 8) for mode in modes.split() or ["0"])
+    return bool(file & 0o044) and all(mode & 0o011 for mode in parents)
 
 
 def _has_unsafe_checksums(directory: str, found: _FileSystem) -> bool:

@@ -13,6 +13,7 @@ from pool_master.core.rules.storage.pull_crash import (
 )
 from shared.settings.definitions import LIVE_PULL
 from shared.storage.sr_types import type_or_default
+from vmpool.backup.targets.shares import share_and_location
 from vmpool.client.errors import ClientError
 from vmpool.client.output import views as view
 from vmpool.client.pool_client import open_client
@@ -65,8 +66,9 @@ def storage_directories(records: Mapping[str, Any], host_uuid: str) -> tuple[lis
         host, sr = records["host"].get(pbd["host"]), records["SR"].get(pbd["SR"])
         if host and sr and host["uuid"] == host_uuid and type_or_default(sr["type"]).has_files:
             srs.append(type_or_default(sr["type"]).parse(pbd["device_config"]).location)
-    schedules = (x for pool in records["pool"].values() for x in pool["backup_schedules"].values())
-    return srs, [x["target"] for x in schedules if x.get("target", "").startswith("/")]
+    schedules = (x for pool in records["pool"].values() for x in pool["backup_schedules"].items())
+    stores = (share_and_location(x.get("target", ""), name)[1] for name, x in schedules)
+    return srs, [x for x in stores if x.startswith("/")]
 
 
 def check_mac_addresses(

@@ -29,6 +29,7 @@ from shared.process.own_python import PYTHON_COMMAND
 from shared.process.periodic_jobs import PeriodicJobs, periodic
 from shared.process.programs import die_with_parent
 from shared.process.supervision import exits_within
+from shared.process.text_files import read_text_file
 from shared.process.version import installed_version
 from shared.protocol.machine_login import MACHINE_SECRET_VARIABLE
 from shared.storage.drivers.directory import mount_point_of
@@ -223,7 +224,10 @@ class JobDispatcher:
         if isinstance(job, ValidationJob) and job.task:
             environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
         if isinstance(job, BackupTargetJob):
-            environment |= read_environment_file(self.secrets) if self.secrets else {}
+            try:
+                environment |= read_environment_file(self.secrets) if self.secrets else {}
+            except OSError as error:
+                return f"{self.secrets} cannot be read: {error.strerror}"
             environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
             if share := share_and_location(job.target, job.schedule)[0]:
                 try:
@@ -331,6 +335,6 @@ def read_environment_file(file: Path) -> dict[str, str]:
     """Return the variables in a systemd environment file; an empty dict if it is missing."""
     if not file.exists():
         return {}
-    lines = (line.strip() for line in file.read_text().splitlines())
+    lines = (line.strip() for line in read_text_file(file).splitlines())
     pairs = (line.partition("=") for line in lines if line and not line.startswith(("#", ";")))
     return {name.strip(): value.strip().strip("'\"") for name, _, value in pairs}

@@ -36,7 +36,9 @@ def test_each_risk_has_its_advice(
         row = SYSTEM | facts if "Ceres" in argv[-1] else SYSTEM
         mounts = json.dumps({"filesystems": [{"fstype": "autofs"}, row]})
         return str(
-            {"findmnt": mounts, "lsattr": "--- /Ceres/", "zfs": "standard", **facts}[argv[0]]
+            {"findmnt": mounts, "lsattr": "--- /Ceres/", "zfs": "standard", "mktemp": "", **facts}[
+                argv[0]
+            ]
         )
 
     monkeypatch.setattr(file_systems, "_output", output)
