@@ -872,10 +872,10 @@ VM_BACKUP_FAILED: Final = _BACKUPS.condition(
 VM_BACKUP_OVERDUE: Final = _BACKUPS.condition(
     "VM_BACKUP_OVERDUE",
     WARNING,
-    "VMs still have no backup several hours after their scheduled time.",
+    "A VM has [no recent backup](../how-to/back-up-vms.md#missing-backups). `about` is the name of "
+    "the schedule.",
     remedy="Check whether the backup is still running, or has failed.",
-    resolved_by=(VM_BACKED_UP,),
-    until="no backup of the schedule is overdue",
+    until="the VM has a new backup, or the pool has no schedule",
     link=Link.BACKUPS,
 )
 VM_BACKUP_SCHEDULE_EMPTY: Final = _BACKUPS.condition(
@@ -890,18 +890,19 @@ VM_BACKUP_SCHEDULE_EMPTY: Final = _BACKUPS.condition(
 VM_BACKUP_UNSCHEDULED: Final = _BACKUPS.condition(
     "VM_BACKUP_UNSCHEDULED",
     WARNING,
-    "A VM has [lost its last backup schedule](../how-to/back-up-vms.md#select-vms), for example "
-    "with a tag. `about` is the name of that schedule.",
+    "A VM has [lost its last backup schedule](../how-to/back-up-vms.md#missing-backups), for "
+    "example with a tag or in a failover. `about` is the name of that schedule.",
     remedy="Add the VM to a schedule. Dismiss the alert if the VM needs no backups.",
     until="that schedule, or any schedule with a time, covers the VM",
     link=Link.BACKUPS,
 )
-VM_BACKUP_MANY_UNSCHEDULED: Final = _BACKUPS.notice(
+VM_BACKUP_MANY_UNSCHEDULED: Final = _BACKUPS.condition(
     "VM_BACKUP_MANY_UNSCHEDULED",
     WARNING,
-    "Further VMs have lost their last backup schedule while 50 `VM_BACKUP_UNSCHEDULED` alerts "
-    "were active.",
-    remedy="In the web UI, check which VMs **Backups** shows as not scheduled.",
+    "The text names further VMs that have lost their last backup schedule, while 50 "
+    "`VM_BACKUP_UNSCHEDULED` alerts are active.",
+    remedy="Add the VMs to a schedule. Dismiss the alert if they need no backups.",
+    until="these VMs are covered again, or have their own alerts",
     link=Link.BACKUPS,
 )
 VM_BACKUP_TOO_SLOW: Final = _BACKUPS.condition(

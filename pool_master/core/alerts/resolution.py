@@ -18,7 +18,6 @@ from pool_master.core.apply.condition_alerts import AlertKey, reported_in
 from pool_master.core.ha.planner import ALIVE, RESTART
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
-from pool_master.core.protection.backup.coverage import covering_schedules, has_automatic_backups
 from pool_master.core.protection.status import active_replications, destination_pool
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import ACTIVE_ALERTS, has_object, resolve
@@ -219,11 +218,6 @@ def _needs_no_approval(pool: Pool, vm: Vm, alert: Alert) -> bool:
     return not _is_halted(pool, vm, alert) or replica is None or not is_replica(pool, replica)
 
 
-def _is_replica_current(_pool: Pool, vm: Vm, alert: Alert) -> bool:
-    overdue = (x for x in active_replications(vm) if x.is_overdue)
-    return alert.about not in map(destination_pool, overdue)
-
-
 def _accepts_replicas(pool: Pool, sr: Sr) -> bool:
     return replica_reserve_error(pool, sr.ref) is None or not vms_where(pool, source_of)
 
@@ -247,10 +241,6 @@ def _is_backup_unscheduled(pool: Pool, alert: Alert, now: datetime) -> bool:
     vm = pool.vm_of_uuid(alert.obj_uuid)
     is_excluded = vm is not None and not is_in_backup_schedule(schedule.settings, vm)
     return is_excluded and _is_old(alert, now)
-
-
-def _is_scheduled_again(pool: Pool, vm: Vm, alert: Alert) -> bool:
-    return has_automatic_backups(pool, vm) or alert.about in covering_schedules(pool, vm)
 
 
 def _is_damage_forgotten(pool: Pool, alert: Alert, now: datetime) -> bool:
@@ -329,13 +319,10 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.VMSS_SNAPSHOT_FAILED: _has_later_snapshot,
     catalog.VMSS_WITHOUT_VMS: _has_vms_or_is_disabled,
     catalog.VM_FAILOVER_NEEDS_APPROVAL: _of_vm(_needs_no_approval),
-    catalog.VM_REPLICATION_OVERDUE: _of_vm(_is_replica_current),
     catalog.SITE_REPLICAS_REFUSED: _of_sr(_accepts_replicas),
     catalog.SITE_CLOCK_SKEW: _is_site_unused,
     catalog.VM_BACKUP_FAILED: _is_backup_unscheduled,
-    catalog.VM_BACKUP_OVERDUE: _is_schedule_removed,
     catalog.VM_BACKUP_SCHEDULE_EMPTY: _is_schedule_removed,
-    catalog.VM_BACKUP_UNSCHEDULED: _of_vm(_is_scheduled_again),
     catalog.VM_BACKUP_DAMAGED: _is_damage_forgotten,
     catalog.VM_BACKUP_SCRUB_OVERDUE: _is_schedule_removed,
     catalog.VM_BACKUP_TOO_SLOW: _is_schedule_removed,

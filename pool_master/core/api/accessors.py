@@ -16,7 +16,6 @@ from pool_master.core.api.plan_check import with_plan_check
 from pool_master.core.devices.limits import with_limit_tracking
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.protection.backup.coverage import with_coverage_alerts
 from pool_master.core.rules.hardware.hardware_version import with_preserved_keys
 from pool_master.core.rules.networks.migration_network import validate_migration_network
 from pool_master.core.rules.scheduling.dependencies import validate_needs
@@ -98,9 +97,7 @@ def class_model(
     wrapped = (
         with_limit_tracking(name, with_hardware_rules(name, x)) for x in (*methods, *implied)
     )
-    checked = (
-        with_ranges(with_notice(model, with_coverage_alerts(name, x)), fields) for x in wrapped
-    )
+    checked = (with_ranges(with_notice(model, x), fields) for x in wrapped)
     return replace(model, methods=tuple(with_plan_check(name, x) for x in checked))
 
 

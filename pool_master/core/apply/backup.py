@@ -48,18 +48,13 @@ def _update_schedule(
 ) -> BackupScheduleState:
     """Return a schedule's state after it gets the settings `new`; `known` is None for a new one.
 
-    A run that is due stays due unless the schedule's times change. A late backup stays late unless
-    the times change, or the selection may have gained a VM.
+    A run that is due stays due unless the schedule's times change.
     """
     if known is None:
         return BackupScheduleState(settings=new, since=now, due=now)
-    old = known.settings
-    if old.times != new.times:
+    if known.settings.times != new.times:
         return with_changes(known, settings=new, since=now, due=now)
-    # Further exclusions add no VM, so the backups that are overdue remain so.
-    was_excluded, is_excluded = ({*x.excluded_VMs.split(",")} - {""} for x in (old, new))
-    adds_no_vm = (old.tags, old.VMs) == (new.tags, new.VMs) and was_excluded <= is_excluded
-    return with_changes(known, settings=new, since=known.since if adds_no_vm else now)
+    return with_changes(known, settings=new)
 
 
 @applies

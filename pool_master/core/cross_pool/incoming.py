@@ -50,7 +50,7 @@ from pool_master.core.migration.hand_over import (
     disks_in_ceph,
     phase_of,
 )
-from pool_master.core.protection.backup.coverage import has_automatic_backups, unscheduled_alerts
+from pool_master.core.protection.backup.overdue import need_backups_from_now
 from pool_master.core.rules.access.revocation import changed_subjects
 from pool_master.core.rules.capacity.placement import host_error, requirements_of
 from pool_master.core.rules.copying.adjustments import (
@@ -291,10 +291,9 @@ def _report_lost_settings(pool: Pool, sent: SentVm, vm: Vm, context: Context) ->
     notes = describe_changes(Derivation.MIGRATION, sent.config, vm.config)
     if sent.has_snapshot_schedule:
         notes.append("Its snapshot schedule was not carried over.")
-    loses_backups = sent.has_automatic_backups and not has_automatic_backups(pool, vm)
     return [
         *import_alert(vm.uuid, vm.config.name_label, notes, context.command_id),
-        *unscheduled_alerts(pool, context, [(vm, None)] if loses_backups else []),
+        *(need_backups_from_now(pool, vm, context.now) if sent.has_automatic_backups else ()),
     ]
 
 

@@ -36,7 +36,7 @@ from shared.protocol.version import earlier_build_error
 # The format version that a master must support to read the log. It covers the types, versions and
 # fields of events. Increase it in the first release that writes data that the previous release
 # cannot read. Every record contains it, and masters exchange it.
-LOG_FORMAT: Final = 8
+LOG_FORMAT: Final = 9
 # The format of 0.2.0, the first release. All later versions can read it.
 FIRST_FORMAT: Final = 7
 HASH_BYTES: Final = 32

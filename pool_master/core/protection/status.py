@@ -11,10 +11,12 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
+from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.planner import RESTART
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.protection.backup.schedules import is_backup_overdue, next_due
+from pool_master.core.protection.backup.overdue import is_backup_overdue
+from pool_master.core.protection.backup.schedules import BACKUP_AGE_MAX, backup_age_max, next_due
 from pool_master.core.protection.host_replication.configuration import (
     format_timestamp,
     next_replica_due,
@@ -24,9 +26,9 @@ from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
 from pool_master.core.rules.replica_queries import is_unchanged
+from pool_master.core.rules.standing_alerts import VmProblem, reconcile_alerts
 from pool_master.core.schema.datamodel import STRING, map_of, query, ref_to, set_of
 from pool_master.core.schema.streaming import Steps, batches
-from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import (
@@ -39,7 +41,7 @@ from pool_master.core.vm.working_snapshots import is_in_backup_schedule
 from shared.alerts import catalog
 from shared.backup.restore_points import RestorePoint, last_usable
 from shared.protocol.codec import EPOCH, datetime_from_us
-from shared.xenapi.enums import MessageClass, Quiescence
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.refs import VmRef
 from shared.xenapi.vm_keys import backup_schedule_label, overdue_after_s
 from shared.xenapi.wording import readable
@@ -47,9 +49,8 @@ from shared.xenapi.wording import readable
 _VMS_PER_PART: Final = 100
 # The next decision marks the remaining VMs.
 OVERDUE_VMS_PER_DECISION_MAX: Final = 200
-# An edit of a schedule resets its overdue state, so a backup's age has a limit of its own.
-BACKUP_AGE_MAX: Final = timedelta(hours=48)
-WEEKLY_BACKUP_AGE_MAX: Final = timedelta(days=8)
+# A first replica is a full copy, which may take much longer than the interval.
+FIRST_REPLICA_TIME_MAX: Final = timedelta(days=1)
 
 
 class CopyStatus(NamedTuple):
@@ -60,7 +61,7 @@ class CopyStatus(NamedTuple):
         snapshot_time: the time of the newest usable copy, or EPOCH if there is none.
         next_at: the time at which the next copy is due, or EPOCH if none is scheduled.
         is_current: whether the newest usable copy protects the VM. It is not overdue, and a backup
-            is younger than BACKUP_AGE_MAX, or WEEKLY_BACKUP_AGE_MAX in a schedule with weekdays.
+            is younger than `backup_age_max`.
         size: the size in bytes, or 0 if unknown.
         quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
             that pool knows.
@@ -172,9 +173,8 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
         record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
         if (is_selected := is_in_backup_schedule(scheduled.settings, vm)) or record:
             usable, problem = _backup_status(record.own_points if record else [], now)
-            due, late = next_due(scheduled.settings, now), is_backup_overdue(pool, name, vm, now)
-            is_weekly = is_selected and scheduled.settings.time and scheduled.settings.days
-            age_max = WEEKLY_BACKUP_AGE_MAX if is_weekly else BACKUP_AGE_MAX
+            due, late = next_due(scheduled.settings, now), is_backup_overdue(vm, name)
+            age_max = backup_age_max(scheduled.settings) if is_selected else BACKUP_AGE_MAX
             yield CopyStatus(
                 backup_schedule_label(name),
                 usable.moment.astimezone(UTC) if usable else EPOCH,
@@ -223,7 +223,7 @@ def destination_pool(replication: AnyReplication) -> str:
 
 
 def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that mark replications as overdue, with one alert for each.
+    """Return the events that mark replications as overdue, and keep an alert active for each.
 
     A replication is skipped if it is already marked, or if its VM is halted and unchanged since the
     last replica. An internal error is contained to the affected VM.
@@ -235,11 +235,36 @@ def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
         for vm in vms_where(pool, active_replications)
     )
     batch = islice(filter(None, marks), OVERDUE_VMS_PER_DECISION_MAX)
-    return [event for events in batch for event in events]
+    draft = Draft(pool, context)
+    draft.add(*(event for events in batch for event in events))
+    problems = (
+        VmProblem(vm, destination_pool(replication), partial(_describe_delay, draft.pool))
+        for vm in vms_where(draft.pool, _has_overdue_replica)
+        for replication in active_replications(vm)
+        if replication.is_overdue
+    )
+    kind, summary = catalog.VM_REPLICATION_OVERDUE, "These VMs have no recent replica either"
+    return [*draft.events, *reconcile_alerts(draft.pool, context, kind, problems, summary=summary)]
+
+
+def _has_overdue_replica(vm: Vm) -> bool:
+    return any(replication.is_overdue for replication in active_replications(vm))
+
+
+def _describe_delay(pool: Pool, vm: Vm, destination: str) -> str:
+    replication = next(x for x in active_replications(vm) if destination_pool(x) == destination)
+    when = (
+        f"is from {format_timestamp(replication.snapshot_time)}"
+        if replication.snapshot_time != EPOCH
+        else "does not exist"
+    )
+    place = describe_location(pool, replication)
+    text = f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
+    return f"{text}. Reason: {replication.error}" if replication.error else text
 
 
 def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
-    """Return the events that mark the VM's newly overdue replications, with an alert for each.
+    """Return the events that mark the VM's newly overdue replications.
 
     A replication is skipped if the VM is halted and unchanged since its last replica.
     """
@@ -254,38 +279,22 @@ def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
         else:
             late = with_changes(replication, is_overdue=True)
             events.append(ev.VmSiteReplicationAdvanced(vm=vm.ref, replication=late))
-        place = describe_location(pool, replication)
-        when = (
-            f"is from {format_timestamp(replication.snapshot_time)}"
-            if replication.snapshot_time != EPOCH
-            else "does not exist"
-        )
-        text = (
-            f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
-        )
-        reason = replication.error or getattr(replication, "progress", "")
-        events.append(
-            new_alert_event(
-                f"{context.command_id}/{vm.ref}/late {place}",
-                catalog.VM_REPLICATION_OVERDUE,
-                f"{text}. Reason: {reason}" if reason else text,
-                cls=MessageClass.VM,
-                obj_uuid=vm.uuid,
-                about=destination_pool(replication),
-            )
-        )
     return events
 
 
 def _is_newly_overdue(replication: AnyReplication, now: datetime) -> bool:
     """Return whether the last replica is too old and has not been marked as overdue yet.
 
-    The limit is three intervals plus one minute, counted from the last replica or reconfiguration.
-    A completed one-time replica is never overdue, nor is a first replica without a problem.
+    The limit is three intervals plus one minute. A reconfiguration restarts that time, but not for
+    a replication that fails, and at most for FIRST_REPLICA_TIME_MAX. A completed one-time replica is
+    never overdue.
     """
-    is_first = replication.snapshot_time == EPOCH and not replication.error
-    is_one_time = not replication.every_s and replication.snapshot_time != EPOCH
-    if replication.is_overdue or is_first or is_one_time:
+    is_first = replication.snapshot_time == EPOCH
+    if replication.is_overdue or not (replication.every_s or is_first):
         return False
     limit = timedelta(seconds=overdue_after_s(replication.every_s))
-    return now - max(replication.snapshot_time, replication.ordered_at) > limit
+    waited, age = now - replication.ordered_at, now - replication.snapshot_time
+    if is_first:
+        return waited > (limit if replication.error else max(limit, FIRST_REPLICA_TIME_MAX))
+    is_excused = waited <= limit and not replication.error and age <= limit + FIRST_REPLICA_TIME_MAX
+    return age > limit and not is_excused

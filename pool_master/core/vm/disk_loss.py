@@ -43,9 +43,13 @@ def accept_disk_loss(
 
 def decide_disk_loss_alerts(pool: Pool, context: Context) -> list[ev.Event]:
     """Return the events that keep an alert active for each VM or template with a lost disk."""
-    problems = (VmProblem(x, "", f"{describe_disk_loss(x)}.") for x in vms_where(pool, _has_loss))
+    problems = (VmProblem(x, "", _describe) for x in vms_where(pool, _has_loss))
     summary = "These VMs have lost a disk too, which `vmpool vm show VM` names"
     return reconcile_alerts(pool, context, catalog.VM_DISK_LOST, problems, summary=summary)
+
+
+def _describe(vm: Vm, _about: str) -> str:
+    return f"{describe_disk_loss(vm)}."
 
 
 def _has_loss(vm: Vm) -> bool:

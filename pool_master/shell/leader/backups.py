@@ -1,7 +1,7 @@
-"""Starts scheduled backups and scrubs, and raises alerts about empty, overdue and slow ones."""
+"""Starts scheduled backups and scrubs, and raises alerts about empty and slow ones."""
 
 from collections.abc import Callable
-from datetime import date, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Final
 
 import structlog
@@ -11,11 +11,11 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
 from pool_master.core.protection.backup.coverage import covers_any_vm, describe_empty_schedule
+from pool_master.core.protection.backup.overdue import has_overdue_backups
 from pool_master.core.protection.backup.schedules import (
     backup_that_resolves_alert,
     last_due,
     next_due,
-    overdue_backups,
     scheduled_run_start,
 )
 from pool_master.core.protection.backup.scrubs import (
@@ -45,17 +45,9 @@ log = structlog.get_logger(__name__)
 VMS_LISTED_MAX: Final = 10
 
 
-# By schedule name: the day of the last alert about overdue backups, and the VMs that it listed.
-ReportedOverdue = dict[str, tuple[date, set[str]]]
-
-
 @periodic("backup schedules", every_s=10.0)
-async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> None:
-    """Start the due backups and scrubs, and raise alerts about overdue and resumed backups.
-
-    `reported` is updated in place and persists between calls. It prevents a second alert about the
-    same overdue VMs on the same day, unless the first was resolved.
-    """
+async def run_backup_schedules(writer: Writer) -> None:
+    """Start the due backups and scrubs, and raise the alerts about the schedules."""
     # Each schedule is a slice, because its checks scan all VMs.
     async for ((name, scheduled),) in in_slices(writer.pool.record.schedules.items(), 1):
         now = datetime_from_us(writer.now_us())
@@ -67,11 +59,11 @@ async def run_backup_schedules(writer: Writer, reported: ReportedOverdue) -> Non
                 context = _context(writer, f"backup/{name}/{due}", "Scheduled backup", now)
                 await _submit_if_due(writer, context, name, decide_scheduled_backup)
             await _check_selection(writer, name)
-            await _check_overdue_backups(writer, name, now, reported)
             await _check_run_duration(writer, name, now)
             await _run_scrub_schedule(writer, name, now)
             await _check_scrub_rate(writer, name, now)
-            if last_backup := backup_that_resolves_alert(writer.pool, name, now):
+            last_backup = backup_that_resolves_alert(writer.pool, name, now)
+            if last_backup and not has_overdue_backups(writer.pool, name):
                 text = (
                     f"{backup_schedule_label(name)}: backups succeed again; the latest was at "
                     f"{last_backup}."
@@ -92,34 +84,6 @@ async def _check_selection(writer: Writer, name: str) -> None:
         await _raise_once(writer, kind, name, f"{describe_empty_schedule(schedule)}.", occasion="")
     else:
         await resolve_alerts(writer, kind, lambda alert: alert.about == name)
-
-
-async def _check_overdue_backups(
-    writer: Writer, name: str, now: datetime, reported: ReportedOverdue
-) -> None:
-    """Raise the alert about the schedule's overdue backups if it is due, or resolve it."""
-    overdue = overdue_backups(writer.pool, name, now)
-    day, known = reported.get(name, (now.date(), set()))
-    if not overdue:
-        reported.pop(name, None)
-        await resolve_alerts(writer, catalog.VM_BACKUP_OVERDUE, lambda alert: alert.about == name)
-    elif not (day == now.date() and known.issuperset(overdue)):
-        due = last_due(writer.pool.record.schedules[name].settings, now)
-        await _alert_overdue_backups(writer, name, due, overdue)
-        reported[name] = now.date(), {*overdue}
-
-
-async def _alert_overdue_backups(
-    writer: Writer, name: str, due: datetime, overdue: list[str]
-) -> None:
-    """Create an alert that the schedule `name` has not backed up the VMs in `overdue`."""
-    text = (
-        f"{backup_schedule_label(name)}: backups have been overdue since {format_time(due)} for "
-        f"{join_truncated(overdue, VMS_LISTED_MAX)}. Check the tasks to see whether the backup is still "
-        f"running, or the alert {catalog.VM_BACKUP_FAILED} for the cause of a failure."
-    )
-    command_id = f"{catalog.VM_BACKUP_OVERDUE}/{name}/{due:{RESTORE_POINT_FORMAT}}"
-    await raise_alert(writer, catalog.VM_BACKUP_OVERDUE, command_id, text, about=name)
 
 
 async def _check_run_duration(writer: Writer, name: str, now: datetime) -> None:

@@ -508,7 +508,7 @@ class Master:
             *((lag.measure, jobs.runner(lag.report)) if parts.has_own_process else ()),
             jobs.runner(expire_tasks, writer),
             jobs.runner(parts.secrets.storage.delete_unused, writer),
-            jobs.runner(run_backup_schedules, writer, {}),
+            jobs.runner(run_backup_schedules, writer),
             jobs.runner(probe_readiness, writer, hosts),
             jobs.runner(sweep_console_logs, writer, hosts),
             jobs.runner(check_filesystems, writer, hosts),

@@ -5,6 +5,7 @@ from typing import Annotated, Any, Final
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.overdue import waive_backups
 from pool_master.core.rules import alerts
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import lookup_record
@@ -87,9 +88,9 @@ def resolve(pool: Pool, name: str, *, obj_uuid: str, about: str = "") -> list[ev
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def destroy(self: Alert) -> list[ev.Event]:
+def destroy(pool: Pool, self: Alert) -> list[ev.Event]:
     """Destroy an alert. XenAPI reference 5.8."""
-    return [AlertsDismissed(messages=(self.ref,))]
+    return [AlertsDismissed(messages=(self.ref,)), *waive_backups(pool, [self])]
 
 
 @call(command, role=Role.POOL_OPERATOR)
@@ -99,7 +100,8 @@ def destroy_many(pool: Pool, messages: tuple[MessageRef, ...]) -> list[ev.Event]
     XenAPI reference 5.8.
     """
     refs = tuple(lookup_record(pool.alerts, "message", ref).ref for ref in messages)
-    return [AlertsDismissed(messages=refs)] if refs else []
+    waived = waive_backups(pool, (pool.alerts[ref] for ref in refs))
+    return [AlertsDismissed(messages=refs), *waived] if refs else []
 
 
 _RECORDS: Final = map_of(ref_to("message"), record_of("message"))

@@ -1,4 +1,4 @@
-"""Backup schedules: the API method that edits them, due times, and overdue backups.
+"""Backup schedules: the API method that edits them, and their due times.
 
 No two schedules share a target location. Each schedule has its own working snapshot of a VM, and
 deletes only the backups that it owns (ADR 142). A schedule can therefore neither delete nor depend
@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from pool_master.core.apply.backup import settings_of, target_of, vm_backup_ref
+from pool_master.core.apply.backup import settings_of, target_of
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.rules.alerts import ALERTS_BY_OBJECT
@@ -19,7 +19,6 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.schema.ranges import validate_number
-from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import (
@@ -28,7 +27,6 @@ from pool_master.core.state.protection.backup import (
     BackupSchedule,
     VmBackup,
 )
-from pool_master.core.state.vm import Vm
 from pool_master.core.vm.time_zones import validate_zone
 from pool_master.core.vm.working_snapshots import (
     delete_working_snapshot,
@@ -56,6 +54,8 @@ S3_PATTERN: Final = re.compile(r"s3:(https?://)?[\w.:\[\]-]+(/[\w.-]+)+", re.ASC
 _COUNT_SETTINGS: Final = ("keep_hourly", "keep_daily", "keep_weekly", "keep_monthly", "verify")
 HOURS_PER_DAY: Final = 24
 HOUR: Final = timedelta(hours=1)
+BACKUP_AGE_MAX: Final = timedelta(hours=48)
+WEEKLY_BACKUP_AGE_MAX: Final = timedelta(days=8)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="pool")
@@ -286,61 +286,14 @@ def scheduled_run_start(pool: Pool, name: str) -> datetime | None:
     return next((task.created for task in tasks if task), None)
 
 
-def overdue_backups(pool: Pool, name: str, now: datetime) -> list[str]:
-    """Return the sorted names of the VMs whose backups in schedule `name` are overdue."""
-    scheduled = pool.record.schedules.get(name)
-    if scheduled is None or (due := _due_before_grace(scheduled.settings, now)) < scheduled.since:
-        return []
-    first, last = (f"{x:{RESTORE_POINT_FORMAT}}"[:_MINUTE_CHARACTERS] for x in (due, now))
-    keys = (x for x in _BACKUPS_BY_MINUTE.keys(pool) if x[0] == name and not first <= x[1] < last)
-    return sorted(
-        vm.config.name_label
-        for key in keys
-        for record in _BACKUPS_BY_MINUTE.find(pool, key)
-        if (vm := pool.vm_of_uuid(record.VM_uuid)) and is_in_backup_schedule(scheduled.settings, vm)
-        # Parsing the restore points is slow, and necessary only if the newest may be in the future.
-        if key[1] < first or is_backup_overdue(pool, name, vm, now)
-    )
+def grace_period(schedule: BackupSchedule) -> timedelta:
+    """Return how long after its due time a backup may take: a quarter of the interval, or an hour."""
+    return max(HOUR, schedule.every_hours * HOUR / 4)
 
 
-def _newest_minute(record: VmBackup) -> tuple[str, str] | None:
-    """Return the record's schedule, and the minute of its newest intact own backup or "".
-
-    The result is None if the record has only foreign backups.
-    """
-    points = record.own_points
-    newest = next((x.made for x in reversed(points) if not x.damage), "")
-    return (record.schedule, newest[:_MINUTE_CHARACTERS]) if points else None
-
-
-_MINUTE_CHARACTERS: Final = len("2026-12-24T02-00")
-_BACKUPS_BY_MINUTE: Final = Index[VmBackup]("vm_backups", _newest_minute)
-
-
-def _due_before_grace(schedule: BackupSchedule, now: datetime) -> datetime:
-    return last_due(schedule, now - max(HOUR, schedule.every_hours * HOUR / 4))
-
-
-def is_backup_overdue(pool: Pool, name: str, vm: Vm, now: datetime) -> bool:
-    """Return whether the VM's backup in schedule `name` is overdue.
-
-    A backup is overdue after a grace period of a quarter of the interval (6 hours for daily
-    backups), but at least one hour. A VM that the schedule has never backed up is not overdue.
-
-    Nor is a VM that the schedule does not select, or any VM of an unknown or on-demand schedule.
-    Due times from before the schedule took effect are ignored.
-    """
-    scheduled = pool.record.schedules.get(name)
-    if scheduled is None or not is_in_backup_schedule(scheduled.settings, vm):
-        return False
-    due = _due_before_grace(scheduled.settings, now)
-    record = pool.vm_backups.get(vm_backup_ref(vm.uuid, name))
-    return (
-        due >= scheduled.since
-        and record is not None
-        and latest_backup_name(record, now) < f"{due:{RESTORE_POINT_FORMAT}}"
-        and bool(record.own_points)
-    )
+def backup_age_max(schedule: BackupSchedule) -> timedelta:
+    """Return the age at which a backup of this schedule does not protect its VM any more."""
+    return WEEKLY_BACKUP_AGE_MAX if schedule.time and schedule.days else BACKUP_AGE_MAX
 
 
 def latest_backup_name(record: VmBackup | None, now: datetime) -> str:
@@ -353,19 +306,15 @@ def latest_backup_name(record: VmBackup | None, now: datetime) -> str:
 
 
 def backup_that_resolves_alert(pool: Pool, name: str, now: datetime) -> str:
-    """Return the name of the backup that resolves the schedule's failed or overdue alert.
+    """Return the name of the backup that resolves the schedule's alert about a failed run.
 
-    This is the schedule's newest backup, if it is newer than that alert and no VM is overdue.
-    Otherwise, or if there is no unresolved alert, the result is "".
+    This is the schedule's newest backup, if it is newer than that alert. Otherwise,
+    or if there is no unresolved alert, the result is "".
     """
-    names = catalog.VM_BACKUP_FAILED.name, catalog.VM_BACKUP_OVERDUE.name, catalog.VM_BACKED_UP.name
+    names = catalog.VM_BACKUP_FAILED.name, catalog.VM_BACKED_UP.name
     about_pool = ALERTS_BY_OBJECT.find(pool, pool.record.uuid)
     alerts = [x for x in about_pool if x.name in names and x.about == name]
-    if (
-        not alerts
-        or alerts[-1].name == catalog.VM_BACKED_UP.name
-        or overdue_backups(pool, name, now)
-    ):
+    if not alerts or alerts[-1].name == catalog.VM_BACKED_UP.name:
         return ""
     records = (each for each in pool.vm_backups.values() if each.schedule == name)
     newest = max((latest_backup_name(each, now) for each in records), default="")

@@ -100,6 +100,8 @@ def replicate_to_pool(
         # are past their minimum retention period.
         keep = tuple(max(pair) for pair in zip_longest(keep, old.keep, fillvalue=0))
     replication = SiteReplication(pool=site, every_s=every, keep=keep, takes_over=True)
+    if old is not None and not source_of(self):  # Only a new replica ends the delay.
+        replication = with_changes(replication, is_overdue=old.is_overdue)
     if old is not None and old.pool == site:
         replication = with_changes(replication, snapshot_time=old.snapshot_time, size=old.size)
     if source_of(self) and replication == old:

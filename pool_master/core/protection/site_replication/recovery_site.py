@@ -23,6 +23,7 @@ from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.backup.overdue import need_backups_from_now
 from pool_master.core.protection.host_replication.configuration import format_timestamp
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import last_alert
@@ -507,7 +508,7 @@ def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
+def promote_replica(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the replica of another pool's VM into a VM that can be started.
 
     From then on, this pool runs the VM. XenAPI reference 6.9.
@@ -527,4 +528,5 @@ def promote_replica(context: Context, self: Vm) -> list[ev.Event]:
         # longer marked as a replica.
         *([unblock] if blocked != self.config.blocked_operations else []),
         *([*unmark, *renew_generation_id(self, context.command_id)] if source_of(self) else []),
+        *(need_backups_from_now(pool, self, context.now) if source_of(self) else []),
     ]

@@ -76,7 +76,7 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
     """A backup schedule with the pool's state for it.
 
     Attributes:
-        since: when the schedule was set.
+        since: when the schedule got its times.
         due: when its backups were last due; initially when it was set.
         scanned_in: the term of the last leader whose machine has scanned the target for backups.
         store: the ID of the backup store at the target, which names the working snapshots; empty
@@ -90,6 +90,28 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
     scanned_in: int = -1
     store: str = ""
     scrub_started: datetime = EPOCH
+
+
+class BackupNeed(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """A VM's need for the backups of one schedule (protection/backup/overdue.py).
+
+    Attributes:
+        since: when the schedule began to cover the VM. If the need is overdue, only a backup from
+            this time or later meets it.
+        target: the schedule's target; empty if the schedule runs only on demand.
+        overdue_at: the deadline that the VM has missed, or EPOCH.
+        is_uncovered: the VM has left the schedule, and no other one backs it up automatically.
+    """
+
+    since: datetime
+    target: str = ""
+    overdue_at: datetime = EPOCH
+    is_uncovered: bool = False
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the VM has missed a deadline, and has had no backup since."""
+        return self.overdue_at != EPOCH
 
 
 class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -241,6 +241,7 @@ class _Active(_Configured, frozen=True, kw_only=True):
             loss_s_max=self.loss_s_max,
             is_anywhere=self.is_anywhere,
             ordered_at=now,
+            is_overdue=self.is_overdue,
         )
 
 

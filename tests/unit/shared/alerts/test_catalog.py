@@ -41,6 +41,7 @@ from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
 from pool_master.core.log.subject_events import PasswordFileTotpEnrolled, PasswordFileTotpReset
 from pool_master.core.networks.drift import decide_unrepaired
+from pool_master.core.protection.backup.overdue import decide_overdue_backups
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.protection.site_replication.recovery_site import decide_replica_retention
 from pool_master.core.protection.snapshot_schedules.runs import decide_snapshots
@@ -95,7 +96,7 @@ from shared.storage.luns import LunPath
 from shared.storage.space_reserve import Space
 from shared.xenapi.enums import AlertStatus
 from shared.xenapi.jobs import ForecastJob
-from shared.xenapi.refs import VdiRef, VmRef, derive
+from shared.xenapi.refs import VdiRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support import load
 from tests.support.controllers import active_alerts, context_of, run_until_stable
@@ -1136,7 +1137,7 @@ def report_replica(example: Example) -> Example:
 def a_replica_catches_up() -> Steps:
     example = run(a_replicated_vm().after(DAY_S), decide_overdue_replicas)
     yield example
-    report_replica(example)
+    run(report_replica(example), decide_overdue_replicas)
 
 
 @scenario(catalog.SITE_CLOCK_SKEW)
@@ -1215,13 +1216,12 @@ def back_up(example: Example, **details: str) -> Example:
 
 def a_backed_up_vm() -> Example:
     schedule = {"target": "/srv/backups", "time": "13:00"}
-    return back_up(
-        call(given(*a_pool(1), vm_created()), "pool.set_backup_schedule", POOL, schedule)
-    )
+    example = call(given(*a_pool(1), vm_created()), "pool.set_backup_schedule", POOL, schedule)
+    return run(back_up(example), decide_overdue_backups)
 
 
 def check_backups(example: Example) -> Example:
-    return run_job(example, lambda writer: run_backup_schedules(writer, {}))
+    return run_job(run(example, decide_overdue_backups), run_backup_schedules)
 
 
 @scenario(catalog.VM_BACKUP_FAILED, catalog.VM_BACKUP_OVERDUE)
@@ -1293,7 +1293,19 @@ def a_backup_schedule_is_removed() -> Steps:
     example.and_given(
         *(ev.TaskFailed(task=x, error_info=("x",)) for x in [*example.pool.operations])
     )
-    call(example, "pool.set_backup_schedule", POOL, {})
+    run(call(example, "pool.set_backup_schedule", POOL, {}), decide_overdue_backups)
+
+
+@scenario(catalog.VM_BACKUP_MANY_UNSCHEDULED)
+def many_vms_return_to_their_schedule() -> Steps:
+    example = a_backed_up_vm()
+    example.and_given(
+        *(vm_created(VmRef(derive_ref(f"{x}", "VM")), derive(f"{x}", "VM")) for x in range(60))
+    )
+    yield check_backups(
+        call(check_backups(example), "pool.set_backup_schedule", POOL, {"tags": "x"})
+    )
+    check_backups(call(example, "pool.set_backup_schedule", POOL, {"tags": ""}))
 
 
 def back_up_under(example: Example, schedule: str, *, fails: bool = False) -> Example:

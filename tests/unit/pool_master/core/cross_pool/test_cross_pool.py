@@ -22,6 +22,7 @@ from pool_master.core.log.network_events import NetworkCreated
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.migration.hand_over import incoming_permits
+from pool_master.core.protection.backup.overdue import decide_overdue_backups
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.device_limits import attached_limits
@@ -43,6 +44,7 @@ from shared.xenapi.errors import (
     VmMigrateContactRemoteServiceFailed,
 )
 from shared.xenapi.refs import NULL, NetworkRef, VtpmRef, derive, derive_ref
+from tests.support.controllers import run_until_stable
 from tests.support.facts import (
     HOST,
     HOST_3,
@@ -547,5 +549,6 @@ def test_a_vm_that_arrives_without_its_backups_is_reported(*, has_schedule_there
     daily = BackupScheduleSet(name="", schedule=BackupSchedule(target="/backups", time="02:00"))
     pools = TwoPools(leaving(daily), receiving(daily) if has_schedule_there else receiving())
     pools.send().ask()
+    run_until_stable(pools.there, decide_overdue_backups)
     names = [alert.name for alert in pools.there.pool.alerts.values()]
     assert ("VM_BACKUP_UNSCHEDULED" in names) is not has_schedule_there

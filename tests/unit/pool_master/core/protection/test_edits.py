@@ -10,7 +10,6 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.protection import edit_previews
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
-from pool_master.core.protection.backup.schedules import overdue_backups
 from pool_master.core.protection.host_replication.failover import decide_automatic_failover
 from pool_master.core.rules.replica_queries import protecting_replicas, replicas_of
 from pool_master.core.vm.working_snapshots import decide_working_snapshots
@@ -23,6 +22,7 @@ from tests.support.controllers import context_of, run_until_stable
 from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, vm_started
 from tests.support.spec import Example
 from tests.support.storage import a_disk, record
+from tests.unit.pool_master.core.protection.backup.schedules import overdue
 from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, go_on, ordered
 from tests.unit.pool_master.core.protection.site_replication import replicas as held
 from tests.unit.pool_master.core.protection.snapshot_schedules import runs as vmss
@@ -229,9 +229,9 @@ def test_an_edit_neither_skips_a_due_backup_nor_hides_a_late_one() -> None:
     example = backed_up()
     call(example, "VM_backup.introduce", VM_UUID, "vm", {"2024-04-19T02-00-00Z": "untested"})
     call(example.after(24 * 3_600), "pool.set_backup_schedule", POOL, {"keep_daily": "40"})
-    assert overdue_backups(example.pool, "", context_of(example).now) == ["vm"]
+    assert overdue(example) == ["vm"]
     assert decide_scheduled_backup(example.pool, context_of(example), "") != []
 
     call(example, "pool.set_backup_schedule", POOL, {"time": "03:00"})
-    assert overdue_backups(example.pool, "", context_of(example).now) == []
+    assert overdue(example) == ["vm"]
     assert decide_scheduled_backup(example.pool, context_of(example), "") == []

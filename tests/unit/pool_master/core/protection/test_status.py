@@ -8,6 +8,7 @@ from shared.xenapi.refs import derive
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.facts import OTHER_VM, POOL, VM, VM_UUID, a_pool, vm_created
 from tests.support.spec import given
+from tests.unit.pool_master.core.protection.backup.schedules import overdue
 
 HOUR_S = 3_600.0
 
@@ -19,12 +20,14 @@ def test_one_list_has_all_replicas_and_backups_and_the_vms_without_any() -> None
     now = datetime_from_us(example.now_us)
     made = {f"{now:{RESTORE_POINT_FORMAT}}": "untested"}
     example.when_called("VM_backup.introduce", VM_UUID, "db", made).then_apply()
+    assert not overdue(example)
     order = SiteReplication(pool="attic", every_s=60, snapshot_time=now, size=4096, is_overdue=True)
     bare = vm_created(OTHER_VM, derive(OTHER_VM, "VM"), name_label="web")
     example.after(7 * HOUR_S).and_given(
         ev.VmSiteReplicationConfigured(vm=VM, replication=order), bare
     )
 
+    assert overdue(example) == ["db"]
     in_attic, backups, nothing = example.answer("VM.get_all_protection_statuses")
 
     about = {"name_label": "db", "uuid": VM_UUID, "snapshot_time": f"{now:%Y-%m-%dT%H:%M:%SZ}"}
@@ -57,10 +60,11 @@ def test_a_weekly_backup_protects_until_it_is_overdue_whatever_is_edited() -> No
     made = {f"{now:{RESTORE_POINT_FORMAT}}": "untested"}
     example.when_called("VM_backup.introduce", VM_UUID, "db", made).then_apply()
     touched = ev.ObjectTouched(object_class="VM", ref=VM)
+    assert not overdue(example)
 
     example.after((7 * 24 + 5) * HOUR_S).and_given(touched)
     assert example.answer("VM.get_protections") == {VM: ["backup"]}
-    example.after(2 * HOUR_S).and_given(touched)
+    assert overdue(example.after(2 * HOUR_S)) == ["db"]
     assert example.answer("VM.get_protections") == {}
 
     example.when_called("pool.set_backup_schedule", POOL, {"excluded_VMs": "other"}).then_apply()

@@ -5,8 +5,10 @@ from typing import Any, Final
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log.context import Context
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.overdue import decide_overdue_backups
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import TaskRef
+from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import ALICE, POOL, a_pool, vm_created
 from tests.support.spec import Example, given
 
@@ -20,7 +22,16 @@ DAY_S: Final = 24 * HOUR_S
 def scheduled(schedule: dict[str, str], **vm: Any) -> Example:
     """A pool with one VM, which is backed up by this schedule."""
     example = given(*a_pool(1), vm_created(**vm))
-    return example.when_called("pool.set_backup_schedule", POOL, schedule).then_apply()
+    example.when_called("pool.set_backup_schedule", POOL, schedule).then_apply()
+    run_until_stable(example, decide_overdue_backups)
+    return example
+
+
+def overdue(example: Example, schedule: str = "") -> list[str]:
+    """The names of the VMs that the leader now reports as overdue in this schedule."""
+    run_until_stable(example, decide_overdue_backups)
+    uuids = [x.obj_uuid for x in active_alerts(example, "VM_BACKUP_OVERDUE") if x.about == schedule]
+    return [vm.config.name_label for vm in example.pool.vms.values() if vm.uuid in uuids]
 
 
 def context(example: Example, name: str) -> Context:

@@ -5,7 +5,6 @@ from datetime import timedelta
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.protection.backup.schedules import overdue_backups
 from pool_master.core.protection.backup.scrubs import decide_scrub, overdue_scrubs
 from pool_master.core.state.protection.backup import BackupJobRecord
 from pool_master.shell.metrics.prometheus import ReplicaCollector
@@ -19,6 +18,7 @@ from tests.unit.pool_master.core.protection.backup.schedules import (
     DAY_S,
     TARGET,
     context,
+    overdue,
     scheduled,
 )
 
@@ -42,7 +42,7 @@ def test_a_backup_that_is_damaged_or_dated_in_the_future_does_not_count_as_recen
     introduce(example, days, damage=damage)
     now = datetime_from_us(example.now_us)
 
-    assert overdue_backups(example.pool, "", now) == ["web"]
+    assert overdue(example) == ["web"]
     (copy,) = example.answer("VM.get_all_protection_statuses")
     assert "snapshot_time" not in copy
     assert problem in copy["error"]
@@ -80,13 +80,12 @@ def test_a_foreign_backup_is_not_changed_and_is_not_restored_in_place_of_an_own_
 
 def test_a_foreign_backup_does_not_hide_that_the_own_backups_have_stopped() -> None:
     example, own = scheduled(AT_ONE, name_label="web").after(DAY_S), "2020-01-01T00-00-00Z"
-    now = datetime_from_us(example.now_us)
     foreign = introduce(example, foreign="true")
-    assert overdue_backups(example.pool, "", now) == [], "the schedule has never backed it up"
+    assert overdue(example) == ["web"]
 
     known = (dict.fromkeys((own, foreign), "untested"), "", {foreign: {"foreign": "true"}})
     example.when_called("VM_backup.introduce", VM_UUID, "web", *known).then_apply()
-    assert overdue_backups(example.pool, "", now) == ["web"]
+    assert overdue(example) == ["web"]
     (copy,) = example.answer("VM.get_all_protection_statuses")
     assert str(copy["snapshot_time"]).startswith("2020")
 

@@ -1,6 +1,5 @@
 """VM backups: due once across leaders, overdue if missed, and with a recorded outcome."""
 
-from datetime import timedelta
 from typing import Final
 
 import pytest
@@ -9,7 +8,6 @@ from pool_master.core.log import events as ev
 from pool_master.core.protection.backup.schedules import (
     backup_that_resolves_alert,
     next_due,
-    overdue_backups,
 )
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
@@ -30,6 +28,7 @@ from tests.unit.pool_master.core.protection.backup.schedules import (
     HOUR_S,
     TARGET,
     due,
+    overdue,
     scheduled,
 )
 
@@ -83,7 +82,7 @@ def test_a_backup_is_overdue_if_a_previously_backed_up_vm_misses_a_day() -> None
     (begun,) = due(example.after(2 * HOUR_S))
 
     def late() -> list[str]:
-        return overdue_backups(example.pool, "", datetime_from_us(example.now_us))
+        return overdue(example)
 
     assert late() == []
     example.after(5 * HOUR_S)
@@ -235,10 +234,7 @@ def test_without_a_target_there_are_no_backups() -> None:
     example = scheduled(TARGET)
     example.when_called("pool.set_backup_schedule", POOL, {}).then_apply()
     assert isinstance(example.when_called("VM_backup.run", []).refusal, OperationNotAllowed)
-    assert (
-        overdue_backups(example.pool, "", datetime_from_us(example.now_us) + timedelta(days=9))
-        == []
-    )
+    assert overdue(example.after(9 * DAY_S)) == []
 
 
 HOURLY: Final = {**TARGET, "time": "00:00", "every_hours": "1", "keep_hourly": "48", "tags": "db"}
@@ -281,8 +277,9 @@ def test_an_hourly_schedule_is_due_each_hour_and_overdue_an_hour_later() -> None
     seen(example, schedule="databases")
 
     def late() -> list[str]:
-        return overdue_backups(example.pool, "databases", datetime_from_us(example.now_us))
+        return overdue(example, "databases")
 
+    assert late() == []
     for expected in ([], ["web"]):
         (begun,) = due(example.after(HOUR_S), "databases")
         assert due(example, "databases") == []

@@ -5,7 +5,8 @@ from typing import Final
 import pytest
 
 from pool_master.core.alerts.resolution import decide_resolved_alerts
-from pool_master.core.protection.backup.coverage import ACTIVE_ALERTS_MAX
+from pool_master.core.protection.backup.overdue import decide_overdue_backups
+from pool_master.core.rules.standing_alerts import OWN_ALERTS_MAX
 from pool_master.core.state.alert import Alert
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import VmRef, derive, derive_ref
@@ -19,11 +20,12 @@ SET_SCHEDULE: Final = "pool.set_backup_schedule"
 
 
 def call(example: Example, method: str, *arguments: object) -> Example:
+    run_until_stable(example, decide_overdue_backups)
     return example.when_called(method, *arguments).then_apply()
 
 
 def alerts(example: Example, name: str = "VM_BACKUP_UNSCHEDULED") -> list[Alert]:
-    run_until_stable(example, decide_resolved_alerts)
+    run_until_stable(example, decide_overdue_backups, decide_resolved_alerts)
     return [x for x in example.pool.alerts.values() if x.name == name and x.is_active]
 
 
@@ -112,7 +114,7 @@ def test_a_harmless_or_explicit_change_raises_no_alert(change: tuple[str, object
 def test_a_vm_with_another_automatic_schedule_raises_no_alert() -> None:
     example = call(scheduled(PROD, tags=("prod",)), SET_SCHEDULE, POOL, AT_ONE, "all")
     call(example, "VM.set_tags", VM, [])
-    assert not [x for x in example.pool.alerts.values() if x.name == "VM_BACKUP_UNSCHEDULED"]
+    assert not alerts(example)
 
 
 def test_a_backed_up_vm_that_becomes_a_template_is_reported() -> None:
@@ -123,12 +125,15 @@ def test_a_backed_up_vm_that_becomes_a_template_is_reported() -> None:
 
 
 def test_a_bulk_change_raises_a_limited_number_of_alerts() -> None:
-    refs = [VmRef(derive_ref(str(number), "VM")) for number in range(ACTIVE_ALERTS_MAX + 5)]
+    refs = [VmRef(derive_ref(str(number), "VM")) for number in range(OWN_ALERTS_MAX + 5)]
     example = scheduled({**PROD, "tags": "prod,test"}, tags=("test",))
     example.and_given(*(vm_created(ref, derive(ref, "uuid"), tags=("prod",)) for ref in refs))
     call(call(example, SET_SCHEDULE, POOL, {"tags": "test"}), "VM.set_tags", VM, [])
-    assert len(alerts(example)) == ACTIVE_ALERTS_MAX
-    assert len(alerts(example, "VM_BACKUP_MANY_UNSCHEDULED")) == 1
+    assert len(alerts(example)) == OWN_ALERTS_MAX
+    shared = alerts(example, "VM_BACKUP_MANY_UNSCHEDULED")
+    assert sum(x.body.count(",") + 1 for x in shared) == 6
+    call(example, "message.destroy_many", [x.ref for x in (*alerts(example), *shared)])
+    assert not alerts(example) + alerts(example, "VM_BACKUP_MANY_UNSCHEDULED")
 
 
 def test_a_preview_refuses_a_list_of_tags_that_would_block_the_leader() -> None:
