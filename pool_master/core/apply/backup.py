@@ -58,6 +58,17 @@ def _update_schedule(
 
 
 @applies
+def _(pool: Pool, event: bev.BackupTargetMoved, _recorded: RecordedEvent) -> Touched:
+    """Change the target, and request a scan, which reports any backups that were not copied."""
+    for record in list(pool.pools.values()):
+        if known := record.schedules.get(event.name):
+            settings = with_changes(known.settings, target=event.target)
+            moved = {event.name: with_changes(known, settings=settings, scanned_in=-1)}
+            return pool.put(with_changes(record, schedules={**record.schedules, **moved}))
+    return []
+
+
+@applies
 def _(pool: Pool, event: bev.BackupTargetScanned, _recorded: RecordedEvent) -> Touched:
     for record in list(pool.pools.values()):
         if known := record.schedules.get(event.name):

@@ -17,6 +17,13 @@ class BackupScheduleSet(Event, frozen=True, kw_only=True):
     schedule: BackupSchedule | None = None
 
 
+class BackupTargetMoved(Event, frozen=True, kw_only=True):
+    """The store of the backup schedule `name` has moved to `target`, with all its backups."""
+
+    name: str = ""
+    target: str
+
+
 class BackupJobAccepted(Event, frozen=True, kw_only=True):
     """A backup job for a schedule's target was accepted; the leader's machine will run it.
 

@@ -37,6 +37,7 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
 from pool_master.core.state.vm import Vm
+from pool_master.core.storage.moved_targets import assert_targets_can_move, moved_targets
 from pool_master.core.storage.operations import (
     StorageSaga,
     accept_storage,
@@ -84,7 +85,7 @@ def relocate(
     """vmpool extension: give the SR a new server address or path on all hosts. No data is copied.
 
     `device_config` has the keys of SR.create. Shared SRs on the same NFS share move together, and
-    keep their subdirectories. The call is refused while a guest could use the old location. It
+    keep their subdirectories. So do the targets of backup schedules there. The call is refused while a guest could use the old location. It
     checks the SR's marker and, unless `allow_missing` is set, its images. An outdated copy can pass
     these checks too. The hosts plug the SR in the background. XenAPI reference 5.2.
     """
@@ -93,6 +94,7 @@ def relocate(
     superseded = _superseded_operations(pool, configs)
     if error := _usage_error(pool, configs):
         raise error
+    assert_targets_can_move(pool, configs)
     hosts, plugging = _live_hosts(pool, sr), {(x.host, x.sr) for x in superseded}
     plugged = tuple(
         x.ref
@@ -269,7 +271,7 @@ def _image_error(pool: Pool, sr: Sr, observed: StorageObservation) -> XenApiErro
 
 def _switch(pool: Pool, relocation: StorageOperationRecord) -> list[ev.Event]:
     """Return the events that give all PBDs the new location, and schedule their plugs."""
-    events: list[ev.Event] = []
+    events: list[ev.Event] = [*moved_targets(pool, _arguments(relocation).device_configs)]
     moved, relocated = {}, pool.record.relocated_directories
     for ref, config in _arguments(relocation).device_configs.items():
         sr = pool.srs[ref]

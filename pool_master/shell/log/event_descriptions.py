@@ -212,6 +212,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "ScheduledSnapshotTaken": "{snapshot} was taken by the snapshot schedule {vmss}",
     "PowerScheduleAdvanced": "the state of the scheduled starts and stops of {vm} changed",
     "BackupScheduleSet": "a backup schedule was {schedule}",
+    "BackupTargetMoved": "the store of a backup schedule has moved to {target}",
     "BackupTargetScanned": "the leader's machine scanned a backup store",
     "BackupStoreIdentified": "the target of a backup schedule was identified as the store {store}",
     "BackupJobAccepted": "{what} was requested",

@@ -4,15 +4,18 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.ha_events import HostBecameUnreachable
 from pool_master.core.log.vtpm_events import VtpmCreated
 from pool_master.core.reconciler.storage.luns import decide_plugs
+from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import vtpm_storage
 from shared.protocol.storage import RELOCATION_CAPABILITY, ConfiguredStorage, DiskObservation
 from shared.protocol.vtpm import VTPM
 from shared.storage.drivers.directory import mount_point_of, share_config
+from shared.xenapi.enums import BackupState
 from shared.xenapi.refs import HostRef, SrRef, VtpmRef, derive, derive_ref
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import (
@@ -20,6 +23,7 @@ from tests.support.facts import (
     HOST,
     HOST_2,
     VM,
+    VM_UUID,
     a_pool,
     host_described,
     inventory,
@@ -190,3 +194,33 @@ def test_another_spelling_of_the_current_share_is_refused_too() -> None:
     keys = {"server": "nas1", "serverpath": "/vms"}
     example = given(*a_pool(1, capabilities=CAPABILITIES), *an_sr(1, device_config=keys))
     assert "already has" in str(relocate(example, OLD).refusal)
+
+
+@pytest.mark.parametrize(
+    ("old", "location", "target", "moved"),
+    [
+        (OLD, NEW, f"{OLD}/backups", f"{NEW}/backups"),
+        (OLD, NEW, f"{mount_point_of(OLD)}/backups", f"{NEW}/backups"),
+        (OLD, "/mnt/b/storage", f"{OLD}/backups", "/mnt/b/backups"),
+        ("/mnt/a", "/mnt/b/storage", "/mnt/a/storage/backups", "/mnt/b/storage/backups"),
+        (OLD, NEW, f"{OLD}2/backups", f"{OLD}2/backups"),
+    ],
+)
+def test_a_backup_store_moves_with_its_share_and_keeps_its_records(
+    old: str, location: str, target: str, moved: str
+) -> None:
+    made = {"2026-12-24T02-00-00Z": BackupState.UNTESTED}
+    example = installed(
+        bev.BackupScheduleSet(schedule=BackupSchedule(target=target)),
+        bev.VmBackupsReported(uuid=VM_UUID, schedule="", name_label="vm", backups=made),
+        root=old,
+    )
+    finish(relocate(example, location).then_apply(), IMAGE)
+    assert example.pool.record.schedules[""].settings.target == moved
+    assert example.pool.vm_backups
+
+
+def test_a_store_does_not_move_during_a_backup() -> None:
+    example = installed(bev.BackupScheduleSet(schedule=BackupSchedule(target=f"{OLD}/backups")))
+    example.when_called("VM_backup.run", []).then_apply()
+    assert "a task uses it" in str(relocate(example).refusal)
