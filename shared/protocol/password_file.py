@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from shared.xenapi.enums import Role
+from shared.xenapi.role import Role
 
 LINES_LISTED_MAX: Final = 10
 # Bytes that are not UTF-8, and the NUL bytes of UTF-16.

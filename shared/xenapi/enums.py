@@ -2,6 +2,8 @@
 
 from enum import StrEnum
 
+from shared.xenapi.role import Role as Role  # noqa: PLC0414 - an export
+
 
 class PowerState(StrEnum):
     """vm_power_state."""
@@ -481,28 +483,6 @@ class VbdMode(StrEnum):
 
     RO = "RO"
     RW = "RW"
-
-
-class Role(StrEnum):
-    """XenAPI's roles, from least to most privileged (XenAPI reference 4.4).
-
-    Each role includes the permissions of the roles before it. REPLICATOR is a vmpool extension for
-    another pool that replicates VMs to this one; core/rules/access/replicator.py defines its
-    permissions.
-    """
-
-    REPLICATOR = "replicator"
-    READ_ONLY = "read-only"
-    VM_OPERATOR = "vm-operator"
-    VM_ADMIN = "vm-admin"
-    VM_POWER_ADMIN = "vm-power-admin"
-    POOL_OPERATOR = "pool-operator"
-    POOL_ADMIN = "pool-admin"
-
-    def includes(self, other: "Role") -> bool:
-        """Return whether this role has all the permissions of `other`."""
-        order = tuple(Role)
-        return order.index(other) <= order.index(self)
 
 
 # The roles that can be scoped to some VMs. The other roles concern hosts, or have their own
