@@ -85,9 +85,11 @@ def relocate(
     """vmpool extension: give the SR a new server address or path on all hosts. No data is copied.
 
     `device_config` has the keys of SR.create. Shared SRs on the same NFS share move together, and
-    keep their subdirectories. So do the targets of backup schedules there. The call is refused while a guest could use the old location. It
-    checks the SR's marker and, unless `allow_missing` is set, its images. An outdated copy can pass
-    these checks too. The hosts plug the SR in the background. XenAPI reference 5.2.
+    keep their subdirectories. So do the targets of backup schedules there.
+
+    The call is refused while a guest could use the old location. It checks the SR's marker and,
+    unless `allow_missing` is set, its images. An outdated copy can pass these checks too. The hosts
+    plug the SR in the background. XenAPI reference 5.2.
     """
     configs = new_device_configs(pool, sr, device_config)
     pbds = [pbd for ref in configs for pbd in pbds_of(pool, ref)]

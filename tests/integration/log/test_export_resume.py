@@ -41,7 +41,7 @@ def _without_syncs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def export(target: Path, form: Format = Format.RECORDS, killed_at: int | None = None) -> None:
-    file = (FileDestination if killed_at is None else Dying)(str(target), append=True, mode=0o600)
+    file = (FileDestination if killed_at is None else Dying)(str(target), append=True)
     if isinstance(file, Dying):
         file.limit = killed_at or 0
     resume = target.with_name("position")

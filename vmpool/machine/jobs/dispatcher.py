@@ -224,10 +224,7 @@ class JobDispatcher:
         if isinstance(job, ValidationJob) and job.task:
             environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
         if isinstance(job, BackupTargetJob):
-            try:
-                environment |= read_environment_file(self.secrets) if self.secrets else {}
-            except OSError as error:
-                return f"{self.secrets} cannot be read: {error.strerror}"
+            environment |= read_environment_file(self.secrets) if self.secrets else {}
             environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
             if share := share_and_location(job.target, job.schedule)[0]:
                 try:

@@ -39,6 +39,8 @@ DATES: Final = {
     *("HeldReplica.snapshot_time", "HeldReplica.kept_until"),
     # backup/scrubs.py tolerates dates in the future.
     *("BackupScheduleState.scrub_started", "VmBackup.scrubbed", "VmBackup.scrub_due"),
+    # backup/overdue.py resets a need whose dates are in the future.
+    *("BackupNeed.since", "BackupNeed.overdue_at"),
     "Alert.resolved_at",
     "Alert.timestamp",
     "ClockStatus.alerted_at",

@@ -1,5 +1,6 @@
 """`vmpool doctor` reports the risks that the pool's records show."""
 
+from shared.storage.drivers.directory import mount_point_of
 from vmpool.machine.doctor.pool_state import (
     check_assumed_groups,
     check_live_pulls,
@@ -54,7 +55,7 @@ def test_hosts_with_the_same_mac_address_on_a_network_are_named_once() -> None:
 
 
 def test_only_this_hosts_disk_directories_and_directory_stores_are_examined() -> None:
-    kinds, targets = ("file", "iso", "lvm"), ("/backups", "nas:/backups", "s3://a/b")
+    kinds, targets = ("file", "iso", "lvm"), ("/backups", "nas:/backups", "s3:https://a/b")
     records = {
         "host": {name: {"uuid": name} for name in "ab"},
         "SR": {kind: {"type": kind} for kind in kinds},
@@ -67,6 +68,15 @@ def test_only_this_hosts_disk_directories_and_directory_stores_are_examined() ->
             for host in "ab"
             for kind in kinds
         },
-        "pool": {"": {"backup_schedules": {x: {"target": x} for x in targets}}},
+        "pool": {
+            "": {
+                "backup_schedules": {
+                    name: {"target": x} for name, x in zip(("a", "", "c"), targets, strict=True)
+                }
+            }
+        },
     }
-    assert storage_directories(records, "a") == (["/a/file"], ["/backups"])
+    assert storage_directories(records, "a") == (
+        ["/a/file"],
+        ["/backups", mount_point_of("nas:/backups")],
+    )
