@@ -1,1 +1,1 @@
-import"./chunk-BGPZ3G7Y.js";
+import"./chunk-LAH5GS4O.js";

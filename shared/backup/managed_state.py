@@ -14,6 +14,7 @@ from msgspec import Struct
 
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import JobPurpose, SnapshotPurpose, SnapshotState
+from shared.xenapi.refs import derive
 
 State = TypeVar("State", bound=Struct)
 
@@ -28,6 +29,11 @@ class OwningJob(Struct, frozen=True, gc=False):
 
     purpose: JobPurpose
     id: str
+
+
+def recovery_job(vm: str) -> OwningJob:
+    """Return the job of `restore --all` that owns the incomplete objects of the VM with this UUID."""
+    return OwningJob(JobPurpose.RESTORE, derive(vm, "recovery"))
 
 
 class WorkingSnapshot(Struct, frozen=True, gc=False):

@@ -1,8 +1,7 @@
-"""The restore points of one VM: their order, their state, and which of them retention deletes.
+"""The restore points of one VM: their order and their state, as one pool sees them.
 
-The master, the worker and the command line all use these functions, so a preview of a retention
-change agrees with the prune. In a VM_backup record, `backups` names the restore points and
-`details` holds the other fields as strings.
+In a VM_backup record, `backups` names the restore points and `details` holds the other fields as
+strings.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,20 +11,18 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from shared.backup.retention import Retention
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 
 SEQUENCE_MAX: Final = 10**15
 DAMAGE_CHARACTERS_MAX: Final = 200
 EXCLUDED_CHARACTERS_MAX: Final = 100
+DETAIL_CHARACTERS_MAX: Final = 1_000
+# Stands for a disk whose device number is not listed, as in the backups of 0.3.0 on S3.
+UNKNOWN_DEVICE: Final = "?"
 # A backup that is dated later than the current time plus this tolerance was made under a wrong
 # clock.
 CLOCK_TOLERANCE: Final = timedelta(hours=1)
-# A longer interval between two backups may be a clock jump, if it is also unusual for the VM.
-JUMP_MIN: Final = timedelta(hours=25)
-# A possible clock jump is accepted as real time when the backups after it span this long.
-JUMP_GRACE_PERIOD: Final = timedelta(days=3)
 
 
 class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -43,6 +40,12 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
         foreign: Whether another pool or schedule owns it, so that this schedule only reads it.
         deleting: Whether the pool has begun to delete it, so that its absence raises no alert.
         excluded: The names of the disks whose data it omits, for display; empty if it has all.
+        writer: The ID of the pool that made it; empty for this pool, or if that is unknown.
+        owner: The ID of the pool that owns it; empty for this pool, or if that is unknown.
+        devices: The comma-separated device numbers of the disks whose data it contains.
+        diskless: Whether the VM had no disk at all.
+        lost_devices: The comma-separated device numbers of the disks that the VM had lost.
+        lost: The names of those disks, for display.
     """
 
     made: str
@@ -57,6 +60,12 @@ class RestorePoint(Struct, frozen=True, kw_only=True, omit_defaults=True):
     foreign: bool = False
     deleting: bool = False
     excluded: Annotated[str, Meta(max_length=EXCLUDED_CHARACTERS_MAX)] = ""
+    writer: Annotated[str, Meta(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    owner: Annotated[str, Meta(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    devices: Annotated[str, Meta(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    diskless: bool = False
+    lost_devices: Annotated[str, Meta(max_length=DETAIL_CHARACTERS_MAX)] = ""
+    lost: Annotated[str, Meta(max_length=EXCLUDED_CHARACTERS_MAX)] = ""
 
     @property
     def moment(self) -> datetime:
@@ -106,21 +115,6 @@ def restore_points_of(record: Mapping[str, Any]) -> list[RestorePoint]:
     return parse_restore_points(record["backups"], record["details"])
 
 
-def describe_ambiguous_newest(points: Sequence[RestorePoint]) -> str:
-    """Return why the user must choose one of a VM's restore points, or "" if the newest will do.
-
-    A foreign backup that is newer than an own one is from another copy of the VM.
-    """
-    own = max((x for x in points if not x.foreign), key=lambda x: x.order, default=None)
-    newest = max(points, key=lambda x: x.order, default=None)
-    if own is None or newest is None or own.order == newest.order:
-        return ""
-    return (
-        f"the newest backup, {newest.made}, belongs to another pool or schedule, and the newest own"
-        f" one is {own.made}; choose a restore point"
-    )
-
-
 def last_usable(points: Sequence[RestorePoint], now: datetime) -> RestorePoint | None:
     """Return the newest intact restore point that is not dated in the future, or None.
 
@@ -129,57 +123,3 @@ def last_usable(points: Sequence[RestorePoint], now: datetime) -> RestorePoint |
     """
     horizon = f"{now + CLOCK_TOLERANCE:{RESTORE_POINT_FORMAT}}"
     return next((x for x in reversed(points) if not x.damage and x.made <= horizon), None)
-
-
-def expired_restore_points(
-    points: Sequence[RestorePoint],
-    retention: Retention,
-    now: datetime,
-    *,
-    trusts_clock: bool = True,
-) -> list[RestorePoint]:
-    """Return the restore points that retention deletes.
-
-    Retention keeps pinned backups, unreadable backups and all that precede an unreadable backup. A
-    damaged backup does not displace an intact one, and nothing is deleted unless an intact one
-    remains. Foreign backups are neither deleted nor counted.
-
-    Args:
-        points: All restore points of one VM in one target, oldest first.
-        retention: The retention policy.
-        now: The current time.
-        trusts_clock: False if nothing else detects clock jumps. Retention then also keeps the
-            backups that it would keep if a recent, unusually long interval between two backups had
-            been a jump.
-    """
-    points = [point for point in points if not point.foreign]
-    intact = [point for point in points if not point.damage]
-    if not intact:
-        return []
-    retained = {point.made for point in points if point.pinned}
-    for candidates in (points, intact):
-        dates = [point.moment for point in candidates]
-        for variant in (dates, dates if trusts_clock else _without_jump(dates)):
-            retained.update(
-                candidates[-1 - index].made
-                for index in retention.retained_indexes(variant[::-1], now)
-            )
-    first = max((index + 1 for index, point in enumerate(points) if point.unreadable), default=0)
-    return [point for point in points[first:] if point.made not in retained]
-
-
-def _without_jump(dates: list[datetime]) -> list[datetime]:
-    """Return the backup dates as they would be without the latest suspected clock jump.
-
-    A negative or unusually long interval counts as a jump if it ended within JUMP_GRACE_PERIOD of
-    the last date. The later dates are shifted so that this interval is zero. `dates` and the result
-    are in order of creation.
-    """
-    for index in range(len(dates) - 1, 0, -1):
-        if dates[-1] - dates[index] >= JUMP_GRACE_PERIOD:
-            break
-        interval = dates[index] - dates[index - 1]
-        usual = dates[index - 1] - dates[index - 2] if index > 1 else timedelta()
-        if interval < timedelta() or interval > max(JUMP_MIN, 2 * usual):
-            return [*dates[:index], *(dates[index - 1] + (x - dates[index]) for x in dates[index:])]
-    return dates

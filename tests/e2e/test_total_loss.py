@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import pytest
 
+from shared.backup.managed_state import recovery_job
 from shared.backup.restore_points import restore_points_of
 from tests.e2e.maintenance import target_of
 from tests.e2e.sdk.transfers import CONTENT, attach, contents, new_disk, put
 from tests.support.cli import create_vm, json_output, vmpool
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.s3 import has_s3_server, s3_repository
-from vmpool.backup.restore.recovery import restore_job
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.targets.target import resolve_target
 from vmpool.client.pool_client import open_client
@@ -87,7 +87,7 @@ def restore_without_finishing(pool: RunningPool, store: str, name: str) -> str:
     source = resolve_target(f"{store}/nightly")
     (backup,) = (each for each in source.backups() if each.name == name)
     with open_client(target_of(pool)) as client, source.read_lock():
-        job = restore_job(backup.vm)
+        job = recovery_job(backup.vm)
         start = partial(restore, client, BackgroundProgress(), job=job, keeps_identity=True)
         return source.with_local_backup(backup, start)
 

@@ -648,11 +648,12 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
     with open_tables(*tmp_path.glob("*/*Z/*.qcow2")) as tables:
         assert tables.is_compressed
 
-    days = {f"2020-01-{day}T02-00-00Z": "untested" for day in range(10, 20)}
-    xenapi.VM_backup.introduce(xenapi.VM.get_uuid(vm), "kept", days)
-    shorter = ("--keep-daily", "3", "--keep-weekly", "0")
-    assert "delete 7 of 10 backups" in vmpool(pool, "backup", "schedule", *shorter, code=1).stderr
     (own,) = xenapi.pool.get_all_records().values()
+    earlier = BackedUpVm(Store(tmp_path), writer=Owner(own["uuid"], ""))
+    for _ in range(10):
+        earlier.back_up({}, full=True)
+    shorter = ("--keep-daily", "3", "--keep-weekly", "0")
+    assert "delete 7 of 11 backups" in vmpool(pool, "backup", "schedule", *shorter, code=1).stderr
     by_xe = ("pool-set-backup-schedule", f"uuid={own['uuid']}", "value:keep_daily=1")
     assert "--yes" in vmpool(pool, *by_xe, code=1).stderr
     assert edited() == settings
@@ -661,7 +662,7 @@ def test_an_edit_of_the_schedule_changes_only_what_it_names(
     vmpool(pool, "backup", "schedule", "--off", "--verify", "0", code=2)
     assert f"backups in {tmp_path} remain" in vmpool(pool, "backup", "schedule", "--off").stderr
     until(lambda: not xenapi.VM.get_snapshots(vm), what="the working snapshot is deleted")
-    assert len(Store(tmp_path).backups()) == 1
+    assert len(Store(tmp_path).backups()) == 11
 
 
 def test_an_unusable_target_is_refused_before_the_schedule_changes(

@@ -14,6 +14,7 @@ import pytest
 from pool_master.core.schema.default_records import PLAIN_VBD
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.life_cycle import DEAF
+from tests.support.backup_store import BackedUpVm
 from tests.support.browser import (
     logged_in,
     needs_browser,
@@ -25,6 +26,8 @@ from tests.support.browser import (
 from tests.support.jobs import jobs_of
 from tests.support.parallel import free_port
 from tests.support.pool import RunningPool, until
+from vmpool.backup.store.directory import Store
+from vmpool.backup.store.ownership import Owner
 
 pytestmark = [needs_browser, needs_playwright]
 needs_nbd = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
@@ -306,6 +309,37 @@ def test_a_backup_is_restored_to_the_chosen_storage_and_network_and_deleted(
     xenapi.pool.set_backup_schedule(pool, {})
     for each in (restored, vm):
         uninstall(xenapi, each)
+
+
+@pytest.mark.nightly
+@needs_nbd
+def test_an_ambiguous_restore_asks_and_a_takeover_counts_the_backups_in_the_store(
+    page: Any, xenapi: Any, tmp_path: Path
+) -> None:
+    (pool,), store = xenapi.pool.get_all(), Store(tmp_path / "store")
+    store.initialize()
+    vm = BackedUpVm(store)
+    for vm.writer in (Owner("production"), Owner("recovery-test")):
+        vm.back_up({0: 1})
+    retention = {"keep_daily": "1", "keep_weekly": "0"}
+    xenapi.pool.set_backup_schedule(pool, {"target": store.name, **retention})
+    open_view(page, "Backups").get_by_role("button", name="Restore db1").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_text("may be from another copy of the VM").wait_for()
+    choice = dialog.get_by_role("combobox", name="Restore point")
+    (label,) = choice.get_by_role("option", name="made by pool production").all_inner_texts()
+    choice.select_option(label=label)
+    confirm(page, "Continue")
+    dialog.get_by_text(f"The backup of {label.partition(' · ')[0]} is restored").wait_for()
+    confirm(page, "Cancel")
+
+    vm.back_up({0: 2}, full=True)
+    table_row(page, "db1").get_by_role("button", name="More actions").click()
+    page.get_by_role("button", name="Take over store").click()
+    dialog.get_by_text("including 3 of other pools").wait_for()
+    assert "delete up to 1 backups" in dialog.inner_text()
+    confirm(page, "Cancel")
+    xenapi.pool.set_backup_schedule(pool, {})
 
 
 @pytest.mark.nightly

@@ -15,6 +15,7 @@ from host_agent.core.images.qcow2 import Qcow2Layout
 from shared.xenapi.chunks import HEAD
 from shared.xenapi.enums import BackupCompression
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
+from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store.checksums import SEGMENT_BLOCKS, DiskChecksums, write_manifest
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk
 from vmpool.backup.store.directory import Store
@@ -24,6 +25,8 @@ from vmpool.backup.store.layout import read_takeover
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.store.qcow2_tables import data_range, open_tables
 from vmpool.backup.store.recording import find_bases, record_checksums
+from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 
 SIZE: Final = 64 * BLOCK_BYTES
 # The content of a disk: for each block with data, the value of all its bytes.
@@ -106,6 +109,11 @@ class BackedUpVm:
         with self.store.checked_disk(backup, backup.disks[0]).content() as content:
             assert content.disk_size == backup.disks[0].size
             return blocks_of(content)
+
+
+def backup_of(target: BackupTarget, vm: str, made: str = "", *, force: bool = False) -> Backup:
+    """Return the backup that a command without a pool selects."""
+    return select_backup(StoreView(target, target.listing()), vm, made, force=force)
 
 
 def _block_of(value: int) -> bytes:

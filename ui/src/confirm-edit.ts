@@ -1,5 +1,7 @@
 // Asks for confirmation before an edit that deletes restore points.
 
+import { errorMessage } from "./api/errors";
+import { waitForTask } from "./api/tasks";
 import { call, sleep } from "./api/xenapi";
 import { showDialog } from "./dialog";
 
@@ -16,19 +18,27 @@ type Edit = keyof typeof RETENTION_EDITS;
 
 /**
  * Preview a call without making it. Returns the numbers of restore points that exist, that the call would delete
- * (`deleted`), and that the schedule's next run would prune (`expiring`).
+ * (`deleted`), and that the schedule's next run would prune (`expiring`). With `needs_scan`, the
+ * store may have backups that these numbers omit.
  */
 export const previewEdit = (method: Edit, ...parameters: unknown[]) =>
-  call<{ restore_points: number; deleted: number; expiring?: number }>(
+  call<{ restore_points: number; deleted: number; expiring?: number; needs_scan?: number }>(
     method.replace(".", ".preview_"),
     ...parameters,
   );
 
 /** Return whether a call may be made: it deletes no restore points, or the user has confirmed their deletion. */
 export async function confirmEdit(method: Edit, ...parameters: unknown[]): Promise<boolean> {
-  const { deleted, restore_points } = await previewEdit(method, ...parameters);
-  if (!Number(deleted)) return true;
-  const detail = `This change will delete ${deleted} of ${restore_points} ${RETENTION_EDITS[method]}.`;
+  let counts = await previewEdit(method, ...parameters);
+  let error = "";
+  if (Number(counts.needs_scan)) {
+    error = await scanStore(String(parameters[2] ?? ""));
+    counts = await previewEdit(method, ...parameters);
+  }
+  if (!error && !Number(counts.deleted)) return true;
+  const detail = error
+    ? `This change may delete backups. ${uncounted(error)}`
+    : `This change will delete ${counts.deleted} of ${counts.restore_points} ${RETENTION_EDITS[method]}.`;
   return !!(await showDialog({
     title: "Shorten retention",
     detail,
@@ -37,39 +47,47 @@ export async function confirmEdit(method: Edit, ...parameters: unknown[]): Promi
   }));
 }
 
-const SCAN_TIMEOUT_MS = 120_000;
-const POLL_INTERVAL_MS = 250;
+const SCAN_TIMEOUT_S = 120;
+
+/** Have the pool read the store of a backup schedule. Returns why that failed, or "". */
+async function scanStore(name: string): Promise<string> {
+  try {
+    const task = await call<string>("Async.VM_backup.scan", name);
+    if (await Promise.race([waitForTask(task).then(() => true), sleep(SCAN_TIMEOUT_S * 1000)]))
+      return "";
+    await call("task.cancel", task);
+    return `The scan has not finished within ${SCAN_TIMEOUT_S} s.`;
+  } catch (error) {
+    return errorMessage(error);
+  }
+}
+
+const uncounted = (error: string) =>
+  `They cannot be counted, because the store cannot be read. ${error}`;
 
 /**
  * Ask for confirmation before a backup schedule prunes existing backups in its new target, as in
- * vmpool/cli/backup/schedule.py. First waits for the scan of the target, and returns without asking
- * if that times out. Only scheduled runs prune backups, so the schedule's start time, `time`, is
- * cleared until the user confirms. If the user cancels, it stays cleared. Does nothing if no
- * backups would be pruned.
+ * vmpool/cli/backup/schedule.py. Only scheduled runs prune backups, so the schedule's start time,
+ * `time`, is cleared until the user confirms. If the user cancels, it stays cleared. Does nothing if
+ * a scan of the target shows that no backups would be pruned.
  */
 export async function confirmAdoption(pool: string, name: string, time: string): Promise<void> {
-  const deadline = performance.now() + SCAN_TIMEOUT_MS;
-  while (
-    (await call<{ lane: string }[]>("task.get_jobs")).some(({ lane }) => lane === `scan ${name}`)
-  ) {
-    if (performance.now() > deadline) return;
-    await sleep(POLL_INTERVAL_MS);
-  }
+  const error = await scanStore(name);
   const { expiring, restore_points } = await previewEdit(
     "pool.set_backup_schedule",
     pool,
     { time },
     name,
   );
-  if (!Number(expiring)) return;
+  if (!error && !Number(expiring)) return;
   await call("pool.set_backup_schedule", pool, { time: "" }, name);
-  const detail =
-    `The schedule's next run will delete ${expiring} of the ${restore_points} backups in the ` +
-    "target. If you cancel, it runs only on demand and deletes none.";
+  const effect = error
+    ? `may delete backups in the target. ${uncounted(error)}`
+    : `will delete ${expiring} of the ${restore_points} backups in the target.`;
   if (
     await showDialog({
       title: "Apply retention to existing backups",
-      detail,
+      detail: `The schedule's next run ${effect} If you cancel, it runs only on demand and deletes none.`,
       confirmLabel: "Apply and delete",
       isDestructive: true,
     })

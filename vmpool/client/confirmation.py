@@ -35,12 +35,27 @@ def confirm_edit(
     """
     if method not in RETENTION_EDITS:
         return {}
-    preview = client.call(method.replace(".", ".preview_"), *parameters)
-    counts = {key: int(count) for key, count in preview.items()}
+    counts = _preview(client, method, parameters)
+    if counts.get("needs_scan") and not is_confirmed:
+        from vmpool.client.backup_scan import scan_store
+
+        if error := scan_store(client, "".join(parameters[2:])):  # The schedule's name, if any.
+            confirm(
+                "This change may delete backups. They cannot be counted, because the store cannot"
+                f" be read: {error}.",
+                is_confirmed=False,
+            )
+            return counts
+        counts = _preview(client, method, parameters)
     if counts["deleted"]:
         affected = f"{counts['deleted']} of {counts['restore_points']} {RETENTION_EDITS[method]}"
         confirm(f"This change will delete {affected}.", is_confirmed=is_confirmed)
     return counts
+
+
+def _preview(client: PoolClient, method: str, parameters: tuple[Any, ...]) -> dict[str, int]:
+    preview = client.call(method.replace(".", ".preview_"), *parameters)
+    return {key: int(count) for key, count in preview.items()}
 
 
 def confirm(warning: str, *, is_confirmed: bool) -> None:

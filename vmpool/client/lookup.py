@@ -175,6 +175,17 @@ def pool_uuid(client: PoolClient) -> str:
     return str(client.call("pool.get_uuid", *client.call("pool.get_all")))
 
 
+def backup_owner_id(client: PoolClient) -> str:
+    """Return the ID under which the pool owns backups: its UUID, until it is restored."""
+    (pool,) = client.call("pool.get_all")
+    try:
+        return str(client.call("pool.get_backup_owner", pool)) or pool_uuid(client)
+    except ApiError as error:
+        if error.code != "MESSAGE_METHOD_UNKNOWN":  # The leader runs 0.3.0.
+            raise
+        return pool_uuid(client)
+
+
 def consoles_of(client: PoolClient, vm: str) -> dict[str, str]:
     """Return the URLs of a VM's consoles, by protocol."""
     records = [client.call("console.get_record", ref) for ref in client.call("VM.get_consoles", vm)]

@@ -86,6 +86,18 @@ def _(pool: Pool, event: bev.BackupStoreIdentified, _recorded: RecordedEvent) ->
     return []
 
 
+def disown_backups(pool: Pool, former_id: str) -> Touched:
+    """Mark all known backups as foreign, because the pool no longer has the ID `former_id`."""
+    touched: Touched = []
+    for record in list(pool.vm_backups.values()):
+        points = (
+            with_changes(x, foreign=True, writer=x.writer or former_id, owner=x.owner or former_id)
+            for x in record.points
+        )
+        touched += pool.put(with_changes(record, details={x.made: x.details for x in points}))
+    return touched
+
+
 def settings_of(record: PoolRecord, name: str) -> BackupSchedule | None:
     """Return the settings of the backup schedule with this name, or None if there is none."""
     known = record.schedules.get(name)

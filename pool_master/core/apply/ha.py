@@ -6,6 +6,7 @@ The HA events cover its settings, the failover plan and forecast, fence devices 
 from typing import Final
 
 from pool_master.core.apply.applies import applies
+from pool_master.core.apply.backup import disown_backups
 from pool_master.core.apply.host import mark_host_confirmed, touched_by_liveness
 from pool_master.core.apply.sr_access import reset_access_since
 from pool_master.core.log import events as ev
@@ -293,7 +294,11 @@ def _(
     """
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
     record = with_changes(record, restore_id=max(event.incarnation_min, record.restore_id + 1))
-    touched = pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
+    touched: Touched = []
+    if event.backup_owner:
+        touched += disown_backups(pool, record.backup_owner or record.uuid)
+        record = with_changes(record, backup_owner=event.backup_owner)
+    touched += pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()
     pool.sr_access.clear()
     for vm in list(pool.vms.values()):

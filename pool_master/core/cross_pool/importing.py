@@ -66,10 +66,14 @@ from pool_master.core.vm.creation import (
     new_vm,
 )
 from pool_master.core.vm.hardware_identity import record_existing_vm
-from shared.backup.managed_state import OwningJob
+from shared.backup.managed_state import OwningJob, recovery_job
 from shared.limits.names import is_uuid
 from shared.xenapi.enums import ImportMode, JobPurpose, PowerState, Role
-from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, InvalidValue
+from shared.xenapi.errors import (
+    HaOperationWouldBreakFailoverPlan,
+    InvalidValue,
+    OperationNotAllowed,
+)
 from shared.xenapi.refs import NULL_NETWORK, NULL_VMSS, NetworkRef, VmGroupRef, VmssRef, derive
 
 _DERIVATION_BY_MODE: Final = {
@@ -125,7 +129,7 @@ def import_record(
     derivation = _DERIVATION_BY_MODE.get(mode) or _restore_derivation(pool, args, pool_uuid)
     created, notes, adjustments = _build_vm(pool, context, args, derivation)
     draft = Draft(pool, context)
-    draft.add(_with_origin(created, args, mode, job=_job_of_import(context, mode, job_id)))
+    draft.add(_with_origin(pool, created, args, mode, job=_job_of_import(context, mode, job_id)))
     if part_policy("groups", derivation) is PartPolicy.HERE:
         groups = tuple(group for group in args.groups if group in pool.vm_groups)
         draft.add(VmGroupsSet(vm=created.vm, groups=groups))
@@ -159,10 +163,21 @@ def import_record(
     return draft.events
 
 
+def _assert_not_recovered(pool: Pool, old: ImportedVm) -> None:
+    """Refuse a second VM for one original, which concurrent runs of `restore --all` would create."""
+    for vm in pool.vms.values():
+        if old.uuid in {vm.uuid, vm.restored_from}:
+            raise OperationNotAllowed(
+                f"{old.name_label} has meanwhile been restored by another command, as {vm.uuid}"
+            )
+
+
 def _with_origin(
-    created: ev.VmCreated, old: ImportedVm, mode: ImportMode, *, job: OwningJob | None
+    pool: Pool, created: ev.VmCreated, old: ImportedVm, mode: ImportMode, *, job: OwningJob | None
 ) -> ev.VmCreated:
     """Return the event with the VM's job and, for a restored VM, with its origin (I50)."""
+    if job == recovery_job(old.uuid):
+        _assert_not_recovered(pool, old)
     is_restored = mode in {ImportMode.RESTORE, ImportMode.PRESERVE}
     origin = old.uuid if is_restored and is_uuid(old.uuid) else ""
     return with_changes(created, job=job, restored_from=origin, awaits_manual_start=is_restored)

@@ -5,7 +5,9 @@ result, `restore_points` is the number of existing restore points. `deleted` is 
 retention would delete with the new settings but not with the current ones.
 """
 
+from dataclasses import astuple
 from datetime import datetime
+from operator import lt
 from typing import Annotated
 
 from pool_master.core.apply.backup import settings_of, target_of
@@ -23,8 +25,9 @@ from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.protection.backup import BackupSchedule, VmBackup
 from pool_master.core.state.schedule import VMSS_VMS_LINK, Vmss
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.working_snapshots import snapshots_released_by_edit
-from shared.backup.restore_points import expired_restore_points
+from shared.backup.deletion import select_deletions
 from shared.backup.retention import Retention
 from shared.limits.ranges import (
     REPLICATION_INTERVAL_RANGE,
@@ -33,6 +36,7 @@ from shared.limits.ranges import (
     UNCHANGED,
 )
 from shared.protocol.codec import datetime_from_us
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import VmRef
 
 
@@ -47,20 +51,26 @@ def preview_set_backup_schedule(
     that the next run would delete, including any that the target already had when it was set. Both
     are 0 if this edit changes the target. `working_snapshots` is the number of working snapshots
     that would be deleted immediately.
+
+    The pool counts the backups that it knows. `needs_scan` is 1 if the change can delete others
+    too. In that case, call VM_backup.scan, and repeat the preview.
     """
     old, new = settings_of(self, name), schedule_after_edit(pool, value, name)
     records = [each for each in pool.vm_backups.values() if each.schedule == name]
-    deleted = expiring = 0
+    deleted = expiring = needs_scan = 0
     if old is not None and new is not None and target_of(old) == target_of(new):
         now = datetime_from_us(pool.time_us)
         deleted = sum(
             len(_expired_backups(new, x, now) - _expired_backups(old, x, now)) for x in records
         )
         expiring = sum(len(_expired_backups(new, x, now)) for x in records)
+        is_shorter = any(map(lt, astuple(_retention(new)), astuple(_retention(old))))
+        needs_scan = int(bool(new.time) and (is_shorter or not old.time))
     return {
         "restore_points": sum(len(each.backups) for each in records),
         "deleted": deleted,
         "expiring": expiring,
+        "needs_scan": needs_scan,
         "working_snapshots": len(snapshots_released_by_edit(pool, name, new)),
     }
 
@@ -72,13 +82,40 @@ def _expired_backups(schedule: BackupSchedule, record: VmBackup, now: datetime) 
     """
     if not schedule.time:
         return set()
-    retention = Retention(
+    return {point.made for point in select_deletions(record.points, _retention(schedule), now)}
+
+
+def _retention(schedule: BackupSchedule) -> Retention:
+    return Retention(
         hourly=schedule.keep_hourly,
         daily=schedule.keep_daily,
         weekly=schedule.keep_weekly,
         monthly=schedule.keep_monthly,
     )
-    return {point.made for point in expired_restore_points(record.points, retention, now)}
+
+
+@call(query, of="VM_backup")
+def preview_take_over(pool: Pool, schedule: str = "") -> dict[str, int]:
+    """vmpool extension: preview the effect of take_over. Call VM_backup.scan first.
+
+    `restore_points` is the number of backups in the schedule's store, and `foreign` the number that
+    other pools and schedules own. `expiring` is the number that the schedule's retention would not
+    keep afterwards. The call is refused until the pool has read the store.
+    """
+    name = schedule or next(iter(pool.record.schedules), "")
+    known = pool.record.schedules.get(name)
+    if known is None or not known.store:
+        raise OperationNotAllowed(
+            "the pool has not read the store of this backup schedule; call VM_backup.scan first"
+        )
+    retention, now = _retention(known.settings), datetime_from_us(pool.time_us)
+    groups = [each.points for each in pool.vm_backups.values() if each.schedule == name]
+    owned = ([with_changes(x, foreign=False, owner="") for x in points] for points in groups)
+    return {
+        "restore_points": sum(map(len, groups)),
+        "foreign": sum(point.foreign for points in groups for point in points),
+        "expiring": sum(len(select_deletions(points, retention, now)) for points in owned),
+    }
 
 
 @call(query, of="VMSS")

@@ -25,6 +25,7 @@ from pool_master.core.rules.access.rollback import access_rollback_alert
 from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.pci import claims_of
 from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.host import GuestImages
 from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
@@ -32,24 +33,36 @@ from pool_master.core.state.protection.host_replication import ActiveReplication
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.interrupted_transfers import ABANDONED_TERM, METHODS_WITH_CLEANUP
+from shared.alerts import catalog
 from shared.limits.names import is_image_name
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory, ReportBody
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import MessageClass, PowerState
 from shared.xenapi.errors import TaskCancelled
 from shared.xenapi.refs import NULL_VM, HostRef
 
 
-def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Event]:
+def decide_pool_restore(
+    pool: Pool, *, incarnation_min: int = 0, backup_owner: str = ""
+) -> list[ev.Event]:
     """Return the events that follow a restore of the pool from a backup.
 
     All hosts become unconfirmed, and all unfinished tasks fail as cancelled. An unfinished adoption
     is undone. All disks become unverified. The objects of unfinished imports, moves and replicas are
     kept, because these may have been completed, and their disks may be in use.
+
+    The original pool may still run, so this pool owns VM backups under the new ID `backup_owner`.
     """
     hosts = tuple(pool.hosts)
     events: list[ev.Event] = [
-        ev.PoolRestored(pool=pool.record.ref, hosts=hosts, incarnation_min=incarnation_min)
+        ev.PoolRestored(
+            pool=pool.record.ref,
+            hosts=hosts,
+            incarnation_min=incarnation_min,
+            backup_owner=backup_owner,
+        )
     ]
+    if backup_owner and pool.vm_backups:
+        events.append(_disowned_backups_alert(pool, backup_owner))
     for task in pool.tasks.values():
         if task.is_finished:
             continue
@@ -66,6 +79,19 @@ def decide_pool_restore(pool: Pool, *, incarnation_min: int = 0) -> list[ev.Even
             events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound()))
     unattached = tuple(ref for ref in abandoned if not vbds_of_vdi(pool, ref))
     return [*events, DiskRecordsOutdated(abandoned=unattached), access_rollback_alert(pool)]
+
+
+def _disowned_backups_alert(pool: Pool, backup_owner: str) -> ev.Event:
+    text = (
+        "Backups: the pool was restored, so its earlier VM backups belong to the original pool, and"
+        " retention does not delete them. If the original no longer runs, take them over with"
+        " `vmpool backup take-over`."
+    )
+    alert_type = catalog.VM_BACKUP_ITEM_SKIPPED
+    identity = f"{alert_type}/{backup_owner}"
+    return new_alert_event(
+        identity, alert_type, text, cls=MessageClass.POOL, obj_uuid=pool.record.uuid
+    )
 
 
 def decide_host_confirmation(

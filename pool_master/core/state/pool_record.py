@@ -201,6 +201,13 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     coordinator_bias: Annotated[bool, rw("avoid the master's host in placement; stored only")] = (
         True
     )
+    backup_owner: Annotated[
+        str,
+        runtime(
+            "vmpool extension: the ID under which a restored pool owns VM backups; empty if that is"
+            " its UUID"
+        ),
+    ] = ""
     # Identifies the last restore of the event log. It is 0 if the log was never restored.
     restore_id: int = 0
 

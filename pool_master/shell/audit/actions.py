@@ -37,6 +37,7 @@ _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.DELETE,
     BackupAction.SCRUB,
     BackupAction.CHECK,
+    BackupAction.SCAN,
     BackupAction.TAKE_OVER,
 }
 

@@ -76,6 +76,7 @@ _BACKUP_PHRASES: Final = {
     BackupAction.DELETE: ("delete", "deleted", "{backup} of {vms}"),
     BackupAction.SCRUB: ("scrub", "scrubbed", "the backups of {vms}"),
     BackupAction.CHECK: ("check", "checked", "the backup target {path}"),
+    BackupAction.SCAN: ("scan", "scanned", "a schedule's backup store"),
     BackupAction.TAKE_OVER: ("take over", "took over", "the backups in a schedule's store"),
 }
 

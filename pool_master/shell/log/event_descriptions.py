@@ -381,6 +381,7 @@ _METHOD_DESCRIPTIONS: Final = {
     "VM_backup.unpin": "unpinning of a backup",
     "VM_backup.delete": "deletion of backups",
     "VM_backup.check_target": "a check of a backup target",
+    "VM_backup.scan": "a scan of a backup store",
     "VM_backup.take_over": "a takeover of a backup store",
     "VM_backup.scrub": "a scrub of backups",
     "VM_backup.verify": "a boot test of a backup",

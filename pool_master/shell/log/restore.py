@@ -38,6 +38,7 @@ from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.log.verify import BATCH_RECORDS_MAX, STREAM, Progress, Runbook, verify
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.messaging.bus import KeyValue, StoredMessage
+from shared.xenapi.refs import derive
 
 # Long enough to see a leader renew its key. A leader that cannot reach NATS soon loses its
 # authority.
@@ -256,7 +257,8 @@ async def mark_restored_from_backup(
         on_commit=follower.on_commit,
     )
     actor, command_id = Actor(ActorKind.MASTER, "vmpool pool restore"), f"restore/{term}"
-    decide = partial(decide_pool_restore, incarnation_min=now_us // 1_000)
+    owner = derive(f"{term}/{now_us}", "backup owner")
+    decide = partial(decide_pool_restore, incarnation_min=now_us // 1_000, backup_owner=owner)
     done = writer.enqueue(Proposal(decide, actor, command_id, "pool restore"))
     writing = asyncio.create_task(writer.run())
     # If the writer fails, its own exception is more informative than the proposal's error.

@@ -18,6 +18,7 @@ from host_agent.shell.images import space_claims
 from tests.support.backup_store import (
     SIZE,
     BackedUpVm,
+    backup_of,
     blocks_of,
     drop_block,
     export_qcow2,
@@ -25,7 +26,6 @@ from tests.support.backup_store import (
     l2_entry,
 )
 from vmpool.backup.file_restore.files import run_with_nbd_disks
-from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store import prune, recording
 from vmpool.backup.store.checksums import MANIFEST, DamagedFile, read_manifest, write_manifest
 from vmpool.backup.store.damage import DamagedBackup
@@ -220,8 +220,8 @@ def test_an_altered_description_is_used_only_by_force(
     last = backups_of(vm)[-1]
     edit_description(vm.store.path(last), edit)
     with pytest.raises(OperationError, match="does not match its checksum"):
-        select_backup(vm.store, vm.name)
-    assert select_backup(vm.store, vm.name, force=True).made == last.made
+        backup_of(vm.store, vm.name)
+    assert backup_of(vm.store, vm.name, force=True).made == last.made
     assert summary(vm) == [(2, [2])]
 
 

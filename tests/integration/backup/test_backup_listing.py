@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 from typer.testing import CliRunner
 
-from vmpool.backup.jobs.operations import select_backup
+from tests.support.backup_store import backup_of
 from vmpool.backup.store.description import DESCRIPTION, Backup
 from vmpool.backup.store.directory import IDENTITY_COPY_FILE, IDENTITY_FILE, IncompletePrune, Store
 from vmpool.backup.store.layout import DESCRIPTION_BYTES_MAX
@@ -81,17 +81,17 @@ def test_an_unreadable_backup_is_named_and_kept_and_affects_no_other_vm(
 
     (problem,) = store.listing().problems
     assert str(store.path(new)) in problem.text
-    assert select_backup(store, "db") == new_db
+    assert backup_of(store, "db") == new_db
     with pytest.raises(OperationError, match=new.made):
-        select_backup(store, "web")
-    assert select_backup(store, "web", old.made) == old
+        backup_of(store, "web")
+    assert backup_of(store, "web", old.made) == old
 
     with pytest.raises(IncompletePrune, match="may depend on them"):
         store.remove([old, old_db])
     assert (names(store), names(store, DB)) == (DAYS[:2], [new_db.made])
 
     store.remove([store.listing(WEB).items[-1]])
-    assert (select_backup(store, "web"), store.listing().problems) == (old, [])
+    assert (backup_of(store, "web"), store.listing().problems) == (old, [])
 
 
 @pytest.mark.parametrize("kind", DAMAGE)
@@ -100,12 +100,12 @@ def test_the_newest_backup_is_the_last_one_made_even_if_it_is_unreadable(
 ) -> None:
     first = add(store, WEB, DAYS[4], 1)
     last = add(store, WEB, DAYS[0], 2)
-    assert select_backup(store, "web") == last
+    assert backup_of(store, "web") == last
     DAMAGE[kind](store.path(last) / DESCRIPTION)
     with pytest.raises(OperationError, match=last.made):
-        select_backup(store, "web")
+        backup_of(store, "web")
     for time_prefix in (first.made, first.made[:10]):
-        assert select_backup(store, "web", time_prefix) == first
+        assert backup_of(store, "web", time_prefix) == first
 
 
 def test_an_older_backup_is_not_pinned_in_place_of_an_unreadable_directory(store: Store) -> None:
@@ -119,7 +119,7 @@ def test_an_older_backup_is_not_pinned_in_place_of_an_unreadable_directory(store
 def test_an_unreadable_backup_with_a_lower_number_does_not_block_a_restore(store: Store) -> None:
     old, new = (add(store, WEB, DAYS[number], number + 1) for number in range(2))
     (store.path(old) / DESCRIPTION).unlink()
-    assert select_backup(store, "web") == new
+    assert backup_of(store, "web") == new
 
 
 def test_backups_of_older_versions_are_ordered_by_their_credible_timestamps(store: Store) -> None:
@@ -136,10 +136,10 @@ def test_a_renamed_backup_is_not_silently_passed_over(store: Store) -> None:
     (problem,) = store.listing().problems
     assert "renamed" in problem.text
     with pytest.raises(OperationError, match="renamed"):
-        select_backup(store, "web")
+        backup_of(store, "web")
     with pytest.raises(IncompletePrune, match="renamed"):
         store.remove([old])
-    assert select_backup(store, "web", old.made) == old
+    assert backup_of(store, "web", old.made) == old
 
 
 @pytest.mark.parametrize(

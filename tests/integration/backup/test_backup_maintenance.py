@@ -117,10 +117,11 @@ def test_a_prune_obeys_the_retention_hold_of_a_reachable_pool(
 ) -> None:
     db, _ = vms
     answers = {"pool.get_all": ["pool"], "pool.get_retention_hold": "The clock has jumped."}
-    client = Mock(call=lambda method, *_: answers.get(method, ""))
+    answers |= {"pool.get_uuid": "", "pool.get_backup_owner": ""}
+    client = Mock(call=lambda method, *_: answers.get(method, {}))
     monkeypatch.setenv("VMPOOL_SERVER", "unix:/pool")
     monkeypatch.setattr(
-        "vmpool.cli.backup.maintenance.open_client", lambda *_, **__: nullcontext(client)
+        "vmpool.cli.backup.store_access.open_client", lambda *_, **__: nullcontext(client)
     )
     assert "has jumped" in str(run(db, "prune", "--keep-daily", "1", fails=True).exception)
     assert days(db) == [1, 2]
@@ -157,7 +158,9 @@ def fake_pool(alerts: list[dict[str, str]]) -> Mock:
             alerts.append(fields | {"timestamp": now, "status": "active"})
         if method == "message.get_all_records_where":
             return dict(enumerate(alerts))
-        return {"pool.get_all": ["pool"], "pool.get_uuid": ""}.get(method, {})
+        return {"pool.get_all": ["pool"], "pool.get_uuid": "", "pool.get_backup_owner": ""}.get(
+            method, {}
+        )
 
     return Mock(call=call)
 
@@ -173,7 +176,7 @@ def test_a_prune_that_stays_blocked_raises_one_alert_a_day(
     with db.store.scrub_lock(db.uuid) if is_scrub else db.store.read_lock():
         for day, count in ((3, 0), (5, 1), (5, 1)):
             clock = Mock(now=Mock(return_value=datetime(2020, 1, day, 2, tzinfo=UTC)))
-            monkeypatch.setattr("vmpool.backup.targets.states.datetime", clock)
+            monkeypatch.setattr("vmpool.backup.jobs.backup.datetime", clock)
             worker._prune(schedule)
             assert ["is busy" in alert["body"] for alert in alerts] == [True] * count
 

@@ -18,7 +18,7 @@ from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
 from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.pool import until
 from tests.support.s3 import KEY, create_repository, has_s3_server, s3_server
-from vmpool.backup.store.description import Backup, PassedBootTest
+from vmpool.backup.store.description import Backup, PassedBootTest, select_untested
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets import bucket as bucket_module
 from vmpool.backup.targets import restic as copies
@@ -86,10 +86,10 @@ def test_any_machine_can_continue_backups_on_s3_and_each_is_self_contained(
     assert new.utc_offset_s == -12_600
     assert [first.with_local_backup(each, content) for each in (old, new)] == [*DAYS]
 
-    assert first.untested_backups() == [new]
+    assert select_untested(first.backups()) == [new]
     first.with_local_backup(new, boots)
     assert first.with_local_backup(new, content) == new.made
-    assert first.untested_backups() == [], "who reads it forgets that it boots"
+    assert select_untested(first.backups()) == [], "who reads it forgets that it boots"
 
     first.remove([old])
     (left,) = first.backups()
@@ -163,7 +163,7 @@ def test_a_boot_check_is_recorded_although_a_machine_died_while_sending_another_
     with locked_by_another_process(tmp_path / "repository"):
         (backup,) = bucket.backups()
         bucket.with_local_backup(backup, boots)
-        assert bucket.untested_backups() == []
+        assert select_untested(bucket.backups()) == []
     bucket.remove(bucket.backups())
     assert "vmpool" not in run_restic(bucket.name, "snapshots", "--host", "vmpool")
 

@@ -20,7 +20,13 @@ from vmpool.backup.file_restore.files import export_disks
 from vmpool.backup.jobs.pool_records import _boot_state
 from vmpool.backup.store import prune
 from vmpool.backup.store.checksums import DamagedFile
-from vmpool.backup.store.description import DESCRIPTION, Backup, Disk, PassedBootTest
+from vmpool.backup.store.description import (
+    DESCRIPTION,
+    Backup,
+    Disk,
+    PassedBootTest,
+    select_untested,
+)
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.image_content import open_content
 from vmpool.backup.store.images import (
@@ -115,7 +121,7 @@ def test_a_vm_that_never_boots_keeps_no_other_from_being_checked(store: Store) -
         store.path(backup).mkdir(parents=True)
         store.write_description(backup)
     shutil.rmtree(store.directory / VM)
-    assert store.untested_backups() == [new, longest, broken]
+    assert select_untested(store.backups()) == [new, longest, broken]
 
 
 def test_a_failed_boot_test_overrides_an_earlier_passed_one(store: Store) -> None:
@@ -126,7 +132,7 @@ def test_a_failed_boot_test_overrides_an_earlier_passed_one(store: Store) -> Non
     row = backup_row(store, backup)
     assert (row["booted"], bool(row["failed"])) == ("", True)
     assert [_boot_state(item) for item in store.listing().items] == ["failed"]
-    assert store.untested_backups() == [backup]
+    assert select_untested(store.backups()) == [backup]
 
 
 def test_the_directory_is_self_contained_and_can_be_moved(store: Store) -> None:

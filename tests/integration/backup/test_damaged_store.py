@@ -16,9 +16,8 @@ from msgspec import structs
 from host_agent.core.images.blocks import BLOCK_BYTES
 from shared.xenapi.enums import BackupCompression
 from tests.integration.backup.file_faults import Fault, faults, inflict
-from tests.support.backup_store import NOISE, SIZE, BackedUpVm, blocks_of
+from tests.support.backup_store import NOISE, SIZE, BackedUpVm, backup_of, blocks_of
 from tests.support.repetitions import shortened
-from vmpool.backup.jobs.operations import select_backup
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.client.errors import ClientError
@@ -53,7 +52,7 @@ def vms(
 def restores(vm: BackedUpVm, original: Backup, made: str) -> bool:
     """Return whether a restore succeeds, and assert that it then has the right settings and data."""
     try:
-        backup = select_backup(vm.store, vm.name, made)
+        backup = backup_of(vm.store, vm.name, made)
         blocks = vm.restored_blocks(backup)
     except ClientError:
         return False

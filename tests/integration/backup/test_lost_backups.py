@@ -4,24 +4,28 @@ import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 from msgspec import structs
 
+from pool_master.core.reconciler.restored import decide_pool_restore
 from shared.backup.restore_points import RestorePoint, restore_points_of
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.jobs import BackupTargetJob
 from tests.sim.sites_client import target_of
 from tests.support.backup_store import BackedUpVm
 from tests.support.example_client import client_of
-from tests.support.facts import POOL, VM_UUID, a_pool, vm_created
-from tests.support.spec import given
+from tests.support.facts import POOL, VM, VM_UUID, a_pool, vm_created
+from tests.support.spec import Example, given
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
+from vmpool.backup.store.description import describe_backup
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.store.ownership import Owner
+from vmpool.backup.transfer.snapshots import Snapshot
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-img") is None, reason="needs qemu-img")
 KEEP_ONE: Final = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
@@ -51,8 +55,10 @@ class Schedule:
         return [x["body"] for x in messages if text in x["body"]]
 
 
-def new_schedule(directory: Path, writer: Owner | None = None) -> Schedule:
-    client = client_of(given(*a_pool(1), vm_created()))
+def new_schedule(
+    directory: Path, writer: Owner | None = None, example: Example | None = None
+) -> Schedule:
+    client = client_of(example or given(*a_pool(1), vm_created()))
     client.call("pool.set_backup_schedule", POOL, {"target": str(directory)})
     (store := Store(directory)).initialize()
     records = PoolRecords(client, store, "")
@@ -93,6 +99,42 @@ def test_the_deletions_of_the_pool_raise_no_alert(schedule: Schedule) -> None:
         [schedule.items[1].made],
         [],
     )
+
+
+def test_a_restored_pool_deletes_no_earlier_backup_and_misses_none_that_was_pruned(
+    tmp_path: Path,
+) -> None:
+    schedule = new_schedule(tmp_path, example=(example := given(*a_pool(1), vm_created())))
+    store = schedule.vm.store
+    original = [schedule.vm.back_up({number: 1}, full=True) for number in (3, 4)]
+    store.remove(schedule.items)
+    example.record(decide_pool_restore(example.pool, backup_owner="restored"))
+    assert schedule.alerts("take-over")
+
+    schedule.records.update()
+    schedule.worker._prune(KEEP_ONE)
+    assert (store.backups(), schedule.alerts("disappeared")) == (original, [])
+    schedule.execute("take_over", schedule.items[0])
+    schedule.worker._prune(KEEP_ONE)
+    assert store.backups() == original[1:]
+
+
+def test_a_restored_pool_writes_backups_under_its_new_id_and_records_its_uuid() -> None:
+    example = given(*a_pool(1), vm_created())
+    example.record(decide_pool_restore(example.pool, backup_owner="restored"))
+    client = client_of(example)
+    empty: dict[str, Any] = {"disks": (), "drives": (), "vifs": (), "networks": {}, "vtpm": None}
+    vm = client.call("VM.get_record", VM)
+    snapshot = Snapshot(uuid="", taken_at="", vm=vm, quiescence=Quiescence.UNKNOWN, **empty)
+    backup = describe_backup(client, snapshot, "2027-01-01T00-00-00Z", 1)
+    assert (backup.pool, backup.pool_uuid) == ("restored", example.pool.record.uuid)
+
+
+def test_a_pool_that_an_earlier_version_has_restored_keeps_its_backups(tmp_path: Path) -> None:
+    schedule = new_schedule(tmp_path, example=(example := given(*a_pool(1), vm_created())))
+    example.record(decide_pool_restore(example.pool))
+    schedule.worker._prune(KEEP_ONE)
+    assert len(schedule.vm.store.backups()) == 1
 
 
 def test_a_job_that_runs_during_a_deletion_raises_no_alert(schedule: Schedule) -> None:

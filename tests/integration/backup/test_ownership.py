@@ -11,18 +11,22 @@ from typer.testing import CliRunner
 
 from shared.backup.restore_points import RestorePoint
 from shared.backup.retention import Retention
-from tests.integration.backup.s3_backups import VM, VmOnS3
+from tests.integration.backup.s3_backups import DAYS, DISK, VM, VmOnS3
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.s3 import PASSWORD, create_repository
+from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
+from vmpool.backup.store.listing import Item
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets import bucket as bucket_module
 from vmpool.backup.targets import observations
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.observations import UPLOAD_GRACE_PERIOD, abandoned_images
 from vmpool.backup.targets.restic import copy_store, run_restic
-from vmpool.backup.targets.states import expired_backups, list_with_owners
+from vmpool.backup.targets.states import list_with_owners, restore_points
+from vmpool.backup.targets.tags import ResticSnapshot, backup_from_tags, disk_tags, encode_tags
 from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup.command import app
 from vmpool.cli.backup.maintenance import select_for_deletion
 
@@ -60,8 +64,8 @@ def days(target: BackupTarget) -> list[int]:
 
 def prune(target: BackupTarget, owner: Owner) -> list[int]:
     """Retain one backup of `owner`, and return the days of all remaining backups."""
-    own = list_with_owners(target).owned_by(owner)
-    target.remove(expired_backups(target, own, Retention(daily=1), trusts_clock=True), owner)
+    view = StoreView(target, list_with_owners(target), owner)
+    target.remove(view.expired(Retention(daily=1)), owner)
     return days(target)
 
 
@@ -136,6 +140,19 @@ def test_a_prune_without_a_pool_refuses_a_store_that_was_taken_over(
     assert "taken over" in str(result.exception)
 
 
+@pytest.mark.parametrize(
+    "words", [("prune", "--keep-daily", "1"), ("destroy", "db1", "--damaged", "--yes")]
+)
+def test_nothing_is_deleted_from_the_store_of_a_schedule_without_its_pool(
+    store: Store, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
+) -> None:
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/nowhere")
+    back_up(BackedUpVm(store), OLD, OLD)
+    result = CliRunner().invoke(app, [*words, "--from", store.name])
+    assert "may have pinned" in str(result.exception)
+    assert days(store) == [1, 2]
+
+
 def test_a_damaged_backup_of_another_pool_does_not_block_the_deletion_of_own_ones() -> None:
     own = RestorePoint(made="own", damage="truncated")
     foreign = RestorePoint(made="foreign", damage="truncated", foreign=True)
@@ -168,16 +185,61 @@ def test_a_prune_spares_the_images_of_a_running_backup_whose_clock_is_years_behi
 
 
 @pytest.mark.nightly
-def test_a_prune_spares_the_images_of_two_backups_with_the_same_name(
+def test_backups_that_two_pools_make_in_the_same_second_stay_apart(
     bucket: Bucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(observations, "UPLOAD_GRACE_PERIOD", timedelta())
-    for writer in (OLD, NEW):
-        back_up(VmOnS3(bucket), writer)
-    bucket.listing()
-    bucket.remove([])
-    bucket.remove(bucket.backups())
-    assert (days(bucket), bucket.damage(VM)) == ([1], [])
+    vms = {writer: VmOnS3(bucket, writer=writer) for writer in (OLD, NEW)}
+    for value, vm in enumerate(vms.values(), 1):
+        vm.back_up({0: value})
+    items = {item.owner: item for item in bucket.listing().items}
+    assert items.keys() == {OLD, NEW}
+    bucket.pin(items[NEW], is_pinned=True)
+
+    bucket.remove([items[OLD]], OLD)
+    (remaining,) = bucket.listing().items
+    assert (remaining.made, remaining.is_pinned) == (items[NEW].made, True)
+    expected = vms[NEW].expected_blocks(vms[NEW].history[0][0])
+    assert vms[NEW].restored_blocks(remaining.require_description()) == expected
+
+
+@pytest.mark.parametrize("kind", ["store", pytest.param("bucket", marks=pytest.mark.nightly)])
+def test_only_the_pool_that_made_the_last_backup_records_that_a_vm_was_deleted(
+    kind: str, request: pytest.FixtureRequest
+) -> None:
+    target = request.getfixturevalue(kind)
+    back_up(BackedUpVm(target) if kind == "store" else VmOnS3(target), OLD)
+
+    def is_deleted_after_run(owner: Owner, *existing: str) -> bool:
+        for item in StoreView(target, target.listing(), owner).outdated_deletion_marks(existing):
+            target.mark_vm_deleted(item, is_deleted=not item.is_vm_deleted)
+        return StoreView(target, target.listing()).is_vm_deleted(VM)
+
+    assert not is_deleted_after_run(NEW)
+    assert is_deleted_after_run(OLD)
+    assert not is_deleted_after_run(OLD, VM)
+    target.take_over(NEW)
+    assert not is_deleted_after_run(NEW), "the new pool has not restored the VM yet"
+
+
+def test_the_tags_on_s3_say_which_disks_a_backup_has_and_lacks() -> None:
+    backup = Backup(
+        vm=VM,
+        name="db",
+        made=DAYS[0],
+        record={"lost_disks": {"1": "data, old"}},
+        disks=(DISK,),
+        vbds=({"VDI": DISK.vdi, "userdevice": "0"},),
+    )
+
+    def listed(values: dict[str, str]) -> RestorePoint:
+        snapshot = ResticSnapshot("", encode_tags({"vm": VM, "name": "db"} | values))
+        item = Item(vm=VM, made=DAYS[0], backup=backup_from_tags(snapshot, DAYS[0], []))
+        return restore_points([item], ())[0]
+
+    point = listed({"size": "7"} | disk_tags(backup))
+    assert (point.devices, point.lost_devices, point.lost) == ("0", "1", "data, old")
+    assert [listed({"size": size}).diskless for size in "07"] == [True, False], "made by 0.3.0"
 
 
 def test_an_image_is_abandoned_a_week_after_this_machine_first_saw_it(tmp_path: Path) -> None:

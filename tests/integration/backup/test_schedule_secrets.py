@@ -27,7 +27,8 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
 
 def start_job(repository: str, secrets: dict[str, str]) -> str:
     """Prepare the environment and the repository as a job does, and return the warning."""
-    return ensure_own_key(repository, apply_secrets(secrets))
+    inherited = dict(os.environ)
+    return ensure_own_key(repository, apply_secrets(secrets), inherited)
 
 
 def key_count(repository: str) -> int:
@@ -66,9 +67,16 @@ def test_a_repository_with_the_inherited_password_opens_with_both_afterwards(
 def test_the_password_of_a_schedule_never_opens_the_off_site_copies(
     repository: str, tmp_path: Path
 ) -> None:
-    os.environ.update({FILE: str(tmp_path / "password"), "VMPOOL_BACKUP_COPY": f"{repository}/"})
+    other_name = tmp_path / "other name"
+    os.environ.update({FILE: str(tmp_path / "password"), "VMPOOL_BACKUP_COPY": str(other_name)})
+    assert "off-site copies, which cannot be read" in start_job(repository, OWN)
+    other_name.symlink_to(repository)
     assert "its own repository" in start_job(repository, OWN)
     assert key_count(repository) == 1
+
+    other_name.unlink()
+    run_restic(str(other_name), "init")
+    assert "both now open" in start_job(repository, OWN)
 
 
 def test_a_schedule_without_a_password_uses_the_inherited_one(

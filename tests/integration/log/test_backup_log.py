@@ -67,6 +67,8 @@ async def test_the_mark_waits_for_a_server_that_lacks_the_restored_records(
 
 
 async def test_a_second_restore_of_a_backup_outranks_the_pool_of_the_first(tmp_path: Path) -> None:
+    owners = set[str]()
+
     async def restore_at(now_us: int) -> tuple[int, int]:
         log = MemoryLog(MemoryRecords(records_of(an_example())))
         (directory := tmp_path / str(now_us)).mkdir()
@@ -75,8 +77,10 @@ async def test_a_second_restore_of_a_backup_outranks_the_pool_of_the_first(tmp_p
             await follower.flush_batch()
             await mark_restored_from_backup(log, copy, lambda: now_us)
             await (follower := Follower(log, copy)).load()
+        owners.add(follower.pool.record.backup_owner)
         return follower.tail.term, min(vm.last_incarnation for vm in follower.pool.vms.values())
 
     first, second = await restore_at(BEGINNING_US), await restore_at(BEGINNING_US + 60_000_000)
     # Neither elections nor starts can have been this frequent in the minute between the two.
     assert all(later > earlier + 10_000 for earlier, later in zip(first, second, strict=True))
+    assert len(owners - {""}) == 2, "the two pools own different VM backups"

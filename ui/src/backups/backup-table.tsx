@@ -6,7 +6,7 @@ import { pastRecords, records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
-import { NULL_REF } from "../api/xenapi";
+import { call, NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { optionsOf, Select } from "../form";
@@ -19,6 +19,7 @@ import { ActionButton, offered, type ObjectAction } from "../object-actions";
 import { Badge } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
 import { formatMoment, zoneOffset } from "../time";
+import { chooseCandidate } from "./candidates";
 import { BackupFiles } from "./backup-files";
 import { nextBackup, runsOn, type BackupSchedule as Schedule } from "./next-run";
 import {
@@ -245,6 +246,7 @@ function PointSelect({ row }: { row: Row }) {
           {each.record.schedule && ` · ${each.record.schedule}`}
           {each.damage && " · damaged"}
           {excludedDisks(each) && " · disks excluded"}
+          {each.lost ? " · disks lost" : each.isDiskless && " · no disks"}
           {each.isPinned && " · pinned"}
           {each.isForeign && " · other owner"}
         </option>
@@ -263,6 +265,7 @@ function Verification({ point }: { point?: RestorePoint }) {
       </Badge>
       <div class="detail">{quiescenceLabel(point.quiescence)}</div>
       {excludedDisks(point) && <div class="detail">excludes {excludedDisks(point)}</div>}
+      {point.lost && <div class="detail">lacks lost {point.lost}</div>}
       {!point.damage && !point.hasChecksums && (
         <div
           class="detail"
@@ -398,28 +401,33 @@ export function backupActions(row: Row): ObjectAction[] {
   };
   if (!point) return [backUpAction];
   const { record, made } = point;
-  const isLatest = made === restorePointsOf(row.uuid).find((each) => each.record === record)?.made;
   const pin = point.isPinned ? "Unpin" : "Pin";
   const blocker = permissionError("VM_backup.restore");
   const changeBlocker =
     blocker || (point.isForeign ? "Another pool or schedule owns this backup." : "");
   return offered<ObjectAction>([
-    { label: "Restore", icon: "backup", blocker, run: () => restore(row, point) },
+    {
+      label: "Restore",
+      icon: "backup",
+      blocker,
+      run: () => withChosenPoint(row, (chosen) => restore(row, chosen)),
+    },
     backUpAction,
     {
       label: "Restore files…",
       icon: "files",
       blocker,
-      run: () => {
-        if (route.peek().view !== "backups" || route.peek().tab) navigate({ view: "backups" });
-        browsed.value = { point, name };
-      },
+      run: () =>
+        withChosenPoint(row, async (chosen) => {
+          if (route.peek().view !== "backups" || route.peek().tab) navigate({ view: "backups" });
+          browsed.value = { point: chosen, name };
+        }),
     },
     {
       label: "Test boot",
       icon: "start",
-      blocker: blocker || (isLatest ? "" : "Only the latest backup can be tested."),
-      run: () => runAndReport(`Test boot ${name}`, "VM_backup.verify", record.ref),
+      blocker,
+      run: () => runAndReport(`Test boot ${name}`, "VM_backup.verify", record.ref, made),
     },
     {
       label: `${pin} backup`,
@@ -440,16 +448,35 @@ export function backupActions(row: Row): ObjectAction[] {
       icon: "backup",
       style: "danger",
       blocker: permissionError("VM_backup.take_over"),
-      run: () => takeOver(record.schedule),
+      run: () => reportFailure("Take over backup store", takeOver(record.schedule)),
     },
   ]);
 }
 
+/**
+ * Run an action with the restore point that the user has selected, or else with the pool's default.
+ * If the pool finds the default ambiguous, the user chooses among its candidates.
+ */
+async function withChosenPoint(row: Row, run: (point: RestorePoint) => Promise<void>) {
+  const points = restorePointsOf(row.uuid);
+  const selected = points.find((point) => keyOf(point) === lookUp(selectedKeys.value, row.uuid));
+  if (selected) return run(selected);
+  await reportFailure(
+    `Select a backup of ${nameOf(row)}`,
+    chooseCandidate(row.uuid, nameOf(row)).then((point) => point && run(point)),
+  );
+}
+
 async function takeOver(schedule: string): Promise<void> {
   const title = "Take over backup store";
+  await runTask("VM_backup.scan", schedule);
+  const { foreign, expiring } = await call<{ foreign: number; expiring: number }>(
+    "VM_backup.preview_take_over",
+    schedule,
+  );
   const detail =
     `The ${schedule ? `schedule ${schedule}` : "unnamed schedule"} will own the backups of all VMs in its store, ` +
-    "including those of other pools. Its next scheduled run deletes the backups that its retention does not keep.";
+    `including ${foreign} of other pools or schedules. Its next scheduled run will delete up to ${expiring} backups.`;
   if (await showDialog({ title, detail, confirmLabel: "Take over", isDestructive: true }))
     await runAndReport(title, "VM_backup.take_over", schedule);
 }
@@ -492,6 +519,8 @@ async function restore(row: Row, point: RestorePoint): Promise<void> {
             " If another pool created the backup, the VM gets a new UUID and new MAC addresses."}
           {excluded &&
             ` These disks were excluded from the backup, and are created empty: ${excluded}.`}
+          {point.lost &&
+            ` These disks were lost before the backup, and are missing: ${point.lost}.`}
         </p>
         <Select label="Storage" options={storage} initial={sr} onPick={(ref) => (sr = ref)} />
         <Select

@@ -32,6 +32,12 @@ export interface RestorePoint {
   isPinned: boolean;
   /** Whether another pool or schedule owns the backup, so that this schedule only reads it. */
   isForeign: boolean;
+  /** The ID of the pool that made the backup, or "" for this pool. */
+  writer: string;
+  /** The names of the disks that the VM had lost, which the backup lacks. */
+  lost: string;
+  /** Whether the VM had no disk at all. */
+  isDiskless: boolean;
   hasChecksums: boolean;
   quiescence: string;
   /** The bytes that the backup's own images occupy, or 0 if that is unknown. */
@@ -48,6 +54,9 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
           damage = "",
           pinned,
           foreign,
+          writer = "",
+          lost = "",
+          diskless,
           checksums,
           stored = "0",
           quiescence = "unknown",
@@ -59,6 +68,9 @@ export const restorePointsOf = (uuid: string): RestorePoint[] =>
           damage,
           isPinned: !!pinned,
           isForeign: !!foreign,
+          writer,
+          lost,
+          isDiskless: !!diskless,
           hasChecksums: !!checksums,
           quiescence,
           stored: Number(stored),

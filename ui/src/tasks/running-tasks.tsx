@@ -29,6 +29,7 @@ const BACKUP_TASK_LABELS: Record<string, string> = {
   "VM_backup.unpin": "Unpinning a backup",
   "VM_backup.delete": "Deleting backups",
   "VM_backup.scrub": "Scrubbing backups",
+  "VM_backup.scan": "Reading a backup store",
   "VM_backup.take_over": "Taking over a backup store",
   "Scheduled backup": "Scheduled backup",
   "Scheduled scrub": "Scheduled scrub",

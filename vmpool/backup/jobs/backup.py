@@ -9,28 +9,27 @@ import os
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from msgspec import structs
-
 from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
-from shared.backup.restore_points import describe_ambiguous_newest, restore_points_of
-from shared.backup.retention import retention_of
+from shared.backup.restore_points import restore_points_of
+from shared.backup.retention import Retention, retention_of
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import CHECK, CHECK_SECRETS, SCAN, BackupTargetJob
 from shared.xenapi.refs import REF_PREFIX
-from shared.xenapi.vm_keys import backup_schedule_label
+from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.operations import (
     back_up_each,
     backup_run,
     boot_test_each,
+    record_deleted_vms,
     select_backup,
-    select_item,
 )
 from vmpool.backup.jobs.pool_records import PoolRecords, report_problems, report_prune
 from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, OnProgress, run_in_processes
@@ -41,23 +40,15 @@ from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
 from vmpool.backup.store.description import Backup, select_untested
 from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
-from vmpool.backup.store.listing import Problem, foreign_items
+from vmpool.backup.store.listing import Item, Problem
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
-from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, WrongPassword, copy_store
 from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
 from vmpool.backup.targets.shares import share_and_location
-from vmpool.backup.targets.states import (
-    PRUNE_DELAY_MAX,
-    deletable_backups,
-    expired_backups,
-    list_with_owners,
-    overdue_backups,
-    restore_points,
-)
 from vmpool.backup.targets.target import BackupTarget, resolve_target
+from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import VmRecord, api
@@ -72,6 +63,8 @@ from vmpool.client.tables import NO_SNAPSHOTS
 SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
 # The other jobs of a schedule wait for its scan, so a scan leaves most older backups to the prune.
 SCAN_IDENTIFY_TIMEOUT_S: Final = 10.0
+# How long a busy target may delay the deletion of an expired backup without an alert.
+PRUNE_DELAY_MAX: Final = timedelta(days=2)
 
 
 def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
@@ -106,14 +99,24 @@ def _execute_on_s3(worker: "BackupWorker", job: BackupTargetJob) -> str:
     is_check, secrets = job.action == CHECK, dict[str, str]()
     for name in (job.schedule, CHECK_SECRETS) if is_check else (job.schedule,):
         secrets |= api(worker.client).pool.get_backup_secrets(name, job.target)
+    inherited = dict(os.environ)
     overrides = apply_secrets(secrets)
     if is_check and overrides:
         with suppress(WrongPassword):
             return worker.execute(job)
         os.environ.update(overrides)
-    elif warning := ensure_own_key(worker.target.name, overrides):
+    elif warning := ensure_own_key(worker.target.name, overrides, inherited):
         report_problems(worker.client, [Problem(text=warning)])
     return worker.execute(job)
+
+
+def _overdue_backups(view: StoreView, retention: Retention) -> list[Item]:
+    """Return the backups that are expired even without those of the last PRUNE_DELAY_MAX.
+
+    This estimates which deletions have been due for at least that long.
+    """
+    limit = f"{datetime.now(UTC) - PRUNE_DELAY_MAX:{RESTORE_POINT_FORMAT}}"
+    return view.restricted_to([x for x in view.listing.items if x.made < limit]).expired(retention)
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,9 +222,12 @@ class BackupWorker:
             correct_permissions(store.directory, store.listing().items, self._records.owner)
         (pool,) = api(self.client).pool.get_all()
         schedule = api(self.client).pool.get_backup_schedules(pool)[self.schedule]
-        if job.is_scheduled:
+        # A client clears the time while it asks whether a new store's backups may be deleted.
+        if job.is_scheduled and schedule["time"]:
             self._prune(schedule)
-        vms = self._remaining_vms(job)
+        view = StoreView(self.target, self.target.listing(), self._records.owner)
+        record_deleted_vms(self.client, view)
+        vms = self._remaining_vms(job, view.listing.backups)
         progress = TaskProgress(self.client, job.task)
         attempts = self._new_batch(self.client, progress)
         with attempts.item(), wait_for_lock(self.target.backup_lock):
@@ -293,17 +299,17 @@ class BackupWorker:
                     raise BackupError(f"the backup process exited with code {code}")
         return {vms[ref]["uuid"] for ref, code in codes.items() if not code}
 
-    def _remaining_vms(self, job: BackupTargetJob) -> dict[str, VmRecord]:
+    def _remaining_vms(self, job: BackupTargetJob, backups: list[Backup]) -> dict[str, VmRecord]:
         """Return the records, by reference, of the VMs that this job has yet to back up.
 
         The job covers the VMs in `job.vms`, or the schedule's VMs if that is empty. A VM is omitted
-        if the target already has a backup of it from this job.
+        if `backups` already has a backup of it from this job.
         """
         uuids = {*filter(None, job.vms.split(","))}
         refs = (
             {*api(self.client).VM_backup.get_scheduled_VMs(self.schedule)} if not uuids else set()
         )
-        backed_up = {backup.vm for backup in self.target.backups() if backup.task == job.id}
+        backed_up = {backup.vm for backup in backups if backup.task == job.id}
         return {
             ref: vm
             for ref, vm in api(self.client).VM.get_all_records_where(NO_SNAPSHOTS).items()
@@ -318,10 +324,8 @@ class BackupWorker:
         the backups. If the target is busy, the deletion is postponed, with an alert only after
         PRUNE_DELAY_MAX.
         """
-        retention, owner = retention_of(schedule), self._records.owner
-        listing = list_with_owners(self.target).owned_by(owner)
-        expired = expired_backups(self.target, listing, retention, trusts_clock=True)
-        expired = deletable_backups(self.target, listing, self._records.without_pinned(expired))
+        retention, view = retention_of(schedule), self._records.view()
+        expired = view.deletable(view.expired(retention))
         self._records.report_unreadable()
         if api(self.client).pool.get_retention_hold(api(self.client).pool.get_all()[0]):
             return
@@ -330,7 +334,7 @@ class BackupWorker:
         try:
             marked = self._records.deleting(expired) if expired else nullcontext()
             with marked, wrap_os_error(self.target.name):
-                self.target.remove(expired, owner)
+                self.target.remove(expired, view.reader)
         except TargetBusy:
             postponed = {item.vm for item in expired}
         except IncompletePrune as error:
@@ -338,7 +342,7 @@ class BackupWorker:
             postponed = {x.vm for x in error.problems if x.is_postponed}
         except OperationError as error:
             problems = [Problem(text=str(error))]
-        overdue = overdue_backups(self.target, listing, retention) if postponed else []
+        overdue = _overdue_backups(view, retention) if postponed else []
         if count := sum(item.vm in postponed and item in expired for item in overdue):
             text = (
                 f"{self.target.name} is busy, and backups that expired more than"
@@ -427,37 +431,21 @@ class BackupWorker:
         Raises:
             BackupNotFound: There is no such backup, or the newest backup that the pool knows has
                 disappeared from the target.
-            BackupError: The backup's description is unreadable, or a restore needs a restore point.
+            BackupError: The backup's description is unreadable, or the choice is ambiguous.
         """
-        known = self._records.fetch(job.vms).get(job.vms)
-        if known and not job.restore_point:
+        view = self._records.view(job.vms)
+        for known in () if job.restore_point else view.records:
             # The newest backup that the pool knows must not have disappeared.
-            newest = restore_points_of(known)[-1].made
-            select_item(self.target.listing(job.vms), job.vms, newest, self.target.name)
-        backup = select_backup(self.target, job.vms, job.restore_point, force=job.force)
-        if job.action == "restore" and not job.restore_point:
-            self._assert_unambiguous(backup)
-        return backup
-
-    def _assert_unambiguous(self, newest: Backup) -> None:
-        """Raise `BackupError` if a VM's newest backup is foreign, and an earlier one is not.
-
-        The pool has checked only its records, which lack the backups since the last scan.
-        """
-        items = list_with_owners(self.target, newest.vm).items
-        foreign = {item.made for item in foreign_items(items, self._records.owner)}
-        points = [structs.replace(x, foreign=x.made in foreign) for x in restore_points(items, ())]
-        if reason := describe_ambiguous_newest(points):
-            raise BackupError(f"{newest.name}: {reason}")
+            view.select(job.vms, restore_points_of(known)[-1].made)
+        return select_backup(view, job.vms, job.restore_point, force=job.force)
 
     def _update_records(self, vm: str) -> None:
         """Update the pool's record of the backups of the VM with this UUID."""
         self._records.update(vm)
 
     def _pin(self, job: BackupTargetJob) -> str:
-        item = select_item(
-            self.target.listing(job.vms), job.vms, job.restore_point, self.target.name
-        )
+        view = self._records.view(job.vms)
+        view.assert_owned(item := view.select(job.vms, job.restore_point))
         retry_while_busy(partial(self.target.pin, item, is_pinned=job.action == "pin"))
         if job.action == "unpin":
             self._records.unpin(item)
@@ -470,27 +458,15 @@ class BackupWorker:
         Backups that no longer exist are ignored. The result for the task is always "".
 
         Raises:
-            BackupError: A backup is not the schedule's own, or is pinned only in the pool's record.
+            BackupError: A backup is not the schedule's own, or is pinned.
             IncompletePrune: The deletion has failed for this VM. Problems of other VMs are ignored.
         """
-        names = job.restore_point.split(",")
         # After a leader change, some of these backups may already have been deleted.
-        listing, owner = list_with_owners(self.target, job.vms), self._records.owner
-        items = [item for item in listing.owned_by(owner).items if item.made in names]
-        if others := [x.made for x in listing.items if x.made in names and x not in items]:
-            raise BackupError(
-                f"the backups {abbreviate(others)} in {self.target.name} were not deleted, because"
-                f" they may belong to another pool or schedule. {TAKEOVER_ADVICE}"
-            )
-        unpinned = self._records.without_pinned(items)
-        if kept := [x.made for x in items if not x.is_pinned and x not in unpinned]:
-            raise BackupError(
-                f"nothing was deleted, because the pool has pinned {abbreviate(kept)}: run"
-                " `vmpool backup unpin` first"
-            )
+        view = self._records.view(job.vms)
+        items = view.deletions(job.vms, job.restore_point.split(","))
         try:
             with self._records.deleting(items, job.vms):
-                retry_while_busy(partial(self.target.remove, items, owner))
+                retry_while_busy(partial(self.target.remove, items, view.reader))
         except IncompletePrune as error:
             if vm_problems := [problem for problem in error.problems if problem.vm == job.vms]:
                 raise IncompletePrune(vm_problems) from error

@@ -3,33 +3,31 @@
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
 
 from shared.alerts import catalog
 from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupCompression, JobPurpose, SnapshotPurpose
 from shared.xenapi.tags import matches_tags
-from vmpool.backup.errors import BackupError, BackupNotFound
+from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import BootCriteria, run_boot_test
-from vmpool.backup.store.description import Backup, PassedBootTest
+from vmpool.backup.store.description import Backup, PassedBootTest, select_untested
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.listing import Item, Listing, Problem
+from vmpool.backup.store.listing import Problem
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.run import copy_vm
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import VmRecord, api
-from vmpool.client.errors import NotFound, wrap_os_error
+from vmpool.client.errors import NotFound, OperationError, wrap_os_error
 from vmpool.client.lookup import find
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress, Notice, Progress
 from vmpool.client.retry import retry_on_leader_change
 from vmpool.client.tables import NO_SNAPSHOTS, read_tables
-
-LISTED_PROBLEMS_MAX: Final = 10
 
 
 def back_up(
@@ -135,6 +133,8 @@ def back_up_each(
             text = f"{backup.name} was backed up to {target.location_of(backup)} ({size})."
             if backup.excluded_names:
                 text += f" Excluded disks: {backup.excluded_names}."
+            if backup.lost_names:
+                text += f" The backup lacks the disks that the VM has lost: {backup.lost_names}."
             # A leader change at this point must not make the completed backup count as failed.
             alert = partial(
                 create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm, about=attempts.about
@@ -188,7 +188,7 @@ def boot_test_each(
 
 
 def backups_to_test(
-    attempts: AlertingBatch, target: BackupTarget, vms: Sequence[str], time_prefix: str
+    attempts: AlertingBatch, view: StoreView, vms: Sequence[str], time_prefix: str
 ) -> list[Backup]:
     """Return the backups to boot-test: one for each of `vms`, or else all untested ones.
 
@@ -200,11 +200,16 @@ def backups_to_test(
     found = []
     for vm in vms:
         with attempts.item(vm):
-            found.append(select_backup(target, vm, time_prefix, progress=attempts.progress))
-    for problem in [] if vms else target.listing().problems:
-        with attempts.item(problem.vm or target.name):
+            found.append(select_backup(view, vm, time_prefix, progress=attempts.progress))
+    for problem in [] if vms else view.listing.problems:
+        with attempts.item(problem.vm or view.target.name):
             raise BackupError(problem.text)
-    return found if vms else target.untested_backups()
+    untested = [] if vms else select_untested(view.listing.backups)
+    for backup in untested:
+        if view.items[backup.vm][-1].backup:  # An unreadable one was reported above.
+            with attempts.item(backup.name, backup.vm):
+                found.append(view.select(backup.vm).require_description())
+    return found
 
 
 def find_named_vms(
@@ -243,72 +248,40 @@ def select_vms_by_tags(client: PoolClient, tags: list[str]) -> dict[str, VmRecor
 
 
 def select_backup(
-    target: BackupTarget,
+    view: StoreView,
     vm: str,
     time_prefix: str = "",
     *,
     force: bool = False,
     progress: Progress | None = None,
 ) -> Backup:
-    """Return the latest backup of a VM (name or UUID) whose timestamp has `time_prefix`.
+    """Return the description of the backup that `StoreView.select` chooses for a VM.
 
     `force` accepts a description that does not match its checksum. Warnings about skipped items go
     to `progress`, by default to standard error.
 
     Raises:
         BackupNotFound: There is no such backup, or several VMs have this name.
-        BackupError: That backup is unreadable, or a skipped item may be a newer one. An older
-            backup is never selected instead.
+        BackupError: The choice is ambiguous, or that backup is unreadable. An older backup is never
+            selected instead.
     """
-    listing = target.listing()
-    item = select_newest_item(listing, vm, time_prefix, target.name)
-    for stray in listing.strays:
+    item = view.select(vm, time_prefix)
+    for stray in view.listing.strays:
         if not stray.vm:
             (progress or BackgroundProgress()).notify(f"skipped: {stray.text}", Notice.WARNING)
     return item.require_description(force=force)
 
 
-def select_newest_item(listing: Listing, vm: str, time_prefix: str, target_name: str) -> Item:
-    """Like `select_item`, but raise BackupError if a skipped or unreadable item may be newer."""
-    item = select_item(listing, vm, time_prefix, target_name)
-    # An earlier timestamp does not prove that an item is older: the clock may have been set back.
-    unordered = (
-        Problem(text=x.error, vm=x.vm)
-        for x in listing.items
-        if item.sequence and x.has_unknown_position and x.made.startswith(time_prefix)
-    )
-    for stray in (*listing.strays, *unordered):
-        if stray.vm == item.vm and item.made != time_prefix:
-            raise BackupError(
-                f"{stray.text}. It may be a newer backup; --restore-point {item.made} ignores it"
-            )
-    return item
+def record_deleted_vms(client: PoolClient, view: StoreView) -> None:
+    """Record in a store which of the pool's backed-up VMs no longer exist, or exist again.
 
-
-def select_item(listing: Listing, vm: str, time_prefix: str, target_name: str) -> Item:
-    """Return the latest item of a VM (name or UUID) whose timestamp has `time_prefix`.
-
-    The item may be unreadable. `target_name` is used only in error messages.
-
-    Raises:
-        BackupNotFound: There is no such item, or several VMs have this name.
+    A failure raises an alert, and the next run tries again.
     """
-    groups = listing.by_vm()
-    vms = [vm] if vm in groups else sorted({x.vm for x in listing.backups if x.name == vm})
-    vms = vms or sorted({x.vm for x in listing.items if x.unverified and x.unverified.name == vm})
-    if not vms:
-        skipped = "".join(f"; {problem.text}" for problem in listing.problems[:LISTED_PROBLEMS_MAX])
-        raise BackupNotFound(
-            f"there is no backup of {vm} in {target_name}: see `vmpool backup list`{skipped}"
-        )
-    if len(vms) > 1:
-        raise BackupNotFound(
-            f"{len(vms)} VMs are named {vm}. Specify one by its UUID: {', '.join(vms)}"
-        )
-    found = groups[vms[0]]
-    matching = [item for item in found if item.made.startswith(time_prefix)]
-    if not matching:
-        raise BackupNotFound(
-            f"{vm} has no backup from {time_prefix}. Its latest backup is {found[-1].made}"
-        )
-    return matching[-1]
+    existing = {vm["uuid"] for vm in read_tables(client, {"vm": ["uuid"]})["vm"].values()}
+    for item in view.outdated_deletion_marks(existing):
+        try:
+            view.target.mark_vm_deleted(item, is_deleted=not item.is_vm_deleted)
+        except OperationError as error:
+            text = f"{view.target.name} cannot record which VMs were deleted: {error}"
+            report_problems(client, [Problem(text=text)])
+            return

@@ -37,12 +37,13 @@ from vmpool.backup.store.description import Backup
 from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items, vm_name_of
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.bucket import Bucket
-from vmpool.backup.targets.states import restore_points
+from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 from vmpool.client.alerts import create_alert
 from vmpool.client.api import VmBackupRecord, api
 from vmpool.client.errors import ApiError, is_leader_unavailable
-from vmpool.client.lookup import pool_uuid
+from vmpool.client.lookup import backup_owner_id
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import PoolClient
 
@@ -75,7 +76,7 @@ class PoolRecords:
     @property
     def owner(self) -> Owner:
         """The pool and the schedule, as the owner of backups. This queries the pool."""
-        return Owner(pool_uuid(self.client), self.schedule)
+        return Owner(backup_owner_id(self.client), self.schedule)
 
     def fetch(self, vm: str = "*") -> dict[str, VmBackupRecord]:
         """Return the schedule's records of all VMs, or of one, keyed by the VM's UUID."""
@@ -127,11 +128,10 @@ class PoolRecords:
         """Remove the pin of a backup from the pool's record."""
         self._set_flags([item], pinned=False)
 
-    def without_pinned(self, items: Sequence[Item]) -> list[Item]:
-        """Return the items that are not pinned in the pool's records."""
-        points = ((vm, x) for vm, record in self.fetch().items() for x in restore_points_of(record))
-        pinned = {(vm, point.made) for vm, point in points if point.pinned}
-        return [item for item in items if (item.vm, item.made) not in pinned]
+    def view(self, vm: str = "*") -> StoreView:
+        """Read the backups of all VMs, or of one by UUID, as the schedule sees them."""
+        listing = list_with_owners(self.target, vm)
+        return StoreView(self.target, listing, self.owner, self.fetch(vm).values())
 
     def _set_flags(self, items: Sequence[Item], **flags: bool) -> None:
         """Set fields of the `RestorePoint` of each item that the pool's records contain."""
@@ -173,7 +173,7 @@ class PoolRecords:
         items = [x for x in self.target.cached_items(backup.vm) if x.made == backup.made]
         record = self.fetch(backup.vm).get(backup.vm, _EMPTY_RECORD)
         states, details = {**record["backups"]}, {**record["details"]}
-        for point in restore_points(items, ()):
+        for point in restore_points(items, (), backup.pool):
             states[point.made] = BackupState.UNTESTED.value
             details[point.made] = replace(point, stored=self.target.bytes_used(backup)).details
         try:
@@ -195,13 +195,14 @@ class PoolRecords:
         points = [
             replace(point, stored=self.target.bytes_used(item.backup)) if item.backup else point
             for item, point in zip(
-                listing.items, restore_points(listing.items, damage), strict=True
+                listing.items, restore_points(listing.items, damage, owner.pool), strict=True
             )
         ]
         old = restore_points_of(record)
         points = _complete_points(points, listing.items, old, owner)
         states = {item.made: _boot_state(item) for item in listing.items}
-        missing = [x for x in old if x.made not in states and not _may_disappear(x, old)]
+        known = [*old, *points]
+        missing = [x for x in old if x.made not in states and not _may_disappear(x, known)]
         points += _hidden_points(vm, missing, listing.strays)
         states = {
             point.made: states.get(point.made, BackupState.UNTESTED.value) for point in points

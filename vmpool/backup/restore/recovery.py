@@ -8,22 +8,26 @@ until the VM is complete. The next attempt destroys the objects of that job. A V
 complete, and the pool has recorded its origin in `VM.restored_from`.
 
 Safety: a VM that a user has started is never destroyed, even if it still belongs to its job.
+Concurrent runs of one user on one machine take turns for each VM, with a file lock. Other runs can
+make each other fail, but the pool refuses a second VM for one original.
 """
 
-from collections.abc import Callable
+import fcntl
+import os
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cached_property, partial
 
-from shared.backup.managed_state import OwningJob
-from shared.xenapi.enums import JobPurpose
-from shared.xenapi.refs import derive
+from shared.backup.managed_state import recovery_job
 from vmpool.backup.errors import BackupError
 from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.restore.vm import PartialRestore
 from vmpool.backup.store.description import Backup
-from vmpool.backup.store.listing import Listing
-from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.target import BackupTarget, staging_root
 from vmpool.client.api import api
+from vmpool.client.lookup import pool_uuid
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tables import Records, read_tables
 
@@ -44,16 +48,29 @@ class StoreRecovery:
     keeps_identity: bool
     force: bool
 
-    def resume(self, vm: str) -> str:
-        """Clean up after an interrupted restore of the VM with the UUID `vm`.
+    @contextmanager
+    def claim(self, vm: str) -> Iterator[str]:
+        """Wait for other runs to finish the VM with the UUID `vm`, and exclude them from it.
 
-        Returns:
-            The UUID under which the pool has the VM, or "" if it must be restored.
+        The leftovers of an interrupted restore are destroyed. The context yields the UUID under
+        which the pool has the VM, or "" if it must be restored.
 
         Raises:
-            BackupError: The VM should keep its identity, but was restored with a new one.
+            BackupError: The pool has the VM, but with lost disks or an unwanted new identity.
         """
-        job, present = restore_job(vm), list[str]()
+        staging_root().mkdir(parents=True, exist_ok=True, mode=0o700)
+        path, key = staging_root() / ".restoring", f"{pool_uuid(self.client)}/{vm}"
+        with open(os.open(path, os.O_RDWR | os.O_CREAT, 0o600), "wb") as lock:
+            fcntl.lockf(lock, fcntl.LOCK_EX, 1, zlib.crc32(key.encode()))
+            yield self._resume(vm)
+
+    def _resume(self, vm: str) -> str:
+        if all(x["job"] and x["restored_from"] for x in self._vms_by_origin.get(vm, {}).values()):
+            # Another run may have restored the VM since the VMs were listed.
+            where = f'field "restored_from" = "{vm}"'
+            found = api(self.client).VM.get_all_records_where(where)
+            self._vms_by_origin[vm] = {ref: {**record} for ref, record in found.items()}
+        job, present, damaged = recovery_job(vm), list[str](), list[str]()
         for ref, record in self._vms_by_origin.get(vm, {}).items():
             if record["job"].get("id") == job.id:
                 # The user may have started the VM since the VMs were listed.
@@ -61,7 +78,13 @@ class StoreRecovery:
                     continue
                 api(self.client).VM.release_from_job(ref)
             present.append(record["uuid"])
+            damaged += [record["uuid"]] * bool(record.get("lost_disks"))
         remove_job_objects(self.client, job)
+        if damaged and damaged == present:
+            raise BackupError(
+                f"it exists as {damaged[0]}, but has lost disks. Destroy that VM first, or restore"
+                " a copy by name"
+            )
         if vm in present or not present:
             return vm if present else ""
         if self.keeps_identity:
@@ -72,12 +95,12 @@ class StoreRecovery:
         return present[0]
 
     def restore(self, backup: Backup) -> str:
-        """Restore a backup, and return the new VM's UUID. Call `resume` first.
+        """Restore a backup, and return the new VM's UUID. Call this inside `claim`.
 
         Raises:
             PartialRestore: The backup is damaged. The VM remains, and counts as restored.
         """
-        restore_from = partial(self.restore_from, job=restore_job(backup.vm))
+        restore_from = partial(self.restore_from, job=recovery_job(backup.vm))
         try:
             ref = self.source.with_local_backup(backup, restore_from, force=self.force)
         except PartialRestore as error:
@@ -90,26 +113,8 @@ class StoreRecovery:
     def _vms_by_origin(self) -> dict[str, Records]:
         """The pool's VMs by their own UUID, and also by the UUID of their original."""
         found: dict[str, Records] = {}
-        tables = read_tables(self.client, {"vm": ["uuid", "restored_from", "job"]})
+        tables = read_tables(self.client, {"vm": ["uuid", "restored_from", "job", "lost_disks"]})
         for ref, record in tables["vm"].items():
             for uuid in filter(None, (record["uuid"], record["restored_from"])):
                 found.setdefault(uuid, {})[ref] = record
         return found
-
-
-def restore_job(vm: str) -> OwningJob:
-    """Return the job that owns the incomplete objects in the restore of the VM with this UUID."""
-    return OwningJob(JobPurpose.RESTORE, derive(vm, "recovery"))
-
-
-def listings_by_vm(listing: Listing) -> dict[str, Listing]:
-    """Split a listing by the VMs' UUIDs. The VMs with the most recent backups come first.
-
-    A store also has the last backups of destroyed VMs. They must not take the space or the MAC
-    addresses that current VMs need.
-    """
-    groups = sorted(listing.by_vm().items(), key=lambda group: group[1][-1].made, reverse=True)
-    return {
-        vm: Listing(tuple(items), tuple(x for x in listing.strays if x.vm == vm))
-        for vm, items in groups
-    }

@@ -128,7 +128,7 @@ def restore(
         damage += [each for checked, _ in salvaged for each in checked.diagnose()]
         empty = _create_excluded_disks(client, backup, rollback, name=name, sr=sr, job=job)
         records = _build_import_records(backup, name, network=network, disks=disks, more=empty)
-        vm = _import_record(client, records, "" if keeps_identity else backup.pool, job=job)
+        vm = _import_record(client, records, "" if keeps_identity else backup.pool_uuid, job=job)
         rollback.append(partial(_destroy_incomplete_vm, client, vm))
         if keeps_identity and find_by_uuid(client, "VM", backup.vm) != vm:
             raise _identity_in_use(backup)
@@ -147,7 +147,7 @@ def _complete_vm(
     if is_disconnected:
         disconnect_vifs(client, vm)
     _restore_tpm(client, progress, vm, backup)
-    _report_excluded_disks(client, progress, vm, backup)
+    _report_missing_disks(client, progress, vm, backup)
 
 
 def _create_excluded_disks(
@@ -172,18 +172,22 @@ def _create_excluded_disks(
     return vbds
 
 
-def _report_excluded_disks(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:
-    """Report the empty disks of a restored VM, if any, as an alert that clients show with the VM.
+def _report_missing_disks(client: PoolClient, progress: Progress, vm: str, backup: Backup) -> None:
+    """Report a restored VM's empty and missing disks as an alert that clients show with the VM.
 
     A test VM, and a user whose role cannot create alerts, get a warning instead.
     """
-    if not backup.excluded_names:
+    if not (backup.excluded_names or backup.lost_names):
         return
     record = api(client).VM.get_record(vm)
-    text = (
-        f"{record['name_label']}: These disks were excluded from the backup, and were created "
-        f"empty: {backup.excluded_names}. The original disks were not changed."
-    )
+    text = f"{record['name_label']}:"
+    if backup.excluded_names:
+        text += (
+            " These disks were excluded from the backup, and were created empty:"
+            f" {backup.excluded_names}. The original disks were not changed."
+        )
+    if backup.lost_names:
+        text += f" These disks were lost before the backup, and are missing: {backup.lost_names}."
     if record["job"].get("purpose", JobPurpose.RESTORE) == JobPurpose.RESTORE:
         with suppress(ApiError):
             create_alert(client, catalog.VM_IMPORTED, text, vm=record["uuid"])

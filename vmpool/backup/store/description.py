@@ -7,13 +7,13 @@ from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, ValidationError, convert, to_builtins
 
-from shared.backup.restore_points import EXCLUDED_CHARACTERS_MAX, SEQUENCE_MAX
+from shared.backup.restore_points import EXCLUDED_CHARACTERS_MAX, SEQUENCE_MAX, UNKNOWN_DEVICE
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.transfer.snapshots import Snapshot, json_fields
 from vmpool.client.api import api
-from vmpool.client.lookup import pool_uuid
+from vmpool.client.lookup import backup_owner_id, pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
 
 DESCRIPTION: Final = "backup.json"
@@ -24,6 +24,10 @@ DAY_S: Final = 86_400
 # A key of `Backup.record`, and part of the backup format. Unlike a new member of `Backup`, the
 # record is covered by the checksum and preserved by version 0.2.0.
 EXCLUDED_KEY: Final = "excluded_disks"
+# Further keys of `Backup.record`: the names of the VM's lost disks by device number, and the UUID of
+# a pool whose ID as an owner differs from it.
+LOST_KEY: Final = "lost_disks"
+POOL_KEY: Final = "pool_uuid"
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -79,7 +83,7 @@ class Backup(Struct, frozen=True, kw_only=True):
         task: The UUID of the pool's task that created the backup, if any.
         utc_offset_s: The UTC offset of the schedule's time zone at the creation time. Retention
             uses it to determine the backup's day.
-        pool: The UUID of the VM's pool.
+        pool: The ID of the pool that created the backup (ownership.py).
         schedule: The name of the schedule that created the backup, or None if none is recorded.
         generation: The number of the store's last takeover at the creation time (ownership.py).
         vtpm: The base64-encoded state of the VM's TPM, or None if the VM had no TPM.
@@ -115,6 +119,7 @@ class Backup(Struct, frozen=True, kw_only=True):
                 raise ValueError(f"{name[:100]!r} is not a valid name for a VM, backup or disk")
         _parse_backup_name(self.made)
         self.excluded_disks()
+        self.lost_disks()
 
     def excluded_disks(self) -> list[ExcludedDisk]:
         """Return the disks whose data the backup omits. Raise ValueError if they are invalid."""
@@ -126,9 +131,34 @@ class Backup(Struct, frozen=True, kw_only=True):
     @property
     def excluded_names(self) -> str:
         """The names of the excluded disks for display, or "" if the backup has all disks."""
-        names = ", ".join(disk.name or "unnamed disk" for disk in self.excluded_disks())
-        is_long = len(names) > EXCLUDED_CHARACTERS_MAX
-        return f"{names[: EXCLUDED_CHARACTERS_MAX - 1]}…" if is_long else names
+        return _join_names(disk.name for disk in self.excluded_disks())
+
+    def lost_disks(self) -> dict[str, str]:
+        """Return the names of the disks that the VM had lost, by device number.
+
+        Raises:
+            ValueError: They are invalid.
+        """
+        try:
+            return convert(self.record.get(LOST_KEY, {}), dict[str, str])
+        except ValidationError as error:
+            raise ValueError(f"{LOST_KEY}: {error}") from None
+
+    @property
+    def lost_names(self) -> str:
+        """The names of the lost disks for display, or "" if the VM had lost none."""
+        return _join_names(self.lost_disks().values())
+
+    @property
+    def devices(self) -> list[str]:
+        """The device numbers of the disks whose data the backup contains."""
+        numbers = {str(vbd.get("VDI")): str(vbd.get("userdevice")) for vbd in self.vbds}
+        return [numbers.get(disk.vdi, UNKNOWN_DEVICE) for disk in self.disks]
+
+    @property
+    def pool_uuid(self) -> str:
+        """The UUID of the VM's pool."""
+        return str(self.record.get(POOL_KEY, self.pool))
 
     @property
     def passed_test(self) -> PassedBootTest | None:
@@ -149,6 +179,12 @@ class Backup(Struct, frozen=True, kw_only=True):
     def created_at(self) -> datetime:
         """The creation time of the backup."""
         return _parse_backup_name(self.made)
+
+
+def _join_names(disks: Iterable[str]) -> str:
+    names = ", ".join(name or "unnamed disk" for name in disks)
+    is_long = len(names) > EXCLUDED_CHARACTERS_MAX
+    return f"{names[: EXCLUDED_CHARACTERS_MAX - 1]}…" if is_long else names
 
 
 def is_safe_name(text: str) -> bool:
@@ -190,14 +226,16 @@ def describe_backup(
         ExcludedDisk(name=x.vdi["name_label"], size=x.size, vbd=json_fields({**x.vbd, "VDI": NULL}))
         for x in snapshot.excluded
     ]
+    owner, uuid = backup_owner_id(client), pool_uuid(client)
+    origin = {} if owner == uuid else {POOL_KEY: uuid}
     return Backup(
         format=FORMAT_WITH_CHECKSUMS,
         vm=snapshot.vm["uuid"],
         name=snapshot.vm["name_label"],
         made=backup_name,
         sequence=sequence,
-        record=json_fields(snapshot.vm) | record_of_excluded(excluded),
-        pool=pool_uuid(client),
+        record=json_fields(snapshot.vm) | record_of_excluded(excluded) | origin,
+        pool=owner,
         disks=tuple(disks),
         vbds=tuple(map(json_fields, vbds)),
         vifs=tuple(map(json_fields, snapshot.vifs)),

@@ -16,7 +16,7 @@ All state is therefore in the directory itself:
         DISK_UUID.sums              each disk's checksum table (checksums.py)
         checksums.json              the checksums of those tables and of backup.json
         scrub.json                  the time of the last scrub, and known damage (damage.py)
-        sequence-N, pinned          marker files (layout.py)
+        sequence-N, pinned, ...     marker files (layout.py)
 
 The processes coordinate through non-blocking flock(2) locks on these files:
 
@@ -87,7 +87,6 @@ from vmpool.backup.store.description import (
     Backup,
     Disk,
     describe_backup,
-    select_untested,
 )
 from vmpool.backup.store.file_io import discard_page_cache, read_file
 from vmpool.backup.store.images import set_backing_image
@@ -96,6 +95,7 @@ from vmpool.backup.store.layout import (
     DRAFT_SUFFIX,
     PINNED,
     SEQUENCE,
+    VM_DELETED,
     is_deleted,
     read_listing,
     read_takeover,
@@ -463,13 +463,6 @@ class Store:
         """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
         return self.listing(vm).backups
 
-    def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup passed its latest boot test.
-
-        VMs that were never tested come first, followed by the VMs whose last test was longest ago.
-        """
-        return select_untested(self.backups())
-
     def location_of(self, backup: Backup) -> str:
         """Return a backup's location for display.
 
@@ -601,11 +594,17 @@ class Store:
             OperationError: A prune is running, the backup is deleted, or the backup's directory is
                 not writable.
         """
-        marker = self.path(item) / PINNED
+        self._set_marker(self.path(item) / PINNED, is_set=is_pinned)
+
+    def mark_vm_deleted(self, item: Item, *, is_deleted: bool) -> None:
+        """Record whether the VM was deleted after this backup. The errors are those of `pin`."""
+        self._set_marker(self.path(item) / VM_DELETED, is_set=is_deleted)
+
+    def _set_marker(self, marker: Path, *, is_set: bool) -> None:
         with self.read_lock(), wrap_os_error(f"{marker} cannot be changed"):
             if is_deleted(marker.parent) or marker.parent.is_symlink():
                 raise BackupError(f"{marker.parent} is not a backup: see `vmpool backup list`")
-            if not is_pinned:
+            if not is_set:
                 marker.unlink(missing_ok=True)
             elif not os.path.lexists(marker):
                 marker.touch(exist_ok=False)

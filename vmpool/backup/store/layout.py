@@ -5,11 +5,12 @@ names matter, so they remain valid if the description is damaged:
 
     sequence-N    the backup's position among the backups of its VM
     pinned        the backup is protected from deletion
+    vm-deleted    the VM was deleted after this backup
     deleted.json  the former description of a backup whose deletion has begun
 
 The store's own directory has a marker file for each takeover (ownership.py):
 
-    takeover.N.POOL_UUID[.schedule-NAME]
+    takeover.N.POOL_ID[.schedule-NAME]
 """
 
 import os
@@ -36,6 +37,7 @@ DRAFT_SUFFIX: Final = ".part"
 IMAGE_PATTERN: Final = "[!.]*.qcow2"
 SEQUENCE: Final = "sequence-{}"
 PINNED: Final = "pinned"
+VM_DELETED: Final = "vm-deleted"
 DELETED: Final = "deleted.json"
 # A description includes the state of the VM's TPM.
 DESCRIPTION_BYTES_MAX: Final = 32 << 20
@@ -156,6 +158,7 @@ def _read_item(directory: Path, takeover: Takeover) -> Item:
         error=problem,
         unverified=unverified,
         is_pinned=PINNED in names,
+        is_vm_deleted=VM_DELETED in names,
         owner=current_owner(backup.writer, backup.generation, takeover) if backup else None,
     )
 

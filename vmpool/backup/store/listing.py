@@ -30,6 +30,7 @@ class Item:
         backup: The description, or None if it is unreadable or damaged.
         error: The reason why `backup` is None.
         unverified: A description that can be parsed but does not match its checksum.
+        is_vm_deleted: Whether the backup's pool has recorded that it no longer has the VM.
         owner: The pool and schedule whose retention applies, or None if they are unknown.
     """
 
@@ -40,7 +41,13 @@ class Item:
     error: str = ""
     unverified: Backup | None = None
     is_pinned: bool = False
+    is_vm_deleted: bool = False
     owner: Owner | None = None
+
+    @property
+    def writer(self) -> str:
+        """The ID of the pool that made the backup, or "" if it is unknown."""
+        return (self.backup.pool if self.backup else "") or (self.owner.pool if self.owner else "")
 
     @property
     def has_unknown_position(self) -> bool:

@@ -3,7 +3,8 @@
 Retention deletes backups without asking. It must not delete or count the backups of another pool
 or schedule, although the names of schedules and even the UUIDs of VMs can be equal in two pools.
 
-Each backup therefore records its writer: the pool's UUID and the schedule's name. The writer owns
+Each backup therefore records its writer: the pool's ID and the schedule's name. The ID is the pool's
+UUID, until a restore of the pool replaces it, because the original may still run. The writer owns
 the backup until a user takes the store over. A takeover is one record in the store. Takeovers are
 numbered, and each backup also records the number of the last takeover before it, its *generation*.
 The last takeover owns the backups of all earlier generations.
@@ -28,7 +29,7 @@ TAKEOVER_ADVICE: Final = (
 
 @dataclass(frozen=True, slots=True)
 class Owner:
-    """A pool, by UUID, and one of its backup schedules, by name.
+    """A pool, by its ID as an owner, and one of its backup schedules, by name.
 
     `schedule` is None for a command with --to or --from, and in the backups of version 0.2.0.
     """
@@ -41,6 +42,10 @@ class Owner:
         return other is not None and (
             self.pool != other.pool or len({self.schedule, other.schedule} - {None}) > 1
         )
+
+
+# The reader of a store who has no pool. All backups are foreign to it.
+NOBODY: Final = Owner("nobody")
 
 
 @dataclass(frozen=True, slots=True)

@@ -37,7 +37,7 @@ from threading import Lock, Timer
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import msgspec
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.storage.disk_images import QCOW2
@@ -50,7 +50,6 @@ from vmpool.backup.store.description import (
     Disk,
     is_backup_name,
     is_safe_name,
-    select_untested,
 )
 from vmpool.backup.store.directory import (
     NAME_RETRY_DELAY_S,
@@ -85,6 +84,7 @@ from vmpool.backup.targets.image_chains import (
     unused_images,
 )
 from vmpool.backup.targets.image_streams import MISSING, DamagedImage, upload_image, verify_image
+from vmpool.backup.targets.namesakes import name_backups
 from vmpool.backup.targets.object_check import REPAIR_ADVICE, ObjectCheck, check_objects
 from vmpool.backup.targets.observations import abandoned_images, read_pools, write_pools
 from vmpool.backup.targets.restic import (
@@ -101,19 +101,21 @@ from vmpool.backup.targets.restic import (
     run_restic,
 )
 from vmpool.backup.targets.tags import (
+    ALIAS,
     BOOT_TESTED,
     DAMAGED,
     DISK_PREFIX,
-    EXCLUDED,
     IMAGE,
     KEY,
     OWNER_TAGS,
     PIN,
     TAKEOVER,
     VERIFIED,
+    VM_DELETED,
     ResticSnapshot,
     backup_from_tags,
     decode_owner,
+    disk_tags,
     encode_owner,
     encode_tags,
     numeric_tag,
@@ -177,7 +179,7 @@ class _RemoteStore(Store):
 
     Args:
         chains: The images of each disk. A disk without an entry has its image in the store.
-        record: Records a damaged image of a backup, and returns the damage.
+        record: Records a damaged image of the backup, and returns the damage.
     """
 
     def __init__(
@@ -185,7 +187,7 @@ class _RemoteStore(Store):
         directory: Path,
         repository: str,
         chains: Mapping[str, list[Layer]],
-        record: Callable[[Backup, DamagedImage], list[Damage]],
+        record: Callable[[DamagedImage], list[Damage]],
     ) -> None:
         super().__init__(directory)
         self._repository, self._chains, self._record = repository, chains, record
@@ -203,7 +205,7 @@ class _RemoteStore(Store):
             repository=self._repository,
             chain=self._chains[disk.vdi],
             staging=self.claims_directory,
-            record=partial(self._record, backup),
+            record=self._record,
         )
 
 
@@ -218,8 +220,6 @@ class Bucket:
         self._snapshots: dict[tuple[str, str], ResticSnapshot] = {}
         # The names of the backups in `_snapshots`, by VM.
         self._names: dict[str, set[str]] = {}
-        # Backups with the same name as one in `_snapshots`, which another pool may have written.
-        self._namesakes: list[ResticSnapshot] = []
         self._images: dict[str, Image] = {}
         self.takeover = NO_TAKEOVER
         # The pools of the backups whose tags name none, by `_chain_key`.
@@ -324,13 +324,17 @@ class Bucket:
             for short in sorted({*_UNREADABLE.findall("".join(warnings))})
         ]
         self._snapshots, self._names, self._images, self._annotations = {}, {}, {}, {}
-        self._namesakes, self.takeover = [], NO_TAKEOVER
+        self.takeover, backups = NO_TAKEOVER, list[ResticSnapshot]()
         for each in msgspec.json.decode(listed, type=list[ResticSnapshot] | None) or []:
             try:
-                self._remember(each)
+                self._remember(each, backups.append)
             except (KeyError, ValueError):
                 text = f"the restic snapshot {each.id[:8]} in {self.name} has invalid tags"
                 strays.append(Problem(text=f"{text}: discard it with `restic forget`"))
+        notes = (x.tag_values for group in self._annotations.values() for x in group)
+        aliases = {x.get("snapshot", ""): x["made"] for x in notes if ALIAS in x}
+        for key, snapshot in name_backups(backups, aliases).items():
+            self._remember_backup(key, snapshot)
         self._has_strays = bool(strays)
         return build_listing(
             (self._item(*key) for key in self._snapshots if vm in {"*", key[0]}), strays
@@ -384,8 +388,14 @@ class Bucket:
         """Return the backups on which a VM's next backup may be based, the oldest first."""
         return self.cached_items(vm) if self._shares_listing else self.listing(vm).items
 
-    def _remember(self, snapshot: ResticSnapshot) -> None:
-        """Cache a restic snapshot as a backup, an image or an annotation, if it is vmpool's.
+    def _remember_backup(self, key: tuple[str, str], snapshot: ResticSnapshot) -> None:
+        self._snapshots[key] = snapshot
+        self._names.setdefault(key[0], set()).add(key[1])
+
+    def _remember(
+        self, snapshot: ResticSnapshot, on_backup: Callable[[ResticSnapshot], None]
+    ) -> None:
+        """Cache a restic snapshot as an image or an annotation, or pass a backup to `on_backup`.
 
         Raises:
             KeyError, ValueError: Its tags are invalid.
@@ -400,10 +410,7 @@ class Bucket:
         if not (is_safe_name(vm) and is_backup_name(made := tags["made"])):
             raise ValueError("invalid name")
         if "vm" in tags:
-            if (vm, made) in self._snapshots:
-                self._namesakes.append(self._snapshots[vm, made])
-            self._snapshots[vm, made] = snapshot
-            self._names.setdefault(vm, set()).add(made)
+            on_backup(snapshot)
         elif IMAGE not in tags:
             self._annotations.setdefault((vm, tags.get(KEY, made)), []).append(snapshot)
         else:
@@ -440,6 +447,7 @@ class Bucket:
         try:
             backup = backup_from_tags(
                 snapshot,
+                made,
                 [annotation for annotation in annotations if BOOT_TESTED in annotation],
             )
         except (KeyError, ValueError) as error:
@@ -453,6 +461,7 @@ class Bucket:
             backup=backup,
             error=problem,
             is_pinned=self._last_annotation(PIN, vm, made).get("pinned") == "true",
+            is_vm_deleted=self._last_annotation(VM_DELETED, vm, made).get("deleted") == "true",
             owner=self._owner_of(snapshot),
         )
 
@@ -481,11 +490,11 @@ class Bucket:
         description cannot be read stays without an owner.
         """
         deadline, count = time.monotonic() + timeout_s, len(self._pools)
-        for (backup_vm, made), snapshot in self._snapshots.items():
+        for (backup_vm, _), snapshot in self._snapshots.items():
             if time.monotonic() > deadline:
                 break
             if vm in {"*", backup_vm} and self._owner_of(snapshot) is None:
-                path = f"/{backup_vm}/{made}/{DESCRIPTION}"
+                path = f"/{backup_vm}/{snapshot.tag_values['made']}/{DESCRIPTION}"
                 with suppress(ResticFailed, ValueError, msgspec.DecodeError):
                     content = run_restic(self.name, "dump", "--no-lock", snapshot.id, path)
                     backup = msgspec.json.decode(content, type=Backup)
@@ -535,6 +544,10 @@ class Bucket:
         """Pin a backup, which protects it from deletion, or unpin it."""
         if item.is_pinned != is_pinned:
             self._add_annotation(PIN, item, pinned=str(is_pinned).lower())
+
+    def mark_vm_deleted(self, item: Item, *, is_deleted: bool) -> None:
+        """Record whether the VM was deleted after this backup."""
+        self._add_annotation(VM_DELETED, item, deleted=str(is_deleted).lower())
 
     def damage(self, vm: str) -> list[Damage]:
         """Return the known damage of a VM's backups, according to the last listing."""
@@ -786,13 +799,6 @@ class Bucket:
         """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
         return self.listing(vm).backups
 
-    def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup passed its latest boot test.
-
-        VMs that were never tested come first, followed by the VMs whose last test was longest ago.
-        """
-        return select_untested(self.backups())
-
     def location_of(self, _backup: Backup) -> str:
         """Return the repository name, which is the location of every backup."""
         return self.name
@@ -890,12 +896,11 @@ class Bucket:
             "size": str(sum(disk.size for disk in backup.disks)),
             "stored": str(store.bytes_used(backup) + sum(x.length for x in images.values())),
         }
-        values |= _writer_tags(backup)
-        values |= {EXCLUDED: backup.excluded_names} if backup.excluded_names else {}
+        values |= _writer_tags(backup) | disk_tags(backup)
         values |= {f"{DISK_PREFIX}{vdi}": top.encode() for vdi, top in images.items()}
         tags = encode_tags(values)
         add_snapshot(self.name, store.directory, *snapshot_options(tags))
-        self._remember(ResticSnapshot("", tags))
+        self._remember_backup((backup.vm, backup.made), ResticSnapshot("", tags))
 
     def with_local_backup(
         self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False
@@ -916,7 +921,9 @@ class Bucket:
         snapshot = self._snapshots[backup.vm, backup.made]
         chains = self.chains(backup)
         with wait_for_lock(self._staging.snapshots_lock), self.staging_store() as staged:
-            record = partial(self._report_image, index_files(self.name) if chains else set())
+            record = partial(
+                self._report_image, index_files(self.name) if chains else set(), backup
+            )
             store = _RemoteStore(staged.directory, self.name, chains, record)
             if found := self._fetch(backup, store):
                 self._record_damage(backup, found)
@@ -925,7 +932,7 @@ class Bucket:
                         backup.name, found, "Choose another backup with --restore-point"
                     )
             fetched = store.listing(backup.vm).items
-            if [item.made for item in fetched] != [backup.made]:
+            if [item.made for item in fetched] != [snapshot.tag_values["made"]]:
                 raise BackupError(
                     f"the restic snapshot {snapshot.id[:8]} in {self.name} does not contain the "
                     "expected backup"
@@ -938,7 +945,7 @@ class Bucket:
                     self._record_damage(backup, found)
                 for current in store.backups(backup.vm):
                     if current != description:
-                        self._record_boot_test(store, current)
+                        self._record_boot_test(store, structs.replace(current, made=backup.made))
 
     def _record_boot_test(self, store: Store, backup: Backup) -> None:
         """Save a backup's boot test result in the repository, as the tags of a new restic snapshot.
@@ -996,12 +1003,21 @@ class Bucket:
         if not backups and not self._unused_images(deletable):
             return
         remove_stale_locks(self.name)
+        self._fix_aliases({vm for vm, _ in backups})
         self._forget([self._snapshots[key].id for key in backups], backups)
         self.listing(waits=False)
         images = self._unused_images(deletable)
         self._forget([image.id for image in images], [(image.vm, image.key) for image in images])
         if not self._staging.is_being_scrubbed(_ALL_VMS):
             run_restic(self.name, "prune", "--cleanup-cache", waits=False)
+
+    def _fix_aliases(self, vms: set[str]) -> None:
+        """Record the aliases of these VMs' backups, which a deletion could otherwise change."""
+        for (vm, made), snapshot in self._snapshots.items():
+            is_alias = vm in vms and made != snapshot.tag_values["made"]
+            if is_alias and not self._last_annotation(ALIAS, vm, made):
+                self._add_annotation(ALIAS, Item(vm=vm, made=made), snapshot=snapshot.id)
+                self.listing(waits=False)  # Deleting the annotation needs its ID.
 
     def _forget(self, snapshots: list[str], subjects: Sequence[tuple[str, str]]) -> None:
         """Delete restic snapshots by ID, and the annotations of `subjects`."""
@@ -1011,7 +1027,7 @@ class Bucket:
             run_restic(self.name, "forget", *batch, waits=False)
 
     def _image_users(self) -> Iterator[ImageUser]:
-        for snapshot in (*self._snapshots.values(), *self._namesakes):
+        for snapshot in self._snapshots.values():
             tops, tags = snapshot.top_images, snapshot.tag_values
             yield ImageUser(
                 vm=tags["vm"],

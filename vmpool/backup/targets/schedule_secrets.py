@@ -9,6 +9,7 @@ Such a repository gets the schedule's password as a second key, unless it also h
 copies. No key is ever removed.
 """
 
+import json
 import os
 from collections.abc import Mapping
 from typing import Final
@@ -43,11 +44,14 @@ def apply_secrets(secrets: Mapping[str, str]) -> dict[str, str]:
     return {name: value for name in names if (value := os.environ.pop(name, ""))}
 
 
-def ensure_own_key(repository: str, overrides: Mapping[str, str]) -> str:
+def ensure_own_key(
+    repository: str, overrides: Mapping[str, str], inherited: Mapping[str, str]
+) -> str:
     """Add the schedule's password to a repository that only `overrides` open.
 
-    `overrides` is the result of `apply_secrets`. If the password cannot be added, they are put back
-    into the environment. The result is a warning for the user, or "" if there was nothing to do.
+    `overrides` is the result of `apply_secrets`, and `inherited` the environment before that call.
+    If the password cannot be added, the overrides are put back into the environment. The result is
+    a warning for the user, or "" if there was nothing to do.
     """
     if not (overrides and _rejects_password(repository, {})):
         return ""
@@ -57,7 +61,8 @@ def ensure_own_key(repository: str, overrides: Mapping[str, str]) -> str:
         f"{repository} was encrypted with the password from {', '.join(overrides)} in the"
         " masters' backup.env, instead of the schedule's password."
     )
-    if problem := _add_key(repository, os.environ[PASSWORD], overrides):
+    problem = _copy_conflict(repository, overrides, inherited)
+    if problem := problem or _add_key(repository, os.environ[PASSWORD], overrides):
         os.environ.update(overrides)
         return (
             f"{warning} Keep a copy of that password, because the schedule's password could not be"
@@ -79,10 +84,30 @@ def _rejects_password(repository: str, environment: Mapping[str, str]) -> bool:
     return False
 
 
+def _copy_conflict(
+    repository: str, overrides: Mapping[str, str], inherited: Mapping[str, str]
+) -> str:
+    """Return why a new key of a repository may open the off-site copies, or "" if it cannot.
+
+    One repository can have several names, so restic's IDs are compared.
+    """
+    if not (copies := inherited.get(COPY_REPOSITORY_VARIABLE)):
+        return ""
+    try:
+        is_same = _repository_id(repository, overrides) == _repository_id(copies, inherited)
+    except BackupError as error:
+        return f"it may be the repository of the off-site copies, which cannot be read: {error}"
+    advice = "it would also open the off-site copies. Give the schedule its own repository"
+    return advice if is_same else ""
+
+
+def _repository_id(repository: str, environment: Mapping[str, str]) -> str:
+    with open_restic(repository, "cat", "config", "--no-lock", environment=environment) as run:
+        return str(json.loads(run.read_output())["id"])
+
+
 def _add_key(repository: str, password: str, overrides: Mapping[str, str]) -> str:
     """Add a password to a repository that `overrides` open, and return the error or ""."""
-    if repository.rstrip("/") == os.environ.get(COPY_REPOSITORY_VARIABLE, "").rstrip("/"):
-        return "it would also open the off-site copies. Give the schedule its own repository"
     if not password.isprintable():
         return "it contains a control character"
     try:

@@ -7,11 +7,12 @@ from urllib.parse import quote, unquote
 
 from msgspec import Struct
 
-from shared.backup.restore_points import SEQUENCE_MAX
+from shared.backup.restore_points import EXCLUDED_CHARACTERS_MAX, SEQUENCE_MAX, UNKNOWN_DEVICE
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.description import (
     DAY_S,
     FORMAT,
+    LOST_KEY,
     Backup,
     Disk,
     ExcludedDisk,
@@ -42,7 +43,17 @@ DISK_PREFIX: Final = "disk-"
 TAKEOVER: Final = "takeover"
 # The tag of a backup that omits disks. Its value lists their names.
 EXCLUDED: Final = "excluded"
-OWNER_TAGS: Final = ("vm", IMAGE, BOOT_TESTED, PIN, DAMAGED, VERIFIED)
+# The tag with the comma-separated device numbers of a backup's disks.
+DEVICES: Final = "devices"
+# A backup has a tag with this prefix and the device number of each lost disk, which has its name.
+LOST_PREFIX: Final = "lost-"
+# The tag of an annotation that records whether the VM was deleted after a backup. Its value is the
+# VM's UUID, and the highest `number` applies.
+VM_DELETED: Final = "vm-deleted"
+# The tag of an annotation that fixes the name under which a backup is listed (namesakes.py). Its
+# value is the VM's UUID.
+ALIAS: Final = "alias"
+OWNER_TAGS: Final = ("vm", IMAGE, BOOT_TESTED, PIN, DAMAGED, VERIFIED, VM_DELETED, ALIAS)
 
 
 class ResticSnapshot(Struct, frozen=True):
@@ -101,11 +112,29 @@ def snapshot_options(tags: tuple[str, ...]) -> list[str]:
     return ["--force", "--host", HOST, *(word for tag in tags for word in ("--tag", tag))]
 
 
-def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]]) -> Backup:
-    """Return a partial description from the tags of a backup and of its boot tests.
+def disk_tags(backup: Backup) -> dict[str, str]:
+    """Return the tag values that say which disks a backup contains, and which it lacks."""
+    lost = backup.lost_disks().items()
+    values = {f"{LOST_PREFIX}{device}": name[:EXCLUDED_CHARACTERS_MAX] for device, name in lost}
+    values |= {EXCLUDED: backup.excluded_names} if backup.excluded_names else {}
+    return values | {DEVICES: ",".join(backup.devices)}
 
-    The description has the result of the latest test, no settings, and one placeholder disk with
-    the total size. One more placeholder has the names of all excluded disks.
+
+def _devices(tags: dict[str, str]) -> list[str]:
+    """Return the device number of each disk of a backup. Version 0.3.0 has recorded none."""
+    if DEVICES in tags:
+        return [*filter(None, tags[DEVICES].split(","))]
+    count = sum(key.startswith(DISK_PREFIX) for key in tags)
+    return [UNKNOWN_DEVICE] * (count or bool(int(tags["size"])))
+
+
+def backup_from_tags(
+    snapshot: ResticSnapshot, made: str, boot_tests: list[dict[str, str]]
+) -> Backup:
+    """Return a partial description of the backup `made` from its tags and those of its boot tests.
+
+    The description has the result of the latest test, no settings, and placeholder disks, of which
+    the first has the total size. One more placeholder has the names of all excluded disks.
 
     Raises:
         KeyError, ValueError: A tag is missing or invalid.
@@ -123,10 +152,12 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
     ]
     last = max(times, key=lambda each: max(each.values()), default={})
     excluded = [ExcludedDisk(name=tags[EXCLUDED], size=0, vbd={})] if EXCLUDED in tags else []
+    lost = {k.removeprefix(LOST_PREFIX): x for k, x in tags.items() if k.startswith(LOST_PREFIX)}
+    devices, size = {f"disk-{i}": x for i, x in enumerate(_devices(tags))}, int(tags["size"])
     return Backup(
         vm=tags["vm"],
         name=tags["name"],
-        made=tags["made"],
+        made=made,
         sequence=numeric_tag(tags, "sequence"),
         task=tags.get("task", ""),
         utc_offset_s=_utc_offset_s(tags),
@@ -134,8 +165,12 @@ def backup_from_tags(snapshot: ResticSnapshot, boot_tests: list[dict[str, str]])
         schedule=tags.get("schedule"),
         generation=numeric_tag(tags, "generation"),
         format=numeric_tag(tags, "format") or FORMAT,
-        record=record_of_excluded(excluded),
-        disks=(Disk(vdi="all", name="", size=int(tags["size"]), snapshot=""),),
+        record=record_of_excluded(excluded) | ({LOST_KEY: lost} if lost else {}),
+        disks=tuple(
+            Disk(vdi=vdi, name="", size=0 if index else size, snapshot="")
+            for index, vdi in enumerate(devices)
+        ),
+        vbds=tuple({"VDI": vdi, "userdevice": device} for vdi, device in devices.items()),
         proof=PassedBootTest(at=last["booted"], sign="") if "booted" in last else None,
         failed=last.get("failed"),
     )

@@ -97,12 +97,12 @@ class BackupTarget(Protocol):
         """Pin a backup, which protects it from deletion, or unpin it."""
         ...
 
-    def backups(self, vm: str = "*") -> list[Backup]:
-        """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
+    def mark_vm_deleted(self, item: Item, *, is_deleted: bool) -> None:
+        """Record whether the VM was deleted after this backup."""
         ...
 
-    def untested_backups(self) -> list[Backup]:
-        """Return each VM's latest backup, unless that backup passed its latest boot test."""
+    def backups(self, vm: str = "*") -> list[Backup]:
+        """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
         ...
 
     def location_of(self, backup: Backup) -> str:

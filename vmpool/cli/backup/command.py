@@ -22,6 +22,7 @@ from vmpool.backup.jobs.operations import (
     boot_test_each,
     find_named_vms,
     has_backup_snapshots,
+    record_deleted_vms,
     select_backup,
     select_vms_by_tags,
 )
@@ -29,8 +30,11 @@ from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import DEFAULT_PATTERN, DEFAULT_PORTS, BootCriteria
 from vmpool.backup.store.description import Disk
 from vmpool.backup.store.directory import Store
+from vmpool.backup.store.listing import Problem
+from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
 from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup import maintenance
 from vmpool.cli.backup.options import (
     TARGET_METAVAR,
@@ -53,9 +57,11 @@ from vmpool.cli.backup.pool_backups import (
 )
 from vmpool.cli.backup.restore import restore_vm
 from vmpool.cli.backup.schedule import schedule
+from vmpool.cli.backup.store_access import as_seen_by, read_store, view_for_reading
 from vmpool.cli.backup.takeover import take_over
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.errors import UsageError, interruptible
+from vmpool.client.lookup import backup_owner_id
 from vmpool.client.options import JsonFlag, given_options, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size, parse_deadline
@@ -72,7 +78,7 @@ app.command()(schedule)
 app.command("list")(maintenance.list_backups)
 
 # The options of `verify` that the pool's own boot tests do not have.
-BOOT_TEST_OPTIONS: Final = ("--restore-point", "--limit", "--expect", "--port", "--timeout")
+BOOT_TEST_OPTIONS: Final = ("--limit", "--expect", "--port", "--timeout")
 
 ExpectOption = Annotated[
     str,
@@ -154,7 +160,9 @@ def run(
             # An empty target may be an unmounted one, unless the pool has no backups yet.
             if is_new or not has_backup_snapshots(client):
                 to.initialize()
-            _report_skipped(client, terminal, to)
+            view = StoreView(to, to.listing(), Owner(backup_owner_id(client)))
+            _report_skipped(client, terminal, view.listing.problems)
+            record_deleted_vms(client, view)
             with to.backup_lock(), backup_run(batch, to) as backed_up:
                 back_up_each(batch, to, vms, lambda x: rows.append(maintenance.backup_row(to, x)))
                 backed_up.update(row["vm"] for row in rows)
@@ -178,9 +186,8 @@ def _reject_copy(context: typer.Context, terminal: Terminal, target: BackupTarge
     terminal.print_note(f"{COPY_REPOSITORY_VARIABLE} is ignored: {reason}.", "yellow")
 
 
-def _report_skipped(client: PoolClient, terminal: Terminal, target: BackupTarget) -> None:
+def _report_skipped(client: PoolClient, terminal: Terminal, problems: list[Problem]) -> None:
     """Print the unreadable items of a target, and raise alerts. They do not prevent new backups."""
-    problems = target.listing().problems
     report_problems(client, problems)
     for problem in problems:
         terminal.print_note(f"skipped: {problem.text}", "yellow")
@@ -219,6 +226,7 @@ app.command("restore")(restore_vm)
 
 @app.command("serve")
 def serve_disks(
+    context: typer.Context,
     vm: BackedUpVm,
     *,
     source: Annotated[
@@ -244,7 +252,8 @@ def serve_disks(
     from vmpool.backup.file_restore.files import export_disks
 
     terminal = Terminal(is_json=as_json)
-    now, backup = datetime.now(UTC), select_backup(source, vm, restore_point, progress=terminal)
+    view = view_for_reading(context, source, vm)
+    now, backup = datetime.now(UTC), select_backup(view, vm, restore_point, progress=terminal)
     seconds = (parse_deadline(duration, now) - now).total_seconds()
     _note_excluded_disks(backup.excluded_names)
 
@@ -303,7 +312,8 @@ def read_files(
             _note_excluded_disks(details.get("excluded", ""))
             found = files_in_pool(client, ref, chosen, path, to)
     else:
-        backup = select_backup(source, vm, restore_point, progress=Terminal())
+        view = view_for_reading(context, source, vm)
+        backup = select_backup(view, vm, restore_point, progress=Terminal())
         _note_excluded_disks(backup.excluded_names)
         read: Callable[..., list[Entry] | Path] = (
             list_files if to is None else partial(extract, directory=to)
@@ -350,22 +360,22 @@ def verify(
 ) -> None:
     """Test backups by booting temporary VMs from them in an isolated network.
 
-    --restore-point, --limit, --expect, --port and --timeout require --from. Without it, the pool
-    tests the latest backups.
+    --limit, --expect, --port and --timeout require --from.
     """
     terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, *BOOT_TEST_OPTIONS)
-    if source is None:
-        with pool_session(context) as client:
-            verify_in_pool(client, terminal, vms or [], schedule_name)
-        return
     if restore_point and not vms:
         raise UsageError("--restore-point requires a VM. Name the VMs whose backups to test.")
+    if source is None:
+        with pool_session(context) as client:
+            verify_in_pool(client, terminal, vms or [], schedule_name, restore_point)
+        return
     passed: list[dict[str, str]] = []
     with pool_session(context) as client, interruptible("no test VM remains"):
         batch = AlertingBatch(client, terminal, catalog.VM_BACKUP_BOOT_TEST_FAILED)
         with batch.item(), source.boot_test_lock():
-            backups = backups_to_test(batch, source, vms or [], restore_point)
+            view = as_seen_by(client, read_store(source))
+            backups = backups_to_test(batch, view, vms or [], restore_point)
             backups = backups if vms else backups[:limit]
             criteria = BootCriteria(expected=expect, port=port, timeout_s=timeout)
             passed = boot_test_each(batch, source, backups, criteria)

@@ -1,30 +1,28 @@
 """The commands that manage existing backups: list, pin, unpin, destroy, scrub and prune."""
 
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
-from typing import Annotated, Any, Final
+from datetime import UTC, datetime
+from typing import Annotated, Any
 
 import typer
+from msgspec.structs import replace
 from rich.text import Text
 
+from shared.backup.deletion import ChangeRefused, select_deletions
 from shared.backup.restore_points import RestorePoint
 from shared.backup.retention import Retention
+from shared.backup.selection import holders_of_lost_disks
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import SCRUB_RATE
-from vmpool.backup.jobs.operations import select_item, select_newest_item
+from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
-from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
-from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
-from vmpool.backup.targets.states import (
-    deletable_backups,
-    expired_backups,
-    items_with_restore_points,
-    list_with_owners,
-)
+from vmpool.backup.store.listing import Item, Problem, vm_name_of
+from vmpool.backup.store.ownership import TAKEOVER_ADVICE
 from vmpool.backup.targets.target import BackupTarget
+from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.cli.backup.options import (
     BackedUpVm,
@@ -46,18 +44,15 @@ from vmpool.cli.backup.pool_backups import (
     scrub_in_pool,
     select_in_pool,
 )
+from vmpool.cli.backup.store_access import as_seen_by, optional_pool, read_store, view_for_deleting
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import ClientError, NotFound, OperationError, UsageError, interruptible
-from vmpool.client.lookup import pool_uuid
-from vmpool.client.options import JsonFlag, YesFlag, options_of, pool_session
+from vmpool.client.errors import NotFound, OperationError, UsageError, interruptible
+from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.quiescence import quiescence_cell
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import format_size
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import open_client
-from vmpool.client.settings import resolve_target
-
-RETENTION_CHECK_TIMEOUT_S: Final = 10.0
+from vmpool.client.pool_client import PoolClient
 
 
 def list_backups(
@@ -74,7 +69,12 @@ def list_backups(
         return
     listing = source.listing()
     names = {vm: vm_name_of(items) or vm for vm, items in listing.by_vm().items()}
-    pairs = items_with_restore_points(source, listing)
+    view = StoreView(source, listing)
+    pairs = [
+        x for vm, items in view.items.items() for x in zip(items, view.points(vm), strict=True)
+    ]
+    pairs = [(item, replace(point, foreign=False)) for item, point in pairs]
+    has_several_writers = len({item.writer for item in listing.items} - {""}) > 1
     rows = [_item_row(source, item, point, names[item.vm]) for item, point in pairs]
     terminal.print_json(rows)
     backup_table = table(
@@ -87,8 +87,10 @@ def list_backups(
         "STATE",
         right=("DISKS", "STORED"),
     )
-    for row, (_, point) in zip(rows, pairs, strict=True):
-        state = Text(describe_state(point), "red" if point.damage else "")
+    for row, (item, point) in zip(rows, pairs, strict=True):
+        text = describe_state(point) + ", VM deleted afterwards" * item.is_vm_deleted
+        text += f", made by {item.writer}" if has_several_writers and item.writer else ""
+        state = Text(text, "red" if point.damage else "")
         sizes = (format_size(row["size"]), format_size(row["stored"]))
         checks = (quiescence_cell(point.quiescence), _boot_test_cell(row))
         backup_table.add_row(Text(row["name"]), row["restore_point"], *sizes, *checks, state)
@@ -112,6 +114,7 @@ def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
         "stored": target.bytes_used(backup),
         "quiescence": backup.quiescence,
         "excluded": backup.excluded_names,
+        "lost": backup.lost_names,
         "booted": format_time(backup.passed_test.at) if backup.passed_test else "",
         "failed": format_time(backup.failed) if backup.failed else "",
         "location": str(target.path(backup)) if isinstance(target, Store) else target.name,
@@ -125,7 +128,8 @@ def _item_row(target: BackupTarget, item: Item, point: RestorePoint, name: str) 
     """
     backup = item.backup or Backup(vm=item.vm, name=name, made=item.made, record={})
     state = {"checksums": point.checksums, "pinned": point.pinned, "damage": point.damage}
-    return backup_row(target, backup) | state | {"pool": item.owner.pool if item.owner else ""}
+    pools = {"pool": item.owner.pool if item.owner else "", "made_by": item.writer}
+    return backup_row(target, backup) | state | pools | {"vm_deleted": item.is_vm_deleted}
 
 
 def _boot_test_cell(row: dict[str, Any]) -> Text:
@@ -215,12 +219,29 @@ def _set_pin(
             label = f"Updating the backup {chosen}"
             run_command_task(client, terminal, f"VM_backup.{verb}", ref, chosen, label=label)
     else:
-        item = select_newest_item(source.listing(), vm, restore_point, source.name)
-        source.pin(item, is_pinned=verb == "pin")
+        with optional_pool(context) as client_or_none:
+            view = read_store(source, vm)
+            view = as_seen_by(client_or_none, view) if client_or_none else view
+            item = view.select(vm, restore_point)
+            if client_or_none:
+                view.assert_owned(item)
+            source.pin(item, is_pinned=verb == "pin")
+            if client_or_none and verb == "unpin":
+                _unpin_in_pool(client_or_none, terminal, view, item)
         chosen = item.made
     terminal.print_json({"restore_point": chosen, "pinned": verb == "pin"})
     state = "pinned" if verb == "pin" else "no longer pinned"
     terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
+
+
+def _unpin_in_pool(client: PoolClient, terminal: Terminal, view: StoreView, item: Item) -> None:
+    """Remove the pool's record of a pin, or explain how if the store may be only a copy."""
+    if view.reader.schedule is not None:
+        PoolRecords(client, view.target, view.reader.schedule).unpin(item)
+    elif view.is_pinned_by_pool(item):
+        terminal.print_note(
+            "The pool keeps this backup until you repeat the command without --from.", "yellow"
+        )
 
 
 def select_for_deletion(points: Sequence[RestorePoint], restore_point: str) -> list[str]:
@@ -231,6 +252,18 @@ def select_for_deletion(points: Sequence[RestorePoint], restore_point: str) -> l
     """
     found = [x for x in points if (x.made == restore_point if restore_point else x.damage)]
     return [x.made for x in found if not x.foreign] or [x.made for x in found]
+
+
+def _describe_deletion(vm: str, points: Sequence[RestorePoint], names: list[str]) -> str:
+    """Return the warning before a deletion, or raise OperationError if it would be refused."""
+    try:
+        select_deletions(points, names, datetime.now(UTC))
+    except ChangeRefused as error:
+        raise OperationError(f"nothing was deleted, because {error}") from None
+    text = f"This will delete {len(names)} of {len(points)} backups of {vm}: {abbreviate(names)}."
+    if last := [x.made for x in holders_of_lost_disks(points) if x.made in names]:
+        text += f" {abbreviate(last)} is the last backup of a disk that the VM has lost."
+    return text
 
 
 def destroy(
@@ -257,8 +290,7 @@ def destroy(
 
     def choose(points: Sequence[RestorePoint]) -> list[str]:
         if names := select_for_deletion(points, restore_point):
-            warning = f"This will delete {len(names)} of {len(points)} backups of {vm}"
-            confirm(f"{warning}: {abbreviate(names)}.", is_confirmed=yes)
+            confirm(_describe_deletion(vm, points, names), is_confirmed=yes)
         return names
 
     reject_unused_options(context, source)
@@ -266,12 +298,12 @@ def destroy(
         with pool_session(context) as client:
             names = delete_in_pool(client, vm, schedule_name, choose)
     else:
-        uuid = select_item(source.listing(), vm, "", source.name).vm
-        pairs = items_with_restore_points(source, source.listing(uuid))
-        names = choose([point for _, point in pairs])
+        view, _ = view_for_deleting(context, read_store(source, vm))
+        uuid = view.find_vm(vm)
+        names = choose(view.points(uuid))
         with interruptible("run `vmpool backup prune` to complete the deletion"):
             if names:
-                source.remove([item for item, _ in pairs if item.made in names])
+                source.remove(view.deletions(uuid, names), view.reader)
     if not names:
         missing = "damaged backup" if damaged else f"backup {restore_point}"
         raise NotFound(f"{vm} has no {missing}: see `vmpool backup list`")
@@ -310,11 +342,11 @@ def scrub(
         terminal.print_json({"intact": True, "problems": []})
         return
     listing = source.listing()
-    groups, uuids = listing.by_vm(), list[str]()
+    view, groups, uuids = StoreView(source, listing), listing.by_vm(), list[str]()
     problems = [] if vms else listing.problems
     for vm in vms or groups:
         try:
-            uuids.append(select_item(listing, vm, "", source.name).vm)
+            uuids.append(view.find_vm(vm))
         except NotFound as error:
             problems.append(Problem(text=str(error)))
     with interruptible("the backups are unchanged"):
@@ -326,37 +358,6 @@ def scrub(
                 terminal.print_text(f"{name}: no damage found", "green")
     terminal.print_json({"intact": not problems, "problems": [each.text for each in problems]})
     _fail_on_problems(terminal, problems)
-
-
-def _find_pruning_pool(
-    context: typer.Context, store: BackupTarget, listing: Listing
-) -> tuple[Owner, str]:
-    """Return the pool whose backups to prune, and the reason if it has suspended retention.
-
-    This is the configured pool. If that is unreachable or the login would need a prompt, it is the
-    only pool that has backups in `listing`.
-
-    Raises:
-        OperationError: The configured pool cannot be queried, and several pools have backups or the
-            store was taken over. The command may then be a periodic job of the former owner.
-    """
-    with suppress(ClientError):
-        target = resolve_target(options_of(context), may_prompt=False)
-        with open_client(target, response_timeout_s=RETENTION_CHECK_TIMEOUT_S) as client:
-            hold_reason = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
-            return Owner(pool_uuid(client)), hold_reason
-    pools = sorted({item.owner.pool for item in listing.items if item.owner})
-    if len(pools) > 1 or store.takeover.number:
-        reason = (
-            f"has backups of several pools: {abbreviate(pools)}"
-            if len(pools) > 1
-            else f"was taken over by pool {store.takeover.owner.pool}"
-        )
-        raise OperationError(
-            f"no backup was deleted, because {store.name} {reason}. Connect to the pool whose"
-            " backups to prune, with credentials that need no prompt"
-        )
-    return Owner(next(iter(pools), "")), ""
 
 
 def prune(
@@ -374,8 +375,8 @@ def prune(
 ) -> None:
     """Delete the backups in a store that the given retention does not keep.
 
-    Pinned backups, the latest intact backup of each VM, and the backups of other pools are always
-    kept. The pool prunes the stores of its schedules automatically.
+    Pinned backups, the latest intact backup of each VM and of each lost disk, and the backups of
+    other pools are always kept. The pool prunes the stores of its schedules automatically.
     """
     terminal = Terminal(is_json=as_json)
     if not keep_hourly + keep_daily + keep_weekly + keep_monthly:
@@ -387,14 +388,13 @@ def prune(
     retention = Retention(
         hourly=keep_hourly, daily=keep_daily, weekly=keep_weekly, monthly=keep_monthly
     )
-    listing = list_with_owners(source)
-    owner, hold_reason = _find_pruning_pool(context, source, listing)
-    own, problems = listing.owned_by(owner), listing.problems
-    if count := len(listing.items) - len(own.items):
+    view, hold_reason = view_for_deleting(context, read_store(source))
+    listing, owner = view.listing, view.reader
+    problems = listing.problems
+    if count := len(listing.items) - len(listing.owned_by(owner).items):
         note = f"Backups that may belong to another pool are kept ({count}). {TAKEOVER_ADVICE}."
         terminal.print_note(note, "yellow")
-    expired = expired_backups(source, own, retention, trusts_clock=False)
-    expired = deletable_backups(source, own, expired)
+    expired = view.deletable(view.expired(retention, trusts_clock=False))
     if not dry_run:
         if expired and hold_reason:
             raise OperationError(f"no backup was deleted. {hold_reason}")

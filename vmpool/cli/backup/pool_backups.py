@@ -10,12 +10,14 @@ import msgspec
 import typer
 from rich.text import Text
 
-from shared.backup.restore_points import RestorePoint, describe_ambiguous_newest, restore_points_of
+from shared.backup.restore_points import RestorePoint, restore_points_of
+from shared.backup.selection import AmbiguousRestorePoint, NoRestorePoint, select_restore_point
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
+from vmpool.client.backup_scan import scan_store
 from vmpool.client.batch import Batch
 from vmpool.client.errors import ApiError, NotFound, OperationError
 from vmpool.client.lookup import find
@@ -97,6 +99,7 @@ def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
             "damage": point.damage,
             "foreign": point.foreign,
             "excluded": point.excluded,
+            "lost": point.lost,
         }
         for each, point in found
     ]
@@ -151,7 +154,8 @@ def restore_in_pool(
         client,
         terminal,
         "VM_backup.restore",
-        *(ref, chosen, name, *destination, force, is_disconnected),
+        # Without a restore point, the job selects from the store, which may have newer backups.
+        *(ref, restore_point and chosen, name, *destination, force, is_disconnected),
         label=f"Restoring {client.call('VM_backup.get_name_label', ref)}",
     )
     assert result
@@ -189,9 +193,11 @@ def files_in_pool(
 
 
 def verify_in_pool(
-    client: PoolClient, terminal: Terminal, vms: list[str], schedule_name: str
+    client: PoolClient, terminal: Terminal, vms: list[str], schedule_name: str, restore_point: str
 ) -> None:
     """Run a boot test in the pool for the latest backups of `vms`, and print the results.
+
+    A `restore_point` selects one other backup of each VM.
 
     If `vms` is empty, every latest backup that has not passed a boot test is tested. Only the
     backups of `schedule_name` are considered, or those of all schedules if it is "".
@@ -209,15 +215,20 @@ def verify_in_pool(
     ]
     failed: list[str] = []
     passed = []
-    for ref in (
-        _find_backup_refs(client, terminal, vms, schedule_name, failed=failed) if vms else untested
-    ):
+    chosen: list[tuple[str, ...]] = [] if vms else [(ref,) for ref in untested]
+    for vm in vms:
+        with _continue_on_error(client, terminal, vm, failed):
+            if restore_point:
+                chosen.append(select_in_pool(client, vm, schedule_name, restore_point))
+            else:
+                chosen += [(ref,) for ref in _backups_of(client, vm, schedule_name)]
+    for ref, *made in chosen:
         name = records[ref]["name_label"]
         with _continue_on_error(client, terminal, name, failed):
-            run_command_task(
-                client, terminal, "VM_backup.verify", ref, label=f"Running a boot test of {name}"
-            )
-            terminal.print_text(f"The latest backup of {name} passed its boot test.", "green")
+            label = f"Running a boot test of {name}"
+            run_command_task(client, terminal, "VM_backup.verify", ref, *made, label=label)
+            which = f"backup {made[0]}" if made else "latest backup"
+            terminal.print_text(f"The {which} of {name} passed its boot test.", "green")
             passed.append({"vm": records[ref]["VM_uuid"], "name": name})
     terminal.print_json({"passed": passed, "failed": failed})
     if failed:
@@ -270,6 +281,11 @@ def delete_in_pool(
         OperationError: The deletion failed in a schedule. The other schedules were still processed.
     """
     terminal, chosen, failed = Terminal(), list[str](), list[str]()
+    # The confirmation must not count backups that have disappeared since the last scan.
+    for record in _backups_of(client, vm, schedule_name).values():
+        if error := scan_store(client, record["schedule"]):
+            label = backup_schedule_label(record["schedule"])
+            raise OperationError(f"{label}: nothing was deleted, because {error}")
     for ref, record in _backups_of(client, vm, schedule_name).items():
         if names := choose(restore_points_of(record)):
             chosen += names
@@ -325,21 +341,18 @@ def select_in_pool(
 
     Raises:
         NotFound: There is no such restore point, or several VMs have this name.
-        OperationError: The latest one is foreign, and an earlier one is not.
+        OperationError: The choice is ambiguous.
     """
     records = _backups_of(client, vm, schedule_name)
-    found = sorted(
-        (x.order, x.made, ref) for ref, record in records.items() for x in restore_points_of(record)
-    )
-    matches = [(ref, each) for _, each, ref in found if each.startswith(restore_point)]
-    if not matches:
-        raise NotFound(
-            f"{vm} has no backup from {restore_point}; the latest is from {found[-1][1]}"
-        )
-    points = (x for record in records.values() for x in restore_points_of(record))
-    if reason := describe_ambiguous_newest([x for x in points if x.made.startswith(restore_point)]):
-        raise OperationError(f"{vm}: {reason} with --restore-point")
-    return matches[-1]
+    found = [(x, ref) for ref, record in records.items() for x in restore_points_of(record)]
+    found.sort(key=lambda each: (each[0].order, each[1]))
+    try:
+        chosen = select_restore_point([point for point, _ in found], restore_point)
+    except NoRestorePoint as error:
+        raise NotFound(f"{vm} has {error}") from None
+    except AmbiguousRestorePoint as error:
+        raise OperationError(f"{vm}: {error} with --restore-point") from None
+    return next(ref for point, ref in found if point is chosen), chosen.made
 
 
 def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, Any]:
@@ -372,10 +385,11 @@ def describe_state(point: RestorePoint) -> str:
     """Return the STATE cell of a restore point: "damaged", "no checksums" or "ok".
 
     For a pinned restore point, ", pinned" is appended, and for a foreign one ", other owner".
-    The names of excluded disks follow.
+    The names of lost and excluded disks follow.
     """
     state = "damaged" if point.damage else "ok" if point.checksums else "no checksums"
     state += ", pinned" * point.pinned + ", other owner" * point.foreign
+    state += f", lacks lost {point.lost}" if point.lost else ", no disks" * point.diskless
     return f"{state}, excludes {point.excluded}" if point.excluded else state
 
 

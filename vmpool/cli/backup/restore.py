@@ -7,27 +7,25 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from vmpool.backup.jobs.operations import select_backup, select_newest_item
-from vmpool.backup.restore.recovery import StoreRecovery, listings_by_vm
+from vmpool.backup.jobs.operations import select_backup
+from vmpool.backup.restore.recovery import StoreRecovery
 from vmpool.backup.restore.vm import PartialRestore, restore
-from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.listing import vm_name_of
 from vmpool.cli.backup.options import (
     FromOption,
     RestorePointOption,
-    print_nested_stores,
     reject_unused_options,
 )
 from vmpool.cli.backup.pool_backups import ScheduleOption, restore_in_pool
-from vmpool.cli.disks.contents import print_import_notes, show_new_vm
+from vmpool.cli.backup.restore_all import DeletedVms, Scope, check_store, restore_all
+from vmpool.cli.backup.store_access import as_seen_by, read_store
+from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
-from vmpool.client.batch import Batch
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import NotFound, OperationError, UsageError, interruptible, wrap_os_error
+from vmpool.client.errors import UsageError, interruptible
 from vmpool.client.lookup import find
-from vmpool.client.options import DisconnectedFlag, JsonFlag, YesFlag, pool_session
+from vmpool.client.options import DisconnectedFlag, JsonFlag, YesFlag, given_options, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
@@ -42,6 +40,21 @@ VmArgument = Annotated[
 AllFlag = Annotated[
     bool,
     typer.Option("--all", help="With --from, restore all VMs that this pool does not have yet."),
+]
+ExcludeOption = Annotated[
+    list[str] | None, typer.Option(metavar="VM", help="With --all, leave out this VM (repeatable).")
+]
+DeletedOption = Annotated[
+    DeletedVms | None,
+    typer.Option(
+        "--destroyed",
+        help="With --all, what to do with VMs that were deleted after their last backup. Default: "
+        "list them, leave them out, and exit with status 1.",
+    ),
+]
+MadeByOption = Annotated[
+    str,
+    typer.Option(metavar="POOL_ID", help="With --all, use only the backups that this pool made."),
 ]
 KeepIdentityFlag = Annotated[
     bool,
@@ -72,6 +85,9 @@ def restore_vm(
     vm: VmArgument = "",
     *,
     is_all: AllFlag = False,
+    exclude: ExcludeOption = None,
+    deleted: DeletedOption = None,
+    made_by: MadeByOption = "",
     source: FromOption = None,
     restore_point: RestorePointOption = "",
     schedule_name: ScheduleOption = "",
@@ -91,8 +107,7 @@ def restore_vm(
 
     With --all, a VM that fails does not stop the others. Repeat the command to restore the rest.
     """
-    if is_all == bool(vm) or (is_all and name):
-        raise UsageError("specify either one VM, or --all without --name")
+    _check_scope(context, vm, is_all=is_all)
     terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, "--all", "--keep-identity")
     options: dict[str, Any] = {"name": name, "sr": sr, "network": network, "force": force}
@@ -102,23 +117,34 @@ def restore_vm(
         with pool_session(context) as client:
             restore_in_pool(client, terminal, vm, **options)
         return
-    select = partial(select_backup, source, force=force, progress=terminal)
-    backup = None if is_all else select(vm, restore_point)
-    if keeps_identity:
-        confirm(OLD_POOL_WARNING, is_confirmed=yes)
+    view = read_store(source, vm)
+    check_store(view, made_by)
+    scope = Scope(restore_point, made_by, frozenset(map(view.find_vm, exclude or ())), deleted)
     with pool_session(context) as client, source.read_lock():
+        view = as_seen_by(client, view)
+        select = partial(select_backup, view, force=force, progress=terminal)
+        backup = None if is_all else select(vm, restore_point)
+        if keeps_identity:
+            confirm(OLD_POOL_WARNING, is_confirmed=yes)
         options["sr"] = sr and find(client, "SR", sr)
         options["network"] = network and find(client, "network", network)
         start = partial(_restore_from, client, terminal, keeps_identity=keeps_identity, **options)
         if backup is None:
-            recovery = StoreRecovery(
-                client, source, start, keeps_identity=keeps_identity, force=force
-            )
-            _restore_all(recovery, terminal, restore_point)
+            recovery = StoreRecovery(client, source, start, keeps_identity, force)
+            restore_all(recovery, terminal, view, scope)
             return
         with interruptible("nothing was restored"), _print_partial_restore(client, terminal):
             ref = source.with_local_backup(backup, start, force=force)
         show_new_vm(client, terminal, ref)
+
+
+def _check_scope(context: typer.Context, vm: str, *, is_all: bool) -> None:
+    """Raise UsageError unless the options select either one VM or all."""
+    given = given_options(context)
+    if is_all == bool(vm) or (is_all and "--name" in given):
+        raise UsageError("specify either one VM, or --all without --name")
+    if vm and (unused := [x for x in given if x in {"--exclude", "--destroyed", "--made-by"}]):
+        raise UsageError(f"{', '.join(unused)} cannot be used without --all")
 
 
 def _restore_from(
@@ -132,52 +158,6 @@ def _restore_from(
             "yellow",
         )
     return restore(client, terminal, store, backup, **options)
-
-
-def _restore_all(recovery: StoreRecovery, terminal: Terminal, restore_point: str) -> None:
-    """Restore each VM of a backup store that the pool lacks, and print the results.
-
-    Raises:
-        NotFound: The store has no backups.
-        OperationError: A VM has failed, or an unreadable item may be the backup of another VM.
-    """
-    client, source = recovery.client, recovery.source
-    listing = source.listing()
-    listings = listings_by_vm(listing)
-    unknown = [x for x in listing.strays if x.may_hide_backup and x.vm not in listings]
-    print_nested_stores(terminal, source)
-    if not (listings or unknown):
-        raise NotFound(f"there are no backups in {source.name}")
-    batch, restored, skipped = Batch(client, terminal, len(listings) + len(unknown)), [], []
-    with interruptible("repeat the command to restore the remaining VMs"):
-        for vm, own in listings.items():
-            name = vm_name_of(own.items) or vm
-            with batch.item(name), wrap_os_error(source.name):
-                if present := recovery.resume(vm):
-                    skipped.append({"vm": vm, "name": name, "uuid": present})
-                    terminal.print_text(f"{name}: skipped, because it exists as {present}")
-                    continue
-                item = select_newest_item(own, vm, restore_point, source.name)
-                backup = item.require_description(force=recovery.force)
-                uuid = recovery.restore(backup)
-                restored.append(
-                    {"vm": vm, "name": name, "uuid": uuid, "restore_point": backup.made}
-                )
-                print_import_notes(client, terminal, uuid)
-                terminal.print_text(f"{name}: restored from {backup.made} as {uuid}", "green")
-    for problem in unknown:
-        terminal.print_note(problem.text, "red")
-    failed = [*batch.failed, *(problem.vm or source.name for problem in unknown)]
-    terminal.print_json({"restored": restored, "skipped": skipped, "failed": failed})
-    terminal.print_text(
-        f"VMs restored: {len(restored)}, skipped: {len(skipped)}. Restored VMs are halted, and "
-        "start automatically only after you have started them once."
-    )
-    if failed:
-        raise OperationError(
-            f"not restored completely: {abbreviate(failed)}. Correct the errors above, and repeat "
-            "the command"
-        )
 
 
 @contextmanager

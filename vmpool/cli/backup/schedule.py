@@ -6,7 +6,7 @@ An edit sends only the settings that were given as options. The pool leaves the 
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from time import monotonic, sleep
+from time import monotonic
 from typing import Annotated, Final
 
 import typer
@@ -16,18 +16,18 @@ from shared.backup.retention import Retention
 from shared.limits.names import is_share
 from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupCompression
-from shared.xenapi.jobs import CHECK_SECRETS, SCAN
+from shared.xenapi.jobs import CHECK_SECRETS
 from shared.xenapi.vm_keys import BACKUP_SECRETS
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.listing import foreign_items
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.schedule_secrets import PASSWORD, PASSWORD_OVERRIDES
-from vmpool.backup.targets.states import expired_backups
 from vmpool.backup.targets.target import resolve_target
+from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup.pool_backups import OnlyTags, OnlyVms, schedule_records
+from vmpool.client.backup_scan import scan_store
 from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import ApiError, ClientError, NotFound, OperationError, UsageError
-from vmpool.client.lookup import find, pool_uuid
+from vmpool.client.lookup import backup_owner_id, find
 from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
@@ -39,8 +39,6 @@ SET_SCHEDULE: Final = "pool.set_backup_schedule"
 SELECTION_KEYS: Final = ("tags", "VMs", "excluded_VMs")
 HOURS_PER_DAY: Final = 24
 CHECK_TIMEOUT_S: Final = 60.0
-SCAN_TIMEOUT_S: Final = 120.0
-POLL_INTERVAL_S: Final = 0.25
 # The retention of a new schedule, as the pool sets it.
 DEFAULT_RETENTION: Final = {"hourly": 0, "daily": 7, "weekly": 4, "monthly": 0}
 
@@ -224,12 +222,10 @@ def _edit_schedule(
     secrets = _secrets_in_environment(terminal) if is_s3 else {}
     if "target" in changes:
         _check_target(client, terminal, name, old | changes, secrets=secrets)
-    is_uncounted = False
-    if "target" in changes and (old | changes).get("time"):
-        owner = Owner(pool_uuid(client), name)
-        is_uncounted = not _confirm_adoption(
-            terminal, owner, old, changes, is_confirmed=is_confirmed
-        )
+    is_adopting, accepted = bool("target" in changes and (old | changes).get("time")), 0
+    if is_adopting:
+        owner = Owner(backup_owner_id(client), name)
+        accepted = _confirm_adoption(owner, old, changes, is_confirmed=is_confirmed)
     if secrets:
         # Stored first, because the pool scans a new target immediately.
         client.call("pool.set_backup_secrets", name, secrets)
@@ -241,8 +237,10 @@ def _edit_schedule(
         count = len(client.call("VM_backup.get_scheduled_VMs", name))
         text = f"The schedule covers {count or 'no'} VM{'s' if count > 1 else ''}."
         terminal.print_note(text, "" if count else "yellow")
-    if is_uncounted and not is_confirmed and old.get("target") != new["target"]:
-        _confirm_after_scan(client, terminal, name, new)
+    if is_adopting and old.get("target") != new["target"]:
+        _confirm_after_scan(
+            client, terminal, name, new, accepted=None if is_confirmed else accepted
+        )
 
 
 def _secrets_in_environment(terminal: Terminal) -> Settings:
@@ -315,37 +313,30 @@ def _add_implied_settings(given: Settings, old: Settings) -> Settings:
     return implied | given
 
 
-def _confirm_adoption(
-    terminal: Terminal, owner: Owner, old: Settings, given: Settings, *, is_confirmed: bool
-) -> bool:
+def _confirm_adoption(owner: Owner, old: Settings, given: Settings, *, is_confirmed: bool) -> int:
     """Ask for confirmation if the retention would delete existing backups in a new target.
 
     `old` has the current settings of the schedule `owner`, and `given` the changes. The pool does
     not know these backups yet, so they are counted in the schedule's directory on this machine.
 
     Returns:
-        Whether the backups were counted: False if the target is unchanged, or is not a readable
-            backup store on this machine. This is not the user's response; a refusal raises an
-            error.
+        The number of deletions that the user has confirmed. A refusal raises an error.
     """
     directory, name = Path(given["target"]), owner.schedule or ""
     directory = directory if directory.name == name else directory / name
     if str(directory) == old.get("target") or not directory.is_absolute():
-        return False
+        return 0
     if not os.access(directory, os.R_OK | os.X_OK) or not (store := Store(directory)).exists:
-        return False
+        return 0
     new = old | given
     retention = {
         key: int(new.get(f"keep_{key}", default)) for key, default in DEFAULT_RETENTION.items()
     }
-    listing = store.listing()
-    _note_foreign(terminal, store.name, len(foreign_items(listing.items, owner)))
-    if deleted := expired_backups(
-        store, listing.owned_by(owner), Retention(**retention), trusts_clock=True
-    ):
-        share = f"{len(deleted)} of the {len(listing.backups)} backups in {directory}"
+    view = StoreView(store, store.listing(), owner)
+    if deleted := view.expired(Retention(**retention)):
+        share = f"{len(deleted)} of the {len(view.listing.backups)} backups in {directory}"
         confirm(f"The schedule's next run will delete {share}.", is_confirmed=is_confirmed)
-    return True
+    return len(deleted)
 
 
 def _note_foreign(terminal: Terminal, store: str, count: int) -> None:
@@ -357,33 +348,34 @@ def _note_foreign(terminal: Terminal, store: str, count: int) -> None:
         )
 
 
-def _confirm_after_scan(client: PoolClient, terminal: Terminal, name: str, new: Settings) -> None:
-    """Wait for the pool to scan a new target, and ask before its backups are pruned.
+def _confirm_after_scan(
+    client: PoolClient, terminal: Terminal, name: str, new: Settings, *, accepted: int | None
+) -> None:
+    """Have the pool scan a new target, and ask before its backups are pruned.
 
     Only scheduled runs delete backups, so the schedule's time is cleared until the user has
-    confirmed. The user is not asked if no backup would expire. If the scan outlasts
-    `SCAN_TIMEOUT_S`, a note is printed and the schedule stays active without confirmation.
+    confirmed. The user is asked if the scan fails, or if more backups would expire than the user
+    has `accepted`. None accepts any number.
 
     Raises:
         OperationError: The deletion was not confirmed. The schedule then runs only on demand.
     """
     (pool,) = client.call("pool.get_all")
-    deadline = monotonic() + SCAN_TIMEOUT_S
-    while any(x["lane"] == f"{SCAN} {name}" for x in client.call("task.get_jobs")):
-        if monotonic() > deadline:
-            terminal.print_note(
-                "The pool is still scanning the target, so its backups were not counted."
-            )
-            return
-        sleep(POLL_INTERVAL_S)
+    with terminal.track_task(f"Reading {new['target']}"):
+        error = scan_store(client, name)
     points = (x for record in schedule_records(client, name) for x in restore_points_of(record))
     _note_foreign(terminal, new["target"], sum(point.foreign for point in points))
     counts = client.call("pool.preview_set_backup_schedule", pool, {"time": new["time"]}, name)
-    if not int(counts["expiring"]):
+    if accepted is None or (not error and int(counts["expiring"]) <= accepted):
         return
     client.call(SET_SCHEDULE, pool, {"time": ""}, name)
     share = f"{counts['expiring']} of the {counts['restore_points']} backups in {new['target']}"
     warning = f"The schedule's next run will delete {share}."
+    if error:
+        warning = (
+            f"The schedule's next run may delete backups in {new['target']}. They cannot be counted,"
+            f" because the store cannot be read: {error}."
+        )
     try:
         confirm(warning, is_confirmed=False)
     except (OperationError, typer.Abort):

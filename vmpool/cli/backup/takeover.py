@@ -1,21 +1,18 @@
 """`vmpool backup take-over`: makes this pool the owner of the backups in a store (ADR 142)."""
 
 from collections import Counter
-from datetime import UTC, datetime
 
 import typer
-from msgspec.structs import replace
 
-from shared.backup.restore_points import expired_restore_points, restore_points_of
-from shared.backup.retention import retention_of
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.ownership import Owner
+from vmpool.backup.targets.states import list_with_owners
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.cli.backup.options import FromOption, reject_unused_options
-from vmpool.cli.backup.pool_backups import ScheduleOption, schedule_records
+from vmpool.cli.backup.pool_backups import ScheduleOption
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import NotFound, UsageError
-from vmpool.client.lookup import pool_uuid
+from vmpool.client.lookup import backup_owner_id
 from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
@@ -41,7 +38,7 @@ def take_over(
         if source is None:
             store = _take_over_in_pool(client, terminal, schedule_name, is_confirmed=yes)
         else:
-            store = _take_over_store(source, Owner(pool_uuid(client)), is_confirmed=yes)
+            store = _take_over_store(source, Owner(backup_owner_id(client)), is_confirmed=yes)
     terminal.print_json({"store": store, "taken_over": True})
     terminal.print_text(f"The backups in {store} now belong to this pool.")
 
@@ -62,15 +59,13 @@ def _take_over_in_pool(
             f"there is no backup schedule {name or 'yet'}. Create one with `vmpool backup schedule"
             " --to STORE`, or name the store with --from"
         )
-    store, retention = str(schedules[name]["target"]), retention_of(schedules[name])
-    foreign = expiring = 0
-    for points in map(restore_points_of, schedule_records(client, name)):
-        owned = [replace(point, foreign=False) for point in points]
-        foreign += sum(point.foreign for point in points)
-        expiring += len(expired_restore_points(owned, retention, datetime.now(UTC)))
+    store = str(schedules[name]["target"])
+    # Unlike the scan before an edit, this one has no time limit, because nothing has changed yet.
+    run_command_task(client, terminal, "VM_backup.scan", name, label=f"Reading {store}")
+    counts = client.call("VM_backup.preview_take_over", name)
     confirm(
-        f"The schedule will own all backups in {store}, including {foreign} of other pools or"
-        f" schedules. Its next scheduled run will delete up to {expiring} backups.",
+        f"The schedule will own all backups in {store}, including {counts['foreign']} of other pools"
+        f" or schedules. Its next scheduled run will delete up to {counts['expiring']} backups.",
         is_confirmed=is_confirmed,
     )
     run_command_task(client, terminal, "VM_backup.take_over", name, label=f"Taking over {store}")
@@ -79,7 +74,7 @@ def _take_over_in_pool(
 
 def _take_over_store(store: BackupTarget, owner: Owner, *, is_confirmed: bool) -> str:
     """Make `owner` the owner of a store's backups after a confirmation, and return its name."""
-    pools = Counter(item.owner.pool if item.owner else "" for item in store.listing().items)
+    pools = Counter(item.owner.pool if item.owner else "" for item in list_with_owners(store).items)
     counts = [f"{count} of pool {pool or '(unknown)'}" for pool, count in sorted(pools.items())]
     confirm(
         f"This pool ({owner.pool}) will own all backups in {store.name}, and its retention will"

@@ -23,13 +23,15 @@ from pool_master.core.protection.backup.schedules import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
-from pool_master.core.schema.datamodel import EMPTY_MAP, command, operation, query
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, command, operation, query
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, BackupSchedule, VmBackup
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
-from shared.backup.restore_points import describe_ambiguous_newest, parse_restore_points
+from shared.backup.deletion import ChangeRefused, assert_owned, select_deletions
+from shared.backup.restore_points import parse_restore_points
+from shared.backup.selection import AmbiguousRestorePoint, select_restore_point
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
@@ -79,7 +81,8 @@ def restore(
 ) -> list[ev.Event]:
     """Restore a backup as a halted VM, and return the VM.
 
-    `restore_point` is the timestamp of the backup, by default the latest. If the original VM no
+    `restore_point` is the timestamp of the backup, by default the latest. The default is refused if
+    that backup may be from another copy of the VM, or lacks a lost disk. If the original VM no
     longer exists, the restored VM takes over its identity. Otherwise it gets a new identity. By
     default, the VM has the original's name and networks, and its disks are in the pool's default
     SR. `new_name`, `network` and `sr` override this. With `disconnected`, its VIFs stay
@@ -88,10 +91,7 @@ def restore(
     The restore of a damaged backup fails and creates nothing. With `force` it also fails, but the
     VM is created from the readable data, and the error lists the bad byte ranges.
     """
-    if restore_point and restore_point not in self.backups:
-        raise InvalidValue("restore_point", restore_point)
-    if not restore_point and (reason := describe_ambiguous_newest(self.points)):
-        raise OperationNotAllowed(f"{self.name_label}: {reason}")
+    _assert_selectable(self, restore_point)
     target_sr = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
     target_network = NULL_NETWORK if is_null(network) else network_of(pool, network).ref
     options = {
@@ -108,9 +108,46 @@ def restore(
 
 
 @call(operation, role=Role.POOL_OPERATOR)
-def verify(pool: Pool, context: Context, self: VmBackup) -> list[ev.Event]:
-    """Test the latest backup: restore it, boot it in an isolated network, and delete the VM."""
-    return _accept_job(pool, context, BackupAction.VERIFY, self.schedule, (self.VM_uuid,))
+def verify(pool: Pool, context: Context, self: VmBackup, restore_point: str = "") -> list[ev.Event]:
+    """Test a backup: restore it, boot it in an isolated network, and delete the VM.
+
+    `restore_point` selects the backup as in VM_backup.restore.
+    """
+    _assert_selectable(self, restore_point)
+    vms = (self.VM_uuid,)
+    return _accept_job(
+        pool, context, BackupAction.VERIFY, self.schedule, vms, restore_point=restore_point
+    )
+
+
+@call(query)
+def get_candidates(pool: Pool, VM_uuid: str) -> tuple[StringMap, ...]:
+    """Return the default restore point of a VM among all schedules, or the ones to choose from.
+
+    Each entry has the keys `schedule`, `restore_point` and `reason`. The reason explains why there
+    is no default, and is empty for the default. The result is empty if the VM has no backups.
+    """
+    refs = {name: vm_backup_ref(VM_uuid, name) for name in pool.record.schedules}
+    records = {name: pool.vm_backups[ref] for name, ref in refs.items() if ref in pool.vm_backups}
+    schedules = {point: name for name, record in records.items() for point in record.points}
+    points, reason = sorted(schedules, key=lambda point: point.order), ""
+    try:
+        points = [select_restore_point(points)] if points else []
+    except AmbiguousRestorePoint as error:
+        points, reason = list(error.candidates), error.reason
+    return tuple(
+        {"schedule": schedules[x], "restore_point": x.made, "reason": reason} for x in points
+    )
+
+
+def _assert_selectable(self: VmBackup, restore_point: str) -> None:
+    """Refuse an unknown restore point, and an ambiguous default. The job checks the store again."""
+    if restore_point and restore_point not in self.backups:
+        raise InvalidValue("restore_point", restore_point)
+    try:
+        select_restore_point(self.points, restore_point)
+    except AmbiguousRestorePoint as error:
+        raise OperationNotAllowed(f"{self.name_label}: {error}") from None
 
 
 @call(operation, role=Role.POOL_OPERATOR)
@@ -163,8 +200,8 @@ def delete(
 ) -> list[ev.Event]:
     """Start a job that deletes backups, including damaged ones.
 
-    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The task
-    fails if a backup is pinned, or if a damaged backup depends on it.
+    `restore_points` lists the timestamps of the backups, which are keys of `backups`. The call
+    is refused if a backup is pinned or foreign. The task fails if a damaged backup depends on one.
     """
     return _accept_backup_change(
         pool, context, self, action=BackupAction.DELETE, names=restore_points
@@ -178,17 +215,19 @@ def _accept_backup_change(
 
     Raises:
         InvalidValue: `names` is empty, or contains a name that is not a backup of this VM.
-        OperationNotAllowed: another pool or schedule owns one of the backups.
+        OperationNotAllowed: another pool or schedule owns one of the backups, or one that is to be
+            deleted is pinned.
     """
     for name in names or ("",):
         if name not in self.backups:
             raise InvalidValue("restore_point", name)
-    for point in self.points:
-        if point.foreign and point.made in names:
-            raise OperationNotAllowed(
-                f"the backup {point.made} of {self.name_label} belongs to another pool or schedule;"
-                " change it there, or run `vmpool backup take-over` first"
-            )
+    try:
+        if action is BackupAction.DELETE:
+            select_deletions(self.points, names, context.now)
+        else:
+            assert_owned(select_restore_point(self.points, names[0]))
+    except ChangeRefused as error:
+        raise OperationNotAllowed(f"{self.name_label}: {error}") from None
     joined = ",".join(dict.fromkeys(names))
     return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
 
@@ -207,6 +246,17 @@ def scrub(
         if vm_backup_ref(uuid, name) not in pool.vm_backups:
             raise InvalidValue("VM_uuids", uuid)
     return _accept_job(pool, context, BackupAction.SCRUB, name, VM_uuids or all_uuids)
+
+
+@call(operation, role=Role.POOL_OPERATOR)
+def scan(pool: Pool, context: Context, schedule: str = "") -> list[ev.Event]:
+    """Start a job that reads a schedule's store, and updates the VM_backup records.
+
+    A preview counts only the backups in these records, so call this first. The default schedule is
+    the unnamed one, or else the first.
+    """
+    name = schedule or _default_schedule(pool)
+    return _accept_job(pool, context, BackupAction.SCAN, name, ())
 
 
 @call(operation, role=Role.POOL_ADMIN)

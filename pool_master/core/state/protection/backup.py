@@ -133,7 +133,9 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         runtime(
             "for each backup: sequence (higher for later backups), utc_offset_s, checksums, pinned,"
             " damage, unreadable, stored (bytes), quiescence, foreign (another pool or schedule"
-            " owns it), deleting and excluded (the names of the disks whose data it omits); a"
+            " owns it), deleting, excluded (the names of the disks whose data it omits), writer and"
+            " owner (the IDs of other pools), devices (the numbers of its disks), diskless, and"
+            " lost_devices and lost (the numbers and names of the disks that the VM had lost); a"
             " missing key means 0, false, empty or unknown"
         ),
     ] = NO_ENTRIES
@@ -169,6 +171,7 @@ class BackupAction(StrEnum):
     SCRUB = "scrub"
     CHECK = "check"
     TAKE_OVER = "take_over"
+    SCAN = "scan"
 
 
 class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):

@@ -1314,7 +1314,7 @@ def back_up_under(example: Example, schedule: str, *, fails: bool = False) -> Ex
     def engine(*_: Any, **__: Any) -> Any:
         if fails:
             raise OperationError("it failed")
-        return SimpleNamespace(name="vm", vm=VM_UUID, excluded_names="")
+        return SimpleNamespace(name="vm", vm=VM_UUID, excluded_names="", lost_names="")
 
     target: Any = SimpleNamespace(name="share", bytes_used=lambda _: 1, location_of=lambda _: "")
     vms: Any = {VM: {"name_label": "vm", "uuid": VM_UUID}}

@@ -3,9 +3,9 @@
 from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 
+from shared.backup.deletion import select_deletions
 from shared.backup.restore_points import (
     RestorePoint,
-    expired_restore_points,
     parse_restore_points,
 )
 from shared.backup.retention import Retention
@@ -22,7 +22,7 @@ def point(day: int, **state: Any) -> RestorePoint:
 
 def deleted(points: list[RestorePoint], retention: Retention = TWO_DAYS, **how: Any) -> list[int]:
     now = NOW + timedelta(days=how.pop("today", 0))
-    return [(x.moment - NOW).days for x in expired_restore_points(points, retention, now, **how)]
+    return [(x.moment - NOW).days for x in select_deletions(points, retention, now, **how)]
 
 
 def test_a_pinned_backup_is_kept_in_addition_to_the_others() -> None:
@@ -68,5 +68,5 @@ def test_backups_keep_their_months_when_the_schedule_moves_to_another_zone() -> 
         RestorePoint(made=f"2026-03-31T{hour}-30-00Z", utc_offset_s=7_200) for hour in (21, 22)
     ]
     now = datetime(2026, 4, 2, tzinfo=UTC)
-    assert expired_restore_points(in_utc, Retention(monthly=12), now) == []
-    assert expired_restore_points([*in_utc, *in_berlin], Retention(monthly=12), now) == in_utc[-1:]
+    assert select_deletions(in_utc, Retention(monthly=12), now) == []
+    assert select_deletions([*in_utc, *in_berlin], Retention(monthly=12), now) == in_utc[-1:]

@@ -37,7 +37,7 @@ OTHER_NAMES = {
     *("directory enable --bind-user", "directory enable --group-attribute"),
     *("sr relocate location", "sr relocate --ceph-pool", "host accept-change bridge"),
     *("vm create --guest-user", "vm import --guest-user"),
-    *("pci create-group name", "pool proxy --as"),
+    *("pci create-group name", "pool proxy --as", "backup restore --made-by"),
     *("vmware plan --vmware-user", "vmware plan --network"),
     *(f"vmware {verb} vms" for verb in ("copy", "test", "cutover", "rollback")),
 }

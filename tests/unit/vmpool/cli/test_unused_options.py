@@ -30,7 +30,7 @@ def import_error(line: str) -> BaseException | None:
         ("run", "--copy-to elsewhere"),
         ("run --to s3://bucket/path", "--copy-to elsewhere"),
         ("run --to .", "--schedule offsite"),
-        ("verify web", "--restore-point 2026"),
+        ("verify", "--restore-point 2026"),
         ("verify --from .", "--restore-point 2026"),
         ("verify", "--limit 1"),
         ("verify", "--expect login"),

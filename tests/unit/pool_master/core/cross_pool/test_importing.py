@@ -8,7 +8,9 @@ from pool_master.core.log.events import VmDestroyed, VmHalted
 from pool_master.core.log.network_events import NetworkCreated, NetworkDestroyed, VifCreated
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.subject import Actor, ActorKind
+from shared.backup.managed_state import recovery_job
 from shared.xenapi.enums import Role
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NetworkRef, VifRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import network_identity
 from tests.support.controllers import alerts
@@ -210,3 +212,11 @@ def test_a_disabled_nic_is_disconnected_if_the_importer_may_not_disable_it() -> 
     example.when_called(method, vm, vbds, [vif | {"locking_mode": "disabled"}], *rest).then_apply()
     (copy,) = made_by(example, 1)["VIFs"]
     assert record(example, "VIF", copy)["disconnected"]
+
+
+def test_concurrent_recoveries_cannot_restore_a_vm_twice() -> None:
+    example = a_vm()
+    call = (*Kept(example).back(pool="lost pool"), recovery_job(example.pool.vms[VM].uuid).id)
+    example.when_called("VM.destroy", VM).then_apply()
+    example.when_called(*call).then_apply()
+    assert isinstance(example.when_called(*call).refusal, OperationNotAllowed)

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-YKUXG53B.js";import"./chunk-TEYBWM6D.js";import"./chunk-KEFMH4Y7.js";import"./chunk-UV62EAZ5.js";import"./chunk-RRCV4FJ5.js";import"./chunk-RGN2YWI4.js";import"./chunk-BGPZ3G7Y.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-GYEOQ2G5.js";import"./chunk-YZ4AXSXG.js";import"./chunk-UVCZKJ7U.js";import"./chunk-YOOSWPVD.js";import"./chunk-QVZQKHI3.js";import"./chunk-HGGETEO3.js";import"./chunk-BGPZ3G7Y.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-FL3KD4CS.js";import"./chunk-VXHUJZES.js";import"./chunk-UV62EAZ5.js";import"./chunk-RRCV4FJ5.js";import"./chunk-BGPZ3G7Y.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
