@@ -269,6 +269,14 @@ PASSWORD_FILE_LINE_IGNORED: Final = _MASTERS.condition(
     remedy="Run `vmpool doctor` on that machine, and follow its advice.",
     until="the master has started with a corrected file, or has left the pool",
 )
+ALERT_CHANNEL_FAILED: Final = _MASTERS.condition(
+    "ALERT_CHANNEL_FAILED",
+    WARNING,
+    "An email or webhook channel [cannot deliver](#failing-channels), or its mail server refuses a "
+    "recipient. `about` is the channel's name, or `CHANNEL/ADDRESS`.",
+    remedy="Check the receiver and the channel's settings.",
+    until="a notification is delivered, or the channel or the recipient is removed",
+)
 JOB_CANNOT_START: Final = _MASTERS.condition(
     "JOB_CANNOT_START",
     WARNING,

@@ -284,7 +284,7 @@ async def _connect(
             return connection
         connection[1].transport.abort()
         raise ImportFailed(f"{name} belongs to this pool: masters do not connect to it for users")
-    raise ImportFailed(f"{name} cannot be reached: {last_error}")
+    raise ImportFailed(f"{name} cannot be reached: {last_error}") from last_error
 
 
 async def _check_proxied_host(name: str, is_allowed: AddressFilter) -> None:

@@ -10,15 +10,20 @@ import binascii
 import contextlib
 import hashlib
 import hmac
+import os
+import re
 import smtplib
+import socket
 import ssl
 import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from datetime import time
 from email.message import EmailMessage
-from email.utils import formatdate
+from email.utils import formatdate, parseaddr
+from http.client import InvalidURL
 from pathlib import Path
 from typing import Final, Literal, Protocol
+from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
 
 import msgspec
@@ -45,10 +50,69 @@ SMTP_TIMEOUT_S: Final = 20.0
 PRIORITY_MAX: Final = 4
 SMTP_READY: Final = 220  # the status code of a mail server's greeting
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - defined by the standard
+SMTP_TEMPORARY: Final = range(400, 500)
+_REASONS: Final = {
+    ssl.SSLCertVerificationError: "the server's certificate is not valid",
+    ssl.SSLError: "the TLS handshake has failed",
+    socket.gaierror: "the server's name cannot be resolved",
+    TimeoutError: "the server does not respond",
+    smtplib.SMTPServerDisconnected: "the server has closed the connection, or does not respond",
+    smtplib.SMTPNotSupportedError: "the server does not offer STARTTLS or a login",
+}
 
 
 class DeliveryFailed(OSError):
-    """The receiver did not respond or rejected the notification; the text gives details."""
+    """The receiver did not respond or rejected the notification; the text gives details.
+
+    `reason` is for an alert, which all users can read. It has no part of a URL, and none of the
+    receiver's text, which may repeat a secret.
+    """
+
+    def __init__(self, text: str, *, reason: str = "the receiver has rejected it") -> None:
+        super().__init__(text)
+        self.reason = reason
+
+
+class RecipientsRefused(DeliveryFailed):
+    """Only some recipients have got a mail.
+
+    Attributes:
+        statuses: the SMTP status of each other recipient, by address.
+        deferred: the channel for those whose refusal is temporary, or None.
+    """
+
+    def __init__(self, mail: "Mail", responses: Mapping[str, tuple[int, bytes]]) -> None:
+        refusals = (f"{x} ({y[0]} {y[1].decode(errors='replace')})" for x, y in responses.items())
+        super().__init__(f"{mail.server} refuses {', '.join(refusals)}")
+        self.statuses = {address: status for address, (status, _) in responses.items()}
+        later = [x for x in mail.to if self.statuses.get(parseaddr(x)[1]) in SMTP_TEMPORARY]
+        self.deferred = msgspec.structs.replace(mail, to=later) if later else None
+
+
+def _public_reason(error: BaseException) -> str:
+    """Return the `reason` of a `DeliveryFailed` for an error of smtplib or urllib."""
+    match error:
+        case DeliveryFailed():
+            reason = error.reason
+        case HTTPError():
+            reason = f"the server has responded with HTTP status {error.code}"
+        case URLError(reason=BaseException() as cause):
+            reason = _public_reason(cause)
+        case smtplib.SMTPRecipientsRefused():
+            refusals = (
+                f"{x} (SMTP status {status})" for x, (status, _) in error.recipients.items()
+            )
+            reason = f"the server refuses {', '.join(refusals)}"
+        case smtplib.SMTPAuthenticationError():
+            reason = f"the server refuses the login (SMTP status {error.smtp_code})"
+        case smtplib.SMTPResponseException():
+            reason = f"the server has responded with SMTP status {error.smtp_code}"
+        case OSError(errno=int(number)) if not isinstance(error, ssl.SSLError | socket.gaierror):
+            reason = f"the server cannot be reached ({os.strerror(number)})"
+        case _:
+            found = (text for kind, text in _REASONS.items() if isinstance(error, kind))
+            reason = next(found, "the request has failed")
+    return reason
 
 
 class Channel(Protocol):
@@ -121,6 +185,7 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         Raises:
             DeliveryFailed: the server is unreachable or rejects the mail, or `user` has no
                 password.
+            RecipientsRefused: the server has accepted the mail for only some recipients.
         """
         mail = EmailMessage()
         mail["From"], mail["To"] = self.sender, ", ".join(self.to)
@@ -143,17 +208,18 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
                 ):
                     server.starttls(context=context)
                 if self.user and not self.password:
-                    raise DeliveryFailed(
-                        f"{self.server}: no password is set for {self.user} on this server"
-                    )
+                    reason = f"no password is set for {self.user} on this server"
+                    raise DeliveryFailed(reason, reason=reason)
                 if self.user:
                     server.login(self.user, self.password)
-                server.send_message(mail)
+                refused = server.send_message(mail)
                 # The server has accepted the mail, regardless of its response to QUIT.
                 with contextlib.suppress(OSError, smtplib.SMTPException):
                     server.quit()
         except (OSError, ValueError, smtplib.SMTPException) as error:
-            raise DeliveryFailed(f"{self.server}: {error}") from error
+            raise DeliveryFailed(f"{self.server}: {error}", reason=_public_reason(error)) from error
+        if refused:
+            raise RecipientsRefused(self, refused)
 
     def _connect(self, host: str, port: int, context: ssl.SSLContext) -> smtplib.SMTP:
         if self.security == "tls":
@@ -187,10 +253,11 @@ class RestrictedMail(Mail, frozen=True, kw_only=True):
         assert server.sock is not None
         if server.sock.getsockname()[0] == server.sock.getpeername()[0]:
             server.close()
-            raise OSError(
+            reason = (
                 "the address belongs to the master, which is not allowed for a server set "
                 "through the API"
             )
+            raise DeliveryFailed(reason, reason=reason)
         return server
 
     def _address_of(self, host: str) -> str:
@@ -200,7 +267,7 @@ class RestrictedMail(Mail, frozen=True, kw_only=True):
         try:
             return asyncio.run(resolve())[0]
         except ImportFailed as error:
-            raise OSError(error.description[-1]) from error
+            raise DeliveryFailed(error.description[-1], reason=error.description[-1]) from error
 
 
 class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -257,8 +324,12 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def _post(self, body: bytes, headers: Mapping[str, str], proxy: HttpProxy | None) -> None:
         try:
             post(self.url, body, headers, proxy=proxy)
-        except OSError as error:
-            raise DeliveryFailed(f"{urlsplit(self.url).hostname}: {error}") from error
+        except (OSError, ValueError) as error:
+            text, reason = str(error), _public_reason(error)
+            # These errors quote the URL.
+            if isinstance(error.__cause__, InvalidURL) or not isinstance(error, OSError):
+                text = reason = "the URL is invalid"
+            raise DeliveryFailed(f"{urlsplit(self.url).hostname}: {text}", reason=reason) from error
 
 
 class RestrictedWebhook(Webhook, frozen=True, kw_only=True):
@@ -279,7 +350,11 @@ class RestrictedWebhook(Webhook, frozen=True, kw_only=True):
         try:
             asyncio.run(post_restricted())
         except ImportFailed as error:
-            raise DeliveryFailed(error.description[-1]) from error
+            text, cause = error.description[-1], error.__cause__
+            # Without a cause, the text is the pool's own. Even the host's name may be a secret.
+            host = re.escape(urlsplit(self.url).hostname or "")
+            own = re.sub(rf"(?<!\S){host}(?!\S)", "the server", text)
+            raise DeliveryFailed(text, reason=_public_reason(cause) if cause else own) from error
 
 
 class _Channels(Struct, frozen=True, forbid_unknown_fields=True):

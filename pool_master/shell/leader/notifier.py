@@ -3,40 +3,52 @@
 A leader can fail while it sends a notification, and its successor cannot know whether that arrived.
 The leader therefore records which alerts a notification contains before sending it
 (`AlertNotificationStarted`), and records the delivery afterwards (`AlertNotificationSent`). A
-failing channel is retried with exponential backoff, and does not delay the other channels.
+failing channel is retried with exponential backoff, and does not delay the other channels. It
+raises an alert, which those channels send.
 
 Notifications are rate-limited, so that an outage does not cause hundreds of emails. After BURST_MAX
 notifications within an hour, a channel sends at most one every THROTTLED_INTERVAL_S.
 
 Safety: no alert is lost, because only `AlertNotificationSent` advances a channel's position. A new
 leader repeats an unconfirmed notification with the same content and ID, so receivers can drop the
-duplicate.
+duplicate. A mail that some recipients have got counts as sent, so that one wrong address does not
+block the others. Each refused recipient has an alert.
 """
 
 import asyncio
 import itertools
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from email.utils import parseaddr
 from functools import partial
 from typing import Final
 
 import structlog
 
+from pool_master.core.api.alerts import channel_failures
 from pool_master.core.api.alerts.notifications import (
     Notification,
     last_silenced_position,
     next_notification,
     summary_day,
-    web_ui_url,
+    trial_notification,
 )
 from pool_master.core.hosts.quorum import Masters
 from pool_master.core.log.events import Actor, ActorKind, MapKeySet
 from pool_master.core.state.alert import AlertNotificationSent, AlertNotificationStarted
 from pool_master.shell.leader.alert_settings import AlertSettings
-from pool_master.shell.leader.channels import Channel, DeliveryFailed, summary_times
+from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
+from pool_master.shell.leader.channels import (
+    Channel,
+    DeliveryFailed,
+    Mail,
+    RecipientsRefused,
+    summary_times,
+)
 from pool_master.shell.leader.standbys import MasterStatusReader
 from pool_master.shell.log.changes import ANY, ChangeNotifier
 from pool_master.shell.log.writer import Proposal, Writer
+from shared.alerts import catalog
 from shared.messaging.bus import BusUnavailable
 from shared.process.backoff import Backoff
 from shared.protocol.codec import datetime_from_us
@@ -50,6 +62,9 @@ BATCH_DELAY_S: Final = 2.0
 POLL_INTERVAL_S: Final = 60.0
 RETRY_DELAY_S_MIN: Final = 2.0
 RETRY_DELAY_S_MAX: Final = 300.0
+FAILURES_TO_ALERT: Final = 3
+# The attempts for a recipient whose refusal is temporary, as with greylisting: about half an hour.
+REDELIVERIES_MAX: Final = 14
 BURST_MAX: Final = 5
 BURST_WINDOW_S: Final = 3_600.0
 THROTTLED_INTERVAL_S: Final = 600.0
@@ -62,6 +77,11 @@ def throttle_delay_s(sent_at: Sequence[float]) -> float:
     """
     is_throttled = len(sent_at) >= BURST_MAX and sent_at[-1] - sent_at[-BURST_MAX] < BURST_WINDOW_S
     return THROTTLED_INTERVAL_S if is_throttled else 0.0
+
+
+def _subjects(name: str, channel: Channel) -> set[str]:
+    recipients = channel.to if isinstance(channel, Mail) else []
+    return channel_failures.channel_subjects(name, [parseaddr(x)[1] for x in recipients])
 
 
 class Notifier:
@@ -100,7 +120,15 @@ class Notifier:
                     task = group.create_task(self._run_channel(name, channels[name], is_new=is_new))
                     sending[name] = channels[name], task
                 is_new = True
+                await self._resolve_removed(channels)
                 await self._changes.wait(self._writer.pool.record.ref, POLL_INTERVAL_S)
+
+    async def _resolve_removed(self, channels: Mapping[str, Channel]) -> None:
+        """Resolve the alerts about channels and recipients that are not among `channels`."""
+        known = {about for name, x in channels.items() for about in _subjects(name, x)}
+        await resolve_alerts(
+            self._writer, catalog.ALERT_CHANNEL_FAILED, lambda x: x.about not in known
+        )
 
     async def _load_secrets(self) -> None:
         while True:
@@ -145,54 +173,82 @@ class Notifier:
         await self._writer.submit(Proposal(lambda _: [event], actor, command_id, "alert secrets"))
 
     async def test(self) -> dict[str, str]:
-        """Send a test notification to all channels concurrently.
+        """Send a test notification to all channels concurrently, and update their alerts.
 
         Returns:
             The error text for each channel by name, or "" if the delivery succeeded.
         """
         pool = self._writer.pool
-        now_s, record = self._wall_clock_us() // 1_000_000, pool.record
-        text = f"This is a test. {record.name_label} sends its alerts here.\n{web_ui_url(pool)}"
-        notice = Notification(
-            identity=f"{record.uuid}-test-{now_s}-{next(self._tests)}",
-            title=f"[{record.name_label}] test",
-            text=text,
-            sequence=pool.sequence,
-        )
-
-        async def try_send(channel: Channel) -> str:
-            try:
-                await self._settings.send(channel, notice, now_s)
-            except DeliveryFailed as error:
-                return str(error)
-            return ""
-
+        key = f"{self._wall_clock_us() // 1_000_000}-{next(self._tests)}"
+        notice = trial_notification(pool, key, sequence=pool.sequence)
         channels = self._settings.channels(pool)
-        return dict(
-            zip(channels, await asyncio.gather(*map(try_send, channels.values())), strict=True)
-        )
+        errors = await asyncio.gather(*(self._send(*x, notice) for x in channels.items()))
+        return {name: str(error or "") for name, error in zip(channels, errors, strict=True)}
 
     async def _serve(self, name: str, channel: Channel) -> None:
         """Send one channel's notifications until cancelled."""
         backoff = Backoff(initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX)
-        sent_at = deque[float](maxlen=BURST_MAX)
+        sent_at, failures = deque[float](maxlen=BURST_MAX), 0
         loop = asyncio.get_running_loop()
-        while True:
-            notice = await self._wait_for_notification(name, channel)
-            if not notice.is_recorded:
-                await self._record(AlertNotificationStarted(channel=name, sequence=notice.sequence))
-            try:
-                await self._settings.send(channel, notice, self._wall_clock_us() // 1_000_000)
-            except DeliveryFailed as error:
-                delay_s = backoff.next_delay_s()
-                log.warning("notifier.not_sent", channel=name, why=str(error), again_s=delay_s)
-                await asyncio.sleep(delay_s)
-                continue
-            backoff.reset()
-            sent = AlertNotificationSent(channel=name, sequence=notice.sequence, day=notice.day)
-            await self._record(sent)
-            sent_at.append(loop.time())
-            await asyncio.sleep(throttle_delay_s(sent_at))
+        async with asyncio.TaskGroup() as redeliveries:
+            while True:
+                notice = await self._wait_for_notification(name, channel)
+                if not notice.is_recorded:
+                    await self._record(
+                        AlertNotificationStarted(channel=name, sequence=notice.sequence)
+                    )
+                failures += 1
+                error = await self._send(
+                    name, channel, notice, may_alert=failures >= FAILURES_TO_ALERT
+                )
+                if isinstance(error, RecipientsRefused):
+                    redeliveries.create_task(self._redeliver(name, error.deferred, notice))
+                elif error:
+                    await asyncio.sleep(backoff.next_delay_s())
+                    continue
+                backoff.reset()
+                failures = 0
+                sent = AlertNotificationSent(channel=name, sequence=notice.sequence, day=notice.day)
+                await self._record(sent)
+                sent_at.append(loop.time())
+                await asyncio.sleep(throttle_delay_s(sent_at))
+
+    async def _redeliver(self, name: str, deferred: Channel | None, notice: Notification) -> None:
+        """Repeat a mail for the recipients whose refusal was temporary. Their alerts are active."""
+        backoff = Backoff(initial_s=RETRY_DELAY_S_MIN, max_s=RETRY_DELAY_S_MAX)
+        for _ in range(REDELIVERIES_MAX):
+            if deferred is None:
+                return
+            await asyncio.sleep(backoff.next_delay_s())
+            error = await self._send(name, deferred, notice, may_alert=False)
+            if error is None or isinstance(error, RecipientsRefused):
+                deferred = error.deferred if error else None
+
+    async def _send(
+        self, name: str, channel: Channel, notice: Notification, *, may_alert: bool = True
+    ) -> DeliveryFailed | None:
+        """Try once to send a notification, update the channel's alerts, and return any error.
+
+        Without `may_alert`, only a refused recipient raises an alert, and a complete failure does not.
+        """
+        error: DeliveryFailed | None = None
+        texts, working = dict[str, str](), _subjects(name, channel)
+        try:
+            await self._settings.send(channel, notice, self._wall_clock_us() // 1_000_000)
+        except RecipientsRefused as refusal:
+            error, texts = refusal, channel_failures.refusal_texts(name, refusal.statuses)
+        except DeliveryFailed as failure:
+            error, working = failure, set()
+            texts = channel_failures.failure_texts(name, failure.reason) if may_alert else {}
+        if error:
+            log.warning("notifier.not_sent", channel=name, why=str(error))
+        writer, alert_type = self._writer, catalog.ALERT_CHANNEL_FAILED
+        await resolve_alerts(writer, alert_type, lambda x: x.about in working - texts.keys())
+        now = datetime_from_us(self._wall_clock_us())
+        for about, text in texts.items():
+            if channel_failures.is_news(writer.pool, about, unsent=notice.alerts, now=now):
+                await raise_alert(writer, alert_type, f"{alert_type}/{about}", text, about=about)
+        return error
 
     async def _wait_for_notification(self, name: str, channel: Channel) -> Notification:
         """Wait until the channel has a notification to send, and return it.

@@ -10,11 +10,14 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Final
 
+from pool_master.core.api.alerts.channel_failures import is_withheld
 from pool_master.core.hosts.quorum import Masters, fault_tolerance
+from pool_master.core.rules.alerts import active_alert
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.names import sr_name
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
 from shared.alerts.alert_type import ROUTINE
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import format_time
@@ -66,7 +69,8 @@ def next_notification(
     """Return the next notification for a channel, or None if none is due.
 
     Unsent alerts go before the daily summary, and a batch that was already recorded is repeated
-    unchanged. Alerts that were raised in a maintenance window are omitted.
+    unchanged. Alerts that were raised in a maintenance window are omitted. A failed channel with
+    nothing else to send gets a test, so that its alert ends as soon as it works.
 
     Args:
         priority_max: the least urgent priority to send; 1 is the most urgent.
@@ -83,6 +87,7 @@ def next_notification(
         if created[ref] > since
         and alert.priority <= priority_max
         and not is_in_maintenance(pool, alert)
+        and not is_withheld(alert, channel)
     ]
     recorded_batch = [(at, alert) for at, alert in urgent if at <= recorded]
     if urgent:
@@ -101,7 +106,19 @@ def next_notification(
             sequence=max(since, last),
             day=day,
         )
-    return None
+    failure = active_alert(pool, catalog.ALERT_CHANNEL_FAILED, record.uuid, channel)
+    return trial_notification(pool, failure.uuid, sequence=since) if failure else None
+
+
+def trial_notification(pool: Pool, key: str, *, sequence: int) -> Notification:
+    """Return a notification that tests a channel. `key` makes its ID unique."""
+    record = pool.record
+    return Notification(
+        identity=f"{record.uuid}-test-{key}",
+        title=f"[{record.name_label}] test",
+        text=f"This is a test. {record.name_label} sends its alerts here.\n{web_ui_url(pool)}",
+        sequence=sequence,
+    )
 
 
 def last_silenced_position(pool: Pool, channel: str, *, priority_max: int) -> int:

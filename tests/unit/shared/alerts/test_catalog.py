@@ -67,14 +67,17 @@ from pool_master.shell.election.registry import (
     MasterRegistry,
     ServedCertificate,
 )
+from pool_master.shell.leader.alert_settings import AlertSettings
 from pool_master.shell.leader.backups import run_backup_schedules
 from pool_master.shell.leader.certificate import report_expiry
 from pool_master.shell.leader.log_check import report_log_damage
 from pool_master.shell.leader.loop_lag import LoopLag
+from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.password_files import PasswordFileAlerts
 from pool_master.shell.leader.publishing import FAILED_CHECKS_MIN, PublisherMonitor
 from pool_master.shell.leader.stalled_jobs import StalledJobs
 from pool_master.shell.leader.standbys import report_masters
+from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.writer import Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.alerts import catalog
@@ -145,6 +148,7 @@ from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 from tests.unit.pool_master.shell.leader.lost_secrets import empty_store
+from tests.unit.pool_master.shell.leader.notifying import Receiver
 from vmpool.backup.jobs import operations, site
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.site import _report_clock_skew
@@ -522,6 +526,19 @@ def a_master_restarts_with_a_corrected_password_file() -> Steps:
     yield check("line 2 is ignored")
     yield check("line 3 is ignored")
     check("")
+
+
+@scenario(catalog.ALERT_CHANNEL_FAILED)
+def a_channel_passes_its_second_test() -> Steps:
+    async def check(writer: Writer, refusals: int) -> None:
+        receiver = Receiver()
+        receiver.refusals = refusals
+        settings = AlertSettings({"chat": receiver})
+        await Notifier(writer, ChangeNotifier(), settings, writer.now_us).test()
+
+    example = given(*a_pool(1))
+    yield run_job(example, lambda writer: check(writer, 1))
+    run_job(example, lambda writer: check(writer, 0))
 
 
 @scenario(catalog.JOB_CANNOT_START)

@@ -5,12 +5,9 @@ import hashlib
 import hmac
 import json
 import socketserver
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import time
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +21,7 @@ from shared.process.config import ConfigError
 from shared.xenapi.enums import AlertStatus
 from shared.xenapi.refs import MessageRef
 from tests.support.facts import HOST
+from tests.unit.pool_master.shell.leader.notifying import serving
 
 SENDER, RECEIVER = MailAddress("a@example.org"), MailAddress("b@example.org")
 KEY = b"sixteen bytes or more"
@@ -38,21 +36,6 @@ NOTICE = Notification(
     sequence=42,
     alerts=(ALERT,),
 )
-
-
-@contextmanager
-def serving(handler: type[socketserver.BaseRequestHandler]) -> Iterator[int]:
-    server = (
-        HTTPServer if issubclass(handler, BaseHTTPRequestHandler) else socketserver.TCPServer
-    )(("127.0.0.1", 0), handler)
-    thread = threading.Thread(target=server.serve_forever, args=(0.01,))
-    thread.start()
-    try:
-        yield server.server_address[1]
-    finally:
-        server.shutdown()
-        server.server_close()
-        thread.join()
 
 
 def test_a_webhook_is_signed_according_to_standard_webhooks() -> None:
