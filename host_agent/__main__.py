@@ -291,7 +291,8 @@ async def _prepare_frame_filter(backends: Backends, agent: Agent) -> list[Loop]:
     agent.capabilities.append(FRAME_FILTER)
     check = backends.frame_filter.check
     agent.conditions.add(Probe(name="nftables", dependency=Dependency.FRAME_FILTER, check=check))
-    loops: list[Loop] = [backends.frame_filter.enforce, backends.frame_filter.survey]
+    frames = backends.frame_filter
+    loops: list[Loop] = [frames.enforce, frames.follow_locks, frames.survey]
     if backends.drift:
         backends.drift.read_conditions = lambda: agent.conditions.conditions
         loops.append(backends.drift.run)

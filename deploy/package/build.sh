@@ -124,8 +124,8 @@ Installed-Size: $3
 Section: admin
 Priority: optional
 Maintainer: The vmpool developers
-Depends: python3 (>= $("$SYSTEM_PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')), python3 (<< $next), libvirt0, iproute2, passwd, ca-certificates, gpgv, tzdata
-Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nftables, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, restic, fuse3, chrony | time-daemon
+Depends: python3 (>= $("$SYSTEM_PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')), python3 (<< $next), libvirt0, iproute2, nftables, passwd, ca-certificates, gpgv, tzdata
+Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, restic, fuse3, chrony | time-daemon
 Suggests: python3-guestfs, python3-venv, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils
 Description: pool manager for libvirt hosts with a XenAPI-compatible API
  Starts, migrates, suspends and clones VMs on a pool of hosts, and restarts them

@@ -2,7 +2,8 @@
 
 A locked VIF may send only from its own addresses. libvirt's built-in filter `clean-traffic`
 enforces that, also for the MAC address, but passes only IPv4. For IPv6 and for VLAN trunks, the
-agent defines vmpool's own filters when it connects to libvirt.
+agent defines vmpool's own filters when it connects to libvirt. address_locks.py checks the addresses
+that these filters cannot see.
 """
 
 from typing import Final
@@ -18,24 +19,36 @@ TRUNKS: Final = "vmpool-trunks"
 TRUNKS_AND_UNTAGGED: Final = "vmpool-trunks-and-untagged"
 # The IPv4 address for an IPv6-only guest. Only a DHCP request can have it as its source.
 NO_IPV4: Final = "0.0.0.0"  # noqa: S104 - nothing is bound to it
-# The ICMPv6 types for router and neighbour discovery and for multicast groups. The types that would
-# let a guest act as a router are excluded.
+# The ICMPv6 code of the neighbor discovery that address_locks.py has checked.
+CHECKED_CODE: Final = 118
+# Router advertisements (134) and redirects (137) never pass. They claim the traffic of others.
 _DISCOVERY: Final = "\n".join(
+    f"""\
+  <rule action='return' direction='out' priority='50'>
+    <ipv6 protocol='icmpv6' type='{kind}' code='{CHECKED_CODE}'/>
+  </rule>"""
+    for kind in (133, 135, 136)
+)
+_MULTICAST_REPORTS: Final = "\n".join(
     f"""\
   <rule action='return' direction='out' priority='100'>
     <ipv6 srcipaddr='{source}' srcipmask='{mask}' protocol='icmpv6' type='{kind}'/>
   </rule>"""
     for source, mask in (("FE80::", 10), ("::", 128))
-    for kind in (131, 132, 133, 135, 136, 143)
+    for kind in (131, 132, 143)
 )
 FILTERS: Final = (
     f"""\
 <filter name='vmpool-no-ipv6-spoofing' chain='ipv6-ip' priority='-610'>
   <uuid>6b1f7a52-9f0e-4a53-8d5c-2f3c0a9be601</uuid>
+{_DISCOVERY}
+  <rule action='drop' direction='out' priority='60'>
+    <ipv6 protocol='icmpv6' type='133' typeend='137'/>
+  </rule>
   <rule action='return' direction='out' priority='100'>
     <ipv6 srcipaddr='FE80::' srcipmask='10' protocol='udp'/>
   </rule>
-{_DISCOVERY}
+{_MULTICAST_REPORTS}
   <rule action='return' direction='out' priority='500'>
     <ipv6 srcipaddr='$IPV6'/>
   </rule>

@@ -23,6 +23,8 @@ from host_agent.core.networks.segments import Protected, Segment, merge_segments
 
 INET_TABLE: Final = "inet vmpool_guests"
 TABLES: Final = ("bridge vmpool_guests", INET_TABLE)
+# address_locks.py renders this table.
+LOCK_TABLE: Final = "bridge vmpool_locks"
 
 _TAP: Final = f'iifname "{TAP_PREFIX}*"'
 _TAGGED: Final = "{ 0x8100, 0x88a8 }"
@@ -38,13 +40,16 @@ _TYPE, _TARGET, _DESTINATION = "@nh,320,8", "@nh,384,128", "@nh,512,128"
 # By ICMPv6 type, the link-layer address in the first option.
 _OPTION_MACS: Final = {"133": "@nh,400,48", "134": "@nh,464,48", "135-136": "@nh,528,48"}
 
-_EXTENSION_CHAIN: Final = (
+EXTENSION_CHAIN: Final = (
     "frag frag-off != 0 return",
     "meta l4proto != 58 return",
     "meta l4proto 58 @th,0,8 != 133-137 return",
     # Neighbor discovery, or a first fragment that hides its protocol (RFC 6980, RFC 7112).
     "counter drop",
 )
+# Receivers ignore neighbor discovery with any other hop limit, so routed packets never match.
+_ON_LINK: Final = f"meta protocol {_IPV6} {_HOP_LIMIT} 255"
+TO_EXTENSION_CHAIN: Final = f"{_ON_LINK} {_NEXT_HEADER} {_EXTENSIONS} jump extensions"
 # `_claim_rules` drops those behind extension headers, in fragments, and in LLC/SNAP.
 _DROP_ROUTER_ADVERTISEMENT: Final = (
     f"meta protocol {_IPV6} {_NEXT_HEADER} 58 {_TYPE} 134 counter drop"
@@ -90,10 +95,16 @@ def render_rules(ruleset: Ruleset, tables: Sequence[str] = TABLES) -> str:
     for table in tables:
         chains = _inet_chains(ruleset) if table == INET_TABLE else _bridge_chains(ruleset)
         lines += [f"add table {table}", f"delete table {table}", f"table {table} {{"]
-        for name, rules in chains.items():
-            lines += [f"  chain {name} {{", *(f"    {rule}" for rule in rules), "  }"]
-        lines.append("}")
+        lines += [*render_chains(chains), "}"]
     return "\n".join([*lines, ""])
+
+
+def render_chains(chains: Mapping[str, Sequence[str]]) -> list[str]:
+    """Return the lines that declare chains with these names and rules inside a table."""
+    lines: list[str] = []
+    for name, rules in chains.items():
+        lines += [f"  chain {name} {{", *(f"    {rule}" for rule in rules), "  }"]
+    return lines
 
 
 def _inet_chains(ruleset: Ruleset) -> dict[str, Sequence[str]]:
@@ -144,7 +155,7 @@ def _bridge_chains(ruleset: Ruleset) -> dict[str, Sequence[str]]:
         "from_guests": [
             "type filter hook prerouting priority -400; policy accept;",
             *_for_links(ruleset.exempt, "accept"),
-            *([f"iif . iifgroup vmap {_set(known)}"] if known else []),
+            *([f"iif . iifgroup vmap {render_set(known)}"] if known else []),
             *servers,
             f"{_TAP} goto {unknown}",
             *_for_links(ruleset.filtered, f"goto {unknown}"),
@@ -163,7 +174,7 @@ class _Chains:
 
     def __init__(self) -> None:
         self.chains: dict[str, Sequence[str]] = {
-            "extensions": _EXTENSION_CHAIN,
+            "extensions": EXTENSION_CHAIN,
             "to_host": _TO_HOST_CHAIN,
         }
         self._names: dict[tuple[str, ...], str] = {}
@@ -183,8 +194,8 @@ class _Chains:
             ]
             rules += [
                 # VLAN hopping. Kernels differ in how they present the payload of such a frame.
-                f"{_SECOND_TAG} {_VLAN_ID} {_set(map(str, segment.tagged))} counter drop",
-                f"{_VLAN_ID} vmap {_set(by_tag)}",
+                f"{_SECOND_TAG} {_VLAN_ID} {render_set(map(str, segment.tagged))} counter drop",
+                f"{_VLAN_ID} vmap {render_set(by_tag)}",
             ]
         return self._add("network", rules)
 
@@ -211,11 +222,11 @@ def _claim_rules(protected: Protected) -> list[str]:
     drop neighbor discovery behind extension headers, and ARP, IPv6 and VLAN frames in LLC/SNAP
     encapsulation.
     """
-    macs = _set(f"0x{mac.replace(':', '')}" for mac in protected.macs)
-    ipv4, ipv6 = (_set(hex(int(ip)) for ip in protected.ips if ip.version == v) for v in (4, 6))
-    # Receivers ignore neighbor discovery with any other hop limit, so routed packets never match.
-    on_link = f"meta protocol {_IPV6} {_HOP_LIMIT} 255"
-    icmp = f"{on_link} {_NEXT_HEADER} 58 {_TYPE}"
+    macs = render_set(f"0x{mac.replace(':', '')}" for mac in protected.macs)
+    ipv4, ipv6 = (
+        render_set(hex(int(ip)) for ip in protected.ips if ip.version == v) for v in (4, 6)
+    )
+    icmp = f"{_ON_LINK} {_NEXT_HEADER} 58 {_TYPE}"
     matches = [
         (_SOURCE_MAC, macs),
         (f"meta protocol {_ARP_OR_RARP} {_SENDER_MAC}", macs),
@@ -232,7 +243,7 @@ def _claim_rules(protected: Protected) -> list[str]:
     snap = "meta protocol 0-1535 @nh,0,24 0xaaaa03 @nh,48,16"
     return [
         *(f"{match} {values} counter drop" for match, values in matches if values),
-        f"{on_link} {_NEXT_HEADER} {_EXTENSIONS} jump extensions",
+        TO_EXTENSION_CHAIN,
         f"{snap} {{ 0x0806, 0x8035, {_IPV6}, 0x8100 }} counter drop",
     ]
 
@@ -242,9 +253,10 @@ def _for_links(links: Sequence[Link], rule: str) -> list[str]:
 
     Interfaces are matched by index, because names can be reused.
     """
-    return [f"iif {_set(str(link.index) for link in links)} {rule}"] if links else []
+    return [f"iif {render_set(str(link.index) for link in links)} {rule}"] if links else []
 
 
-def _set(elements: Iterable[str]) -> str:
+def render_set(elements: Iterable[str]) -> str:
+    """Return an anonymous nftables set, or "" without elements."""
     listed = sorted(set(elements))
     return f"{{ {', '.join(listed)} }}" if listed else ""

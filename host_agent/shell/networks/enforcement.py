@@ -12,15 +12,18 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from host_agent.core.networks.frame_rules import TABLES
+from host_agent.core.networks.frame_rules import LOCK_TABLE, TABLES
 from host_agent.core.networks.links import Link, Links, parse_links, tap_group
 from shared.limits.names import is_interface_name
 from shared.process.programs import UnfinishedProgram, program_output, run_for_error, run_program
 
 COMMAND_TIMEOUT_S: Final = 10.0
 STATUS_FILE: Final = "frame_filter_status.json"
+_ALL_TABLES: Final = (*TABLES, LOCK_TABLE)
+# Without counters, and without the addresses that the kernel has learned.
+_LIST: Final = ("nft", "--stateless", "--terse", "list table")
 _INTERFACES: Final = Path("/sys/class/net")
-_VERDICT: Final = re.compile(r" (accept|drop|goto|jump|return)\b")
+_VERDICT: Final = re.compile(r"\s(accept|drop|goto|jump|return)\b")
 _SYSCTL: Final = Path("/proc/sys/net")
 
 
@@ -77,10 +80,14 @@ def load_rules(script: str) -> str:
     return run_for_error(("nft", "-f", "-"), timeout_s=COMMAND_TIMEOUT_S, input=script)
 
 
-def loaded_digest(tables: Iterable[str] = TABLES) -> str:
+def list_table(table: str) -> str:
+    """Return the sets, chains and rules of a table in the kernel, or "" if it is missing."""
+    return program_output((*_LIST, table), timeout_s=COMMAND_TIMEOUT_S)
+
+
+def loaded_digest(tables: Iterable[str] = _ALL_TABLES) -> str:
     """Return a digest of the filter's tables in the kernel, or "" if one is missing."""
-    commands = (("nft", "--stateless", f"list table {table}") for table in tables)
-    listed = [program_output(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
+    listed = list(map(list_table, tables))
     return hashlib.sha256("".join(listed).encode()).hexdigest() if all(listed) else ""
 
 
@@ -89,8 +96,7 @@ def are_rules_altered(script: str) -> bool:
 
     A digest cannot tell, because the listing also changes when an interface disappears.
     """
-    commands = (("nft", "--stateless", f"list table {table}") for table in TABLES)
-    listed = [run_program(command, timeout_s=COMMAND_TIMEOUT_S) for command in commands]
+    listed = [run_program((*_LIST, table), timeout_s=COMMAND_TIMEOUT_S) for table in _ALL_TABLES]
     if any(isinstance(x, UnfinishedProgram) for x in listed):
         return False
     found = _VERDICT.findall("".join(x.stdout for x in listed))

@@ -23,6 +23,7 @@ import structlog
 from msgspec.structs import replace
 
 from host_agent.config import AgentConfig
+from host_agent.core.networks.address_locks import AddressLock, render_cleanup, render_locks
 from host_agent.core.networks.filter_state import (
     FilterState,
     Tap,
@@ -30,7 +31,13 @@ from host_agent.core.networks.filter_state import (
     find_serving_vms,
     reported_hosts,
 )
-from host_agent.core.networks.frame_rules import INET_TABLE, Ruleset, render_rules
+from host_agent.core.networks.frame_rules import (
+    INET_TABLE,
+    LOCK_TABLE,
+    TABLES,
+    Ruleset,
+    render_rules,
+)
 from host_agent.core.networks.links import (
     INTERNAL_GROUP,
     TAP_PREFIX,
@@ -40,6 +47,7 @@ from host_agent.core.networks.links import (
 )
 from host_agent.core.networks.segments import Ip, Segment, find_allowance, find_segments
 from host_agent.shell.networks import enforcement
+from host_agent.shell.networks.bindings import Bindings
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.networks.enforcement import STATUS_FILE, FilterStatus
 from host_agent.shell.networks.probes import Probe, find_owners, find_same_lan_interfaces
@@ -72,7 +80,7 @@ log = structlog.get_logger(__name__)
 class FrameFilter:
     """The anti-spoofing filter of one host, which keeps guests from claiming protected addresses.
 
-    Call `prepare` once, and then run `enforce` and `survey` concurrently.
+    Call `prepare` once, and then run `enforce`, `follow_locks` and `survey` concurrently.
     """
 
     def __init__(self, config: AgentConfig, read_taps: ReadTaps) -> None:
@@ -83,7 +91,7 @@ class FrameFilter:
         previous = enforcement.read_status(self._directory)
         self._status = FilterStatus(error=previous.error if previous else "")
         self._digest = self._script = ""
-        self._links = Links(())
+        self._links, self._bindings = Links(()), Bindings()
         self._host_links: list[Link] = []
         self._host_servers: tuple[str, ...] = ()
         # The tap devices by interface index; None if libvirt has not listed the device.
@@ -104,7 +112,7 @@ class FrameFilter:
         """
         try:
             await self._read_links()
-            if not await asyncio.to_thread(enforcement.loaded_digest):
+            if not await asyncio.to_thread(enforcement.loaded_digest, TABLES):
                 await self._apply()
                 self._has_lapsed = not self.error and any(
                     map(self._links.taps, self._links.bridges)
@@ -178,9 +186,12 @@ class FrameFilter:
                     await asyncio.sleep(RETRY_DELAY_S)
                     continue
                 # Retain the previous agent's rules until libvirt has identified the exempt devices.
-                if self._has_read_taps or not await asyncio.to_thread(enforcement.loaded_digest):
+                may_replace = self._has_read_taps or self._status.digest
+                if may_replace or not await asyncio.to_thread(enforcement.loaded_digest, TABLES):
                     await self._apply()
                     applied.set()
+                else:
+                    await asyncio.to_thread(self._load_locks, self._links)
                 is_changed = await self._identify_taps()
                 await asyncio.sleep(0 if is_changed else DEBOUNCE_DELAY_S)
                 is_waiting = None in self._taps.values() or not self._has_read_taps
@@ -188,6 +199,26 @@ class FrameFilter:
                     await _wait(
                         self._enforce_due, RETRY_DELAY_S if is_waiting else ENFORCE_INTERVAL_S
                     )
+
+    async def follow_locks(self) -> None:
+        """Wake `enforce` after each change of a VIF lock, until cancelled."""
+        await self._bindings.watch(self._enforce_due.set)
+
+    def _load_locks(self, links: Links) -> None:
+        """Load only the rules of the VIF locks, which must not wait for libvirt."""
+        script = render_locks(links, self._locks(links))
+        if script != self._script and not enforcement.load_rules(script):
+            self._script = script
+
+    def _locks(self, links: Links) -> dict[str, AddressLock]:
+        """Return the VIF locks by tap device, except those of foreign domains that need no help."""
+        foreign = {
+            x.name
+            for x in links.by_name.values()
+            if (tap := self._taps.get(x.index)) and tap.is_foreign
+        }
+        locks = self._bindings.read()
+        return {name: x for name, x in locks.items() if x.has_ipv6 or name not in foreign}
 
     async def _read_links(self) -> None:
         links = await asyncio.to_thread(enforcement.read_links, self._tap_names)
@@ -309,12 +340,14 @@ class FrameFilter:
         enforcement.stop_link_local_learning(links.bridges)
         for tap in (tap for bridge in links.bridges for tap in links.taps(bridge)):
             enforcement.isolate_tap(tap)
-        script, status = render_rules(ruleset), self._status
+        locks = render_locks(links, self._locks(links))
+        script, status = render_rules(ruleset) + locks, self._status
         digest, problem = enforcement.loaded_digest(), ""
         if status.digest and digest != status.digest and not status.error:
             self._has_lapsed = enforcement.are_rules_altered(self._script) or self._has_lapsed
         if script != self._script or not digest or digest != status.digest or status.error:
-            problem = enforcement.load_rules(script)
+            cleanup = render_cleanup(enforcement.list_table(LOCK_TABLE), locks)
+            problem = enforcement.load_rules(script + cleanup)
             # Without nftables for bridges, guest-only bridges can still be closed. Each load wakes
             # `enforce`, so an unchanged table is not loaded again.
             if problem and (script != self._script or not enforcement.loaded_digest([INET_TABLE])):

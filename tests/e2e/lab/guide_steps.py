@@ -64,7 +64,7 @@ def _prepare_tiebreaker(reader: Reader) -> None:
     machine = reader.machines["n3"]
     machine.boot()
     # The machine has no route to a Debian mirror.
-    machine.install_packages("iproute2", "passwd", "ca-certificates", "gpgv", "tzdata")
+    machine.install_packages("iproute2", "nftables", "passwd", "ca-certificates", "gpgv", "tzdata")
     shutil.copy(reader.package, machine.directory / "root")
 
 

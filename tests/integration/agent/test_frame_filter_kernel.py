@@ -17,7 +17,9 @@ from msgspec import structs
 
 from host_agent.config import AgentConfig
 from host_agent.core.networks.filter_state import Tap
+from host_agent.core.networks.frame_rules import LOCK_TABLE
 from host_agent.shell.networks import enforcement, frame_filter, probes
+from shared.process.background import in_background
 from shared.protocol.requests.frame_filter import (
     Attachment,
     FilterPolicy,
@@ -229,6 +231,36 @@ def test_a_new_tap_device_answers_no_arp_request_while_nft_runs(
     monkeypatch.setattr(enforcement, "load_rules", load_and_attack)
     apply_filter(tmp_path)
     assert set(answers) == {False}
+
+
+@pytest.mark.parametrize("has_predecessor", [False, True])
+def test_the_rules_of_locks_do_not_wait_for_libvirt_and_cause_no_lapse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, has_predecessor: bool
+) -> None:
+    monkeypatch.setattr(frame_filter, "RETRY_DELAY_S", 0.0)
+    if has_predecessor:
+        apply_filter(tmp_path)
+        subprocess.run(["nft", f"delete table {LOCK_TABLE}"], check=True)
+    changes, listings = ["link add trial type bridge"], list[str]()
+
+    async def read_taps() -> dict[str, Tap]:
+        if changes:
+            ip(changes.pop())
+            raise TimeoutError
+        listings.append(enforcement.list_table(LOCK_TABLE))
+        return {}
+
+    async def has_lapsed() -> bool:
+        config = AgentConfig(pool="test", nats_urls=("nats://127.0.0.1",), data_dir=str(tmp_path))
+        running = frame_filter.FrameFilter(config, read_taps)
+        async with in_background(running.enforce), asyncio.timeout(30):
+            while not listings:  # noqa: ASYNC110 - no event exists
+                await asyncio.sleep(0.02)
+            await running.wait_until_enforced()
+        return running.take_lapse()
+
+    assert not asyncio.run(has_lapsed())
+    assert listings[0].count("chain learn_") == 2
 
 
 def reaching_the_switch(frames: dict[str, bytes]) -> set[str]:

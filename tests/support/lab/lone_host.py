@@ -113,11 +113,13 @@ async def lone_host() -> AsyncIterator[LoneHost]:
     host = LoneHost()
     await host.hypervisor.open()
     await MigrationPorts().apply_rules()
-    enforcing = asyncio.create_task(host.frame_filter.enforce())
+    frames = host.frame_filter
+    loops = [asyncio.create_task(x()) for x in (frames.enforce, frames.follow_locks)]
     try:
         yield host
     finally:
-        enforcing.cancel()
+        for loop in loops:
+            loop.cancel()
         # Control groups would outlast the namespaces.
         for seen in await host.hypervisor.inventory():
             await host.hypervisor.destroy(seen.vm_uuid, seen.incarnation)

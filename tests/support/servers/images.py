@@ -31,6 +31,7 @@ CHECKOUT: Final = Path(__file__).parents[3]
 SYSTEM_PACKAGES: Final = (
     *("systemd-sysv", "udev", "dbus", "libpam-systemd", "ifupdown", "linux-image-amd64"),
     *("openssh-server", "sudo", "procps", "kmod", "python3", "gpgv", "iproute2", "tzdata"),
+    "nftables",
 )
 SERVICE_PACKAGES: Final = (
     *("nfs-ganesha", "nfs-ganesha-vfs", "tgt"),
