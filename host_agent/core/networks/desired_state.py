@@ -43,6 +43,11 @@ class Nic:
     binding: str
     limit: tuple[int, int] | None
 
+    @property
+    def port(self) -> str:
+        """A key for the NIC's port in its bridge."""
+        return f"{self.tap} {self.mac} {self.bridge}"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Guest:
@@ -51,6 +56,7 @@ class Guest:
     Attributes:
         scheduler: The weight and the cap that are set, by the names of libvirt's parameters.
         affinities: The permitted host CPUs of each pinned VCPU, by thread ID.
+        has_job: libvirt is saving, dumping or migrating the guest, and accepts no change.
     """
 
     uuid: str
@@ -60,6 +66,7 @@ class Guest:
     nics: tuple[Nic, ...]
     scheduler: dict[str, int]
     affinities: dict[int, frozenset[int]]
+    has_job: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -95,6 +102,7 @@ def parse_guest(xml: str) -> Guest | None:
         name=domain.findtext("title") or domain.findtext("name", ""),
         pid=int(status.get("pid", "0")),
         is_arriving=_attribute(status, "job", "async") == "migration in",
+        has_job=_attribute(status, "job", "async") not in {"", "none"},
         nics=tuple(filter(None, nics)),
         scheduler={name: value for name, value in scheduler.items() if value > 0},
         affinities={

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from host_agent.shell.drift import guest_checks, network_checks
+from host_agent.shell.drift import guest_checks, network_checks, ports
 from host_agent.shell.drift.faults import Fault
 from host_agent.shell.drift.snapshot import READ_ERRORS, Snapshot, process_uuid
 from shared.protocol.requests.drift import Item
@@ -26,7 +26,7 @@ BRIDGE_CHECKS: Final = {
 GUEST_CHECKS: Final = {
     Item.VIF_LOCK: guest_checks.check_vif_locks,
     Item.NIC_LIMIT: guest_checks.check_nic_limits,
-    Item.TAP: guest_checks.check_taps,
+    Item.TAP: ports.check_taps,
     Item.CPU_LIMIT: guest_checks.check_cpu_limits,
 }
 

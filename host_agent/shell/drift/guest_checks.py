@@ -13,21 +13,15 @@ from host_agent.core.domains.nic_locks import read_taps
 from host_agent.core.networks.desired_state import Guest, Nic
 from host_agent.core.networks.iproute import SET
 from host_agent.core.networks.libvirt_rules import restore_script
-from host_agent.shell.drift.faults import AgentStep, Fault, OnLibvirt, Step
+from host_agent.shell.drift.faults import Fault, OnLibvirt, Step
 from host_agent.shell.drift.netlink import RATE_MAX, policed_rates
 from host_agent.shell.drift.snapshot import COMMAND_TIMEOUT_S, Snapshot, uses_nftables
+from host_agent.shell.networks.bindings import BINDING_DIRECTORY
 from host_agent.shell.networks.bridges import read_attribute
-from host_agent.shell.networks.mtu import pin_bridges
 from shared.process.programs import run_for_error
 
-BINDING_DIRECTORY: Final = Path("/run/libvirt/nwfilter-binding")
 CGROUPS: Final = Path("/sys/fs/cgroup")
 _LIVE: Final = 1
-# The flags with which a port joins a bridge.
-_PORT_FLAGS: Final = {
-    **dict.fromkeys(("learning", "flood", "mcast_flood", "bcast_flood"), True),
-    "locked": False,
-}
 # By scheduler parameter: its name in XenAPI, and its files in the cgroup versions 2 and 1.
 _CPU_FILES: Final = {
     "cpu_shares": ("weight", "cpu.weight", "cpu.shares"),
@@ -70,7 +64,7 @@ def _restore(host: Snapshot, nic: Nic, script: str) -> None:
 def _bind(nic: Nic, connection: Any) -> None:
     from host_agent.shell.libvirt.live_xml import observe_xml  # noqa: PLC0415 - needs libvirt
 
-    # The VM's lock does not exclude a migration or a shutdown, and libvirt reuses tap names.
+    # The repair's lock does not exclude a migration or a shutdown, and libvirt reuses tap names.
     owner = defusedxml.ElementTree.fromstring(nic.binding).findtext("owner/uuid")
     if nic.tap not in read_taps(observe_xml(connection.lookupByUUIDString(owner))).values():
         raise OSError(f"the guest no longer has {nic.tap}")
@@ -93,60 +87,17 @@ def check_nic_limits(host: Snapshot, guest: Guest) -> Iterator[Fault]:
 
 
 def _on_domain(guest: Guest, method: str, *arguments: object) -> OnLibvirt:
-    return OnLibvirt(lambda x: getattr(x.lookupByUUIDString(guest.uuid), method)(*arguments, _LIVE))
+    """Return a step that changes a domain. It fails quickly if libvirt would make it wait."""
 
+    def call(connection: Any) -> None:
+        from host_agent.shell.libvirt.live_xml import stays_busy  # noqa: PLC0415 - needs libvirt
 
-def check_taps(host: Snapshot, guest: Guest) -> Iterator[Fault]:
-    """Check that each tap device is a working port of its bridge, unless its NIC is disconnected."""
-    for nic in guest.nics:
-        tap = host.links.get(nic.tap)
-        if tap and (other := tap.get("master", nic.bridge)) != nic.bridge:
-            text = f"a NIC of {nic.bridge} was moved to {other}"
-            steps = [(*SET, nic.tap, "nomaster"), *_connect_steps(host, nic)]
-            yield Fault(text, steps, is_lapse=not nic.is_cut)
-        elif nic.is_cut:
-            continue
-        elif tap is None:
-            yield Fault("the tap device of a NIC is missing, so the VM must be stopped and started")
-        elif nic.bridge in host.links and (problem := _port_problem(host, nic)):
-            yield Fault(f"a NIC's port in {nic.bridge} {problem}", _connect_steps(host, nic))
+        domain = connection.lookupByUUIDString(guest.uuid)
+        if guest.has_job or stays_busy(domain):
+            raise OSError("libvirt is busy with the guest")
+        getattr(domain, method)(*arguments, _LIVE)
 
-
-def _port_problem(host: Snapshot, nic: Nic) -> str:
-    tap = host.links[nic.tap]
-    port = tap.get("linkinfo", {}).get("info_slave_data", {})
-    if "master" not in tap:
-        return "is missing"
-    is_disabled = port.get("state") == "disabled" and "UP" in host.links[nic.bridge]["flags"]
-    if "UP" not in tap["flags"] or is_disabled:
-        return "is down"
-    if tap["mtu"] < nic.mtu:
-        return f"has the MTU {tap['mtu']}"
-    wanted = _PORT_FLAGS | {"isolated": nic.is_isolated}
-    wrong = [name for name, value in wanted.items() if port.get(name, value) != value]
-    return f"has the wrong setting for {', '.join(wrong)}" if wrong else ""
-
-
-def _connect_steps(host: Snapshot, nic: Nic) -> list[Step]:
-    """Return the steps that make a tap device a new port, or none if I57 forbids that."""
-    if nic.is_cut or nic.bridge not in host.links or (nic.binding and not host.is_locked(nic)):
-        return []
-    mtu = nic.mtu or host.links[nic.tap]["mtu"]
-    return [
-        AgentStep.AWAIT_FRAME_FILTER,
-        partial(_require_lock, host, nic),
-        (*SET, nic.tap, "down", "nomaster", "mtu", str(mtu)),
-        partial(pin_bridges, {nic.bridge: mtu}),
-        (*SET, nic.tap, "master", nic.bridge),
-        *([(*SET, nic.tap, "type", "bridge_slave", "isolated", "on")] if nic.is_isolated else ()),
-        (*SET, nic.tap, "up"),
-    ]
-
-
-def _require_lock(host: Snapshot, nic: Nic) -> None:
-    """Check the VIF lock again, because the wait for the frame filter may have taken long."""
-    if nic.binding and not Snapshot(cache=host.cache).is_locked(nic):
-        raise OSError("the VIF lock is not in force")
+    return OnLibvirt(call)
 
 
 def check_cpu_limits(_host: Snapshot, guest: Guest) -> Iterator[Fault]:

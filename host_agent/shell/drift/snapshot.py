@@ -25,10 +25,10 @@ from host_agent.core.networks.desired_state import (
 )
 from host_agent.core.networks.libvirt_rules import lock_rules, parse_chains
 from host_agent.shell.drift.netlink import nftables_generation
+from host_agent.shell.networks.bindings import DOMAIN_DIRECTORY
 from shared.process.programs import run_program
 from shared.protocol.requests.drift import PoolBridges
 
-DOMAIN_DIRECTORY: Final = Path("/run/libvirt/qemu")
 NETWORK_DIRECTORY: Final = Path("/run/libvirt/network")
 BRIDGES_FILE: Final = "pool_bridges.json"
 COMMAND_TIMEOUT_S: Final = 10.0
@@ -43,11 +43,13 @@ class Cache:
         guests: By the path, inode and modification time of the status file.
         listings: By command, the generation of nftables and the command's output.
         locks: By `Nic.binding`, the complete rules of the VIF lock as they were first seen.
+        ports: By `Nic.port`, the restrictions of the bridge port as they were last seen.
     """
 
     guests: dict[tuple[str, int, int], Guest | None] = field(default_factory=dict)
     listings: dict[tuple[str, ...], tuple[bytes, str]] = field(default_factory=dict)
     locks: dict[str, dict[str, list[str]]] = field(default_factory=dict)
+    ports: dict[str, list[str]] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,9 @@ class Snapshot:
         guests = [x for x in found.values() if x and os.access(f"/proc/{x.pid}", os.F_OK)]
         for binding in {*self.cache.locks} - {nic.binding for x in guests for nic in x.nics}:
             self.cache.locks.pop(binding, None)
+        for port in {*self.cache.ports} - {nic.port for x in guests for nic in x.nics}:
+            if not self.unreadable:
+                self.cache.ports.pop(port, None)
         return guests
 
     @cached_property
@@ -127,6 +132,19 @@ class Snapshot:
         """The interfaces as `ip` prints them, by name."""
         printed = msgspec.json.decode(self._output("ip", "-json", "-details", "address", "show"))
         return {link["ifname"]: link for link in printed if "ifname" in link}
+
+    def has_own_vlans(self, nic: Nic) -> bool:
+        """Return whether a NIC's port is in other VLANs than a new port of its bridge would be."""
+        bridge = self.links[nic.bridge].get("linkinfo", {}).get("info_data", {})
+        if not bridge.get("vlan_filtering"):
+            return False
+        default = [{"vlan": bridge.get("vlan_default_pvid"), "flags": ["PVID", "Egress Untagged"]}]
+        return self._vlans.get(nic.tap) != default
+
+    @cached_property
+    def _vlans(self) -> dict[str, object]:
+        printed = msgspec.json.decode(self._output("bridge", "-json", "-compressvlans", "vlan"))
+        return {port["ifname"]: port.get("vlans") for port in printed}
 
     def network(self, name: str) -> VirtualNetwork | None:
         """Return the libvirt network with this name, or None if no such network is active."""

@@ -8,7 +8,8 @@ task for each guest or bridge, so that a hanging repair delays no round. A fault
 reported as unrepaired. A lapse of protection is stored until a leader has acknowledged it.
 
 Safety: the second round lets the agent's own commands, and a restarting service, finish their work.
-A guest's repair holds the VM's lock and checks again, so it never undoes a command (I57). A new
+A guest's repair excludes the commands that change the same state, and checks again, so it never
+undoes one (I57). It does not wait for other commands, such as a suspend, which can take long. A new
 agent reports nothing about unrepaired faults until it has had the time to find them again.
 """
 
@@ -52,6 +53,7 @@ ROUNDS_TO_REPORT: Final = 6
 RELOAD_INTERVAL_ROUNDS_MAX: Final = 60
 LIBVIRT_CALLS_MAX: Final = 4
 LAPSES_FILE: Final = "lapses.json"
+PORTS_FILE: Final = "ports.json"
 
 log = structlog.get_logger(__name__)
 
@@ -59,8 +61,8 @@ log = structlog.get_logger(__name__)
 class Domains(Protocol):
     """The part of the libvirt adapter that repairs need."""
 
-    def command_lock(self, vm_uuid: str) -> asyncio.Lock:
-        """Return the lock that the agent holds while it changes the VM's domain."""
+    def repair_lock(self, vm_uuid: str) -> asyncio.Lock:
+        """Return the lock that is held while the VM's NICs or limits are set up or changed."""
 
     async def repair(self, action: Callable[[Any], object]) -> None:
         """Call `action` with the connection to libvirt, and raise OSError if it fails."""
@@ -102,7 +104,14 @@ class DriftWatch:
             self._lapses = msgspec.json.decode(
                 (directory / LAPSES_FILE).read_bytes(), type=dict[str, Drift]
             )
-        self._stored = {LAPSES_FILE: msgspec.json.encode(self._lapses)}
+        with suppress(OSError, msgspec.DecodeError):
+            self._cache.ports = msgspec.json.decode(
+                (directory / PORTS_FILE).read_bytes(), type=dict[str, list[str]]
+            )
+        self._stored = {
+            LAPSES_FILE: msgspec.json.encode(self._lapses),
+            PORTS_FILE: msgspec.json.encode(self._cache.ports),
+        }
 
     async def synchronize(self, request: SyncFrameFilter) -> FilterReport:
         """Answer the leader's poll with the frame filter's report and the host's drift."""
@@ -148,6 +157,7 @@ class DriftWatch:
             detail = "the nftables rules of the frame filter were removed or changed"
             lapses.append(Drift(item=Item.FRAME_FILTER, vms=vms, detail=detail))
         await self._store_lapses(lapses)
+        await self._store(PORTS_FILE, dict(self._cache.ports))
         if self._pool_bridges is not None:
             await self._store(BRIDGES_FILE, self._pool_bridges)
         return {x.owner for x in findings if self._is_due(x)}
@@ -169,7 +179,7 @@ class DriftWatch:
         return is_old or any(x.has_lasted for x in finding.faults)
 
     def _is_changing(self, owner: Owner) -> bool:
-        return bool(owner.vm_uuid) and self._domains.command_lock(owner.vm_uuid).locked()
+        return bool(owner.vm_uuid) and self._domains.repair_lock(owner.vm_uuid).locked()
 
     def _snapshot(self) -> Snapshot:
         conditions = (x for x in self.read_conditions() or () if x.dependency is Dependency.NETWORK)
@@ -210,7 +220,7 @@ class DriftWatch:
     async def repair(self, owner: Owner) -> None:
         """Try once to repair each item of an owner, and check again after each."""
         tried: set[Item] = set()
-        lock = self._domains.command_lock(owner.vm_uuid) if owner.vm_uuid else nullcontext()
+        lock = self._domains.repair_lock(owner.vm_uuid) if owner.vm_uuid else nullcontext()
         with suppress(OSError), suppress_thread_shortage():
             async with lock:
                 while finding := await self._next_repair(owner, tried):

@@ -142,7 +142,9 @@ from shared.process.threads import (
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (
+    AttachNic,
     ConnectNetwork,
+    DetachNic,
     DomainChange,
     DomainChanged,
     DomainConfig,
@@ -154,6 +156,8 @@ from shared.protocol.messages import (
     HostDependencies,
     MigrateDomain,
     ResumeDomain,
+    SetDeviceLimits,
+    SetDomainScheduler,
 )
 from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
@@ -186,6 +190,8 @@ _PIN_BYTES_PER_S: Final = 256 << 20
 _PROCESSES: Final = "processes"
 # The partition of the threads that check PCI devices before a start.
 _PCI: Final = "PCI"
+# The live changes of state that the drift watch repairs.
+_CHANGES_HOST_STATE: Final = (AttachNic, DetachNic, SetDeviceLimits, SetDomainScheduler)
 
 
 async def _probe_accelerator(timeout_s: float) -> Virtualization:
@@ -445,9 +451,9 @@ class LibvirtHypervisor:
 
     # One VM.
 
-    def command_lock(self, vm_uuid: str) -> asyncio.Lock:
-        """Return the VM's lock."""
-        return self._lock(vm_uuid)
+    def repair_lock(self, vm_uuid: str) -> asyncio.Lock:
+        """Return the lock of the VM's NICs and limits. A command takes it after the VM's lock."""
+        return self._locks.setdefault(f"{vm_uuid}/repair", asyncio.Lock())
 
     def srs_of(self, vm_uuid: str) -> frozenset[str]:
         """Return the locations of the SRs that the VM's guest uses, without asking libvirt."""
@@ -476,7 +482,7 @@ class LibvirtHypervisor:
             emulation = replace(emulation, grub_image=image)
         xml = domain_xml(config, emulation, first_disk=first_disk)
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
-        async with self._lock(vm_uuid):
+        async with self._lock(vm_uuid), self.repair_lock(vm_uuid):
             if config.adopts:
                 return self._mark_reported(await adopt_domain(self._call, config, self.vtpms))
             await self._finish_kill(vm_uuid)
@@ -605,7 +611,12 @@ class LibvirtHypervisor:
 
         # A snapshot may save the guest's memory, which takes as long as a suspend.
         copies_memory = isinstance(change, UseOverlays)
-        return await self._change_domain(vm_uuid, apply_change, copies_memory=copies_memory)
+        return await self._change_domain(
+            vm_uuid,
+            apply_change,
+            copies_memory=copies_memory,
+            excludes_repairs=isinstance(change, _CHANGES_HOST_STATE),
+        )
 
     async def switch_quiesced(
         self,
@@ -722,7 +733,7 @@ class LibvirtHypervisor:
         path = image_path(image, self._settings)
         emulation = await self._emulation_with_log(vm_uuid, wanted.own.vm_ref if wanted.own else "")
         xml = partial(xml_for_restore, incarnation=incarnation, wanted=wanted, emulation=emulation)
-        async with self._lock(vm_uuid), AsyncExitStack() as stack:
+        async with self._lock(vm_uuid), self.repair_lock(vm_uuid), AsyncExitStack() as stack:
             await self._finish_kill(vm_uuid)
             self._restored_images[vm_uuid] = path
             stack.callback(self._restored_images.pop, vm_uuid)
@@ -835,7 +846,7 @@ class LibvirtHypervisor:
         Raises:
             DomainExists: the VM's domain is unmanaged, or belongs to another incarnation.
         """
-        async with self._lock(vm_uuid):
+        async with self._lock(vm_uuid), self.repair_lock(vm_uuid):
             await self._call_vm(vm_uuid, lambda libvirt: libvirt.destroy(vm_uuid, incarnation))
             await self.vtpms.on_guest_stopped(vm_uuid)
             self._tracker.mark_reported(vm_uuid, None)
@@ -1200,9 +1211,11 @@ class LibvirtHypervisor:
         call: Callable[[LibvirtConnection], DomainStatus],
         *,
         copies_memory: bool = False,
+        excludes_repairs: bool = False,
     ) -> DomainObservation:
         """Run `call` under the VM's lock, and return the domain, marked as reported."""
-        async with self._lock(vm_uuid):
+        repairs = self.repair_lock(vm_uuid) if excludes_repairs else contextlib.nullcontext()
+        async with self._lock(vm_uuid), repairs:
             status = await self._call_vm(vm_uuid, call, copies_memory=copies_memory)
             return self._mark_reported(status)
 

@@ -26,14 +26,14 @@ POLL_INTERVAL_S: Final = 0.005
 
 def observe_xml(domain: Any) -> str:
     """Return the domain's current XML. This waits for QEMU only if there is no status file."""
-    if XML_WAITS_FOR_CALLS and _stays_busy(domain):
+    if XML_WAITS_FOR_CALLS and stays_busy(domain):
         saved = read_saved_xml(domain.connect().getURI(), domain.name())
         if xml := saved.get(domain.UUIDString()):
             return xml
     return str(domain.XMLDesc(0))
 
 
-def _stays_busy(domain: Any) -> bool:
+def stays_busy(domain: Any) -> bool:
     """Return whether other calls occupy the domain for the next BUSY_TIMEOUT_S."""
     deadline = time.monotonic() + BUSY_TIMEOUT_S
     with suppress(libvirt.libvirtError):  # The domain is not running, or has disappeared.

@@ -8,6 +8,7 @@ import json
 import os
 import subprocess
 import sys
+import threading
 import traceback
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
@@ -18,6 +19,7 @@ from msgspec.structs import replace
 from host_agent.core.networks.iproute import connection_change
 from host_agent.shell.drift.netlink import nftables_generation
 from host_agent.shell.drift.watch import ROUNDS_TO_REPAIR, ROUNDS_TO_REPORT
+from host_agent.shell.libvirt import hypervisor
 from host_agent.shell.networks import enforcement, frame_filter
 from host_agent.shell.networks.interfaces import parse_connection
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
@@ -101,8 +103,6 @@ ROWS: Final = {
     "tap down": Row(Item.TAP, "ip link set vnet0 down", ports("vnet0")),
     "tap MTU": Row(Item.TAP, "ip link set vnet0 mtu 1300", ports("vnet0")),
     "tap moved": Row(Item.TAP, "ip link set vnet2 master br0", ports("vnet2"), is_lapse=True),
-    "port isolated": Row(Item.TAP, "bridge link set dev vnet0 isolated on", ports("vnet0")),
-    "port not flooded": Row(Item.TAP, "bridge link set dev vnet0 flood off", ports("vnet0")),
     "port disabled": Row(Item.TAP, "bridge link set dev vnet0 state 0", ports("vnet0")),
     "internal bridge deleted": Row(Item.BRIDGE, "ip link delete xapi0", ports("vnet2")),
     "internal bridge down": Row(Item.BRIDGE, "ip link set xapi0 down", ports("vnet2")),
@@ -290,6 +290,45 @@ async def the_machines_own_state_is_only_reported_even_after_a_restart(stage: St
         assert not await stage.settle()
 
 
+async def no_repair_lifts_the_restrictions_of_a_port(stage: Stage) -> None:
+    before = output(ports("vnet0"))
+    sh("bridge link set dev vnet0 isolated on flood off")
+    restricted = output(ports("vnet0"))
+    assert not await stage.settle()
+    assert output(ports("vnet0")) == restricted
+    for damage in ("ip link set vnet0 mtu 1300", f"ip link delete br0; {CREATE_BR0}"):
+        sh(damage)
+        stage.host.restart_watch()
+        await stage.poll()
+        assert not await stage.settle(lambda: is_connected("vnet0"))
+        assert output(ports("vnet0")) == restricted
+    sh("bridge link set dev vnet0 isolated off flood on")
+    await stage.run_rounds(1)
+    sh("ip link set vnet0 nomaster")
+    assert not await stage.settle(lambda: output(ports("vnet0")) == before)
+
+
+async def no_repair_waits_for_a_long_command(stage: Stage) -> None:
+    """The dump holds the VM's lock, as a suspend to slow storage does."""
+    entered, release = threading.Event(), threading.Event()
+
+    def slow_dump(*_: object) -> None:
+        entered.set()
+        release.wait()
+
+    with patch.object(hypervisor, "dump", slow_dump):
+        command = asyncio.create_task(stage.host.hypervisor.dump(stage.vm, 1, DATA / "core"))
+        try:
+            await asyncio.to_thread(entered.wait, REPAIR_TIMEOUT_S)
+            sh("ebtables -t nat -F PREROUTING; ip link set vnet0 nomaster")
+            async with asyncio.timeout(2 * REPAIR_TIMEOUT_S):
+                assert await stage.settle(lambda: is_connected("vnet0")) == {Item.VIF_LOCK}
+            assert not command.done()
+        finally:
+            release.set()
+            await command
+
+
 async def a_hanging_libvirtd_delays_no_reconnection(stage: Stage) -> None:
     sh("kill -STOP $(cat /run/libvirtd.pid); ip link set vnet0 nomaster")
     try:
@@ -345,6 +384,8 @@ STORIES: Final[dict[str, Callable[[Stage], Awaitable[None]]]] = {
         a_nic_stays_out_without_its_lock,
         a_nic_stays_out_without_the_frame_filter,
         the_machines_own_state_is_only_reported_even_after_a_restart,
+        no_repair_lifts_the_restrictions_of_a_port,
+        no_repair_waits_for_a_long_command,
         a_hanging_libvirtd_delays_no_reconnection,
         an_additional_address_in_a_lock_is_removed,
         every_kind_of_lock_is_restored_without_libvirt,

@@ -29,6 +29,8 @@ QUICK: Final = (
     "ruleset flushed",
     "a_disconnected_nic_stays_out_until_it_is_connected",
     "a_nic_stays_out_without_its_lock",
+    "no_repair_lifts_the_restrictions_of_a_port",
+    "no_repair_waits_for_a_long_command",
 )
 SLOW: Final = tuple(x for x in (*ROWS, *STORIES) if x not in QUICK)
 

@@ -3,6 +3,7 @@
 import asyncio
 import shutil
 import subprocess
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 from unittest.mock import AsyncMock, Mock, patch
@@ -10,9 +11,9 @@ from unittest.mock import AsyncMock, Mock, patch
 import pytest
 
 from host_agent.core.networks.desired_state import Guest, Nic
-from host_agent.shell.drift import network_checks, snapshot, watch
+from host_agent.shell.drift import guest_checks, network_checks, ports, snapshot, watch
 from host_agent.shell.drift.checks import Finding, Owner, find_drift
-from host_agent.shell.drift.faults import Fault, OnLibvirt
+from host_agent.shell.drift.faults import Fault, OnLibvirt, Step
 from host_agent.shell.drift.guest_checks import check_vif_locks
 from host_agent.shell.drift.snapshot import Bridge, Cache
 from host_agent.shell.networks import forwarding
@@ -43,7 +44,7 @@ class Rounds:
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.lock, self._monkeypatch = asyncio.Lock(), monkeypatch
         frames = Mock(take_lapse=bool, synchronize=AsyncMock(return_value=FilterReport()))
-        self._watch = watch.DriftWatch(directory, Mock(command_lock=lambda _: self.lock), frames)
+        self._watch = watch.DriftWatch(directory, Mock(repair_lock=lambda _: self.lock), frames)
 
     async def report_after(self, faults: list[Fault], rounds: int) -> FilterReport:
         found = [Finding(Owner(GUEST.uuid), Item.TAP, [GUEST.uuid], [x]) for x in faults]
@@ -91,6 +92,49 @@ def test_the_lock_of_a_guest_that_has_left_is_not_bound_again() -> None:
     connection.lookupByUUIDString().controlInfo.return_value = (0, 0, 0)
     with pytest.raises(OSError, match="no longer has vnet0"):
         run_on_libvirt(fault, connection)
+
+
+def test_a_limit_that_libvirt_cannot_set_now_does_not_hold_up_the_other_repairs() -> None:
+    guest = replace(GUEST, nics=(replace(NIC, limit=(1, 1)),), has_job=True)
+    with patch.object(guest_checks, "policed_rates", return_value=[]):
+        (fault,) = guest_checks.check_nic_limits(a_host(vnet0={"ifindex": 1}), guest)
+    with pytest.raises(OSError, match="busy"):
+        run_on_libvirt(fault, Mock())
+
+
+def repair_of_port(cache: Cache, **tap: object) -> list[Step]:
+    """Return the steps for a port of a bridge that filters VLANs. The port is in VLAN 5."""
+    host = snapshot.Snapshot(cache=cache)
+    filtering = {"info_data": {"vlan_filtering": 1, "vlan_default_pvid": 1}}
+    host.links = {
+        "vnet0": {"mtu": 1500, "flags": [], **tap},
+        "virbr0": {"flags": ["UP"], "linkinfo": filtering},
+    }
+    host._vlans = {"vnet0": [{"vlan": 5, "flags": ["PVID", "Egress Untagged"]}]}
+    guest = replace(GUEST, nics=(replace(NIC, binding=""),))
+    return [step for fault in ports.check_taps(host, guest) for step in fault.steps]
+
+
+def test_a_port_with_its_own_vlans_is_never_replaced_by_a_plain_one() -> None:
+    cache = Cache()
+    assert "nomaster" not in str(repair_of_port(cache, master="virbr0"))
+    check, *_ = repair_of_port(cache)
+    assert callable(check)
+    with pytest.raises(OSError, match="own VLANs"):
+        check()
+
+
+def test_a_lost_port_that_was_never_seen_is_added_only_on_a_host_without_hooks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ports, "HOOK_DIRECTORY", tmp_path)
+    check, *_ = repair_of_port(Cache())
+    assert callable(check)
+    (tmp_path / "qemu.d").mkdir()
+    check()
+    (tmp_path / "qemu.d/isolate").touch()
+    with pytest.raises(OSError, match="hook"):
+        check()
 
 
 def a_connection(bridge: str) -> Mock:
