@@ -6,10 +6,13 @@ connection is discarded but never closed.
 
 import sqlite3
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, TypeVar
 
 import aiosqlite
+
+from shared.process.files import PRIVATE_FILE
 
 # The defaults of sqlite3 and aiosqlite.
 BUSY_TIMEOUT_S: Final = 5.0
@@ -27,6 +30,16 @@ class Database(aiosqlite.Connection):
         return result
 
 
+def create_private_database(path: Path | str) -> None:
+    """Create a missing database file without access for other users, unless `path` is a URI.
+
+    SQLite gives its journal the same mode. It also reports why a file cannot be created.
+    """
+    if isinstance(path, Path):
+        with suppress(OSError):
+            path.touch(mode=PRIVATE_FILE, exist_ok=False)
+
+
 async def open_database(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S) -> Database:
     """Return a connection in autocommit mode, which the caller must close.
 
@@ -35,6 +48,7 @@ async def open_database(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOU
     Raises:
         sqlite3.Error: the file cannot be opened.
     """
+    create_private_database(path)
     # This call only opens the file; SQLite reads and locks it at the first statement.
     connection = sqlite3.connect(
         path,

@@ -17,6 +17,7 @@ from typing import Final
 import structlog
 
 from shared.process.backoff import Backoff
+from shared.process.files import open_private
 from shared.process.priority import raise_priority
 from shared.process.programs import die_with_parent
 
@@ -130,7 +131,7 @@ class Child:
 
     async def _start(self) -> None:
         self._log_file.parent.mkdir(parents=True, exist_ok=True)
-        with self._log_file.open("ab") as output:
+        with open(self._log_file, "ab", opener=open_private) as output:  # noqa: ASYNC230 - a local file
             self._process = await asyncio.create_subprocess_exec(
                 *self.argv,
                 stdin=asyncio.subprocess.DEVNULL,

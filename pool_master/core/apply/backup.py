@@ -16,6 +16,7 @@ from pool_master.core.state.protection.backup import (
     BackupScheduleState,
     VmBackup,
 )
+from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.xenapi.refs import VmBackupRef, derive, derive_ref
@@ -55,6 +56,12 @@ def _update_schedule(
     if known.settings.times != new.times:
         return with_changes(known, settings=new, since=now, due=now)
     return with_changes(known, settings=new)
+
+
+@applies
+def _(pool: Pool, event: bev.VmBackupNeedsChanged, _recorded: RecordedEvent, vm: Vm) -> Touched:
+    pool.put(with_changes(vm, backup_needs=event.needs))
+    return []
 
 
 @applies

@@ -33,6 +33,7 @@ from pool_master.core.rules.storage.sr_access import lacks_reservations
 from pool_master.core.rules.storage.unknown_disks import mark_changed_during_scan
 from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.storage import Pbd, Sr, Vbd, Vdi
+from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
@@ -311,6 +312,12 @@ def _drop_vdi(pool: Pool, ref: VdiRef, *, is_lost: bool) -> Touched:
             _record_lost_drive(pool, vbd)
             touched += record_dropped_disk(pool, vbd, deleted, is_lost=is_lost)
     return touched
+
+
+@applies
+def _(pool: Pool, event: ev.VmDiskLossEnded, _recorded: RecordedEvent, vm: Vm) -> Touched:
+    remaining = tuple(x for x in vm.lost_disks if x.userdevice not in event.userdevices)
+    return pool.put(with_changes(vm, lost_disks=remaining))
 
 
 def _record_lost_drive(pool: Pool, vbd: Vbd) -> None:

@@ -4,10 +4,19 @@ from datetime import datetime
 
 from pool_master.core.schema.datamodel import NO_ENTRIES
 from pool_master.core.schema.event import Event
-from pool_master.core.state.protection.backup import BackupAction, BackupSchedule
+from pool_master.core.state.protection.backup import BackupAction, BackupNeed, BackupSchedule
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import BackupState
-from shared.xenapi.refs import NULL_HOST, NULL_NETWORK, NULL_SR, HostRef, NetworkRef, SrRef, TaskRef
+from shared.xenapi.refs import (
+    NULL_HOST,
+    NULL_NETWORK,
+    NULL_SR,
+    HostRef,
+    NetworkRef,
+    SrRef,
+    TaskRef,
+    VmRef,
+)
 
 
 class BackupScheduleSet(Event, frozen=True, kw_only=True):
@@ -22,6 +31,13 @@ class BackupTargetMoved(Event, frozen=True, kw_only=True):
 
     name: str = ""
     target: str
+
+
+class VmBackupNeedsChanged(Event, frozen=True, kw_only=True):
+    """The VM needs the backups of these schedules, by name. Each entry shows if they are overdue."""
+
+    vm: VmRef
+    needs: dict[str, BackupNeed]
 
 
 class BackupJobAccepted(Event, frozen=True, kw_only=True):

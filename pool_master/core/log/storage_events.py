@@ -247,6 +247,13 @@ class VbdCreated(Event, frozen=True, kw_only=True):
     is_added: bool = False
 
 
+class VmDiskLossEnded(Event, frozen=True, kw_only=True):
+    """A user has accepted the loss of these disks of a VM, or a failover has replaced them."""
+
+    vm: VmRef
+    userdevices: tuple[str, ...]
+
+
 class VbdDestroyed(Event, frozen=True, kw_only=True):
     """The disk or drive was removed from the VM. The VDI is not deleted."""
 

@@ -3,8 +3,9 @@
 from pool_master.core.devices import vbd
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.storage_events import VmDiskLossEnded
 from pool_master.core.rules.calls import call
-from pool_master.core.rules.managed_state import is_test_vm, set_state
+from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.standing_alerts import VmProblem, reconcile_alerts
 from pool_master.core.rules.storage.deletion_protection import vm_protection_error
 from pool_master.core.rules.storage.lost_disks import describe_disk_loss, lost_disks_map
@@ -37,8 +38,7 @@ def accept_disk_loss(
         raise error
     vbds = (pool.vbds[x.vbd] for x in accepted if x.vbd != NULL_VBD)
     destroyed = [event for each in vbds for event in vbd.destroy(pool, context, each)]
-    remaining = [x for x in self.lost_disks if x not in accepted]
-    return [*destroyed, set_state(self.ref, "lost_disks", remaining)]
+    return [*destroyed, VmDiskLossEnded(vm=self.ref, userdevices=tuple(dict.fromkeys(userdevices)))]
 
 
 def decide_disk_loss_alerts(pool: Pool, context: Context) -> list[ev.Event]:

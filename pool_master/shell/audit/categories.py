@@ -66,7 +66,7 @@ _TYPES_BY_CATEGORY: Final = {
         VmFellAsleep VmWokeUp VmUnresponsive VmResponsive
         VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
-        BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed
+        BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed VmBackupNeedsChanged
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
         VdisVerified

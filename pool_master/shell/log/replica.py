@@ -31,8 +31,7 @@ import aiosqlite
 from pool_master.shell.archive.records import ReplicaRecord, archived_record
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from shared.process.background import shield
-from shared.process.files import PRIVATE_FILE
-from shared.process.sqlite import Database, open_database
+from shared.process.sqlite import Database, create_private_database, open_database
 from shared.protocol.version import earlier_build_error
 
 SCHEMA_VERSION: Final = 4
@@ -665,9 +664,7 @@ class _WriteConnection:
 
     def __init__(self, path: Path | str) -> None:
         self._thread = ThreadPoolExecutor(1, "log-copy")
-        if isinstance(path, Path):
-            with suppress(OSError):  # SQLite reports the cause. Its other files get the same mode.
-                path.touch(mode=PRIVATE_FILE, exist_ok=False)
+        create_private_database(path)
         self._connection = sqlite3.connect(
             path,
             isolation_level=None,

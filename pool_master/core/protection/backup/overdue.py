@@ -19,13 +19,13 @@ from typing import Final, NamedTuple
 
 from pool_master.core.apply.backup import vm_backup_ref
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.log.backup_events import VmBackupNeedsChanged
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.protection.backup.coverage import has_automatic_backups
 from pool_master.core.protection.backup.schedules import backup_age_max, grace_period, next_due
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import active_alerts
-from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.standing_alerts import VmProblem, is_named_in, reconcile_alerts
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.derived import Index, cached, vms_where
@@ -78,7 +78,7 @@ def decide_overdue_backups(pool: Pool, context: Context) -> list[Event]:
     outdated = [ref for ref in refs if not _period(pool, ref).has(now)]
     for vm in (draft.pool.vms[x] for x in context.sample(outdated, VMS_PER_DECISION_MAX)):
         if (needs := _needs_at(pool, vm, now)) != vm.backup_needs:
-            draft.add(set_state(vm.ref, "backup_needs", needs))
+            draft.add(VmBackupNeedsChanged(vm=vm.ref, needs=needs))
     return [*draft.events, *_alert_events(draft.pool, context)]
 
 
@@ -90,7 +90,7 @@ def prepare_overdue_backups(pool: Pool) -> Iterator[object]:
 def need_backups_from_now(pool: Pool, vm: Vm, now: datetime) -> list[Event]:
     """Return the event by which a VM from another pool needs a backup schedule in this one."""
     needs = {**vm.backup_needs, OTHER_POOL: BackupNeed(since=now, is_uncovered=True)}
-    return [] if has_automatic_backups(pool, vm) else [set_state(vm.ref, "backup_needs", needs)]
+    return [] if has_automatic_backups(pool, vm) else [VmBackupNeedsChanged(vm=vm.ref, needs=needs)]
 
 
 def waive_backups(pool: Pool, dismissed: Iterable[Alert]) -> list[Event]:
@@ -102,7 +102,7 @@ def waive_backups(pool: Pool, dismissed: Iterable[Alert]) -> list[Event]:
     names = {kind.name for kind in (*kinds, catalog.VM_BACKUP_MANY_UNSCHEDULED)}
     alerts = [x for x in dismissed if x.is_active and x.name in names]
     return [
-        set_state(vm.ref, "backup_needs", {})
+        VmBackupNeedsChanged(vm=vm.ref, needs={})
         for vm in (vms_where(pool, _has_problem) if alerts else ())
         if any(is_named_in(alert, vm) for alert in alerts) and not has_automatic_backups(pool, vm)
     ]
@@ -210,7 +210,9 @@ def _needs_of_earlier_alerts(pool: Pool) -> Iterator[Event]:
         if (vm := pool.vm_of_uuid(alert.obj_uuid)) and not vm.backup_needs:
             need = BackupNeed(since=alert.timestamp, is_uncovered=True)
             is_known = alert.about or "" in pool.record.schedules
-            yield set_state(vm.ref, "backup_needs", {alert.about if is_known else OTHER_POOL: need})
+            yield VmBackupNeedsChanged(
+                vm=vm.ref, needs={alert.about if is_known else OTHER_POOL: need}
+            )
 
 
 # --- the VMs that need a review

@@ -493,8 +493,7 @@ def _replace_forgotten_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) 
     }
     if not copies:
         return []
-    remaining = [x for x in vm.lost_disks if x.userdevice not in copies]
-    events: list[ev.Event] = [set_state(vm.ref, "lost_disks", remaining)]
+    events: list[ev.Event] = [sev.VmDiskLossEnded(vm=vm.ref, userdevices=tuple(copies))]
     for number, copy in enumerate(copies.values()):
         config = with_changes(copy.config, VM=vm.ref)
         events += [
