@@ -5,6 +5,7 @@ from typing import Any, cast
 from pool_master.core.api.classes import method_table
 from shared.protocol.codec import datetime_from_us
 from tests.support.spec import Example
+from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
 
 
@@ -18,7 +19,9 @@ class ExampleClient:
         if method == "host.get_servertime":
             return f"{datetime_from_us(self._example.now_us):%Y%m%dT%H:%M:%SZ}"
         if method_table()[method][1].evaluate is None:
-            return self._example.when_called(method, *arguments).then_apply()
+            if refusal := (outcome := self._example.when_called(method, *arguments)).refusal:
+                raise ApiError(refusal.description)
+            return outcome.then_apply()
         return self._example.answer(method, *arguments)
 
 

@@ -218,8 +218,6 @@ class BackupWorker:
         boot test only raises an alert. The result for the task is always "".
         """
         self._scan(job)
-        if isinstance(store := self.target, Store):
-            correct_permissions(store.directory, store.listing().items, self._records.owner)
         (pool,) = api(self.client).pool.get_all()
         schedule = api(self.client).pool.get_backup_schedules(pool)[self.schedule]
         # A client clears the time while it asks whether a new store's backups may be deleted.
@@ -227,6 +225,8 @@ class BackupWorker:
             self._prune(schedule)
         view = StoreView(self.target, self.target.listing(), self._records.owner)
         record_deleted_vms(self.client, view)
+        if isinstance(self.target, Store):
+            correct_permissions(self.target.directory, view.listing.items, view.reader)
         vms = self._remaining_vms(job, view.listing.backups)
         progress = TaskProgress(self.client, job.task)
         attempts = self._new_batch(self.client, progress)
