@@ -15,7 +15,7 @@ from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.disk_loss import decide_disk_loss_alerts
 from shared.xenapi.enums import VbdMode, VbdType, VmOperation
-from shared.xenapi.refs import SrRef, VbdRef, VdiRef, VmRef, derive, derive_ref
+from shared.xenapi.refs import NULL, SrRef, VbdRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import HOST, VM, a_pool, vm_created, vm_started
 from tests.support.spec import Example, given
@@ -38,6 +38,11 @@ STORE = derive("store", "store")
 UNPLUGGED = sev.PbdDetached(pbd=pbd_ref(1))
 FORGOTTEN = (UNPLUGGED, sev.SrForgotten(sr=SR))
 MISSING = sev.VdiMeasured(vdi=VDI, virtual_size=1 << 30, physical_utilisation=0, missing=True)
+OTHER_DISK = (
+    *an_sr(1, sr=SAFE_SR),
+    vdi_created(SAFE_DISK, sr=SAFE_SR),
+    vbd_created(SAFE_VBD, vdi=SAFE_DISK, userdevice="1"),
+)
 LOSSES = {
     "SR forgotten": FORGOTTEN,
     "large SR forgotten in batches": (UNPLUGGED, sev.VdiForgotten(vdi=VDI)),
@@ -141,19 +146,22 @@ def test_only_the_same_disk_ends_the_loss_when_it_is_attached() -> None:
     assert lost(example) == {}
 
 
-def test_the_replica_of_a_forgotten_disk_is_kept_and_returns_with_a_failover() -> None:
-    example = ordered()
+@pytest.mark.parametrize("other_disks", [(), OTHER_DISK], ids=["one disk", "two disks"])
+def test_the_replica_of_a_forgotten_disk_is_kept_and_returns_with_a_failover(
+    other_disks: Sequence[ev.Event],
+) -> None:
+    example = ordered().and_given(ev.VmHalted(vm=VM, reason="shut down"), *other_disks)
     go_on(example)
     (replica,) = replicas_of(example.pool, example.vm())
-    copies = [vbd.config.VDI for vbd in disks_of(example.pool, replica)]
-    example.and_given(ev.VmHalted(vm=VM, reason="its host was lost"), *FORGOTTEN).after(3_600)
+    copy = disks_of(example.pool, replica)[0].config.VDI
+    example.after(1).when_called("VM.replicate", VM, NULL).then_apply().and_given(*FORGOTTEN)
     go_on(example)
     assert [x.ref for x in replicas_of(example.pool, example.vm())] == [replica.ref]
 
     example.when_called("VM.fail_over", replica.ref).then_apply()
     go_on(example)
 
-    assert [vbd.config.VDI for vbd in disks_of(example.pool, example.vm())] == copies
+    assert copy in [vbd.config.VDI for vbd in disks_of(example.pool, example.vm())]
     assert lost(example) == {}
 
 
