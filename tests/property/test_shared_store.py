@@ -265,4 +265,4 @@ class SharedStore(RuleBasedStateMachine):
 
 
 TestSharedStore = SharedStore.TestCase
-TestSharedStore.settings = settings(stateful_step_count=25, phases=["generate"])
+TestSharedStore.settings = settings(stateful_step_count=25)
