@@ -1,1 +1,1 @@
-import"./chunk-LAH5GS4O.js";
+import"./chunk-LZZBEKDA.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-HYIRZXDA.js";import"./chunk-A57RVSMY.js";import"./chunk-A7RH5FR4.js";import"./chunk-GUMY3O7N.js";import"./chunk-FJTQOKLK.js";import"./chunk-W23R7RWI.js";import"./chunk-LAH5GS4O.js";export{o as CreateVm,m as images,r as isos};

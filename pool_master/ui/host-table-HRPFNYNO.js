@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-IS5OY27E.js";import"./chunk-6MLWNFLJ.js";import"./chunk-6JN3KJK2.js";import"./chunk-RNREVZT5.js";import"./chunk-U36VXDGF.js";import"./chunk-HGGETEO3.js";import"./chunk-LAH5GS4O.js";export{o as HostTable};

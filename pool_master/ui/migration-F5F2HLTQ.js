@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-7UJE2QGR.js";import"./chunk-LLRGR4NG.js";import"./chunk-GUMY3O7N.js";import"./chunk-FJTQOKLK.js";import"./chunk-LAH5GS4O.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
