@@ -58,6 +58,7 @@ from pool_master.shell.leader.log_check import LogCheck
 from pool_master.shell.leader.master import Master, MasterParts
 from pool_master.shell.leader.missing_secrets import StoredSecrets
 from pool_master.shell.leader.password_files import PasswordFileAlerts
+from pool_master.shell.leader.pool_backups import PoolBackupAlert
 from pool_master.shell.leader.savepoints import NICE, prepare_update, savepoint_runner
 from pool_master.shell.log.follower import HistoryBroken, assert_readable_format
 from pool_master.shell.log.integrity.checkpoint_loop import (
@@ -563,8 +564,13 @@ def _stored_secrets(
 def _alerts(
     stored: StoredSecrets, registry: MasterRegistry
 ) -> tuple[Callable[[], Awaitable[float | None]], ...]:
-    """Return the leader's jobs that raise alerts about the masters' secrets."""
-    return stored.report, PasswordFileAlerts(stored.current_writer, registry).report
+    """Return the leader's jobs that raise alerts about secrets and pool backups."""
+    writer = stored.current_writer
+    return (
+        stored.report,
+        PasswordFileAlerts(writer, registry).report,
+        PoolBackupAlert(writer).report,
+    )
 
 
 def _bucket_key(bus: NatsBus, topics: Topics, name: str) -> NatsKeyValue:

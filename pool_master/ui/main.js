@@ -1,1 +1,1 @@
-import"./chunk-LZZBEKDA.js";
+import"./chunk-3QISIRAE.js";

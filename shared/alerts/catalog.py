@@ -238,6 +238,16 @@ MASTER_DISK_LOW: Final = _MASTERS.condition(
     remedy="See the [runbook](../how-to/runbook/disk-full.md).",
     until="the disk has enough free space, or the machine has left the pool",
 )
+POOL_BACKUP_MISSING: Final = _MASTERS.condition(
+    "POOL_BACKUP_MISSING",
+    WARNING,
+    "The store of a backup schedule has had no backup of the pool's state for 30 hours, or has "
+    "never had one. A schedule without a time counts only if no store has a recent one.",
+    remedy="[Create the recovery key](../how-to/runbook/restore.md#back-up-the-pool). If it exists, "
+    "`vmpool pool backup` shows the cause.",
+    until="the stores have a recent pool backup, or the pool has no backup schedule",
+    link=Link.BACKUPS,
+)
 POOL_RESTORED: Final = _MASTERS.condition(
     "POOL_RESTORED",
     CRITICAL,

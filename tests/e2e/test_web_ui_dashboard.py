@@ -254,7 +254,7 @@ def test_the_checklist_keeps_its_open_steps_after_the_first_vm(
     ):
         open_view(page, "Dashboard")
         checklist = region(page, "Getting started")
-        checklist.get_by_text("2 of 8 done").wait_for()
+        checklist.get_by_text("2 of 9 done").wait_for()
 
         xenapi.pool.add_to_other_config(xenapi.pool.get_all()[0], "mail-destination", "a@b.test")
         step = checklist.get_by_role("listitem").filter(has_text="Send alerts by email")

@@ -157,6 +157,7 @@ SUBCOMMANDS: Final = {
         "storage": "pool.storage:storage",
         "update": "pool.update:update",
         "backup": "pool.backup:backup",
+        "recovery-key": "pool.recovery_key:recovery_key",
         "restore": "pool.backup:restore",
         "restore-report": "pool.restore_report:restore_report",
         "proxy": "pool.proxy:proxy",

@@ -86,6 +86,7 @@ from vmpool.machine.jobs.installation import (
     request_proxy,
 )
 from vmpool.machine.jobs.new_versions import check_for_new_versions
+from vmpool.machine.jobs.pool_backups import PoolBackupTimer
 from vmpool.machine.jobs.relocated_storage import follow_storage_periodically
 from vmpool.machine.jobs.shutdown import (
     TiebreakerShutdown,
@@ -216,6 +217,7 @@ def _master_tasks(
     local_master = replace(local_api, is_fixed=True)
     leader = PoolClient(local_master, response_timeout_s=RESPONSE_TIMEOUT_S)
     storage_client = PoolClient(local_master, response_timeout_s=RESPONSE_TIMEOUT_S)
+    backup_client = PoolClient(local_master, response_timeout_s=RESPONSE_TIMEOUT_S)
     machine, disks = member.machine(plan), SystemDisks(state_directories(ROOT / MASTER_DATA))
     alerts = MachineAlerts(lambda: api_target(store.read()), machine.name)
     disk_alert = jobs.runner(MasterDiskAlert(disks, alerts, machine.name).update)
@@ -226,6 +228,7 @@ def _master_tasks(
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
         "machines and consumers": jobs.runner(report_machines_periodically, leader, store),
         "relocated storage": jobs.runner(follow_storage_periodically, storage_client, store),
+        "pool backups": jobs.runner(PoolBackupTimer(backup_client, ROOT / ETC).poll),
         "job dispatcher": partial(dispatcher.run, jobs),
         "log store monitor": partial(monitor_local_store, store, machine, services),
     }

@@ -105,6 +105,17 @@ def disown_backups(pool: Pool, former_id: str) -> Touched:
     return touched
 
 
+@applies
+def _(pool: Pool, event: bev.PoolBackupStored, recorded: RecordedEvent) -> Touched:
+    for record in list(pool.pools.values()):
+        if known := record.schedules.get(event.schedule):
+            now = datetime_from_us(recorded.time_us)
+            stored = with_changes(known, pool_backup_at=now, recovery_key_id=event.key_id)
+            schedules = {**record.schedules, event.schedule: stored}
+            return pool.put(with_changes(record, schedules=schedules))
+    return []
+
+
 def settings_of(record: PoolRecord, name: str) -> BackupSchedule | None:
     """Return the settings of the backup schedule with this name, or None if there is none."""
     known = record.schedules.get(name)

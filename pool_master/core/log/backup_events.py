@@ -95,3 +95,10 @@ class BackupStoreIdentified(Event, frozen=True, kw_only=True):
 
     name: str = ""
     store: str
+
+
+class PoolBackupStored(Event, frozen=True, kw_only=True):
+    """The target of a schedule has a new, verified pool backup for the recovery key `key_id`."""
+
+    schedule: str = ""
+    key_id: str

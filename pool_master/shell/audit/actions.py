@@ -39,6 +39,7 @@ _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.CHECK,
     BackupAction.SCAN,
     BackupAction.TAKE_OVER,
+    BackupAction.POOL,
 }
 
 

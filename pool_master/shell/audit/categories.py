@@ -67,6 +67,7 @@ _TYPES_BY_CATEGORY: Final = {
         VmRestartScheduled VmRestartMemoryReserved VmRestartAttempted VmRestartWaitLimited VmRestartPostponed
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed VmBackupNeedsChanged
+        PoolBackupStored
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
         VdisVerified

@@ -77,6 +77,7 @@ _BACKUP_PHRASES: Final = {
     BackupAction.SCRUB: ("scrub", "scrubbed", "the backups of {vms}"),
     BackupAction.CHECK: ("check", "checked", "the backup target {path}"),
     BackupAction.SCAN: ("scan", "scanned", "a schedule's backup store"),
+    BackupAction.POOL: ("back up", "backed up", "the pool's state"),
     BackupAction.TAKE_OVER: ("take over", "took over", "the backups in a schedule's store"),
 }
 

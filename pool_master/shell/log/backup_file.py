@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from io import BytesIO
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import IO
 
 from pool_master.shell.archive.segments import Archive
 from pool_master.shell.log.backup_format import (
@@ -44,19 +45,35 @@ async def write_backup(
             be read.
     """
     with TemporaryDirectory(dir=target.parent, prefix=".backup-") as work_dir:
-        log = Path(work_dir) / LOG
-        records, events = await _copy_replica(replica_path, log)
-        created = datetime.now(UTC).isoformat(timespec="seconds")
-        # List the segments after copying the replica, so that no record is missed: a record leaves
-        # the replica only once it is archived.
-        segments = sorted(replica_path.with_name(ARCHIVE).glob("*.zip"))
-        # A backup with a damaged archive cannot be restored, and must not replace an earlier one.
-        await asyncio.to_thread(Archive(replica_path.with_name(ARCHIVE)).check)
-        manifest = Manifest(FORMAT, pool, master, created, records, events)
-        await asyncio.to_thread(
-            _write_tar, Path(work_dir) / "backup", manifest, [log, *segments], files
-        )
-        await asyncio.to_thread(rename_durably, Path(work_dir) / "backup", target)
+        draft = Path(work_dir) / "backup"
+        with os.fdopen(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as output:
+            manifest = await write_archive(
+                replica_path, output, Path(work_dir), pool=pool, master=master, files=files
+            )
+        await asyncio.to_thread(rename_durably, draft, target)
+    return manifest
+
+
+async def write_archive(
+    replica_path: Path,
+    output: IO[bytes],
+    work_dir: Path,
+    *,
+    pool: str,
+    master: str,
+    files: Iterable[Path],
+) -> Manifest:
+    """Like `write_backup`, but write to an open file. `work_dir` receives a copy of the replica."""
+    log = work_dir / LOG
+    records, events = await _copy_replica(replica_path, log)
+    created = datetime.now(UTC).isoformat(timespec="seconds")
+    # List the segments after copying the replica, so that no record is missed: a record leaves the
+    # replica only once it is archived.
+    segments = sorted(replica_path.with_name(ARCHIVE).glob("*.zip"))
+    # A backup with a damaged archive cannot be restored, and must not replace an earlier one.
+    await asyncio.to_thread(Archive(replica_path.with_name(ARCHIVE)).check)
+    manifest = Manifest(FORMAT, pool, master, created, records, events)
+    await asyncio.to_thread(_write_tar, output, manifest, [log, *segments], files)
     return manifest
 
 
@@ -75,13 +92,11 @@ async def _copy_replica(replica_path: Path, target: Path) -> tuple[int, int]:
     return (last.position, last.last_sequence) if last else (0, 0)
 
 
-def _write_tar(target: Path, manifest: Manifest, log: list[Path], files: Iterable[Path]) -> None:
+def _write_tar(
+    output: IO[bytes], manifest: Manifest, log: list[Path], files: Iterable[Path]
+) -> None:
     """Write the backup. `log` is the replica's database followed by the archive segments."""
-    descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
-    with (
-        os.fdopen(descriptor, "wb") as output,
-        tarfile.open(fileobj=output, mode="w:gz", compresslevel=1) as archive,
-    ):
+    with tarfile.open(fileobj=output, mode="w:gz", compresslevel=1) as archive:
         text = json.dumps(asdict(manifest), indent=1).encode()
         entry = tarfile.TarInfo(MANIFEST)
         entry.size, entry.mode = len(text), 0o600

@@ -33,6 +33,7 @@ export const MASTER_RECOVERED = "MASTER_RECOVERED";
 export const MASTER_DEGRADED = "MASTER_DEGRADED";
 export const MASTER_OVERLOADED = "MASTER_OVERLOADED";
 export const MASTER_DISK_LOW = "MASTER_DISK_LOW";
+export const POOL_BACKUP_MISSING = "POOL_BACKUP_MISSING";
 export const POOL_RESTORED = "POOL_RESTORED";
 export const POOL_ACCESS_ROLLED_BACK = "POOL_ACCESS_ROLLED_BACK";
 export const SECRET_MISSING = "SECRET_MISSING";
@@ -169,6 +170,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   HOST_WITHOUT_KVM: "host-system",
   STALE_DOMAIN_REMOVAL_FAILED: "host-console",
   MASTER_DEGRADED: "host-system",
+  POOL_BACKUP_MISSING: "backups",
   POOL_RESTORED: "hosts",
   LOG_DAMAGED: "host-console",
   LOG_STORE_DAMAGED: "host-console",

@@ -26,6 +26,7 @@ function steps(): Step[] {
   const {
     other_config: config = {},
     backup_schedules = {},
+    state_backups = {},
     ha_enabled = false,
     last_validation = {},
   } = pool.value ?? {};
@@ -82,6 +83,14 @@ function steps(): Step[] {
       detail: "Back up VMs to a directory, an NFS share or S3.",
       isDone: Object.keys(backup_schedules).length > 0,
       label: "Set up backups",
+      to: { view: "backups" },
+    },
+    {
+      title: "Create the recovery key",
+      detail:
+        "To back up the pool's own state, run “sudo vmpool pool recovery-key” on a master. Keep the key elsewhere.",
+      isDone: Object.keys(state_backups).length > 0,
+      label: "View backups",
       to: { view: "backups" },
     },
     {

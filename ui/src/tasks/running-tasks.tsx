@@ -30,6 +30,7 @@ const BACKUP_TASK_LABELS: Record<string, string> = {
   "VM_backup.delete": "Deleting backups",
   "VM_backup.scrub": "Scrubbing backups",
   "VM_backup.scan": "Reading a backup store",
+  "VM_backup.back_up_pool": "Backing up the pool's state",
   "VM_backup.take_over": "Taking over a backup store",
   "Scheduled backup": "Scheduled backup",
   "Scheduled scrub": "Scheduled scrub",

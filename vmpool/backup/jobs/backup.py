@@ -65,9 +65,11 @@ SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
 SCAN_IDENTIFY_TIMEOUT_S: Final = 10.0
 # How long a busy target may delay the deletion of an expired backup without an alert.
 PRUNE_DELAY_MAX: Final = timedelta(days=2)
+# Adds a pool backup to a schedule's store. The result is False if there is no recovery key.
+StorePoolBackup = Callable[[PoolRecords], bool]
 
 
-def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
+def run_backup_job(pool: Target, job: BackupTargetJob, store_pool: StorePoolBackup) -> str:
     """Execute a job on a backup target, and return the result for its task.
 
     The result is the new VM's reference as an XML-RPC value for a restore, and otherwise "". If the
@@ -83,11 +85,11 @@ def run_backup_job(pool: Target, job: BackupTargetJob) -> str:
         if uses_restic and (proxy := fetch_proxy(client)):
             os.environ.update(proxy.variables)
         if location.startswith("s3:"):
-            worker = BackupWorker(pool, client, resolve_target(location), job.schedule)
+            worker = BackupWorker(pool, client, resolve_target(location), job.schedule, store_pool)
             return _execute_on_s3(worker, job)
         home = Path(location).parent if job.schedule else Path(location)
         target = Store(Path(location), home=home, share=job.target if share else "")
-        return BackupWorker(pool, client, target, job.schedule).execute(job)
+        return BackupWorker(pool, client, target, job.schedule, store_pool).execute(job)
 
 
 def _execute_on_s3(worker: "BackupWorker", job: BackupTargetJob) -> str:
@@ -127,6 +129,7 @@ class BackupWorker:
     client: PoolClient
     target: BackupTarget
     schedule: str = ""
+    store_pool: StorePoolBackup = lambda _: False
 
     def scan_target(self) -> None:
         """Update the pool's records from the target's contents.
@@ -162,6 +165,7 @@ class BackupWorker:
             SCAN: self._scan,
             CHECK: self._check,
             "run": self._run_backups,
+            "pool": self._back_up_pool,
         }
         actions |= {"restore": self._restore, "verify": self._verify}
         actions |= dict.fromkeys(("list", "download"), self._read_files)
@@ -235,6 +239,9 @@ class BackupWorker:
                 backed_up.update(self._back_up(attempts, vms, job, progress))
             if isinstance(self.target, Bucket):
                 self._records.update()
+            if not job.vms:
+                with attempts.item("the pool's state"):
+                    self.store_pool(self._records)
             if isinstance(self.target, Store) and (
                 repository := os.environ.get(COPY_REPOSITORY_VARIABLE)
             ):
@@ -249,6 +256,13 @@ class BackupWorker:
             untested = select_untested(self.target.listing().owned_by(self._records.owner).backups)
             self._boot_test(progress, untested[: int(schedule["verify"])])
         attempts.finish("not backed up", SEE_ALERTS)
+        return ""
+
+    def _back_up_pool(self, _job: BackupTargetJob) -> str:
+        if not self.store_pool(self._records):
+            raise BackupError(
+                "the pool has no recovery key: run `sudo vmpool pool recovery-key` on a master"
+            )
         return ""
 
     def _back_up(

@@ -461,6 +461,7 @@ def open_restic(
     command: str,
     *options: str,
     writes: bool = False,
+    source: IO[bytes] | None = None,
     environment: Mapping[str, str] | None = None,
     directory: Path | None = None,
     check: Callable[[], None] | None = None,
@@ -468,7 +469,8 @@ def open_restic(
     """Run a restic command during the block, and stop it if it is still running at the end.
 
     The caller writes the command's input if `writes` is set, and otherwise reads its output.
-    `environment` contains additional variables. For the other parameters, see `run_restic`.
+    `source` is a file for its input, and `environment` contains additional variables. For the other
+    parameters, see `run_restic`.
     """
     # A password command may depend on the real host name.
     hostname = "" if os.environ.get("RESTIC_PASSWORD_COMMAND") else unique_hostname()
@@ -477,7 +479,7 @@ def open_restic(
         subprocess.Popen(
             _command_line(repository, command, *options),
             cwd=directory,
-            stdin=subprocess.PIPE if writes else subprocess.DEVNULL,
+            stdin=subprocess.PIPE if writes else source or subprocess.DEVNULL,
             stdout=subprocess.DEVNULL if writes else subprocess.PIPE,
             stderr=errors,
             env={**os.environ, **(environment or {})},

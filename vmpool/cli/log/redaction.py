@@ -34,6 +34,7 @@ _SECRET_PATTERNS: Final = (
     re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?-----END [A-Z ]*PRIVATE KEY-----", re.DOTALL),
     re.compile(r"\bS[ACNOUX][A-Z2-7]{50,}"),  # NATS NKey seeds
     re.compile(r"\bvmpool_[0-9a-f]{32}_[\w-]{20,}"),  # API tokens
+    re.compile(r"\bvmpool-recovery-[0-9a-f]+"),
     re.compile(r"\bwhsec_[\w+/=-]+"),
     re.compile(r"\$(?:scrypt|sha256)\$[^\s\"']+"),
     re.compile(r"(?<=://)[^/\s:@\"']+:[^/\s@\"']+(?=@)"),  # user:password@host

@@ -1,7 +1,6 @@
-"""`vmpool pool backup` and `restore`: back up the pool's state to a file, and restore it.
+"""`vmpool pool backup` and `restore`: back up the pool's state, and restore it.
 
-pool_master/shell/log/backup_format.py describes the file's content, which does not include VM
-disks. The machine's configuration and keys are restored manually, with `tar`.
+pool_master/shell/log/backup_format.py describes a backup's content, which does not include VM disks.
 """
 
 import gzip
@@ -11,11 +10,11 @@ import shutil
 import tarfile
 import zlib
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, Annotated, BinaryIO, Final, cast
+from typing import IO, TYPE_CHECKING, Annotated, BinaryIO, Final, cast
 
 import typer
 
@@ -30,23 +29,24 @@ from pool_master.shell.log.backup_format import (
 from shared.process.files import fsync_path, rename_durably
 from shared.protocol.version import earlier_build_error
 from shared.untrusted.archives import open_untrusted_tar
-from vmpool.cli.pool.restore_report import await_report
+from vmpool.cli.pool.bridge import BridgeFlag
+from vmpool.cli.pool.membership import AddressOption, NameOption
+from vmpool.cli.pool.new_master import install_master, remove_former_masters
+from vmpool.cli.pool.recovery_key import back_up_to_stores, open_stored_backup
+from vmpool.cli.pool.restore_report import Entries, await_report
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import OperationError
+from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log
-from vmpool.client.options import JsonFlag
+from vmpool.client.options import JsonFlag, YesFlag
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size
 from vmpool.client.settings import MACHINE_DIRECTORY
 
 if TYPE_CHECKING:
-    from pool_master.config import MasterConfig
+    from vmpool.machine.config.plan import Plan
 
-# The certificates, keys and systemd units that `vmpool pool init` or `join` has installed.
-KEY_DIRECTORIES: Final = tuple(Path("/etc/pki") / name for name in ("CA", "libvirt", "qemu"))
-UNIT_DIRECTORY: Final = Path("/etc/systemd/system")
-# Configuration files and keys are small. The limit excludes an event log in the same directory.
-FILE_BYTES_MAX: Final = 1 << 20
+MANIFEST_BYTES_MAX: Final = 1 << 20
+INSTALLED_CONFIG: Final = MACHINE_DIRECTORY / "master.toml"
 
 ConfigOption = Annotated[
     Path, typer.Option("--config", metavar="FILE", help="Configuration file of the master.")
@@ -54,23 +54,36 @@ ConfigOption = Annotated[
 
 
 def backup(
+    context: typer.Context,
     file: Annotated[
-        Path,
-        typer.Argument(metavar="FILE", help="Backup file to write. An existing file is replaced."),
-    ],
+        Path | None,
+        typer.Argument(
+            metavar="FILE",
+            help="Unencrypted file to write or replace. Default: the stores of the backup schedules.",
+        ),
+    ] = None,
     *,
-    config: ConfigOption = MACHINE_DIRECTORY / "master.toml",
+    config: ConfigOption = INSTALLED_CONFIG,
     as_json: JsonFlag = False,
 ) -> None:
-    """Back up the state of the running pool: event log, users, configuration and keys.
+    """Back up the state of the running pool now: event log, users, configuration and keys.
 
-    Run this on a master. The file contains secrets, so keep it private. It does not include VM
-    disks.
+    The pool also does this daily, once `vmpool pool recovery-key` has created the key that encrypts
+    these backups. With FILE, run this on a master, and keep the file private. VM disks are not
+    included.
     """
+    if file is None:
+        back_up_to_stores(context, Terminal(is_json=as_json))
+    else:
+        _back_up_to_file(file, config, Terminal(is_json=as_json))
+
+
+def _back_up_to_file(file: Path, config: Path, terminal: Terminal) -> None:
     import asyncio
 
     from pool_master.config import load_config
     from pool_master.shell.log.backup_file import write_backup
+    from vmpool.machine.config.backup_files import config_files
 
     if not config.exists():
         raise OperationError(
@@ -90,12 +103,11 @@ def backup(
                 file.absolute(),
                 pool=master_config.pool,
                 master=master_config.name,
-                files=_config_files(config, master_config),
+                files=config_files(config, master_config),
             )
         )
     except OSError as error:
         raise OperationError(f"the backup cannot be written: {error}") from error
-    terminal = Terminal(is_json=as_json)
     terminal.print_json({**asdict(manifest), "file": str(file), "bytes": file.stat().st_size})
     size = format_size(file.stat().st_size)
     terminal.print_text(
@@ -106,89 +118,111 @@ def backup(
     )
 
 
-def _config_files(config: Path, master_config: "MasterConfig") -> Iterator[Path]:
-    """Yield the absolute paths of a master's configuration files and keys, for a backup.
-
-    These are the files below the directory of `config`, and the secret and TLS files that
-    `master_config` refers to. On an installed machine, the certificates in `KEY_DIRECTORIES` and
-    vmpool's systemd units are included too.
-
-    Missing files, SQLite files and files larger than FILE_BYTES_MAX are skipped. So is the record
-    of the machine's hardware identity, so that another machine with these files can replace this
-    one.
-    """
-    from host_agent.shell.machine import IDENTITY_FILE
-
-    named = [
-        master_config.password_file,
-        master_config.fence_file,
-        master_config.channels_file,
-        master_config.oidc_secret_file,
-    ]
-    named += [
-        master_config.nats_nkey_seed_file,
-        master_config.tls_certificate,
-        master_config.tls_key,
-        master_config.tls_ca_file,
-    ]
-    found = sorted(config.parent.rglob("*"))
-    if config.parent == MACHINE_DIRECTORY:
-        found += [path for directory in KEY_DIRECTORIES for path in sorted(directory.rglob("*"))]
-        found += sorted(UNIT_DIRECTORY.glob("vmpool-*.service"))
-    for path in dict.fromkeys([*found, *(Path(name) for name in named if name)]):
-        is_included = ".sqlite" not in path.name and path.name != IDENTITY_FILE.name
-        if is_included and path.is_file() and path.stat().st_size <= FILE_BYTES_MAX:
-            yield path.absolute()
-
-
 # --- restore
+
+FileArgument = Annotated[
+    Path | None, typer.Argument(metavar="FILE", help="Backup file from `vmpool pool backup`.")
+]
+StoreOption = Annotated[
+    str,
+    typer.Option(
+        "--from", metavar="DIR|S3_URL", help="Backup store with the pool backup, instead of FILE."
+    ),
+]
+KeyFileOption = Annotated[
+    Path | None,
+    typer.Option(metavar="FILE", help="File with the recovery key for --from. Default: ask."),
+]
+RestorePointOption = Annotated[
+    str,
+    typer.Option(
+        metavar="TIME",
+        help="Timestamp of the backup in the store, or a prefix such as the date. Default: the "
+        "latest backup.",
+    ),
+]
 
 
 def restore(
     context: typer.Context,
-    file: Annotated[
-        Path, typer.Argument(metavar="FILE", help="Backup file from `vmpool pool backup`.")
-    ],
+    file: FileArgument = None,
     *,
-    config: ConfigOption = MACHINE_DIRECTORY / "master.toml",
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    store: StoreOption = "",
+    key_file: KeyFileOption = None,
+    restore_point: RestorePointOption = "",
+    config: ConfigOption = INSTALLED_CONFIG,
+    name: NameOption = "",
+    address: AddressOption = "",
+    bridge: BridgeFlag = None,
+    yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Restore the pool's state from a backup, onto empty NATS servers.
+    """Restore the pool's state from a backup, on a new machine or onto empty NATS servers.
 
-    Running guests keep running. Changes since the backup are taken from the hosts and the storage.
-    The masters may already be running, because they wait for the event log. The command then ends
-    with the report of `vmpool pool restore-report`.
+    A machine that is in no pool becomes the pool's only master, and the former masters are removed.
+    Guests on other hosts keep running. Changes since the backup are taken from the hosts and the
+    storage. The command ends with the report of `vmpool pool restore-report`.
 
     Stop all masters and NATS servers of the old pool first, or VMs may run twice (split brain).
     You are asked to confirm that, unless --yes is given.
     """
-    import asyncio
-
-    terminal = Terminal(is_json=as_json)
-    location = locate_log("", config)
-    _assert_empty(location.replica_path)
-    with _open_backup(file) as (archive, manifest):
-        if manifest.pool != location.pool:
-            raise OperationError(
-                f"the backup belongs to the pool {manifest.pool}, but {config} belongs to the "
-                f"pool {location.pool}"
-            )
+    terminal, replaced = Terminal(is_json=as_json), None
+    if bool(file) == bool(store) or (file and (key_file or restore_point)):
+        raise UsageError("specify either FILE, or --from with its --key-file and --restore-point")
+    if not (is_new := config == INSTALLED_CONFIG and not os.path.exists(config)):
+        _assert_empty(locate_log("", config).replica_path)
+    with (
+        nullcontext(file) if file else open_stored_backup(store, key_file, restore_point) as source,
+        _open_backup(source) as (archive, manifest),
+    ):
         terminal.print_text(
             f"backup of {manifest.created_at}: {manifest.events} events of the pool {manifest.pool}"
         )
-        if not yes:
-            confirm(
-                "All masters and NATS servers of the old pool must be permanently stopped. If one "
-                "is still running, VMs may run twice (split brain).",
-                is_confirmed=False,
+        if is_new:
+            replaced = install_master(
+                archive, name=name, address=address, bridge=bridge, is_confirmed=yes
             )
-        location.replica_path.parent.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(dir=location.replica_path.parent, prefix=".restore-") as staging:
-            awaited = asyncio.run(_restore(location, extract_log(archive, Path(staging)), manifest))
+        awaited = _restore_archive(archive, manifest, config, is_confirmed=yes or is_new)
     terminal.print_text("The event log is restored.", "green")
-    entries = await_report(context, terminal)
+    entries = _finish(context, terminal, replaced)
     terminal.print_json({**asdict(manifest), "hosts": awaited, "report": entries})
+
+
+def _restore_archive(
+    archive: tarfile.TarFile, manifest: Manifest, config: Path, *, is_confirmed: bool
+) -> int:
+    """Restore the event log on the master with `config`, and return the number of awaited hosts."""
+    import asyncio
+
+    location = locate_log("", config)
+    if manifest.pool != location.pool:
+        raise OperationError(
+            f"the backup belongs to the pool {manifest.pool}, but {config} belongs to the "
+            f"pool {location.pool}"
+        )
+    if not is_confirmed:
+        confirm(
+            "All masters and NATS servers of the old pool must be permanently stopped. If one "
+            "is still running, VMs may run twice (split brain).",
+            is_confirmed=False,
+        )
+    location.replica_path.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(dir=location.replica_path.parent, prefix=".restore-") as staging:
+        return asyncio.run(_restore(location, extract_log(archive, Path(staging)), manifest))
+
+
+def _finish(context: typer.Context, terminal: Terminal, replaced: "Plan | None") -> Entries | None:
+    """Remove the masters of `replaced`, and print and return the report.
+
+    On a new machine, the command does not wait for the other hosts, which may be lost too.
+    """
+    if replaced is None:
+        return await_report(context, terminal)
+    remove_former_masters(context, terminal, replaced)
+    entries = await_report(context, terminal, timeout_s=0.0)
+    if replaced.masters > 1:
+        terminal.print_text("The next two machines that join become masters: `vmpool pool token`.")
+    return entries
 
 
 def _assert_empty(replica: Path) -> None:
@@ -231,17 +265,21 @@ def _install_replica(log: Path, destination: Path) -> None:
 
 
 @contextmanager
-def _open_backup(file: Path) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
+def _open_backup(source: Path | IO[bytes]) -> Iterator[tuple[tarfile.TarFile, Manifest]]:
     """Yield a backup's tar archive and its manifest.
 
     Raises:
         OperationError: The file is not a valid backup, or its format version is unsupported. I/O,
             lookup and value errors of the `with` block are also converted to this error.
     """
+    file = source if isinstance(source, Path) else "the pool backup"
     try:
-        with gzip.open(file) as unpacked, open_untrusted_tar(cast("BinaryIO", unpacked)) as archive:
+        with (
+            gzip.open(source) as unpacked,
+            open_untrusted_tar(cast("BinaryIO", unpacked)) as archive,
+        ):
             found = archive.extractfile(MANIFEST)
-            fields = json.loads(found.read(FILE_BYTES_MAX)) if found else {}
+            fields = json.loads(found.read(MANIFEST_BYTES_MAX)) if found else {}
             if fields["format"] > FORMAT:
                 raise OperationError(
                     f"{file} was written by a newer version of vmpool: restore it with that version"

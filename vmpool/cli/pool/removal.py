@@ -57,7 +57,7 @@ def remove(
             terminal.print_note(warning, "yellow")
         arguments = _confirm_removal(client, ref, move_disks, is_confirmed=yes) if ref else ()
         if ref and dead:
-            _declare_dead(client, ref, name, dead)
+            declare_dead(client, ref, name, dead)
         request = ("pool.eject", *arguments) if ref else ("pool.eject_machine", uuid)
         run_command_task(client, terminal, *request, label=f"Removing {name}")
     terminal.print_text(f"{name} is no longer in the pool.")
@@ -122,7 +122,7 @@ def find_machine(
     )
 
 
-def _declare_dead(client: PoolClient, host: str, name: str, reason: str) -> None:
+def declare_dead(client: PoolClient, host: str, name: str, reason: str) -> None:
     """Declare a host dead, retrying until its lease has expired.
 
     Raises:

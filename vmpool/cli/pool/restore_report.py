@@ -39,15 +39,17 @@ def restore_report(context: typer.Context, *, as_json: JsonFlag = False) -> None
     _print_report(entries, terminal)
 
 
-def await_report(context: typer.Context, terminal: Terminal) -> Entries | None:
+def await_report(
+    context: typer.Context, terminal: Terminal, timeout_s: float = REPORT_TIMEOUT_S
+) -> Entries | None:
     """Wait until a restored pool has verified its disks, and print and return its report.
 
-    The wait ends after REPORT_TIMEOUT_S, with the report as it is then. The result is None if no
+    The wait ends after `timeout_s`, with the report as it is then. The result is None if no
     leader has responded within LEADER_TIMEOUT_S.
     """
     terminal.print_text("Waiting for a leader, the hosts' reports and the scans of the SRs.", "dim")
     started, entries = time.monotonic(), None
-    while time.monotonic() - started < (LEADER_TIMEOUT_S if entries is None else REPORT_TIMEOUT_S):
+    while time.monotonic() - started < (LEADER_TIMEOUT_S if entries is None else timeout_s):
         with suppress(ClientError):  # `pool restore-report` shows the error if it persists.
             target = resolve_target(options_of(context), may_prompt=False)
             with open_client(target, response_timeout_s=RESPONSE_TIMEOUT_S) as client:

@@ -46,6 +46,8 @@ from vmpool.cli.up.options import (
     validate_options,
 )
 from vmpool.client.errors import NO_LEADER_CODES
+from vmpool.client.log_location import locate_log
+from vmpool.client.pool_client import PoolClient
 from vmpool.client.settings import data_directory, options_from_directory, resolve_target
 from vmpool.machine.config.machine_files import (
     AGENT_DATA,
@@ -64,6 +66,7 @@ from vmpool.machine.config.one_machine import (
 )
 from vmpool.machine.config.plan import DeployError, Machine
 from vmpool.machine.jobs.dispatcher import JobDispatcher, worker_command
+from vmpool.machine.jobs.pool_backups import PoolBackupTimer
 
 READY_TIMEOUT_S: Final = 180.0
 # The exit codes after which a master is not restarted: its configuration is invalid, or it does not
@@ -143,8 +146,8 @@ async def _up(options: UpOptions) -> int:
         if leader:
             urls = {name: _url_of(data / name, leader) for name in masters}
             _announce(options, urls, password_file, Path(pool.plan.shared_directory) / "iso")
-            dispatchers = (_job_dispatcher(data, name, url) for name, url in urls.items())
-            tasks += [asyncio.create_task(each.run(PeriodicJobs())) for each in dispatchers]
+            jobs = (x for name, url in urls.items() for x in _job_runners(data, name, url))
+            tasks += map(asyncio.create_task, jobs)
             consumers = PeriodicJobs().runner(ConsumerAccounts(pool, children.values()).update)
             tasks.append(asyncio.create_task(consumers()))
             await _unless_master_fails(master_tasks, stop.wait())
@@ -173,16 +176,20 @@ def _url_of(root: Path, leader: str) -> str:
     return f"{leader.rpartition(':')[0]}:{load_config(root / MASTER).listen_address[1]}"
 
 
-def _job_dispatcher(data: Path, master: str, url: str) -> JobDispatcher:
-    """Return a master's dispatcher for backups, forecasts and validations.
+def _job_runners(data: Path, master: str, url: str) -> list[Coroutine[Any, Any, None]]:
+    """Return a master's dispatcher for backups, forecasts and validations, and its backup timer.
 
-    As in the machine service, it runs jobs only while that master is the leader.
+    As in the machine service, they act only while that master is the leader.
     """
     machine = MachineLogin((data / master / MACHINE_SECRET).read_text())
     target = replace(resolve_target(options_from_directory(data)), servers=(url,), machine=machine)
-    return JobDispatcher(
+    dispatcher = JobDispatcher(
         target, worker_command(data), kinds=(BackupTargetJob, ForecastJob, ValidationJob)
     )
+    timer = PoolBackupTimer(
+        PoolClient(replace(target, is_fixed=True)), locate_log(str(data), None).config_file.parent
+    )
+    return [dispatcher.run(PeriodicJobs()), PeriodicJobs().runner(timer.poll)()]
 
 
 def _host_names(options: UpOptions) -> list[str]:

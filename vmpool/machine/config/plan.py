@@ -24,6 +24,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from pool_master.shell.sessions.credentials import consumer_token, consumer_user
+from shared.backup.recovery_key import RecoveryKey
 from shared.limits.names import is_share
 from shared.messaging.nkeys import is_public_key
 from shared.protocol.version import earlier_build_error
@@ -180,6 +181,7 @@ class Plan(Struct, kw_only=True):
         installation: the current step of a rolling update.
         consumers: the UUIDs of the event consumers that the nats-servers accept, sorted.
         revoked_consumers: the UUIDs of all former event consumers, sorted.
+        recovery_key: the key of the pool backups in the backup stores.
     """
 
     pool: str
@@ -200,6 +202,7 @@ class Plan(Struct, kw_only=True):
     installation: Installation = Installation()
     consumers: list[str] = []
     revoked_consumers: list[str] = []
+    recovery_key: RecoveryKey = RecoveryKey()
 
     @property
     def members(self) -> list[Machine]:
@@ -510,14 +513,14 @@ def why_indispensable(plan: Plan, machine: Machine) -> str:
 def revoke(plan: Plan, machine: Machine) -> Plan:
     """Return the plan with a machine's keys and certificates revoked.
 
-    If the pool then has too few masters, the oldest member that is not a master is promoted.
+    If it was a master, the oldest member that is not a master is promoted.
     """
     machines = [
         replace(each, is_revoked=True) if each.uuid == machine.uuid else each
         for each in plan.machines
     ]
     changed = replace(plan, machines=machines)
-    if changed.lacks_masters:
+    if plan.is_master(machine) and changed.lacks_masters:
         others = [each.master_id for each in changed.members if not changed.is_master(each)]
         changed = replace(changed, leading=[*changed.leading, *others[:1]])
     return with_revocations(changed)
@@ -619,9 +622,9 @@ def merge(mine: Plan, other: Plan) -> Plan:
     """Return a plan that contains the changes of two masters' plans.
 
     The machines, masters, event consumers and revocations of both are combined, and the CRLs are
-    signed again if necessary. For addresses, shared storage, the CA certificate and the installation
-    request, the more recent value wins. The arbiter remains only if both plans have one. All other
-    fields come from `mine`.
+    signed again if necessary. For addresses, shared storage, the CA certificate, the recovery key
+    and the installation request, the more recent value wins. The arbiter remains only if both plans
+    have one. All other fields come from `mine`.
     """
     theirs = {machine.uuid: machine for machine in other.machines}
     machines = [
@@ -641,6 +644,7 @@ def merge(mine: Plan, other: Plan) -> Plan:
         revocations=longer_crl(mine.revocations, other.revocations),
         libvirt_revocations=longer_crl(mine.libvirt_revocations, other.libvirt_revocations),
         installation=_merge_installation(mine.installation, other.installation),
+        recovery_key=max(mine.recovery_key, other.recovery_key),
     )
     plan = with_consumers(plan, added=other.consumers, revoked=other.revoked_consumers)
     return with_revocations(plan)

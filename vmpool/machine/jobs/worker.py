@@ -70,7 +70,7 @@ def run_job(target: Target, job_id: str, data: str) -> None:
     leader's machine runs the job.
 
     Args:
-        data: The data directory, through which a forecast finds the master's log replica.
+        data: The data directory, through which a job finds the master's log replica.
 
     Raises:
         Interrupted: The process received SIGINT or SIGTERM.
@@ -99,8 +99,9 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
     match job:
         case BackupTargetJob():
             from vmpool.backup.jobs.backup import run_backup_job
+            from vmpool.machine.jobs.pool_backups import store_pool_backup
 
-            return run_backup_job(target, job)
+            return run_backup_job(target, job, partial(store_pool_backup, data))
         case SiteReplicationJob() | FailoverJob():
             from vmpool.backup.jobs.site import run_site_job
 

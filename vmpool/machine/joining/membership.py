@@ -1,6 +1,8 @@
 """Membership operations: creating or joining a pool, join tokens, storage and revocation."""
 
+from collections.abc import Mapping
 from contextlib import suppress
+from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -28,11 +30,18 @@ from vmpool.machine.system.install import archive_previous_state, assert_require
 from vmpool.machine.system.storage import why_marker_missing, write_marker
 
 
-def create_pool(plan: Plan, machine: Machine, identity: Identity) -> None:
+def create_pool(
+    plan: Plan,
+    machine: Machine,
+    identity: Identity,
+    *,
+    settings: Mapping[str, object] = {},
+    files: Mapping[Path, bytes] = {},
+) -> None:
     """Install this machine as the first member of a new pool, and start its services.
 
     Any state of a previous pool is archived. If the pool is meant to have more masters, the machine
-    also runs the arbiter.
+    also runs the arbiter. A restored pool has `settings` and `files`; see `install`.
 
     Raises:
         DeployError: the machine is already in a pool, or does not meet the requirements.
@@ -45,7 +54,7 @@ def create_pool(plan: Plan, machine: Machine, identity: Identity) -> None:
         plan = replace(plan, arbiter=machine.name)
     plan, keys = issue_keys(plan, machine, new_keys(identity.tls))
     archive_previous_state()
-    install(plan, machine, identity, keys)
+    install(plan, machine, identity, keys, settings=settings, files=files)
 
 
 def join_pool(token: JoinToken, name: str, address: str, *, is_host: bool) -> Plan:

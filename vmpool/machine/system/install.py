@@ -14,6 +14,7 @@ from vmpool.machine.config.machine_files import (
     MACHINE_SECRET,
     ROOT,
     Identity,
+    MachineLayout,
     machine_files,
     master_files,
     write_private,
@@ -64,13 +65,26 @@ def archive_previous_state(root: Path = ROOT) -> None:
             fsync_directory(old.parent)
 
 
-def install(plan: Plan, machine: Machine, identity: Identity, keys: ServiceKeys) -> None:
+def install(
+    plan: Plan,
+    machine: Machine,
+    identity: Identity,
+    keys: ServiceKeys,
+    *,
+    settings: Mapping[str, object] = {},
+    files: Mapping[Path, bytes] = {},
+) -> None:
     """Install all files of a pool member on this machine, and start its services.
+
+    `settings` are added to master.toml. `files` are installed too, unless they are generated. The
+    password file is the exception, because it may define more users than root.
 
     Raises:
         DeployError: `deploy/install.sh` fails, for example because a requirement is not met.
     """
-    _install_files(machine_files(plan, machine, identity, keys))
+    generated = machine_files(plan, machine, identity, keys, layout=MachineLayout(master=settings))
+    passwords = {path: content for path, content in files.items() if path == ETC / "password"}
+    _install_files({**files, **generated, **passwords})
 
 
 def install_master(plan: Plan, machine: Machine) -> None:

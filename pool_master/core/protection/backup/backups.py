@@ -272,6 +272,16 @@ def take_over(pool: Pool, context: Context, schedule: str = "") -> list[ev.Event
 
 
 @call(operation, role=Role.POOL_OPERATOR)
+def back_up_pool(pool: Pool, context: Context, schedule: str = "") -> list[ev.Event]:
+    """Start a job that adds an encrypted backup of the pool's state to a schedule's store.
+
+    The pool also does this daily. The task fails unless root has created a recovery key on a master.
+    The default schedule is the unnamed one, or else the first.
+    """
+    return _accept_job(pool, context, BackupAction.POOL, schedule or _default_schedule(pool), ())
+
+
+@call(operation, role=Role.POOL_OPERATOR)
 def check_target(
     pool: Pool, context: Context, target: str, schedule: str = "", *, allow_read_only: bool = False
 ) -> list[ev.Event]:

@@ -82,6 +82,8 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
         store: the ID of the backup store at the target, which names the working snapshots; empty
             until the first scan.
         scrub_started: when its last scrub began.
+        pool_backup_at: when the last pool backup was stored at the target.
+        recovery_key_id: the ID of that backup's recovery key; empty if there is no such backup.
     """
 
     settings: BackupSchedule
@@ -90,6 +92,8 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
     scanned_in: int = -1
     store: str = ""
     scrub_started: datetime = EPOCH
+    pool_backup_at: datetime = EPOCH
+    recovery_key_id: str = ""
 
 
 class BackupNeed(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -157,7 +161,7 @@ class BackupAction(StrEnum):
     """The kinds of backup job.
 
     LIST browses the files in a backup, and DOWNLOAD extracts them. CHECK tests a target that the
-    schedule does not use yet.
+    schedule does not use yet. POOL backs up the pool's state.
     """
 
     RUN = "run"
@@ -172,6 +176,7 @@ class BackupAction(StrEnum):
     CHECK = "check"
     TAKE_OVER = "take_over"
     SCAN = "scan"
+    POOL = "pool"
 
 
 class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):

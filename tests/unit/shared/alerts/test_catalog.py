@@ -74,6 +74,7 @@ from pool_master.shell.leader.log_check import report_log_damage
 from pool_master.shell.leader.loop_lag import LoopLag
 from pool_master.shell.leader.notifier import Notifier
 from pool_master.shell.leader.password_files import PasswordFileAlerts
+from pool_master.shell.leader.pool_backups import PoolBackupAlert
 from pool_master.shell.leader.publishing import FAILED_CHECKS_MIN, PublisherMonitor
 from pool_master.shell.leader.stalled_jobs import StalledJobs
 from pool_master.shell.leader.standbys import report_masters
@@ -493,6 +494,23 @@ def the_services_that_see_a_masters_fault_restart() -> Steps:
     yield check("complete")
     monitor_store(example, StoreState())
     check("complete")
+
+
+@scenario(catalog.POOL_BACKUP_MISSING)
+def the_pool_is_backed_up_after_an_edit_of_its_schedule() -> Steps:
+    def check() -> Example:
+        return run_job(example, lambda writer: PoolBackupAlert(lambda: writer).report())
+
+    example = given(*a_pool(1))
+    example.when_called("pool.set_backup_schedule", POOL, {"target": "/mnt/b"}).then_apply()
+    assert not active_alerts(check(), "POOL_BACKUP_MISSING")
+    for _ in range(2):
+        example.after(31 * 3_600)
+        yield check()
+        example.when_called("pool.set_backup_schedule", POOL, {"time": "03:00"}).then_apply()
+        yield check()
+        example.when_called("VM_backup.report_pool_backup", "", "5f0c").then_apply()
+        assert not active_alerts(check(), "POOL_BACKUP_MISSING")
 
 
 @scenario(catalog.POOL_RESTORED)

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-YOHUDSF6.js";import"./chunk-LZZBEKDA.js";export{o as addHost};

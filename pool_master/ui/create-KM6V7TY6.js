@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-CWL7H6GF.js";import"./chunk-66KK5LIH.js";import"./chunk-ZKVLGPMS.js";import"./chunk-6AH6OTDN.js";import"./chunk-QGXC2ZRT.js";import"./chunk-4LWMKUYZ.js";import"./chunk-LZZBEKDA.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-5RMCAEYK.js";import"./chunk-EF6PMG2R.js";import"./chunk-FRE27ZFJ.js";import"./chunk-MSYORUCI.js";import"./chunk-KFGURYVS.js";import"./chunk-HGGETEO3.js";import"./chunk-LZZBEKDA.js";export{o as HostTable};

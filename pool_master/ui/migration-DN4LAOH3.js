@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-WFRXA2E7.js";import"./chunk-KA2B4DMU.js";import"./chunk-6AH6OTDN.js";import"./chunk-QGXC2ZRT.js";import"./chunk-LZZBEKDA.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

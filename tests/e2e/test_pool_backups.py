@@ -1,0 +1,61 @@
+"""A pool stores encrypted backups of its state, once root has created the recovery key."""
+
+import shutil
+import tarfile
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from shared.backup.recovery_key import RecoveryKey
+from tests.support.cli import create_vm, json_output, vmpool
+from tests.support.pool import running_pool, until
+from tests.support.s3 import has_s3_server, s3_repository
+from vmpool.backup.targets.pool_state import PoolBackups
+from vmpool.backup.targets.target import resolve_target
+
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("restic") and shutil.which("qemu-nbd")), reason="needs restic and qemu-nbd"
+)
+
+
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.nightly)])
+def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """The value of a schedule's --to."""
+    if request.param == "directory":
+        (tmp_path / "backups").mkdir()
+        yield str(tmp_path / "backups")
+        return
+    if not has_s3_server():
+        pytest.skip("needs an S3 server")
+    with s3_repository(tmp_path) as repository:
+        yield repository
+        shutil.rmtree(resolve_target(repository).directory, ignore_errors=True)
+
+
+def test_the_state_is_stored_without_a_command_and_with_each_run(
+    store: str, tmp_path: Path
+) -> None:
+    with running_pool(tmp_path, hosts=1) as pool:
+        create_vm(pool, "web", "--disk", "1MiB")
+        vmpool(pool, "backup", "schedule", "--to", store)
+        assert "pool recovery-key" in vmpool(pool, "pool", "backup", code=1).stderr
+
+        key = RecoveryKey(secret=vmpool(pool, "pool", "recovery-key").stdout.strip())
+        assert json_output(pool, "pool", "recovery-key") == {"key": key.secret, "id": key.id}
+        with pool.session() as xenapi:
+            read = partial(xenapi.pool.get_state_backups, *xenapi.pool.get_all())
+            stored = until(read, what="the pool's state is backed up")
+        assert stored[""]["key_id"] == key.id
+        vmpool(pool, "backup", "run")
+        assert [x["name"] for x in json_output(pool, "backup", "list", "--from", store)] == ["web"]
+
+        backups = PoolBackups(resolve_target(store).name, key)
+        assert len(backups.backups()) == 2
+        with backups.open(backups.select("")) as file, tarfile.open(fileobj=file) as archive:
+            assert {"log.sqlite", "plan.json"} <= {Path(x).name for x in archive.getnames()}
+        assert json_output(pool, "pool", "recovery-key", "--new")["key"] != key.secret
+    assert not [*pool.data.glob("**/.pool-backup-*/*")]
+    files = (x for x in tmp_path.rglob("*") if x.is_file() and x.name != "plan.json")
+    assert not [x for x in files if key.secret.encode() in x.read_bytes()]
