@@ -1,6 +1,7 @@
 """The commands of the tested guides parse, and each block that does not run states a reason.
 
-The release check runs the commands (tests/e2e/lab/test_guides.py and test_deploy_guide.py).
+The release check runs the commands (test_guides.py, test_deploy_guide.py and
+test_total_loss_guide.py in tests/e2e/lab).
 """
 
 import re

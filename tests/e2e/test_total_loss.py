@@ -15,6 +15,7 @@ from shared.backup.restore_points import restore_points_of
 from tests.e2e.maintenance import target_of
 from tests.e2e.sdk.transfers import CONTENT, attach, contents, new_disk, put
 from tests.support.cli import create_vm, json_output, vmpool
+from tests.support.guides import TOTAL_LOSS, runnable_commands
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.s3 import has_s3_server, s3_repository
 from vmpool.backup.restore.vm import restore
@@ -23,7 +24,6 @@ from vmpool.client.pool_client import open_client
 from vmpool.client.progress import BackgroundProgress
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
-GUIDE: Final = Path(__file__).parents[2] / "docs/how-to/runbook/total-loss.md"
 TPM_STATE: Final = "dGhlIGtleQ=="
 
 
@@ -44,8 +44,10 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
 
 
 def commands_of_guide(store: str) -> list[list[str]]:
-    lines = re.findall(r"^vmpool (.*)", GUIDE.read_text(), re.MULTILINE)
-    return [shlex.split(line.replace("/mnt/backups", store)) for line in lines]
+    """Return the arguments of the commands for a new pool, without those that need root."""
+    lines = (x.text for x in runnable_commands(TOTAL_LOSS) if not re.match(r"\db", x.heading))
+    calls = (x for x in lines if re.match("vmpool (?!pool)", x))
+    return [shlex.split(re.sub("(/mnt|nas:)/backups", store, x))[1:] for x in calls]
 
 
 def create_guests(pool: RunningPool, tmp_path: Path) -> None:
@@ -97,7 +99,7 @@ def names_in(result: dict[str, Any], key: str) -> list[str]:
 
 
 def test_the_guide_restores_every_vm_on_a_new_pool(store: str, tmp_path: Path) -> None:
-    network, listing, restore_all, start, schedule, take_over, back_up = commands_of_guide(store)
+    listing, network, restore_all, start, schedule, take_over, back_up = commands_of_guide(store)
     # given: a pool of which only the backup store remains
     with running_pool(tmp_path / "old", hosts=1) as old:
         create_guests(old, tmp_path)
@@ -154,3 +156,30 @@ def test_a_repeated_restore_neither_duplicates_nor_destroys_a_vm(tmp_path: Path)
         assert (xenapi.VM.get_power_state(started), xenapi.VM.get_job(started)) == ("Running", {})
         refused = vmpool(pool, *restore_all, "--keep-identity", "--yes", code=1)
         assert "copied: it was already restored with a new identity" in refused.stderr
+
+
+def test_a_vm_that_has_lost_all_its_disks_is_replaced_by_its_backup(tmp_path: Path) -> None:
+    (store := tmp_path / "backups").mkdir()
+    restore_all = ("backup", "restore", "--all", "--keep-identity", "--yes", "--from", str(store))
+    with running_pool(tmp_path, hosts=1) as pool, pool.session() as xenapi:
+        config = {"location": str(tmp_path / "sr")}
+        (tmp_path / "sr").mkdir()
+        lost = xenapi.SR.create(*xenapi.host.get_all(), config, "0", "", "", "file", "", False, {})
+        for name, srs in {"empty": [lost], "damaged": [lost, ""]}.items():
+            create_vm(pool, name)
+            (vm,) = xenapi.VM.get_by_name_label(name)
+            for device, sr in enumerate(srs):
+                attach(xenapi, vm, disk := new_disk(xenapi, sr=sr), device=device)
+                assert put(pool, CONTENT, vdi=disk) == (200, b"")
+        (vm,) = xenapi.VM.get_by_name_label("empty")
+        before = xenapi.VM.get_uuid(vm), contents(pool, xenapi, vm)
+        vmpool(pool, "backup", "schedule", "--to", str(store))
+        vmpool(pool, "backup", "run")
+        for pbd in xenapi.SR.get_PBDs(lost):
+            xenapi.PBD.unplug(pbd)
+        xenapi.SR.forget(lost)
+        vmpool(pool, "backup", "run")
+
+        assert "damaged: it exists" in vmpool(pool, *restore_all, code=1).stderr
+        (vm,) = xenapi.VM.get_by_name_label("empty")
+        assert (xenapi.VM.get_uuid(vm), contents(pool, xenapi, vm)) == before

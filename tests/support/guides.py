@@ -22,7 +22,9 @@ EVERYDAY: Final = "everyday-vms.md"
 MAINTENANCE: Final = "maintain-a-host.md"
 BACKUPS: Final = "back-up-vms.md"
 HIGH_AVAILABILITY: Final = "high-availability.md"
-TESTED_GUIDES: Final = (DEPLOY, EVERYDAY, MAINTENANCE, BACKUPS, HIGH_AVAILABILITY)
+TOTAL_LOSS: Final = "runbook/total-loss.md"
+DAILY_GUIDES: Final = (EVERYDAY, MAINTENANCE, BACKUPS, HIGH_AVAILABILITY)
+TESTED_GUIDES: Final = (DEPLOY, *DAILY_GUIDES, TOTAL_LOSS)
 SHELL_LANGUAGES: Final = ("sh", "console", "")
 MARK: Final = re.compile(r"<!-- not run:(.*?)-->", re.DOTALL)
 

@@ -15,6 +15,7 @@ from tests.support.guides import (
     EVERYDAY,
     HIGH_AVAILABILITY,
     MAINTENANCE,
+    TOTAL_LOSS,
     runnable_commands,
 )
 from tests.support.installer import installer_iso
@@ -283,7 +284,14 @@ HA_STEPS: Final[Steps] = {
     "vmpool ha enable": Step(after=_check_ha),
     "vmpool ha resume": Step(after=_check_ha),
 }
+TOTAL_LOSS_STEPS: Final[Steps] = {
+    "vmpool pool init": Step(after=lambda x, _: x.wait_for_hosts(1)),
+    # Not every kernel supports VLANs.
+    "vmpool network create": Step(values=lambda _: {"dmz --vlan 20": "dmz"}),
+    "vmpool host remove": Step(values=lambda _: {"host4": "n4"}),
+}
 STEPS: Final = {
+    TOTAL_LOSS: TOTAL_LOSS_STEPS,
     DEPLOY: DEPLOY_STEPS,
     EVERYDAY: EVERYDAY_STEPS,
     MAINTENANCE: MAINTENANCE_STEPS,

@@ -15,15 +15,13 @@ import pytest
 from tests.e2e.lab.guide_reader import GUIDE_MARKS, Reader, reader_of_new_machines
 from tests.e2e.lab.guide_steps import S3_SERVER, STEPS
 from tests.e2e.lab.pools import START_S_MAX, is_replicated
-from tests.support.guides import DEPLOY, TESTED_GUIDES, Command, commands_under, runnable_commands
+from tests.support.guides import DAILY_GUIDES, DEPLOY, Command, commands_under, runnable_commands
 from tests.support.pool import until
 from tests.support.s3 import KEY, has_s3_server, s3_server
 
 pytestmark = GUIDE_MARKS
 (UNATTENDED_INSTALLATION,) = commands_under(DEPLOY, "Unattended installation")
-COMMANDS: Final = [
-    command for guide in TESTED_GUIDES if guide != DEPLOY for command in runnable_commands(guide)
-]
+COMMANDS: Final = [command for guide in DAILY_GUIDES for command in runnable_commands(guide)]
 
 
 @pytest.fixture(scope="module")

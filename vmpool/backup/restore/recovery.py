@@ -22,6 +22,7 @@ from functools import cached_property, partial
 
 from shared.backup.managed_state import recovery_job
 from vmpool.backup.errors import BackupError
+from vmpool.backup.restore.empty_vms import find_empty_vm, remove_empty_vm
 from vmpool.backup.restore.verify import remove_job_objects
 from vmpool.backup.restore.vm import PartialRestore
 from vmpool.backup.store.description import Backup
@@ -80,6 +81,8 @@ class StoreRecovery:
             present.append(record["uuid"])
             damaged += [record["uuid"]] * bool(record.get("lost_disks"))
         remove_job_objects(self.client, job)
+        if damaged == present == [vm] and self.replaces(vm):
+            return ""
         if damaged and damaged == present:
             raise BackupError(
                 f"it exists as {damaged[0]}, but has lost disks. Destroy that VM first, or restore"
@@ -94,12 +97,19 @@ class StoreRecovery:
             )
         return present[0]
 
+    def replaces(self, vm: str) -> bool:
+        """Return whether `restore` destroys the pool's VM with this UUID, which is empty."""
+        is_damaged = any(x["lost_disks"] for x in self._vms_by_origin.get(vm, {}).values())
+        return self.keeps_identity and is_damaged and bool(find_empty_vm(self.client, vm))
+
     def restore(self, backup: Backup) -> str:
         """Restore a backup, and return the new VM's UUID. Call this inside `claim`.
 
         Raises:
             PartialRestore: The backup is damaged. The VM remains, and counts as restored.
         """
+        if self.replaces(backup.vm):
+            remove_empty_vm(self.client, backup.vm)
         restore_from = partial(self.restore_from, job=recovery_job(backup.vm))
         try:
             ref = self.source.with_local_backup(backup, restore_from, force=self.force)

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
 from typing import Final
 
+from vmpool.backup.restore.empty_vms import without_empty_backups
 from vmpool.backup.restore.recovery import StoreRecovery
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.listing import vm_name_of
@@ -126,6 +127,8 @@ def _restore_one(
             outcome = _Outcome.EXCLUDED if scope.deleted else _Outcome.DELETED
             text = f"not restored, because it was deleted after its backup {last}"
             return _Result(outcome, text, restore_point=last)
+        if recovery.replaces(vm):
+            view = without_empty_backups(view, vm)
         backup = view.select(vm, scope.restore_point).require_description(force=recovery.force)
         uuid = recovery.restore(backup)
     print_import_notes(recovery.client, terminal, uuid)
