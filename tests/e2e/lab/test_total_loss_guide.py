@@ -99,12 +99,19 @@ def create_guests(reader: Reader) -> None:
     reader.type("vmpool vm stop web --force")
 
 
-def reinstall_all(reader: Reader) -> None:
-    for machine in reader.machines.values():
+def replace_machines(loss: Loss, count: int) -> None:
+    """Lose the first machines. Give the new n1 the package, the store and the recovery key."""
+    reader = loss.reader
+    lost = [*reader.machines.values()][:count]
+    for machine in lost:
         machine.stop()
-    for number, machine in enumerate(reader.machines.values(), 1):
+    for number, machine in enumerate(lost, 1):
         machine.reinstall()
         connect_host(machine.network, number)  # The old network namespace has the bridge.
+    shutil.rmtree(store := reader.usual.shared / "backups")
+    shutil.copytree(loss.store, store)
+    install(reader, "n1")
+    (reader.usual.directory / "root/recovery-key").write_text(f"{loss.key}\n")
 
 
 def build_pool(reader: Reader, directory: Path) -> Loss:
@@ -140,14 +147,9 @@ def old_pool(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 @pytest.fixture
 def reader(old_pool: Loss) -> Reader:
-    """A reader with one new machine that has the package, the store and the recovery key."""
-    reader = old_pool.reader
-    reinstall_all(reader)
-    shutil.rmtree(store := reader.usual.shared / "backups")
-    shutil.copytree(old_pool.store, store)
-    install(reader, "n1")
-    (reader.usual.directory / "root/recovery-key").write_text(f"{old_pool.key}\n")
-    return reader
+    """A reader who has lost all machines."""
+    replace_machines(old_pool, 4)
+    return old_pool.reader
 
 
 def follow(reader: Reader, *steps: str) -> None:
@@ -157,6 +159,19 @@ def follow(reader: Reader, *steps: str) -> None:
         assert commands
         for command in commands:
             reader.follow(command, TOTAL_LOSS_STEPS)
+
+
+def test_a_surviving_host_keeps_its_guest_when_the_masters_are_replaced(old_pool: Loss) -> None:
+    """docs/how-to/runbook/restore.md. This test needs the old pool, so it is the first."""
+    reader = old_pool.reader
+    reader.type("vmpool vm start db")
+    guest = reader.machines["n4"].pids("guest=")
+    replace_machines(old_pool, 3)
+    follow(reader, "1")
+    reader.type("vmpool pool restore --from /mnt/backups --key-file recovery-key")
+    reader.wait_for_hosts(2)
+    until(lambda: reader.vm("db")["power_state"] == "Running", what="the pool has found the guest")
+    assert reader.machines["n4"].pids("guest=") == guest != []
 
 
 def test_the_restored_pool_has_its_users_its_audit_log_and_each_vm_once(

@@ -126,8 +126,8 @@ class PoolBackups:
             ) from error
         if any(warnings):
             raise BackupError(
-                f"{self.repository} is damaged: {warnings[0]}. Delete that file in `snapshots` to "
-                "use the other backups"
+                f"{self.repository} was not read completely: {warnings[0]}. If a file in "
+                "`snapshots` is damaged, move it away to use the other backups"
             )
         found = msgspec.json.decode(listed, type=list[StoredPoolBackup] | None)
         return sorted(found or [], key=lambda each: each.time)

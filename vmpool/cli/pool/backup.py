@@ -72,6 +72,8 @@ def backup(
     these backups. With FILE, run this on a master, and keep the file private. VM disks are not
     included.
     """
+    if file is None and config != INSTALLED_CONFIG:
+        raise UsageError("--config needs a FILE")
     if file is None:
         back_up_to_stores(context, Terminal(is_json=as_json))
     else:

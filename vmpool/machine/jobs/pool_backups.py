@@ -20,13 +20,18 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, TYPE_CHECKING, Final
 
 from pool_master.config import load_config
+from pool_master.core.state.protection.backup import BackupAction
 from pool_master.shell.log.backup_file import write_archive
+from pool_master.shell.log.backup_format import ARCHIVE
 from pool_master.shell.log.replica import LogReplicaError
 from shared.backup.recovery_key import RecoveryKey
 from shared.process.periodic_jobs import periodic
+from shared.xenapi.jobs import BackupTargetJob
 from vmpool.backup.targets.pool_state import PoolBackups
 from vmpool.client.errors import ClientError, OperationError
+from vmpool.client.job_queue import list_jobs
 from vmpool.client.log_location import LogLocation, locate_log
+from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tasks import start_task
 from vmpool.machine.config.backup_files import config_files
@@ -40,6 +45,8 @@ if TYPE_CHECKING:
 BACKUP_INTERVAL: Final = timedelta(days=1)
 RETRY_DELAY_S: Final = 3_600.0
 WORK_PREFIX: Final = ".pool-backup-"
+# The temporary files leave this much space for the event log, which is on the same disk.
+FREE_BYTES_MIN: Final = 256 << 20
 
 
 def read_recovery_key(directory: Path) -> RecoveryKey | None:
@@ -88,9 +95,13 @@ class PoolBackupTimer:
             attempt = schedule["target"], key.id
             if not is_due(stored.get(name), key, datetime.now(UTC)):
                 self._attempts.pop(attempt, None)
-            elif attempt not in self._attempts:
+            elif attempt not in self._attempts and not self._is_queued(name):
                 start_task(self.client, "VM_backup.back_up_pool", name)
                 self._attempts[attempt] = now_s
+
+    def _is_queued(self, schedule: str) -> bool:
+        jobs = (x for x in list_jobs(self.client) if isinstance(x, BackupTargetJob))
+        return any((job.action, job.schedule) == (BackupAction.POOL, schedule) for job in jobs)
 
 
 def is_due(last: dict[str, str] | None, key: RecoveryKey, now: datetime) -> bool:
@@ -148,6 +159,12 @@ def _job_directory(location: LogLocation, schedule: str) -> Iterator[Path]:
 
 
 def _write_archive(location: LogLocation, output: IO[bytes], directory: Path) -> None:
+    replica = location.replica_path
+    log = (replica, replica, *replica.with_name(ARCHIVE).glob("*.zip"))  # The replica is copied.
+    if (needed := sum(x.stat().st_size for x in log) + FREE_BYTES_MIN) > shutil.disk_usage(
+        directory
+    ).free:
+        raise OSError(f"{replica.parent} needs {format_size(needed)} of free space")
     files = config_files(location.config_file, load_config(location.config_file))
     names = {"pool": location.pool, "master": location.name}
     with TemporaryDirectory(dir=directory) as work:

@@ -38,7 +38,7 @@ OTHER_NAMES = {
     *("sr relocate location", "sr relocate --ceph-pool", "host accept-change bridge"),
     *("vm create --guest-user", "vm import --guest-user"),
     *("pci create-group name", "pool proxy --as", "backup restore --made-by"),
-    *("vmware plan --vmware-user", "vmware plan --network"),
+    *("vmware plan --vmware-user", "vmware plan --network", "pool restore --from"),
     *(f"vmware {verb} vms" for verb in ("copy", "test", "cutover", "rollback")),
 }
 

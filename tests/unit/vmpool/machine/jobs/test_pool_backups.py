@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from pool_master.core.jobs.job_queue import current_jobs
 from pool_master.core.state.protection.backup import BackupJobRecord
 from shared.backup.recovery_key import RecoveryKey
 from tests.support.example_client import client_of
@@ -41,9 +42,12 @@ async def test_one_job_is_queued_once_the_key_exists(
     example, plan = given(*a_pool(1)), new_plan("lab", 1)
     example.when_called("pool.set_backup_schedule", POOL, {"target": "/mnt/b"}).then_apply()
     monkeypatch.setattr(pool_backups, "start_task", start_task)
-    timer, counts = PoolBackupTimer(client_of(example), tmp_path), []
+    monkeypatch.setattr(
+        pool_backups, "list_jobs", lambda _: current_jobs(example.pool, datetime.now(UTC))
+    )
+    counts = []
     for key in (RecoveryKey(), KEY, KEY):
         (tmp_path / "plan.json").write_bytes(msgspec.json.encode(replace(plan, recovery_key=key)))
-        await timer.poll()
+        await PoolBackupTimer(client_of(example), tmp_path).poll()  # as after a leader change
         counts.append(len(example.pool.in_flight(BackupJobRecord)))
     assert counts == [0, 1, 1]
