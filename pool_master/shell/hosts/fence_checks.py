@@ -160,7 +160,7 @@ class FenceChecks:
         status = await self._fencing.status(host.uuid)
         if not self._is_responding(host):
             return 0.0
-        if status is PowerStatus.OFF:
+        if status in {PowerStatus.OFF, PowerStatus.STOPPED}:
             return await self._handle_off(host)
         if status is PowerStatus.UNKNOWN:
             return await self._handle_failure(host)

@@ -12,6 +12,7 @@ import contextlib
 import hmac
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -37,6 +38,14 @@ REVISION: Final = "revision"
 OUTPUT_CHARACTERS_SHOWN: Final = 400
 EXIT_CODE_OFF: Final = 2
 OUTPUT_OFF: Final = "Status: OFF"
+OUTPUT_SWITCHED_OFF: Final = "Success: Powered OFF"
+# The agents of hypervisors and clouds. Their "off" can be a suspended or hibernated machine, whose
+# guests continue when it is resumed. Their action "off" then succeeds without doing anything.
+_HYPERVISOR_AGENTS: Final = re.compile(
+    r"fence_(vmware\w*|virsh|virt|xvm|vbox|xenapi|pve|rhevm|skalar|kubevirt|openstack|compute"
+    r"|nutanix_ahv|aws|azure_arm|gce|aliyun|ecloud|ibm_vpc|ibm_powervs|docker|ldom|lpar|zvm\w*)"
+    r"(\.py)?"
+)
 # The entry in the masters' key-value bucket that holds the key for fingerprints.
 FINGERPRINT_KEY: Final = "fencing"
 KEY_TIMEOUT_S: Final = 1.0
@@ -44,10 +53,14 @@ KEY_RETRY_DELAY_S: Final = 0.25
 
 
 class PowerStatus(Enum):
-    """The result of a status query. UNKNOWN means that the agent failed or timed out."""
+    """The result of a status query. UNKNOWN means that the agent failed or timed out.
+
+    STOPPED is the "off" of a hypervisor's agent. It does not prove that the host's guests are dead.
+    """
 
     ON = "on"
     OFF = "off"
+    STOPPED = "stopped"
     UNKNOWN = "unknown"
 
 
@@ -185,9 +198,12 @@ class Fencing:
             return PowerStatus.ON
         # Shells, Python and many tools also exit with 2 after an error, but print a message.
         if code == EXIT_CODE_OFF and (OUTPUT_OFF in output or not output.strip()):
-            return PowerStatus.OFF
+            return PowerStatus.STOPPED if self._may_suspend(host_uuid) else PowerStatus.OFF
         _log_failure(host_uuid, "status", code, output)
         return PowerStatus.UNKNOWN
+
+    def _may_suspend(self, host_uuid: str) -> bool:
+        return _HYPERVISOR_AGENTS.fullmatch(self.agent_name(host_uuid)) is not None
 
     async def power_off(self, host_uuid: str) -> str:
         """Switch a host off; return a text for the event log as evidence, or "" on failure."""
@@ -206,7 +222,8 @@ class Fencing:
         name = self.agent_name(host_uuid)
         log.warning("fencing.started", host=host_uuid, agent=name, action=action)
         code, output = await self._run(host_uuid, action)
-        if code != 0:
+        is_unproven = action == "off" and self._may_suspend(host_uuid)
+        if code != 0 or (is_unproven and OUTPUT_SWITCHED_OFF not in output):
             _log_failure(host_uuid, action, code, output)
             return False
         log.warning("fencing.done", host=host_uuid, action=action)

@@ -71,6 +71,7 @@ CONCURRENT_QUERIES_MAX: Final = 8
 _STATUSES: Final = {
     PowerStatus.ON: FenceStatus.ON,
     PowerStatus.OFF: FenceStatus.OFF,
+    PowerStatus.STOPPED: FenceStatus.OFF,
     PowerStatus.UNKNOWN: FenceStatus.FAILED,
 }
 

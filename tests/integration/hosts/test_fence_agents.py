@@ -35,8 +35,8 @@ from vmpool.simulator.world.virtual_time import virtual
 HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e70"
 
 
-def fake_agent(folder: Path, then: str) -> Path:
-    agent = folder / "fence_fake"
+def fake_agent(folder: Path, then: str, name: str = "fence_fake") -> Path:
+    agent = folder / name
     agent.write_text(
         f"#!/bin/sh\ncat > {folder}/told\nprintf '%s' \"$*\" > {folder}/words\n{then}\n"
     )
@@ -44,9 +44,11 @@ def fake_agent(folder: Path, then: str) -> Path:
     return agent
 
 
-def fencing(folder: Path, then: str, *, wait_s_max: float = 60.0) -> Fencing:
+def fencing(
+    folder: Path, then: str, *, wait_s_max: float = 60.0, name: str = "fence_fake"
+) -> Fencing:
     file = folder / "fence.toml"
-    agent = fake_agent(folder, then)
+    agent = fake_agent(folder, then, name)
     file.write_text(
         f'[{HOST}]\nagent = "{agent}"\nip = "192.0.2.31"\nusername = "admin"\nplug = 3\nrevision = 2\n'
     )
@@ -190,3 +192,15 @@ async def test_the_service_log_has_the_end_of_a_failed_agents_output(tmp_path: P
         common | {"event": "fencing.started", "agent": "fence_fake", "action": "off"},
         failed | {"action": "off"},
     ]
+
+
+@pytest.mark.parametrize("name", ["fence_vmware_rest", "fence_virsh", "fence_ipmilan"])
+async def test_the_off_of_a_machine_that_may_be_suspended_is_no_proof(
+    name: str, tmp_path: Path
+) -> None:
+    is_proof = name == "fence_ipmilan"
+    status = await fencing(tmp_path, "echo 'Status: OFF'; exit 2", name=name).status(HOST)
+    assert (status is PowerStatus.OFF) == is_proof
+    evidence = await fencing(tmp_path, "echo 'Success: Already OFF'", name=name).power_off(HOST)
+    assert bool(evidence) == is_proof
+    assert await fencing(tmp_path, "echo 'Success: Powered OFF'", name=name).power_off(HOST)
