@@ -63,7 +63,7 @@ from shared.protocol.storage import (
 )
 from shared.protocol.vtpm import VTPM_STATE
 from shared.storage.luns import LUN_ERRORS
-from shared.xenapi.enums import Role, VdiType
+from shared.xenapi.enums import PowerState, Role, VdiType
 from shared.xenapi.errors import (
     HostOffline,
     OperationNotAllowed,
@@ -107,6 +107,7 @@ def relocate(
         device_configs=configs, hosts=hosts, plugged=plugged, allow_missing=allow_missing
     )
     directories = [current_config(pool, x).location for x in configs if is_configured(pool, x)]
+    _assert_no_suspended_kernel(pool, directories)
     relocated = {**pool.record.relocated_directories, **{x: x for x in directories}}
     return [
         *(_failure(each, TaskCancelled(each.task)) for each in superseded),
@@ -116,6 +117,22 @@ def relocate(
             context, StorageTask.RELOCATE, host=hosts[0], sr=sr.ref, arguments=arguments
         ),
     ]
+
+
+def _assert_no_suspended_kernel(pool: Pool, directories: list[str]) -> None:
+    """Refuse to move the files for direct kernel boots while a memory image has their old path."""
+    old = tuple(f"{dirname(directory)}/kernel/" for directory in directories)
+    names = [
+        vm.config.name_label
+        for vm in pool.vms.values()
+        if vm.power_state is PowerState.SUSPENDED and not vm.is_a_snapshot
+        if vm.config.PV_kernel.startswith(old) or vm.config.PV_ramdisk.startswith(old)
+    ]
+    if names:
+        raise OperationNotAllowed(
+            f"{join_truncated(names, NAMES_MAX)} could not resume with a kernel at another path; "
+            "resume these VMs, and shut them down"
+        )
 
 
 def _live_hosts(pool: Pool, sr: Sr) -> tuple[HostRef, ...]:

@@ -224,3 +224,12 @@ def test_a_store_does_not_move_during_a_backup() -> None:
     example = installed(bev.BackupScheduleSet(schedule=BackupSchedule(target=f"{OLD}/backups")))
     example.when_called("VM_backup.run", []).then_apply()
     assert "a task uses it" in str(relocate(example).refusal)
+
+
+def test_a_kernel_does_not_move_while_its_vm_is_suspended() -> None:
+    path = config(OLD, "kernel/linux")["location"]
+    suspended = ev.FieldSet(object_class="VM", ref=VM, field="power_state", value="Suspended")
+    example = installed(suspended)
+    assert relocate(example).refusal is None
+    example.and_given(ev.FieldSet(object_class="VM", ref=VM, field="PV_kernel", value=path))
+    assert "could not resume" in str(relocate(example).refusal)
