@@ -189,6 +189,8 @@ def test_the_backups_of_a_vm_that_has_lost_a_disk_do_not_replace_the_last_comple
     assert (len(partial.disks), partial.lost_disks()) == (1, {"5": "ledger"})
     (record,) = api.VM_backup.get_all_records().values()
     assert [x.lost for x in restore_points_of(record)] == ["", "ledger", "ledger"]
+    assert "incomplete" in vmpool(site, "backup", "list").stdout
+    assert "lack the disks" in str([x["body"] for x in api.message.get_all_records().values()])
     for source in ([], ["--from", store.name]):
         assert complete.made in refusal(site, "restore", "payroll", *source)
     assert "has lost disks" in refusal(site, "restore", "--all", "--from", store.name)

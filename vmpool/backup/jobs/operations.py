@@ -133,15 +133,25 @@ def back_up_each(
             text = f"{backup.name} was backed up to {target.location_of(backup)} ({size})."
             if backup.excluded_names:
                 text += f" Excluded disks: {backup.excluded_names}."
-            if backup.lost_names:
-                text += f" The backup lacks the disks that the VM has lost: {backup.lost_names}."
             # A leader change at this point must not make the completed backup count as failed.
             alert = partial(
                 create_alert, client, catalog.VM_BACKED_UP, text, vm=backup.vm, about=attempts.about
             )
-            for notify in (partial(on_created, backup), alert):
+            warn = partial(_report_lost_disks, client, progress, backup)
+            for notify in (partial(on_created, backup), alert, warn):
                 retry_on_leader_change(client, notify, progress.notify)
             progress.notify(f"{backup.name}: {size}", Notice.RESULT)
+
+
+def _report_lost_disks(client: PoolClient, progress: Progress, backup: Backup) -> None:
+    """Warn, and raise a daily alert, if a new backup lacks disks that its VM has lost."""
+    if backup.lost_names:
+        text = (
+            f"the new backups of {backup.name} lack the disks that it has lost: {backup.lost_names}."
+            " Restore the VM, or run `vmpool vm accept-disk-loss`"
+        )
+        progress.notify(text, Notice.WARNING)
+        report_problems(client, [Problem(text=text, vm=backup.vm)])
 
 
 def boot_test_each(

@@ -44,7 +44,12 @@ from vmpool.cli.backup.pool_backups import (
     scrub_in_pool,
     select_in_pool,
 )
-from vmpool.cli.backup.store_access import as_seen_by, optional_pool, read_store, view_for_deleting
+from vmpool.cli.backup.store_access import (
+    optional_pool,
+    read_store,
+    view_for_deleting,
+    with_pins_of,
+)
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import NotFound, OperationError, UsageError, interruptible
 from vmpool.client.options import JsonFlag, YesFlag, pool_session
@@ -221,7 +226,7 @@ def _set_pin(
     else:
         with optional_pool(context) as client_or_none:
             view = read_store(source, vm)
-            view = as_seen_by(client_or_none, view) if client_or_none else view
+            view = with_pins_of(client_or_none, view) if client_or_none else view
             item = view.select(vm, restore_point)
             if client_or_none:
                 view.assert_owned(item)

@@ -17,7 +17,6 @@ from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
-from vmpool.client.backup_scan import scan_store
 from vmpool.client.batch import Batch
 from vmpool.client.errors import ApiError, NotFound, OperationError
 from vmpool.client.lookup import find
@@ -281,17 +280,16 @@ def delete_in_pool(
         OperationError: The deletion failed in a schedule. The other schedules were still processed.
     """
     terminal, chosen, failed = Terminal(), list[str](), list[str]()
-    # The confirmation must not count backups that have disappeared since the last scan.
-    for record in _backups_of(client, vm, schedule_name).values():
-        if error := scan_store(client, record["schedule"]):
-            label = backup_schedule_label(record["schedule"])
-            raise OperationError(f"{label}: nothing was deleted, because {error}")
     for ref, record in _backups_of(client, vm, schedule_name).items():
-        if names := choose(restore_points_of(record)):
+        name = record["schedule"]
+        points = []
+        with _continue_on_error(client, terminal, backup_schedule_label(name), failed):
+            # The confirmation must not count backups that have disappeared since the last scan.
+            run_command_task(client, terminal, "VM_backup.scan", name, label="Reading the store")
+            points = restore_points_of(client.call("VM_backup.get_record", ref))
+        if names := choose(points):
             chosen += names
-            with _continue_on_error(
-                client, terminal, backup_schedule_label(record["schedule"]), failed
-            ):
+            with _continue_on_error(client, terminal, backup_schedule_label(name), failed):
                 run_command_task(client, terminal, "VM_backup.delete", ref, names, label="Deleting")
     if failed:
         raise OperationError(f"not deleted: {', '.join(failed)}")
@@ -382,12 +380,13 @@ def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, An
 
 
 def describe_state(point: RestorePoint) -> str:
-    """Return the STATE cell of a restore point: "damaged", "no checksums" or "ok".
+    """Return the STATE cell of a restore point: "damaged", "incomplete", "no checksums" or "ok".
 
     For a pinned restore point, ", pinned" is appended, and for a foreign one ", other owner".
     The names of lost and excluded disks follow.
     """
     state = "damaged" if point.damage else "ok" if point.checksums else "no checksums"
+    state = "incomplete" if point.lost and not point.damage else state
     state += ", pinned" * point.pinned + ", other owner" * point.foreign
     state += f", lacks lost {point.lost}" if point.lost else ", no disks" * point.diskless
     return f"{state}, excludes {point.excluded}" if point.excluded else state

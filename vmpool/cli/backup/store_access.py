@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from typing import Final
 
 import typer
@@ -33,15 +34,20 @@ def read_store(source: BackupTarget, vm: str = "") -> StoreView:
 
 
 def as_seen_by(client: PoolClient, view: StoreView) -> StoreView:
-    """Return the view of the pool's schedule for this store, or else of the pool as a whole.
-
-    A schedule may reach the store by another path, so the pins of all schedules then apply.
-    """
+    """Return the view of the pool's schedule for this store, or else of the pool as a whole."""
     schedules = client.call("pool.get_backup_schedules", *client.call("pool.get_all"))
     name = next((key for key, x in schedules.items() if x["target"] == view.target.name), None)
-    records = client.call("VM_backup.get_all_records").values()
-    known = [record for record in records if name in {None, record["schedule"]}]
-    return StoreView(view.target, view.listing, Owner(backup_owner_id(client), name), known)
+    return replace(view, reader=Owner(backup_owner_id(client), name))
+
+
+def with_pins_of(client: PoolClient, view: StoreView) -> StoreView:
+    """Like `as_seen_by`, and add the pool's pins.
+
+    If no schedule names the store, one may reach it by another path. All pins then apply.
+    """
+    view, records = as_seen_by(client, view), client.call("VM_backup.get_all_records").values()
+    known = [record for record in records if view.reader.schedule in {None, record["schedule"]}]
+    return replace(view, records=known)
 
 
 @contextmanager
@@ -81,7 +87,7 @@ def view_for_deleting(context: typer.Context, view: StoreView) -> tuple[StoreVie
     with optional_pool(context) as client:
         if client:
             hold_reason = client.call("pool.get_retention_hold", *client.call("pool.get_all"))
-            return as_seen_by(client, view), hold_reason
+            return with_pins_of(client, view), hold_reason
     pools = sorted({item.owner.pool for item in view.listing.items if item.owner})
     if reason := _why_pool_is_needed(view.target, view.listing, pools):
         raise OperationError(
