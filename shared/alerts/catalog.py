@@ -952,8 +952,9 @@ VM_BACKUP_ITEM_SKIPPED: Final = _BACKUPS.notice(
     "VM_BACKUP_ITEM_SKIPPED",
     WARNING,
     "An item in a backup target could not be read or deleted, a busy target has delayed a prune "
-    "for days, a target has backups of another pool, a backup or its pin has disappeared, or a "
-    "repository on S3 is damaged or had another password than its schedule.",
+    "for days, a target has backups of another pool, a backup or its pin has disappeared, a "
+    "backup lacks a lost disk, or a repository on S3 is damaged or had another password than "
+    "its schedule.",
     remedy="See "
     "[damaged and unreadable items](../how-to/back-up-vms.md#damaged-and-unreadable-items).",
     link=Link.BACKUPS,

@@ -145,6 +145,13 @@ def restore_in_pool(
         is_disconnected: Whether to disconnect the NICs.
     """
     ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+    if chosen != restore_point:
+        # The store may have newer backups than the pool knows. If the chosen one has disappeared,
+        # the restore must fail instead of using an older one.
+        schedule = client.call("VM_backup.get_schedule", ref)
+        run_command_task(client, terminal, "VM_backup.scan", schedule, label="Reading the store")
+        if chosen in client.call("VM_backup.get_backups", ref):
+            ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
     destination = (
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,
@@ -153,8 +160,7 @@ def restore_in_pool(
         client,
         terminal,
         "VM_backup.restore",
-        # Without a restore point, the job selects from the store, which may have newer backups.
-        *(ref, restore_point and chosen, name, *destination, force, is_disconnected),
+        *(ref, chosen, name, *destination, force, is_disconnected),
         label=f"Restoring {client.call('VM_backup.get_name_label', ref)}",
     )
     assert result
