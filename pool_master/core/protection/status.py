@@ -260,7 +260,8 @@ def _describe_delay(pool: Pool, vm: Vm, destination: str) -> str:
     )
     place = describe_location(pool, replication)
     text = f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
-    return f"{text}. Reason: {replication.error}" if replication.error else text
+    reason = replication.error or getattr(replication, "progress", "")
+    return f"{text}. Reason: {reason}" if reason else text
 
 
 def _mark_overdue(pool: Pool, vm: Vm, context: Context) -> list[ev.Event]:
