@@ -236,8 +236,8 @@ LEASES: Final = (
     Planted(
         rule="a failed fence agent does not prove that the host is off",
         file="pool_master/shell/hosts/fencing.py",
-        old="        if code != 0:\n",
-        new="        if code < 0:\n",
+        old="        if code != 0 or ",
+        new="        if code < 0 or ",
         tests=("tests/integration/hosts/test_fence_agents.py",),
     ),
     Planted(
