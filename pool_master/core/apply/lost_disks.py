@@ -1,4 +1,4 @@
-"""Maintains `Vm.lost_disks`, the disks of a VM that have vanished from the pool's storage.
+"""Maintains `Vm.lost_disks`, the disks of a VM that have vanished from the pool's storage (I60).
 
 A disk has vanished if a scan does not find it, or if no host has a PBD for its SR any more. It keeps
 its VBD until the pool forgets it. The VM would then look complete: it would start without the disk,

@@ -1,4 +1,4 @@
-"""Keeps an alert active for each VM that should have a backup, and has no recent one.
+"""Keeps an alert active for each VM that should have a backup, and has no recent one (I60).
 
 Problem: the schedules alone do not show that. An edit moves the due times, a new target has no
 record of the old backups, and a VM that has left its schedule looks like one that never had any.
