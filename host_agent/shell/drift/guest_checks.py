@@ -14,10 +14,10 @@ from host_agent.core.networks.desired_state import Guest, Nic
 from host_agent.core.networks.iproute import SET
 from host_agent.core.networks.libvirt_rules import restore_script
 from host_agent.shell.drift.faults import Fault, OnLibvirt, Step
-from host_agent.shell.drift.netlink import RATE_MAX, policed_rates
 from host_agent.shell.drift.snapshot import COMMAND_TIMEOUT_S, Snapshot, uses_nftables
 from host_agent.shell.networks.bindings import BINDING_DIRECTORY
 from host_agent.shell.networks.bridges import read_attribute
+from host_agent.shell.networks.netlink import RATE_MAX, policed_rates
 from shared.process.programs import run_for_error
 
 CGROUPS: Final = Path("/sys/fs/cgroup")

@@ -24,8 +24,8 @@ from host_agent.core.networks.desired_state import (
     parse_network,
 )
 from host_agent.core.networks.libvirt_rules import lock_rules, parse_chains
-from host_agent.shell.drift.netlink import nftables_generation
 from host_agent.shell.networks.bindings import DOMAIN_DIRECTORY
+from host_agent.shell.networks.netlink import nftables_generation
 from shared.process.programs import run_program
 from shared.protocol.requests.drift import PoolBridges
 

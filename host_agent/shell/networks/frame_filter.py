@@ -50,6 +50,7 @@ from host_agent.shell.networks import enforcement
 from host_agent.shell.networks.bindings import Bindings
 from host_agent.shell.networks.bridges import host_bridges
 from host_agent.shell.networks.enforcement import STATUS_FILE, FilterStatus
+from host_agent.shell.networks.netlink import nftables_generation
 from host_agent.shell.networks.probes import Probe, find_owners, find_same_lan_interfaces
 from host_agent.shell.networks.servers import parse_addresses, resolve, storage_servers
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
@@ -91,6 +92,7 @@ class FrameFilter:
         previous = enforcement.read_status(self._directory)
         self._status = FilterStatus(error=previous.error if previous else "")
         self._digest = self._script = ""
+        self._generation = b""
         self._links, self._bindings = Links(()), Bindings()
         self._host_links: list[Link] = []
         self._host_servers: tuple[str, ...] = ()
@@ -342,7 +344,10 @@ class FrameFilter:
             enforcement.isolate_tap(tap)
         locks = render_locks(links, self._locks(links))
         script, status = render_rules(ruleset) + locks, self._status
-        digest, problem = enforcement.loaded_digest(), ""
+        # Listing the rules of many locks is slow, and is needed only after a transaction.
+        known, self._generation = self._generation, nftables_generation()
+        is_unchanged = known and known == self._generation and status.digest
+        digest, problem = status.digest if is_unchanged else enforcement.loaded_digest(), ""
         if status.digest and digest != status.digest and not status.error:
             self._has_lapsed = enforcement.are_rules_altered(self._script) or self._has_lapsed
         if script != self._script or not digest or digest != status.digest or status.error:

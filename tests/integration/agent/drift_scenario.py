@@ -17,11 +17,11 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from host_agent.core.networks.iproute import connection_change
-from host_agent.shell.drift.netlink import nftables_generation
 from host_agent.shell.drift.watch import ROUNDS_TO_REPAIR, ROUNDS_TO_REPORT
 from host_agent.shell.libvirt import hypervisor
 from host_agent.shell.networks import enforcement, frame_filter
 from host_agent.shell.networks.interfaces import parse_connection
+from host_agent.shell.networks.netlink import nftables_generation
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.protocol.devices import AttachNic, ConnectNetwork, DeviceLimit, NicConfig
 from shared.protocol.messages import SetDeviceLimits
