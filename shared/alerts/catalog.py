@@ -818,7 +818,7 @@ VM_REPLICATION_OVERDUE: Final = _REPLICATION.condition(
     "VM_REPLICATION_OVERDUE",
     WARNING,
     "A VM's replica on another host or [in another pool](../how-to/second-site.md) is too old to "
-    "protect the VM.",
+    "protect the VM, or is lost.",
     remedy="Fix the cause that the text gives, or choose a longer interval.",
     until="a new replica is complete, or the replication is stopped",
 )

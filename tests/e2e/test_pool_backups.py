@@ -55,6 +55,13 @@ def test_the_state_is_stored_without_a_command_and_with_each_run(
         assert len(backups.backups()) == 2
         with backups.open(backups.select("")) as file, tarfile.open(fileobj=file) as archive:
             assert {"log.sqlite", "plan.json"} <= {Path(x).name for x in archive.getnames()}
+        if not store.startswith("s3:"):
+            shutil.rmtree(backups.repository)
+            vmpool(pool, "backup", "scrub")
+            snapshots = Path(backups.repository, "snapshots")
+            with pool.session() as xenapi:
+                read = partial(xenapi.pool.get_state_backups, *xenapi.pool.get_all())
+                until(lambda: read() and snapshots.exists(), what="the lost backups are replaced")
         assert json_output(pool, "pool", "recovery-key", "--new")["key"] != key.secret
     assert not [*pool.data.glob("**/.pool-backup-*/*")]
     files = (x for x in tmp_path.rglob("*") if x.is_file() and x.name != "plan.json")

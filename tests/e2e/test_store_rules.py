@@ -139,7 +139,8 @@ def test_restore_all_leaves_out_deleted_vms_and_fails_until_the_user_decides(
     restore_all = ("backup", "restore", "--all", "--from", store.name)
 
     undecided = vmpool(site, *restore_all, code=1)
-    assert "alive: restored from" in undecided.stdout
+    assert "alive: not restored, because it was deleted" in undecided.stdout
+    vmpool(site, "backup", "restore", "alive")
     assert "retired: not restored, because it was deleted" in undecided.stdout
     for decision in (("--destroyed", "skip"), ("--exclude", "retired")):
         result = json_output(site, *restore_all, *decision)
@@ -160,7 +161,17 @@ def test_concurrent_runs_of_restore_all_restore_each_vm_once(
     vmpool(site, "backup", "run", *(f"--vm={name}" for name in names), "--to", store.name)
     for name in names:
         vmpool(site, "vm", "destroy", name, "--disks", "--yes")
-    command = argv("--data", str(site.data), "backup", "restore", "--all", "--from", store.name)
+    command = argv(
+        "--data",
+        str(site.data),
+        "backup",
+        "restore",
+        "--all",
+        "--destroyed",
+        "restore",
+        "--from",
+        store.name,
+    )
 
     with subprocess.Popen(command) as first, subprocess.Popen(command) as second:
         assert (first.wait(), second.wait()) == (0, 0)
@@ -199,6 +210,12 @@ def test_the_backups_of_a_vm_that_has_lost_a_disk_do_not_replace_the_last_comple
     assert api.VM.get_lost_disks(*api.VM.get_by_name_label("rest")) == {}
     vmpool(site, *prune)
     assert store.backups() == [complete, partial]
+
+    vmpool(site, "vm", "destroy", "payroll", "--disks", "--yes")
+    vmpool(site, "backup", "restore", "payroll", "--restore-point", partial.made)
+    api.VM_backup.run([])
+    vmpool(site, *prune)
+    assert store.backups()[0] == complete, "the VM has returned with its identity and its loss"
 
     vmpool(site, "vm", "accept-disk-loss", "payroll", "--yes")
     api.VM_backup.run([])

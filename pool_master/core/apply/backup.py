@@ -109,7 +109,7 @@ def disown_backups(pool: Pool, former_id: str) -> Touched:
 def _(pool: Pool, event: bev.PoolBackupStored, recorded: RecordedEvent) -> Touched:
     for record in list(pool.pools.values()):
         if known := record.schedules.get(event.schedule):
-            now = datetime_from_us(recorded.time_us)
+            now = datetime_from_us(recorded.time_us) if event.key_id else EPOCH
             stored = with_changes(known, pool_backup_at=now, recovery_key_id=event.key_id)
             schedules = {**record.schedules, event.schedule: stored}
             return pool.put(with_changes(record, schedules=schedules))

@@ -52,6 +52,7 @@ from pool_master.core.schema.datamodel import (
     record_of,
     set_of,
 )
+from pool_master.core.state.lost_disk import LostDisk
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import VbdConfig
@@ -96,6 +97,7 @@ class ImportedVm(NewVm, frozen=True, kw_only=True, omit_defaults=True, gc=False)
     groups: tuple[VmGroupRef, ...] = ()
     snapshot_schedule: VmssRef = NULL_VMSS
     last_boot_CPU_flags: StringMap = NO_ENTRIES
+    lost_disks: StringMap = NO_ENTRIES
 
 
 @call(command, role=Role.VM_ADMIN, result=created_vm)
@@ -180,7 +182,16 @@ def _with_origin(
         _assert_not_recovered(pool, old)
     is_restored = mode in {ImportMode.RESTORE, ImportMode.PRESERVE}
     origin = old.uuid if is_restored and is_uuid(old.uuid) else ""
-    return with_changes(created, job=job, restored_from=origin, awaits_manual_start=is_restored)
+    # The VM continues the original's backups, which would otherwise displace those with the disks.
+    lost = old.lost_disks if origin == created.uuid else {}
+    disks = (LostDisk(userdevice=device, name=name, image="") for device, name in lost.items())
+    return with_changes(
+        created,
+        job=job,
+        restored_from=origin,
+        awaits_manual_start=is_restored,
+        lost_disks=tuple(disks),
+    )
 
 
 def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob | None:

@@ -43,6 +43,7 @@ from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hung_guests import describe_hang_remedy, is_hung
+from pool_master.core.rules.storage.lost_disks import describe_disk_loss
 from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.ha.restart import Restart
@@ -300,7 +301,7 @@ def _vm_advice(pool: Pool, vm: Vm) -> str:
         if obstacles
         else ""
     )
-    return f"It can be started{exceptions}."
+    return f"{describe_disk_loss(vm)}." if vm.lost_disks else f"It can be started{exceptions}."
 
 
 def _restart_status(pool: Pool, vm: Vm, restart: Restart) -> str:

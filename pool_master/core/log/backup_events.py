@@ -98,7 +98,10 @@ class BackupStoreIdentified(Event, frozen=True, kw_only=True):
 
 
 class PoolBackupStored(Event, frozen=True, kw_only=True):
-    """The target of a schedule has a new, verified pool backup for the recovery key `key_id`."""
+    """The target of a schedule has a new, verified pool backup for the recovery key `key_id`.
+
+    Without a `key_id`, the target has lost its pool backups.
+    """
 
     schedule: str = ""
     key_id: str

@@ -239,16 +239,19 @@ def decide_overdue_replicas(pool: Pool, context: Context) -> list[ev.Event]:
     draft.add(*(event for events in batch for event in events))
     problems = (
         VmProblem(vm, destination_pool(replication), partial(_describe_delay, draft.pool))
-        for vm in vms_where(draft.pool, _has_overdue_replica)
+        for vm in vms_where(draft.pool, active_replications)
         for replication in active_replications(vm)
-        if replication.is_overdue
+        if replication.is_overdue or _is_replica_lost(draft.pool, replication)
     )
     kind, summary = catalog.VM_REPLICATION_OVERDUE, "These VMs have no recent replica either"
     return [*draft.events, *reconcile_alerts(draft.pool, context, kind, problems, summary=summary)]
 
 
-def _has_overdue_replica(vm: Vm) -> bool:
-    return any(replication.is_overdue for replication in active_replications(vm))
+def _is_replica_lost(pool: Pool, replication: AnyReplication) -> bool:
+    """Return whether the last replica on another host was deleted, or has lost a disk."""
+    if not isinstance(replication, ActiveReplication) or replication.snapshot_time == EPOCH:
+        return False
+    return (replica := pool.vms.get(replication.replica)) is None or bool(replica.lost_disks)
 
 
 def _describe_delay(pool: Pool, vm: Vm, destination: str) -> str:
@@ -258,6 +261,7 @@ def _describe_delay(pool: Pool, vm: Vm, destination: str) -> str:
         if replication.snapshot_time != EPOCH
         else "does not exist"
     )
+    when = "is lost" if _is_replica_lost(pool, replication) else when
     place = describe_location(pool, replication)
     text = f"Replication of {vm.config.name_label} is overdue: the latest replica {place} {when}"
     reason = replication.error or getattr(replication, "progress", "")

@@ -10,7 +10,7 @@ class LostDisk(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
 
     Attributes:
         image: the lineage of the disk's image, or else its location. It identifies the disk when
-            it returns under a new VDI.
+            it returns under a new VDI. It is empty for a VM that was restored without the disk.
         vbd: the disk's VBD, or null once the pool has forgotten the disk.
     """
 

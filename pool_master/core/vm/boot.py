@@ -40,6 +40,7 @@ from pool_master.core.rules.storage.disks import (
     media_error,
     vdi_in,
 )
+from pool_master.core.rules.storage.lost_disks import lost_disk_error
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.schema.default_records import BOOT_ORDER_DEFAULT
 from pool_master.core.state import arguments as args
@@ -96,7 +97,7 @@ def start(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool)
 def _decide_start(context: Context, pool: Pool, vm: Vm, *, is_paused: bool) -> list[ev.Event]:
     """Validate VM.start with the VM's current settings, and return its events."""
     assert_vm_operation_allowed(vm, VmOperation.START)
-    if error := attach_error(pool, vm):
+    if error := attach_error(pool, vm) or lost_disk_error(vm):
         raise error
 
     def start_on_host(host: HostRef) -> list[ev.Event]:
@@ -139,7 +140,7 @@ def accept_start_on(
     """
     if error := operation_error(vm, VmOperation.START_ON):
         raise error
-    if error := attach_error(pool, vm) or boot_error(pool, vm, host.ref):
+    if error := attach_error(pool, vm) or lost_disk_error(vm) or boot_error(pool, vm, host.ref):
         raise error
     accepted = _accept_start(
         pool, vm, VmOperation.START_ON, context, host=host.ref, is_paused=is_paused

@@ -44,6 +44,7 @@ from vmpool.backup.store.listing import Item, Problem
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.pool_state import has_pool_backups
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, WrongPassword, copy_store
 from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
 from vmpool.backup.targets.shares import share_and_location
@@ -193,7 +194,15 @@ class BackupWorker:
         with self._new_batch(self.client, BackgroundProgress()).item():
             self.scan_target()
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
+            self._report_lost_pool_backups()
         return ""
+
+    def _report_lost_pool_backups(self) -> None:
+        """Tell the pool if its own backups have vanished from a directory, so that it adds one."""
+        stored = self.client.call("pool.get_state_backups", *api(self.client).pool.get_all())
+        key_id = stored.get(self.schedule, {}).get("key_id")
+        if key_id and isinstance(self.target, Store) and not has_pool_backups(self.target, key_id):
+            self.client.call("VM_backup.report_pool_backup", self.schedule, "")
 
     def _check(self, job: BackupTargetJob) -> str:
         """Check a target for the schedule, which may not exist yet. A failure raises no alert."""
@@ -503,6 +512,7 @@ class BackupWorker:
         vms, known = [*filter(None, job.vms.split(","))], self._records.fetch()
         progress, failures = TaskProgress(self.client, job.task, len(vms)), list[str]()
         self.target.assert_available()
+        self._report_lost_pool_backups()
         for result in scrub_each(self.target, vms, RateLimit(SCRUB_RATE), self.client):
             name = known[result.vm]["name_label"] if result.vm in known else ""
             name = name or result.vm or self.target.name

@@ -27,7 +27,7 @@ import msgspec
 from shared.backup.recovery_key import RecoveryKey
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, BackupNotFound
-from vmpool.backup.store.directory import TargetBusy
+from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets.restic import (
     PASSWORD_VARIABLES,
     NoRepository,
@@ -199,6 +199,11 @@ class PoolBackups:
         finally:
             del os.environ[PASSWORD_VARIABLES[0]]
             os.environ.update(saved)
+
+
+def has_pool_backups(store: Store, key_id: str) -> bool:
+    """Return whether a directory has any pool backup for the recovery key with this ID."""
+    return any((store.directory / DIRECTORY / key_id).glob("snapshots/*"))
 
 
 def _digest(chunks: Iterable[bytes]) -> bytes:

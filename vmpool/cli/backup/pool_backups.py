@@ -150,8 +150,12 @@ def restore_in_pool(
         # the restore must fail instead of using an older one.
         schedule = client.call("VM_backup.get_schedule", ref)
         run_command_task(client, terminal, "VM_backup.scan", schedule, label="Reading the store")
-        if chosen in client.call("VM_backup.get_backups", ref):
-            ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+        if chosen not in client.call("VM_backup.get_backups", ref):
+            raise NotFound(
+                f"the backup {chosen} of {vm} has disappeared from the store. Repeat the command to "
+                "restore the one before it"
+            )
+        ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
     destination = (
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,

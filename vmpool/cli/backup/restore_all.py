@@ -122,7 +122,9 @@ def _restore_one(
     with recovery.claim(vm) as present:
         if present:
             return _Result(_Outcome.PRESENT, f"already exists as {present}", present)
-        if view.is_vm_deleted(vm) and scope.deleted is not DeletedVms.RESTORE:
+        # The store learns of a deletion only at the next run, but the VM's own pool knows it now.
+        is_deleted = view.is_vm_deleted(vm) or view.items[vm][-1].writer == view.reader.pool
+        if is_deleted and scope.deleted is not DeletedVms.RESTORE:
             last = view.items[vm][-1].made
             outcome = _Outcome.EXCLUDED if scope.deleted else _Outcome.DELETED
             text = f"not restored, because it was deleted after its backup {last}"

@@ -177,7 +177,9 @@ def _outlives_schedule(pool: Pool, vm: Vm, name: str) -> bool:
     if name == OTHER_POOL:
         return is_subject_to_backups(vm) and not source_of(vm)
     # Most templates were built as VMs for a moment, and never had backups.
+    need = vm.backup_needs[name]
     has_backups = vm_backup_ref(vm.uuid, name) in pool.vm_backups
+    has_backups |= need.is_overdue or need.is_uncovered
     return bool(_schedules(pool)) and (is_subject_to_backups(vm) or has_backups)
 
 

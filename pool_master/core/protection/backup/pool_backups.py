@@ -20,8 +20,11 @@ _KEY_ID: Final = re.compile(r"[0-9a-f]{1,64}")
 
 @call(command, role=Role.POOL_ADMIN)
 def report_pool_backup(pool: Pool, schedule: str, key_id: str) -> list[ev.Event]:
-    """Record that a schedule's store has a new pool backup. The leader's machine calls this."""
-    if not _KEY_ID.fullmatch(key_id):
+    """Record that a schedule's store has a new pool backup. The leader's machine calls this.
+
+    An empty `key_id` reports that the store has lost its pool backups.
+    """
+    if key_id and not _KEY_ID.fullmatch(key_id):
         raise InvalidValue("key_id", key_id[:100])
     is_known = schedule in pool.record.schedules
     return [bev.PoolBackupStored(schedule=schedule, key_id=key_id)] if is_known else []

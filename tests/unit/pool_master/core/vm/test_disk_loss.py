@@ -83,9 +83,10 @@ def test_the_vm_has_an_alert_and_does_not_start_until_the_loss_is_accepted(
 ) -> None:
     example = a_vm(*loss)
     (alert,) = loss_alerts(example)
-    assert "vm has lost the disk 0 (data)" in alert.body
+    assert "vm has lost the disk 0 (data" in alert.body
     assert lost(example) == {"0": "data"}
-    assert example.when_called("VM.start", VM, False, False).refusal
+    refusal = str(example.when_called("VM.start", VM, False, False).refusal)
+    assert "accept-disk-loss" in refusal or "VDI_MISSING" in refusal
 
     example.when_called("VM.accept_disk_loss", VM, ["0"]).then_apply()
 

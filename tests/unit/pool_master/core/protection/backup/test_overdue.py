@@ -4,6 +4,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.log.events import HostForgotten
 from pool_master.core.protection.backup.overdue import decide_overdue_backups
 from pool_master.core.protection.status import decide_overdue_replicas
 from pool_master.core.rules.managed_state import change_replica
@@ -13,7 +14,16 @@ from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import MessageClass
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support.controllers import active_alerts, run_until_stable
-from tests.support.facts import OTHER_VM, OTHER_VM_UUID, POOL, VM, VM_UUID, a_pool, vm_created
+from tests.support.facts import (
+    HOST_2,
+    OTHER_VM,
+    OTHER_VM_UUID,
+    POOL,
+    VM,
+    VM_UUID,
+    a_pool,
+    vm_created,
+)
 from tests.support.spec import Example, given
 from tests.unit.pool_master.core.protection.backup.schedules import (
     AT_ONE,
@@ -22,6 +32,7 @@ from tests.unit.pool_master.core.protection.backup.schedules import (
     overdue,
     scheduled,
 )
+from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 
 EDITS: Final = [
     {"time": "11:00"},
@@ -141,3 +152,16 @@ def test_a_first_replica_that_never_ends_is_overdue_after_a_day() -> None:
     example = a_site_replica().after(DAY_S - 60)
     assert not alerts(example, "VM_REPLICATION_OVERDUE")
     assert alerts(example.after(120), "VM_REPLICATION_OVERDUE")
+
+
+def test_an_overdue_vm_that_becomes_a_template_keeps_an_alert() -> None:
+    example = scheduled(AT_ONE).after(DAY_S)
+    assert overdue(example) == ["vm"]
+    assert alerts(call(example, "VM.set_is_a_template", VM, True), "VM_BACKUP_UNSCHEDULED")
+
+
+def test_a_replica_that_has_vanished_with_its_host_is_reported_immediately() -> None:
+    go_on(example := ordered())
+    assert not alerts(example, "VM_REPLICATION_OVERDUE")
+    (alert,) = alerts(example.and_given(HostForgotten(host=HOST_2)), "VM_REPLICATION_OVERDUE")
+    assert "is lost" in alert.body
