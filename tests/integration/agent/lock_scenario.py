@@ -199,7 +199,11 @@ def bind(*addresses: str) -> None:
 
 
 async def lock(host: LoneHost, *addresses: str) -> None:
-    await asyncio.to_thread(bind, *addresses)
+    # The agent keeps a guest's old lock while libvirt changes it, but this device has no domain.
+    # ebtables 1.8.9 fails if the agent changes its rules at that moment.
+    await host.frame_filter.wait_until_enforced()
+    with patch.object(Bindings, "read", return_value=host.frame_filter._bindings.read()):
+        await asyncio.to_thread(bind, *addresses)
     await host.frame_filter.wait_until_enforced()
 
 
@@ -270,8 +274,6 @@ async def a_guest_cannot_take_the_address_of_a_router_or_a_starting_machine(host
 
 async def a_new_lock_passes_no_claim_before_the_agent_has_seen_it(host: LoneHost) -> None:
     claims = {"other": advertise(OTHER6), "own": advertise(OWN6)}
-    sh("virsh nwfilter-binding-delete vnet9")
-    await host.frame_filter.wait_until_enforced()
     with patch.object(Bindings, "read", return_value={}):
         await lock(host, OWN6)
         assert not passing(claims)
