@@ -123,13 +123,14 @@ def _restore_one(
         if present:
             return _Result(_Outcome.PRESENT, f"already exists as {present}", present)
         # The store learns of a deletion only at the next run, but the VM's own pool knows it now.
-        is_deleted = view.is_vm_deleted(vm) or view.items[vm][-1].writer == view.reader.pool
+        is_own, replaces = view.items[vm][-1].writer == view.reader.pool, recovery.replaces(vm)
+        is_deleted = view.is_vm_deleted(vm) or (is_own and not replaces)
         if is_deleted and scope.deleted is not DeletedVms.RESTORE:
             last = view.items[vm][-1].made
             outcome = _Outcome.EXCLUDED if scope.deleted else _Outcome.DELETED
             text = f"not restored, because it was deleted after its backup {last}"
             return _Result(outcome, text, restore_point=last)
-        if recovery.replaces(vm):
+        if replaces:
             view = without_empty_backups(view, vm)
         backup = view.select(vm, scope.restore_point).require_description(force=recovery.force)
         uuid = recovery.restore(backup)
