@@ -24,6 +24,7 @@ KEY = RecoveryKey().successor()
 @pytest.mark.parametrize(
     ("age_h", "key_id", "expected"),
     [(23, KEY.id, False), (24, KEY.id, True), (-48, KEY.id, True), (0, "other", True)],
+    ids=["recent", "a day old", "from the future", "another key"],
 )
 def test_a_backup_is_due_after_a_day_or_with_another_key(
     age_h: int, key_id: str, *, expected: bool
