@@ -5,12 +5,14 @@ from typing import Any
 
 import pytest
 
+from pool_master.core.explain.reasons import reasons_of
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.rules.standing_alerts import OWN_ALERTS_MAX
 from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.alert import Alert
+from pool_master.core.state.lost_disk import LostDisk
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.disk_loss import decide_disk_loss_alerts
@@ -92,6 +94,16 @@ def test_the_vm_has_an_alert_and_does_not_start_until_the_loss_is_accepted(
 
     assert (lost(example), loss_alerts(example)) == ({}, [])
     assert example.when_called("VM.start", VM, False, False).then_apply().vm().current_operations
+
+
+def test_why_does_not_promise_a_start() -> None:
+    assert "accept-disk-loss" in reasons_of(a_vm(*FORGOTTEN).pool, VM)[0].advice
+
+
+def test_a_vm_that_is_restored_with_its_loss_has_the_alert() -> None:
+    disk = LostDisk(userdevice="0", name="data", image="")
+    example = given(*a_pool(1), with_changes(vm_created(), lost_disks=(disk,)))
+    assert (lost(example), len(loss_alerts(example))) == ({"0": "data"}, 1)
 
 
 @each_loss
