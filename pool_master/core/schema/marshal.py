@@ -364,8 +364,9 @@ def constructor_value(model: ClassModel, record_type: Any, members: Any) -> Any:
 def constructor_values(model: ClassModel, names: tuple[str, ...], members: Any) -> dict[str, Any]:
     """Validate and convert the fields `names` of a record that a client sent.
 
-    Optional fields that are missing from `members` are left out of the result. `uuid` is
-    optional, because only a record that was read from an object has one.
+    Optional fields that are missing from `members` are left out of the result. `uuid` and derived
+    fields are optional, because only a record that was read from an object has them, and that of an
+    earlier release may not.
 
     Raises:
         FieldTypeError: a field has the wrong type.
@@ -376,10 +377,11 @@ def constructor_values(model: ClassModel, names: tuple[str, ...], members: Any) 
     for name in names:
         field = model.field(name)
         assert field is not None
+        is_derived = field.qualifier is Qualifier.RUNTIME and field.derive is not None
         if name in members:
             values[name] = from_wire(members[name], field.type, name)
             assert_storable(values[name], name)
-        elif field.default is MANDATORY and name != "uuid":
+        elif field.default is MANDATORY and name != "uuid" and not is_derived:
             raise InvalidValue(name, "(missing)")
     assert_size(model.name, len(encode(values)), model.bytes_max)
     return values

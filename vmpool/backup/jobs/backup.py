@@ -199,10 +199,11 @@ class BackupWorker:
 
     def _report_lost_pool_backups(self) -> None:
         """Tell the pool if its own backups have vanished from a directory, so that it adds one."""
-        stored = self.client.call("pool.get_state_backups", *api(self.client).pool.get_all())
+        (pool,) = api(self.client).pool.get_all()
+        stored = api(self.client).pool.get_state_backups(pool)
         key_id = stored.get(self.schedule, {}).get("key_id")
         if key_id and isinstance(self.target, Store) and not has_pool_backups(self.target, key_id):
-            self.client.call("VM_backup.report_pool_backup", self.schedule, "")
+            api(self.client).VM_backup.report_pool_backup(self.schedule, "")
 
     def _check(self, job: BackupTargetJob) -> str:
         """Check a target for the schedule, which may not exist yet. A failure raises no alert."""

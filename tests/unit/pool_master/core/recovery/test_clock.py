@@ -41,6 +41,8 @@ DATES: Final = {
     *("BackupScheduleState.scrub_started", "VmBackup.scrubbed", "VmBackup.scrub_due"),
     # backup/overdue.py resets a need whose dates are in the future.
     *("BackupNeed.since", "BackupNeed.overdue_at"),
+    # backup/pool_backups.py treats a date far in the future like an old one.
+    "BackupScheduleState.pool_backup_at",
     "Alert.resolved_at",
     "Alert.timestamp",
     "ClockStatus.alerted_at",
