@@ -30,7 +30,7 @@ PASSWORD: Final = "tall otter window"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Loss:
-    """What remains of the old pool, and what the tests compare with."""
+    """The surviving data of the lost pool, and the values that the tests expect."""
 
     reader: Reader
     store: Path

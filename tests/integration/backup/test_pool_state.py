@@ -1,4 +1,4 @@
-"""Whoever controls a store can neither read nor forge its pool backups."""
+"""Access to a store is not enough to read or forge its pool backups."""
 
 import os
 import shutil

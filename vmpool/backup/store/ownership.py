@@ -45,7 +45,7 @@ class Owner:
 
 
 # The reader of a store who has no pool. All backups are foreign to it.
-NOBODY: Final = Owner("nobody")
+NO_OWNER: Final = Owner("nobody")
 
 
 @dataclass(frozen=True, slots=True)

@@ -23,7 +23,7 @@ from shared.backup.selection import (
 )
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items, vm_name_of
-from vmpool.backup.store.ownership import NOBODY, Owner
+from vmpool.backup.store.ownership import NO_OWNER, Owner
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
@@ -42,7 +42,7 @@ class StoreView:
 
     target: BackupTarget
     listing: Listing
-    reader: Owner = NOBODY
+    reader: Owner = NO_OWNER
     records: Collection[VmBackupRecord] = ()
 
     @cached_property

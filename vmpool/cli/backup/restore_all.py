@@ -26,7 +26,7 @@ from vmpool.client.output.render import Terminal
 
 
 class DeletedVms(StrEnum):
-    """What to do with the VMs that the store records as deleted."""
+    """The choices of `--destroyed`, for VMs that the store records as deleted."""
 
     RESTORE = "restore"
     SKIP = "skip"
