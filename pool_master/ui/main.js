@@ -1,1 +1,1 @@
-import"./chunk-3QISIRAE.js";
+import"./chunk-76EIGRA6.js";

@@ -256,6 +256,13 @@ POOL_RESTORED: Final = _MASTERS.condition(
     until="the pool no longer waits for any host",
     link=Link.HOSTS,
 )
+POOL_LOG_REWOUND: Final = _MASTERS.notice(
+    "POOL_LOG_REWOUND",
+    CRITICAL,
+    "The event log has lost its latest changes, usually because a master was started from an older "
+    "image. The pool verifies its guests and disks, as after a restore.",
+    remedy="[Read the report](../how-to/runbook/restore.md#read-the-report).",
+)
 POOL_ACCESS_ROLLED_BACK: Final = _MASTERS.notice(
     "POOL_ACCESS_ROLLED_BACK",
     WARNING,

@@ -606,8 +606,11 @@ def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
     if record is None:
         return None
     names = ", ".join(_host_name(pool, host) for host in event.hosts) or "none"
+    cause = "The pool was restored from a backup or a log replica"
+    if event.evidence:
+        cause = f"The event log may lack its latest changes: {event.evidence}"
     text = (
-        "The pool was restored from a backup or a log replica. No operation starts until these hosts have "
+        f"{cause}. No operation starts until these hosts have "
         f"reported their guests: {names}. If a host does not return, see "
         "docs/how-to/runbook/restore.md."
     )

@@ -286,7 +286,7 @@ def _(
 
 @applies
 def _(
-    pool: Pool, event: ev.PoolRestored, _recorded: ev.RecordedEvent, record: PoolRecord
+    pool: Pool, event: ev.PoolRestored, recorded: ev.RecordedEvent, record: PoolRecord
 ) -> Touched:
     """Discard the host state from the backup, and wait for the hosts to report again.
 
@@ -294,6 +294,7 @@ def _(
     """
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
     record = with_changes(record, restore_id=max(event.incarnation_min, record.restore_id + 1))
+    record = with_changes(record, restore_term=max(event.term_min, recorded.term))
     touched: Touched = []
     if event.backup_owner:
         touched += disown_backups(pool, record.backup_owner or record.uuid)

@@ -8,10 +8,17 @@ from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool, Touched
+from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.storage import PendingComparison, RestoreResult, Sr, Vdi
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import NULL_VM
+
+
+@applies
+def _(pool: Pool, event: ev.LogKeyCreated, _recorded: RecordedEvent, record: PoolRecord) -> Touched:
+    pool.put(with_changes(record, log_key=event.credential))
+    return []
 
 
 @applies

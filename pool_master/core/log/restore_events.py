@@ -1,8 +1,15 @@
-"""Events about the disks of a restored pool (ADR 141). The rules in events.py apply."""
+"""Events about a restored pool and its disks (ADR 141). The rules in events.py apply."""
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.host import GuestImages
-from shared.xenapi.refs import NULL_VDI, HostRef, SrRef, VdiRef
+from shared.xenapi.refs import NULL_VDI, HostRef, PoolRef, SrRef, VdiRef
+
+
+class LogKeyCreated(Event, frozen=True, kw_only=True):
+    """The pool has the key `credential`, with which it signs the marks that reveal older state."""
+
+    pool: PoolRef
+    credential: str = ""
 
 
 class DiskRecordsOutdated(Event, frozen=True, kw_only=True):

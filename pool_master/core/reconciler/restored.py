@@ -42,7 +42,12 @@ from shared.xenapi.refs import NULL_VM, HostRef
 
 
 def decide_pool_restore(
-    pool: Pool, *, incarnation_min: int = 0, backup_owner: str = ""
+    pool: Pool,
+    *,
+    incarnation_min: int = 0,
+    backup_owner: str = "",
+    term_min: int = 0,
+    evidence: str = "",
 ) -> list[ev.Event]:
     """Return the events that follow a restore of the pool from a backup.
 
@@ -51,6 +56,7 @@ def decide_pool_restore(
     kept, because these may have been completed, and their disks may be in use.
 
     The original pool may still run, so this pool owns VM backups under the new ID `backup_owner`.
+    The arguments are the fields of `PoolRestored`.
     """
     hosts = tuple(pool.hosts)
     events: list[ev.Event] = [
@@ -59,6 +65,8 @@ def decide_pool_restore(
             hosts=hosts,
             incarnation_min=incarnation_min,
             backup_owner=backup_owner,
+            term_min=term_min,
+            evidence=evidence,
         )
     ]
     if backup_owner and pool.vm_backups:

@@ -305,6 +305,16 @@ class Pool:
         """The hosts that have not reported their guests since the pool was restored from a backup."""
         return self.record.unconfirmed_hosts if self.pools else ()
 
+    @property
+    def restore_term(self) -> int:
+        """The lowest term that may continue the log after its last restore; 0 without a restore."""
+        return self.record.restore_term if self.pools else 0
+
+    @property
+    def awaits_new_term(self) -> bool:
+        """Whether the log was restored or rewound, and no leader has been elected since."""
+        return self.term < self.restore_term
+
     def vm_of_uuid(self, uuid: str) -> Vm | None:
         """Return the VM with this UUID, or None."""
         ref = self.uuids.get(("VM", uuid))

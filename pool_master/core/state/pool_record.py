@@ -210,6 +210,10 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     ] = ""
     # Identifies the last restore of the event log. It is 0 if the log was never restored.
     restore_id: int = 0
+    # The lowest term after the last restore. The lost records had lower ones.
+    restore_term: int = 0
+    # The secret key of core/log/authentication.py.
+    log_key: str = ""
 
     @property
     def migration_defaults(self) -> StringMap:

@@ -330,7 +330,8 @@ class HostLink:
         if host is None or host.ref not in pool.unconfirmed_hosts:
             return False
         leases, now = self._leases, loop_time()
-        return now < leases.predecessor.dead_at or not leases.is_steady(report.host, now)
+        is_early = pool.awaits_new_term or now < leases.predecessor.dead_at
+        return is_early or not leases.is_steady(report.host, now)
 
     async def _await_reports(
         self, host: str, futures: list[asyncio.Future[list[ev.RecordedEvent]]]

@@ -40,6 +40,7 @@ from pool_master.core.leases.grace_period import configured_grace_s, longest_gra
 from pool_master.core.leases.lease import LeaseTable, LeaseTimes
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
+from pool_master.core.log.restore_events import LogKeyCreated
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import TlsCertificate
 from pool_master.core.vm.templates import create_default_templates
@@ -82,7 +83,7 @@ from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.stream import EventLog, LogConflict, LogUnavailable
 from pool_master.shell.log.unconfirmed import UnconfirmedAppends
-from pool_master.shell.log.writer import Deposed, Proposal, Writer
+from pool_master.shell.log.writer import Commit, Deposed, Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from pool_master.shell.process.sources import REAL_SOURCES, Sources
 from shared.messaging.bus import Bus
@@ -395,10 +396,11 @@ class Master:
             raise Deposed("the leader key was lost while the log was being read")
         # If the key's bucket was lost and created again, its revisions restart at 1, but terms must
         # never decrease.
-        election = replace(election, term=max(election.term, follower.tail.term + 1))
+        term = max(election.term, follower.tail.term + 1, follower.pool.restore_term)
+        election = replace(election, term=term)
         writer = self._writer(election)
         changes = ChangeNotifier()
-        writer.listeners.append(changes.on_commit)
+        writer.listeners += changes.on_commit, partial(self._step_down_if_rewound, writer)
         async with _run_as_tasks(
             writer.run(),
             follower.maintain_replica(),
@@ -433,6 +435,12 @@ class Master:
                 finally:
                     # Stopping the services can hang on a stalled disk, while no leases are granted.
                     renewing.cancel()
+
+    def _step_down_if_rewound(self, writer: Writer, _commit: Commit) -> None:
+        """Begin a new term if the log has turned out to be rewound, because hosts know later ones."""
+        if writer.pool.awaits_new_term:
+            log.error("master.log_rewound", position=writer.tail.position)
+            self.step_down(self._parts.name)
 
     async def _serve(self, services: LeaderServices, tasks: list[asyncio.Task[object]]) -> None:
         """Serve API calls as the leader until one of `tasks` ends, and raise its error, if any.
@@ -616,7 +624,7 @@ class Master:
             raise Deposed(str(error)) from error
 
     def _election_events(self, pool: Pool, election: Election) -> list[ev.Event]:
-        """Return the first events of a term, which create the pool and its templates if necessary."""
+        """Return the first events of a term, which create the pool and its key if necessary."""
         elected = ev.MasterElected(
             term=election.term,
             master=self._parts.name,
@@ -625,15 +633,20 @@ class Master:
             certificate=self._parts.certificate(),
             is_takeover=election.is_takeover,
         )
-        if pool.pools:
+        if pool.pools and pool.record.log_key:
             return [elected]
+        # It is never stored, so the pool's public IDs do not reveal the key.
         pool_id = self._parts.sources.new_id()
+        key = derive(pool_id, "log key")
+        if pool.pools:
+            return [elected, LogKeyCreated(pool=pool.record.ref, credential=key)]
         created = ev.PoolCreated(
             pool=PoolRef(derive_ref(pool_id, "pool")),
             uuid=derive(pool_id, "pool"),
             name_label=self._parts.pool_name,
         )
-        return [created, elected, *create_default_templates(created.uuid)]
+        templates = create_default_templates(created.uuid)
+        return [created, elected, *templates, LogKeyCreated(pool=created.pool, credential=key)]
 
 
 async def _run_until_first_ends(*awaitables: Awaitable[object]) -> None:

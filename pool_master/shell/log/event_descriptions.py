@@ -75,7 +75,8 @@ _as_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
 _SENTENCES: Final[dict[str, str]] = {
     "PoolCreated": "the pool {name_label} was created",
-    "PoolRestored": "the pool was restored from a backup; awaiting reports from: {hosts}",
+    "PoolRestored": "{evidence}; awaiting reports from: {hosts}",
+    "LogKeyCreated": "the pool created the key with which it recognizes older state",
     "CertificateRenewed": "the API certificate was renewed",
     "ClockStepped": "the leader's clock jumped, and is now {offset}",
     "ClockStatusChanged": "the status of the leader's clock changed",
@@ -336,7 +337,7 @@ _DEFAULTS: Final[dict[str, dict[str, str]]] = {
     "VmBackupsReported": {"name_label": "a VM", "backups": "none"},
     "RestartStormProtectionChanged": {"hosts": "none"},
     "FencingExemptionsChanged": {"added": "none", "removed": "none"},
-    "PoolRestored": {"hosts": "none"},
+    "PoolRestored": {"hosts": "none", "evidence": "the pool was restored from a backup"},
     "SubjectRolesSet": {"roles": "none"},
     "SubjectScopeSet": {"scope": "the whole pool"},
 }

@@ -26,6 +26,7 @@ from typing import Final
 from pool_master.core.log.events import Actor, ActorKind, PoolRestored
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.reconciler.rewound import term_after_restore
 from pool_master.shell.election.leadership import (
     RENEW_INTERVAL_S,
     REQUEST_TIMEOUT_S,
@@ -43,9 +44,6 @@ from shared.xenapi.refs import derive
 # Long enough to see a leader renew its key. A leader that cannot reach NATS soon loses its
 # authority.
 LEADER_DETECTION_DELAY_S: Final = 2.5 * RENEW_INTERVAL_S
-# Hosts ignore a leader whose term is older than the newest that they have seen. This exceeds the
-# number of terms that can have passed since a backup.
-TERMS_SKIPPED: Final = 1 << 32
 LOAD_RETRIES_MAX: Final = 20
 LOAD_RETRY_DELAY_S: Final = 0.5
 
@@ -223,9 +221,11 @@ async def skip_archived_records(
 
 
 async def mark_restored_from_backup(
-    log: EventLog, replica: LogReplica, wall_clock_us: Callable[[], int]
+    log: EventLog, replica: LogReplica, wall_clock_us: Callable[[], int], *, evidence: str = ""
 ) -> int:
     """Record in the log that it was restored from a backup, under a much higher term.
+
+    `evidence` is a clause that says why the log may lack its end, if it is not from a backup.
 
     Returns:
         The number of hosts whose reports the pool now waits for.
@@ -244,10 +244,8 @@ async def mark_restored_from_backup(
         await asyncio.sleep(LOAD_RETRY_DELAY_S)
     else:
         await follower.load()
-    # The same backup can be restored twice. Only the time then exceeds the terms and incarnations
-    # that have followed the first restore.
     now_us = wall_clock_us()
-    term = max(follower.tail.term + TERMS_SKIPPED, now_us)
+    term = term_after_restore(follower.tail.term, now_us)
     writer = Writer(
         log,
         follower.pool,
@@ -258,7 +256,9 @@ async def mark_restored_from_backup(
     )
     actor, command_id = Actor(ActorKind.MASTER, "vmpool pool restore"), f"restore/{term}"
     owner = derive(f"{term}/{now_us}", "backup owner")
-    decide = partial(decide_pool_restore, incarnation_min=now_us // 1_000, backup_owner=owner)
+    decide = partial(
+        decide_pool_restore, incarnation_min=now_us // 1_000, backup_owner=owner, evidence=evidence
+    )
     done = writer.enqueue(Proposal(decide, actor, command_id, "pool restore"))
     writing = asyncio.create_task(writer.run())
     # If the writer fails, its own exception is more informative than the proposal's error.

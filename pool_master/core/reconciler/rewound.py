@@ -1,0 +1,66 @@
+"""Treats a pool whose event log was rewound as a restored pool (I61).
+
+A master that starts from an older image of its disk has the same problem as a pool that was
+restored from a backup, so restored.py verifies both. Only the term differs: a restore raises it
+while no master runs. Here, the leader records the term that is needed, and steps down.
+"""
+
+from typing import Final
+
+from pool_master.core.log import events as ev
+from pool_master.core.log.context import Context
+from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.pool import Pool
+from shared.alerts import catalog
+from shared.protocol.codec import datetime_to_us
+from shared.xenapi.enums import MessageClass
+from shared.xenapi.refs import derive
+
+# Hosts ignore a leader whose term is older than the newest that they have seen. This exceeds the
+# number of terms that can have passed since a backup.
+TERMS_SKIPPED: Final = 1 << 32
+
+
+def term_after_restore(last_term: int, now_us: int) -> int:
+    """Return a term above those of all lost records.
+
+    The same backup can be restored twice. Only the time then exceeds the terms and incarnations
+    that have followed the first restore.
+    """
+    return max(last_term + TERMS_SKIPPED, now_us)
+
+
+def decide_log_rewound(
+    pool: Pool, context: Context, evidence: str, *, seen_term: int = 0
+) -> list[ev.Event]:
+    """Return the events that begin the verification of a pool whose log lacks its end.
+
+    The result is empty if that was decided already, and the pool waits for its next term.
+
+    Args:
+        evidence: a clause for the alert, which says what has revealed the loss.
+        seen_term: the term of that evidence, which must be authentic.
+    """
+    if pool.awaits_new_term:
+        return []
+    now_us = datetime_to_us(context.now)
+    term = term_after_restore(max(pool.term, seen_term), now_us)
+    restored = decide_pool_restore(
+        pool,
+        # The clock of a master from an image can be behind that of an earlier restore.
+        incarnation_min=term // 1_000,
+        backup_owner=derive(f"{term}/{now_us}", "backup owner"),
+        term_min=term,
+        evidence=evidence,
+    )
+    text = (
+        f"The event log has lost its latest changes: {evidence}. A master was probably started "
+        "from an older image of its disk. The pool verifies its guests and disks, as after a "
+        "restore, and running guests are not affected. Run `vmpool pool restore-report`."
+    )
+    alert_type = catalog.POOL_LOG_REWOUND
+    alert = new_alert_event(
+        f"{alert_type}/{term}", alert_type, text, cls=MessageClass.POOL, obj_uuid=pool.record.uuid
+    )
+    return [*restored, alert]

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-SEAERCTQ.js";import"./chunk-PWCLTGER.js";import"./chunk-7RNNN33A.js";import"./chunk-3IOZG75Q.js";import"./chunk-KVRDORHL.js";import"./chunk-6HSY5YHU.js";import"./chunk-3QISIRAE.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-QFPCNMPI.js";import"./chunk-R3GHUCZ4.js";import"./chunk-Z57JZHQ3.js";import"./chunk-Z2DDFGEH.js";import"./chunk-CPQN7SXL.js";import"./chunk-HGGETEO3.js";import"./chunk-3QISIRAE.js";export{o as HostTable};

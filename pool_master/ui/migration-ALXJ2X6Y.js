@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-3EGF7O6Y.js";import"./chunk-P3PRYZSN.js";import"./chunk-3IOZG75Q.js";import"./chunk-KVRDORHL.js";import"./chunk-3QISIRAE.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
