@@ -400,7 +400,7 @@ class Master:
         election = replace(election, term=term)
         writer = self._writer(election)
         changes = ChangeNotifier()
-        writer.listeners += changes.on_commit, partial(self._step_down_if_rewound, writer)
+        writer.listeners += changes.on_commit, self._step_down_if_rewound
         async with _run_as_tasks(
             writer.run(),
             follower.maintain_replica(),
@@ -436,10 +436,10 @@ class Master:
                     # Stopping the services can hang on a stalled disk, while no leases are granted.
                     renewing.cancel()
 
-    def _step_down_if_rewound(self, writer: Writer, _commit: Commit) -> None:
+    def _step_down_if_rewound(self, commit: Commit) -> None:
         """Begin a new term if the log has turned out to be rewound, because hosts know later ones."""
-        if writer.pool.awaits_new_term:
-            log.error("master.log_rewound", position=writer.tail.position)
+        if self._follower.pool.awaits_new_term:
+            log.error("master.log_rewound", position=commit.position)
             self.step_down(self._parts.name)
 
     async def _serve(self, services: LeaderServices, tasks: list[asyncio.Task[object]]) -> None:
