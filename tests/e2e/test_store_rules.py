@@ -14,7 +14,7 @@ from shared.backup.restore_points import restore_points_of
 from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.backup_store import BackedUpVm
 from tests.support.cli import argv, create_vm, json_output, vmpool
-from tests.support.pool import RunningPool, running_pool
+from tests.support.pool import RunningPool, running_pool, until
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.ownership import Owner
 
@@ -134,8 +134,8 @@ def test_restore_all_leaves_out_deleted_vms_and_fails_until_the_user_decides(
     vmpool(site, "backup", "schedule", "--to", store.name, "--vm", "alive", "--vm", "retired")
     vmpool(site, "backup", "run")
     vmpool(site, "vm", "destroy", "retired", "--disks", "--yes")
-    vmpool(site, "backup", "run")
-    vmpool(site, "vm", "destroy", "alive", "--disks", "--yes")  # The store does not know of this.
+    until(lambda: any(x.is_vm_deleted for x in store.listing().items), what="the store knows it")
+    vmpool(site, "vm", "destroy", "alive", "--disks", "--yes")  # The store learns of this later.
     restore_all = ("backup", "restore", "--all", "--from", store.name)
 
     undecided = vmpool(site, *restore_all, code=1)

@@ -79,7 +79,11 @@ def _(pool: Pool, event: bev.BackupTargetMoved, _recorded: RecordedEvent) -> Tou
 def _(pool: Pool, event: bev.BackupTargetScanned, _recorded: RecordedEvent) -> Touched:
     for record in list(pool.pools.values()):
         if known := record.schedules.get(event.name):
-            scanned = {event.name: with_changes(known, scanned_in=pool.term)}
+            # A VM may have changed during the first scan of a term. A later one is restarted then.
+            changed_at = 0 if known.scanned_in == pool.term else known.vms_changed_at
+            scanned = {
+                event.name: with_changes(known, scanned_in=pool.term, vms_changed_at=changed_at)
+            }
             return pool.put(with_changes(record, schedules={**record.schedules, **scanned}))
     return []
 
@@ -91,6 +95,18 @@ def _(pool: Pool, event: bev.BackupStoreIdentified, _recorded: RecordedEvent) ->
             identified = {event.name: with_changes(known, store=event.store)}
             return pool.put(with_changes(record, schedules={**record.schedules, **identified}))
     return []
+
+
+def mark_vm_changed(pool: Pool, uuid: str) -> None:
+    """Request a scan of each store with backups of a VM that was just created or destroyed."""
+    for record in list(pool.pools.values()):
+        changed = {
+            name: with_changes(known, vms_changed_at=pool.sequence)
+            for name, known in record.schedules.items()
+            if vm_backup_ref(uuid, name) in pool.vm_backups
+        }
+        if changed:
+            pool.put(with_changes(record, schedules={**record.schedules, **changed}))
 
 
 def disown_backups(pool: Pool, former_id: str) -> Touched:

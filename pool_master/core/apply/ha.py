@@ -40,7 +40,7 @@ from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.settings.ha_timeout import TIMEOUT_KEY, timeout_of
-from shared.xenapi.refs import PoolRef
+from shared.xenapi.refs import PoolRef, derive
 
 # Up to this many failures, a host retries the removal of a stale domain with every inventory, which
 # is once a minute.
@@ -296,8 +296,12 @@ def _(
     record = with_changes(record, restore_id=max(event.incarnation_min, record.restore_id + 1))
     record = with_changes(record, restore_term=max(event.term_min, recorded.term))
     touched: Touched = []
-    if event.backup_owner:
-        touched += disown_backups(pool, record.backup_owner or record.uuid)
+    if not event.backup_owner:
+        # The next scan of each store finds the backups that have become foreign.
+        owner = derive(f"{recorded.term}/{recorded.time_us}", "backup owner")
+        record = with_changes(record, backup_owner=owner)
+    elif event.backup_owner != (former := record.backup_owner or record.uuid):
+        touched += disown_backups(pool, former)
         record = with_changes(record, backup_owner=event.backup_owner)
     touched += pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()

@@ -316,11 +316,17 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
     does not wait, because its target may replace one that hangs. Afterwards the limit is
     READERS_MAX for read-only actions and 1 for others. A user's read-only jobs beyond
     READERS_PER_USER_MAX per lane have the status WAITING.
+
+    A further scan, for which nothing waits, tells a store about deleted VMs.
     """
     schedules = pool.record.schedules
     unscanned = [name for name, each in schedules.items() if each.scanned_in != pool.term]
     for name in unscanned:
         yield _scan_job(name, schedules[name].settings.target), 1
+    for name, each in schedules.items():
+        if each.vms_changed_at and name not in unscanned:
+            scan = _scan_job(name, each.settings.target)
+            yield with_changes(scan, id=derive(scan.id, str(each.vms_changed_at))), 1
     readers = Counter[tuple[str, str]]()
     for ref, request in pool.in_flight(BackupJobRecord).items():
         task, name = pool.tasks.get(ref), request.schedule

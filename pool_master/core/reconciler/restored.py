@@ -64,7 +64,7 @@ def decide_pool_restore(
             pool=pool.record.ref,
             hosts=hosts,
             incarnation_min=incarnation_min,
-            backup_owner=backup_owner,
+            backup_owner=backup_owner or pool.record.backup_owner or pool.record.uuid,
             term_min=term_min,
             evidence=evidence,
         )

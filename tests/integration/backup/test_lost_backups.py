@@ -9,6 +9,7 @@ from typing import Any, Final
 import pytest
 from msgspec import structs
 
+from pool_master.core.log import events as ev
 from pool_master.core.reconciler.restored import decide_pool_restore
 from shared.backup.restore_points import RestorePoint, restore_points_of
 from shared.xenapi.enums import Quiescence
@@ -130,7 +131,20 @@ def test_a_restored_pool_writes_backups_under_its_new_id_and_records_its_uuid() 
     assert (backup.pool, backup.pool_uuid) == ("restored", example.pool.record.uuid)
 
 
-def test_a_pool_that_an_earlier_version_has_restored_keeps_its_backups(tmp_path: Path) -> None:
+def test_pools_that_an_earlier_version_has_restored_are_different_owners(tmp_path: Path) -> None:
+    schedule = new_schedule(tmp_path, example=(example := given(*a_pool(1), vm_created())))
+    backups, other = schedule.vm.store.backups(), given(*a_pool(1)).after(60)
+    for each in (example, other):
+        each.record([ev.PoolRestored(pool=POOL)])
+    assert len({"", example.pool.record.backup_owner, other.pool.record.backup_owner}) == 3
+
+    schedule.worker.scan_target()
+    schedule.worker._prune(KEEP_ONE)
+    assert schedule.vm.store.backups() == backups
+    assert schedule.alerts("take-over")
+
+
+def test_a_verification_without_a_new_owner_keeps_the_backups(tmp_path: Path) -> None:
     schedule = new_schedule(tmp_path, example=(example := given(*a_pool(1), vm_created())))
     example.record(decide_pool_restore(example.pool))
     schedule.worker._prune(KEEP_ONE)

@@ -40,7 +40,7 @@ from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
 from vmpool.backup.store.description import Backup, select_untested
 from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
-from vmpool.backup.store.listing import Item, Problem
+from vmpool.backup.store.listing import Item, Listing, Problem
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
@@ -132,8 +132,8 @@ class BackupWorker:
     schedule: str = ""
     store_pool: StorePoolBackup = lambda _: False
 
-    def scan_target(self) -> None:
-        """Update the pool's records from the target's contents.
+    def scan_target(self) -> Listing:
+        """Update the pool's records from the target's contents, and return those.
 
         The target is initialized if necessary, but only if the pool knows of no backups in it.
 
@@ -143,11 +143,12 @@ class BackupWorker:
         self.target.assert_available()
         if not self._records.fetch():
             self.target.initialize()
-        self._records.update()
+        listing = self._records.update()
         if isinstance(self.target, Bucket) and self.target.identify_owners(
             timeout_s=SCAN_IDENTIFY_TIMEOUT_S
         ):
-            self._records.update()
+            return self._records.update()
+        return listing
 
     @property
     def _records(self) -> PoolRecords:
@@ -187,14 +188,15 @@ class BackupWorker:
             raise
 
     def _scan(self, _job: BackupTargetJob) -> str:
-        """Update the pool's backup records from the target, and store the target's ID in the pool.
+        """Update the pool's records and the target's ID, and record deleted VMs in the target.
 
         A failure raises an alert, and is re-raised. The result for the task is always "".
         """
         with self._new_batch(self.client, BackgroundProgress()).item():
-            self.scan_target()
+            listing = self.scan_target()
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
             self._report_lost_pool_backups()
+            record_deleted_vms(self.client, StoreView(self.target, listing, self._records.owner))
         return ""
 
     def _report_lost_pool_backups(self) -> None:

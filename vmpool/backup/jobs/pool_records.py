@@ -84,8 +84,8 @@ class PoolRecords:
         found = api(self.client).VM_backup.get_all_records_where(f'field "{field}" = "{value}"')
         return {x["VM_uuid"]: x for x in found.values() if x["schedule"] == self.schedule}
 
-    def update(self, vm: str = "*") -> None:
-        """Update the records of all VMs, or of one VM by UUID, from the target's listing.
+    def update(self, vm: str = "*") -> Listing:
+        """Update the records of all VMs, or of one VM by UUID, and return the target's listing.
 
         Alerts are raised for new and cleared damage, for backups and pins that have disappeared, and
         for skipped entries. If the pool rejects the record of a VM, that raises an alert instead of
@@ -94,7 +94,7 @@ class PoolRecords:
         Raises:
             ClientError: The target is unreadable as a whole, or the pool is unreachable.
         """
-        owner = self.owner
+        owner, listing = self.owner, Listing(())
         for _ in range(UPDATES_MAX):
             known, listing = self.fetch(vm), self.target.listing(vm)
             if vm == "*" and (foreign := foreign_items(listing.items, owner)):
@@ -112,7 +112,8 @@ class PoolRecords:
                     problems.append(Problem(text=f"{text}: {api_error}", vm=uuid))
             report_problems(self.client, problems)
             if not is_changed:
-                return
+                break
+        return listing
 
     @contextmanager
     def deleting(self, items: Sequence[Item], vm: str = "*") -> Iterator[None]:

@@ -122,7 +122,7 @@ def _restore_one(
     with recovery.claim(vm) as present:
         if present:
             return _Result(_Outcome.PRESENT, f"already exists as {present}", present)
-        # The store learns of a deletion only at the next run, but the VM's own pool knows it now.
+        # The store learns of a deletion only at the next scan, but the VM's own pool knows it now.
         is_own, replaces = view.items[vm][-1].writer == view.reader.pool, recovery.replaces(vm)
         is_deleted = view.is_vm_deleted(vm) or (is_own and not replaces)
         if is_deleted and scope.deleted is not DeletedVms.RESTORE:

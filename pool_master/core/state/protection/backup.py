@@ -82,6 +82,8 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
         store: the ID of the backup store at the target, which names the working snapshots; empty
             until the first scan.
         scrub_started: when its last scrub began.
+        vms_changed_at: the sequence number at which a VM with backups was last deleted or has
+            returned; 0 once a scan has told the store.
         pool_backup_at: when the last pool backup was stored at the target.
         recovery_key_id: the ID of that backup's recovery key; empty if there is no such backup.
     """
@@ -92,6 +94,7 @@ class BackupScheduleState(Struct, frozen=True, kw_only=True, omit_defaults=True,
     scanned_in: int = -1
     store: str = ""
     scrub_started: datetime = EPOCH
+    vms_changed_at: int = 0
     pool_backup_at: datetime = EPOCH
     recovery_key_id: str = ""
 

@@ -18,7 +18,7 @@ from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.jobs import BackupTargetJob, JobStatus
 from shared.xenapi.refs import TaskRef
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from tests.support.facts import POOL, VM, VM_UUID, a_pool, task
+from tests.support.facts import POOL, VM, VM_UUID, a_pool, task, vm_created
 from tests.support.jobs import end_first_job, queued_jobs
 from tests.support.spec import Example, given
 from tests.support.storage import SR_UUID, an_sr
@@ -56,6 +56,19 @@ def test_without_a_time_backups_are_made_only_on_demand() -> None:
     example.when_called("VM_backup.run", [VM]).then_apply()
     (work,) = example.pool.in_flight(BackupJobRecord).values()
     assert (work.action, work.vms, work.is_scheduled) == (BackupAction.RUN, (VM_UUID,), False)
+
+
+def test_a_store_is_scanned_after_each_deletion_and_return_of_a_vm() -> None:
+    example = end_first_job(scheduled(TARGET), BackupTargetJob)
+    example.record([ev.VmDestroyed(vm=VM), vm_created()])
+    assert queued_jobs(example, BackupTargetJob) == [], "it has no backups"
+    seen(example)
+    example.record([ev.VmDestroyed(vm=VM)])
+    (first,) = queued_jobs(example, BackupTargetJob)
+    example.record([vm_created()])
+    (second,) = queued_jobs(example, BackupTargetJob)
+    assert (first.action, second.action, first.id != second.id) == ("scan", "scan", True)
+    assert queued_jobs(end_first_job(example, BackupTargetJob), BackupTargetJob) == []
 
 
 def test_the_job_worker_reports_progress_and_ends_the_task() -> None:
