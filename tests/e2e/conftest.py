@@ -15,8 +15,10 @@ from deploy.package.signing import SigningKey
 from shared.untrusted.package_signature import EXTRA_KEYS_DIRECTORY
 from tests.support.browser import logged_in, running_browser
 from tests.support.pool import RunningPool, running_pool, until
+from tests.support.s3 import has_s3_server, s3_repository
 from tests.support.small_package import new_key
 from tests.support.vms import vm_record
+from vmpool.backup.targets.target import resolve_target
 
 MakeVm = Callable[..., str]
 
@@ -154,3 +156,19 @@ def _vdis_being_deleted(xenapi: Any) -> list[str]:
     return [
         vdi for vdi, disk in disks if background_operations & {*disk["current_operations"].values()}
     ]
+
+
+@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.nightly)])
+def backup_target(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """The value of a schedule's --to."""
+    if request.param == "directory":
+        (tmp_path / "backups").mkdir()
+        yield str(tmp_path / "backups")
+        return
+    if not has_s3_server():
+        pytest.skip("needs restic and an S3 server")
+    with s3_repository(tmp_path) as repository:
+        yield f"{repository}/vms"
+        for path in ("vms", "vms/nightly"):
+            staging = resolve_target(f"{repository}/{path}").directory
+            shutil.rmtree(staging, ignore_errors=True)

@@ -2,7 +2,6 @@
 
 import shutil
 import tarfile
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -11,7 +10,6 @@ import pytest
 from shared.backup.recovery_key import RecoveryKey
 from tests.support.cli import create_vm, json_output, vmpool
 from tests.support.pool import running_pool, until
-from tests.support.s3 import has_s3_server, s3_repository
 from vmpool.backup.targets.pool_state import PoolBackups
 from vmpool.backup.targets.target import resolve_target
 
@@ -20,26 +18,12 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.nightly)])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """The value of a schedule's --to."""
-    if request.param == "directory":
-        (tmp_path / "backups").mkdir()
-        yield str(tmp_path / "backups")
-        return
-    if not has_s3_server():
-        pytest.skip("needs an S3 server")
-    with s3_repository(tmp_path) as repository:
-        yield repository
-        shutil.rmtree(resolve_target(repository).directory, ignore_errors=True)
-
-
 def test_the_state_is_stored_without_a_command_and_with_each_run(
-    store: str, tmp_path: Path
+    backup_target: str, tmp_path: Path
 ) -> None:
     with running_pool(tmp_path, hosts=1) as pool:
         create_vm(pool, "web", "--disk", "1MiB")
-        vmpool(pool, "backup", "schedule", "--to", store)
+        vmpool(pool, "backup", "schedule", "--to", backup_target)
         assert "pool recovery-key" in vmpool(pool, "pool", "backup", code=1).stderr
 
         key = RecoveryKey(secret=vmpool(pool, "pool", "recovery-key").stdout.strip())
@@ -49,13 +33,15 @@ def test_the_state_is_stored_without_a_command_and_with_each_run(
             stored = until(read, what="the pool's state is backed up")
         assert stored[""]["key_id"] == key.id
         vmpool(pool, "backup", "run")
-        assert [x["name"] for x in json_output(pool, "backup", "list", "--from", store)] == ["web"]
+        assert [
+            x["name"] for x in json_output(pool, "backup", "list", "--from", backup_target)
+        ] == ["web"]
 
-        backups = PoolBackups(resolve_target(store).name, key)
+        backups = PoolBackups(resolve_target(backup_target).name, key)
         assert len(backups.backups()) == 2
         with backups.open(backups.select("")) as file, tarfile.open(fileobj=file) as archive:
             assert {"log.sqlite", "plan.json"} <= {Path(x).name for x in archive.getnames()}
-        if not store.startswith("s3:"):
+        if not backup_target.startswith("s3:"):
             shutil.rmtree(backups.repository)
             vmpool(pool, "backup", "scrub")
             snapshots = Path(backups.repository, "snapshots")

@@ -3,7 +3,6 @@
 import re
 import shlex
 import shutil
-from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -17,7 +16,6 @@ from tests.e2e.sdk.transfers import CONTENT, attach, contents, new_disk, put
 from tests.support.cli import create_vm, json_output, vmpool
 from tests.support.guides import TOTAL_LOSS, runnable_commands
 from tests.support.pool import RunningPool, running_pool, until
-from tests.support.s3 import has_s3_server, s3_repository
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.targets.target import resolve_target
 from vmpool.client.pool_client import open_client
@@ -25,22 +23,6 @@ from vmpool.client.progress import BackgroundProgress
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 TPM_STATE: Final = "dGhlIGtleQ=="
-
-
-@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.nightly)])
-def store(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
-    """The value of a schedule's --to."""
-    if request.param == "directory":
-        (tmp_path / "backups").mkdir()
-        yield str(tmp_path / "backups")
-        return
-    if not has_s3_server():
-        pytest.skip("needs restic and an S3 server")
-    with s3_repository(tmp_path) as repository:
-        yield f"{repository}/vms"
-        for path in ("vms", "vms/nightly"):
-            staging = resolve_target(f"{repository}/{path}").directory
-            shutil.rmtree(staging, ignore_errors=True)
 
 
 def commands_of_guide(store: str) -> list[list[str]]:
@@ -98,8 +80,10 @@ def names_in(result: dict[str, Any], key: str) -> list[str]:
     return sorted(each["name"] for each in result[key])
 
 
-def test_the_guide_restores_every_vm_on_a_new_pool(store: str, tmp_path: Path) -> None:
-    listing, network, restore_all, start, schedule, take_over, back_up = commands_of_guide(store)
+def test_the_guide_restores_every_vm_on_a_new_pool(backup_target: str, tmp_path: Path) -> None:
+    listing, network, restore_all, start, schedule, take_over, back_up = commands_of_guide(
+        backup_target
+    )
     # given: a pool of which only the backup store remains
     with running_pool(tmp_path / "old", hosts=1) as old:
         create_guests(old, tmp_path)
@@ -116,7 +100,7 @@ def test_the_guide_restores_every_vm_on_a_new_pool(store: str, tmp_path: Path) -
         assert "db: restored from" in first.stdout
         assert "web: the pool has no network dmz" in first.stderr
         vmpool(new, *network[: network.index("--vlan")])  # Simulated hosts have no NICs.
-        restore_without_finishing(new, store, "web")
+        restore_without_finishing(new, backup_target, "web")
         third = json_output(new, *restore_all, "--yes")
         # then: each VM exists once and is as before, and only a person starts it
         assert (names_in(third, "skipped"), names_in(third, "restored")) == (["db"], ["web"])
