@@ -39,6 +39,7 @@ from shared.messaging.link import Message, assert_fits, status_of
 from shared.messaging.nkeys import Nkey, NotAnNkey
 from shared.messaging.rate_limit import HOST_WILDCARD, LimitedSubscription, PoolHosts
 from shared.messaging.reconnect import ReconnectingClient
+from shared.messaging.server_change import LEASE_PATIENCE_S, STORE_PATIENCE_S, FailureStreak
 from shared.messaging.service import Service
 from shared.messaging.topics import Topics
 from shared.process.text_files import read_text_file
@@ -171,6 +172,10 @@ class NatsBus:
         self._untrusted_count = 0
         # Set on masters, to enable the per-host rate limit.
         self.hosts: PoolHosts | None = None
+        # Set on hosts: by the subject of lease requests, whether a response is from a working leader.
+        self.lease_checks: dict[str, Callable[[bytes], bool]] = {}
+        self.store_failures = FailureStreak(STORE_PATIENCE_S, self._change_server)
+        self._lease_failures = FailureStreak(LEASE_PATIENCE_S, self._change_server)
 
     # --- the Bus port -------------------------------------------------------------------------
 
@@ -181,6 +186,10 @@ class NatsBus:
             BusUnavailable: No service listens on `subject`, the connection was lost, or no response
                 arrived in time.
         """
+        response, check = self._request(subject, data, timeout_s), self.lease_checks.get(subject)
+        return await (self._lease_failures.observe(response, check) if check else response)
+
+    async def _request(self, subject: str, data: bytes, timeout_s: float) -> bytes:
         deadline = asyncio.get_running_loop().time() + timeout_s
         responses = await self.request_many(
             subject, data, deadline=deadline, is_last=lambda _: True
@@ -544,8 +553,15 @@ class NatsBus:
         if request is not None:  # Otherwise the reply is too late.
             request.add_reply(reply)
 
+    async def _change_server(self) -> None:
+        if self._up.is_set() and len(self.server_addresses()) > 1:
+            self.last_error = "requests through this server go unanswered"
+            await self._client.force_reconnect()
+
     async def _on_up(self) -> None:
         log.info("bus.reconnected")
+        self._lease_failures.end()
+        self.store_failures.end()
         self._up.set()
 
     async def _on_down(self) -> None:
@@ -596,14 +612,16 @@ class NatsKeyValue:
 
     def __init__(self, bus: NatsBus, bucket: str, key: str, *, resends_reads: bool = True) -> None:
         self._resend_s = RESEND_INTERVAL_S if resends_reads else None
-        self._streams = JetStream(bus)
+        self._streams, self._failures = JetStream(bus), bus.store_failures
         self._stream = f"KV_{bucket}"
         self._subject = f"$KV.{bucket}.{key}"
 
     async def get(self, *, timeout_s: float) -> tuple[int, bytes] | None:
         """Return (revision, value), None if the key was never written."""
-        message = await self._streams.last_on_subject(
-            self._stream, self._subject, timeout_s=timeout_s, resend_s=self._resend_s
+        message = await self._failures.observe(
+            self._streams.last_on_subject(
+                self._stream, self._subject, timeout_s=timeout_s, resend_s=self._resend_s
+            )
         )
         return (message.sequence, message.data) if message is not None else None
 
@@ -612,13 +630,14 @@ class NatsKeyValue:
 
         Revision 0 means that the key was never written. `KeyValue.put` lists the errors.
         """
-        return await self._streams.store_expecting(
+        request = self._streams.store_expecting(
             self._subject,
             value,
             header="Nats-Expected-Last-Subject-Sequence",
             sequence=revision,
             timeout_s=timeout_s,
         )
+        return await self._failures.observe(request)
 
 
 class _PendingRequest:

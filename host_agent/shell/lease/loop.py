@@ -106,6 +106,14 @@ def read_reply(data: bytes) -> LeaseReply:
     return decode(data, LEASE_REPLY)
 
 
+def has_authority(response: bytes) -> bool:
+    """Return whether a response to a lease request is from a leader that can decide on it."""
+    try:
+        return getattr(read_reply(response), "reason", "") != "no_authority"
+    except DecodeError:
+        return False
+
+
 async def _try_fencing(action: Awaitable[None]) -> bool:
     """Await a freeze, kill or thaw, and return False if the guests' processes could not be read."""
     try:
