@@ -66,6 +66,7 @@ from host_agent.shell.lease.kernel_watchdog import (
     describe_configured,
     owns_machine,
 )
+from host_agent.shell.lease.loop import has_authority
 from host_agent.shell.lease.peers import TcpPeers
 from host_agent.shell.lease.watchdog_pipe import (
     NO_DEVICE,
@@ -180,7 +181,7 @@ def kernel_watchdog_of(config: AgentConfig) -> DeviceSelector | KernelWatchdog:
     return KernelWatchdog(state=WatchdogState.SHARED_MACHINE)
 
 
-def heartbeat_store_of(config: AgentConfig) -> HeartbeatLocation | None:
+def heartbeat_store_of(config: AgentConfig, backends: Backends) -> HeartbeatLocation | None:
     """Return the store for the storage heartbeat: the shared directory, or else a shared SR.
 
     The result is None for a simulated host without a shared directory.
@@ -189,7 +190,9 @@ def heartbeat_store_of(config: AgentConfig) -> HeartbeatLocation | None:
     if not shared and not config.hypervisor_uri.startswith(QEMU):
         return None
     file = Path(config.data_dir) / "heartbeat.json"
-    return HeartbeatLocation(config.host_uuid, file, shared_directory=shared)
+    return HeartbeatLocation(
+        config.host_uuid, file, shared_directory=shared, ceph_tool=backends.ceph_tool
+    )
 
 
 def _prepare_heartbeats(agent: Agent, location: HeartbeatLocation | None) -> list[Loop]:
@@ -251,7 +254,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             guest_files=GUEST_FILES if config.hypervisor_uri.startswith(QEMU) else None,
             power=backends.power,
             shares=backends.shares,
-            heartbeat_store=(heartbeats := heartbeat_store_of(config)),
+            heartbeat_store=(heartbeats := heartbeat_store_of(config, backends)),
             machine=machine,
             foreign=_foreign_authorities(config),
         )
@@ -452,11 +455,16 @@ async def _connect_nats(config: AgentConfig, backends: Backends) -> AsyncIterato
         BusUnavailable: the host has no guests, and no server has accepted the connection in time.
     """
     urls, name, credentials = config.nats_urls, f"host-{config.host_uuid}", nats_credentials(config)
+    lease_checks: dict[str, Callable[[bytes], bool]] = {
+        Topics(config.pool).lease(config.host_uuid): has_authority
+    }
     if await backends.hypervisor.has_guest_processes():
         async with connect_in_background(urls, name=name, credentials=credentials) as bus:
+            bus.lease_checks = lease_checks
             yield bus
         return
     bus = await connect(urls, name=name, credentials=credentials, timeout_s=CONNECT_TIMEOUT_S)
+    bus.lease_checks = lease_checks
     try:
         yield bus
     finally:

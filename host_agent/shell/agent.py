@@ -97,7 +97,7 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
-from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY
+from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
 from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
@@ -292,6 +292,7 @@ class Agent:
         self.lease.fencing.heartbeat_directory = location.directory
         if not location.shared_directory:
             self.capabilities.append(HEARTBEAT_SR_CAPABILITY)
+            self.capabilities += [CEPH_HEARTBEAT_CAPABILITY] if location.ceph_tool else []
 
     def repeat_first_inventory(self) -> None:
         """Request an inventory that is marked as the first one since the agent started.

@@ -52,6 +52,7 @@ from host_agent.shell.simulated.open_ports import SimulatedPorts
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.ceph.clients import CephClients
 from host_agent.shell.storage.ceph.session import CephHost
+from host_agent.shell.storage.heartbeat_location import CephTool
 from host_agent.shell.storage.lvm.commands import LvmCommands
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
@@ -109,6 +110,7 @@ class Backends:
     # None if the host is simulated.
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
+    ceph_tool: CephTool | None = None
     machine_probes: Sequence[Probe] = ()
     # Loops that call their argument when the inventory has changed.
     watches: tuple[Callable[[Callable[[], None]], Coroutine[Any, Any, None]], ...] = ()
@@ -132,7 +134,6 @@ def choose_backends(config: AgentConfig) -> Backends:
 
 
 def _libvirt_backends(config: AgentConfig) -> Backends:
-    uri = config.hypervisor_uri
     # Imported only here, so that the simulation runs without libvirt.
     from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor  # noqa: PLC0415
     from host_agent.shell.libvirt.meter import LibvirtMeter  # noqa: PLC0415
@@ -153,7 +154,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     frames = _frame_filter(config, partial(hypervisor.on_libvirt, list_taps))
     return Backends(
         hypervisor=hypervisor,
-        watchdog_targets=partial(libvirt_targets, uri),
+        watchdog_targets=partial(libvirt_targets, config.hypervisor_uri),
         storage=machine_storage(hypervisor, groups, coordinator),
         coordinator=coordinator,
         luns=luns,
@@ -167,14 +168,15 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         probe_storage=probe_storage,
         probe_port=probe_port,
         background_loops=(
-            lvm_vtpms.start,
-            ceph_vtpms.start,
+            *(each.start for each in (lvm_vtpms, ceph_vtpms)),
             hypervisor.vtpms.run,
             hypervisor.quiescer.run,
+            hypervisor.migration_sockets.run,
             hypervisor.review_accelerator,
             hypervisor.guard_system_disk,
         ),
         frame_filter=frames,
+        ceph_tool=PoolStorage(hypervisor).tool,
         drift=DriftWatch(Path(config.data_dir), hypervisor, frames) if frames else None,
         power=machine_power(config.power_command),
         migration_checks=MigrationChecker(hypervisor, console_log_path).check,

@@ -15,6 +15,8 @@ from shared.xenapi.enums import Quiescence
 RELOCATION_CAPABILITY: Final = "sr-relocation"
 # The host has no shared `storage_directory`, and puts its storage heartbeat on the pool's choice.
 HEARTBEAT_SR_CAPABILITY: Final = "heartbeat-sr"
+# The same for an SR in Ceph.
+CEPH_HEARTBEAT_CAPABILITY: Final = "heartbeat-ceph"
 # Ends the error of a MergeImages that would affect an unlisted image. The pool then scans the SR.
 UNKNOWN_CHILD_ADVICE: Final = "scan the SR to register it"
 

@@ -108,7 +108,7 @@ class SrType:
     @property
     def can_hold_heartbeat(self) -> bool:
         """Whether the hosts can exchange storage heartbeats through a shared SR of this type."""
-        return self.has_files or self.needs_fencing
+        return self.has_files or self.needs_fencing or self.needs_blocklisting
 
     @property
     def has_block_devices(self) -> bool:

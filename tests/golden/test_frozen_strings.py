@@ -33,8 +33,8 @@ FROZEN: Final = {
         *("return", "return no host", "return failed", "return waits"),
         *("storage lost, busy", "storage lost, delay", "storage lost, restarts disabled"),
         *("storage lost everywhere", "storage lost, no host", "storage lost, not fenceable"),
-        # The directory of the storage heartbeat in an SR.
-        ".vmpool-hosts",
+        # The directory of the storage heartbeat in an SR, and its object in Ceph.
+        *(".vmpool-hosts", "vmpool-hosts"),
         # The assumptions of a stored failover forecast.
         *("masters", "degraded-masters", "degraded-hosts", "unresponsive-hosts", "fence-devices"),
         *("disk-locks", "storage-on-machine", "external-storage", "boot-time", "ready-port"),

@@ -120,16 +120,10 @@ def _without_heartbeat(host: HostInfo, srs: Sequence[SrInfo]) -> CheckSkipped:
     shared = [sr for sr in srs if sr.is_shared and not sr.type.has_isos]
     if suitable := [sr.name for sr in shared if sr.type.can_hold_heartbeat]:
         return CheckSkipped(reason, f"Update all hosts, and plug {suitable[0]} on each of them.")
-    if shared:
-        return CheckSkipped(
-            f"{reason}, because Ceph cannot hold one",
-            "Failover works without it, but protected guests are frozen during a long outage of "
-            "the whole management network. Make that network redundant, for example with a bond.",
-        )
     return CheckSkipped(
         reason,
-        "Update all hosts, and connect them to an SR on NFS, a shared directory or a SAN, "
-        "so that guests survive an outage of the management network.",
+        "Update all hosts, and connect them to an SR on NFS, a shared directory, a SAN or "
+        "Ceph, so that guests survive an outage of the management network.",
     )
 
 

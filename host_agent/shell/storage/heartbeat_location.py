@@ -4,7 +4,7 @@ A shared `storage_directory` takes precedence. Otherwise the host uses the SR th
 That choice is stored, because an agent may restart while no leader is reachable.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -20,25 +20,32 @@ from host_agent.shell.lease.storage_heartbeat import (
     DirectoryHeartbeatStore,
     VolumeHeartbeatStore,
 )
+from host_agent.shell.storage.ceph.commands import Rbd
+from host_agent.shell.storage.ceph.heartbeats import CephHeartbeatStore
 from shared.limits.names import is_directory_path, is_uuid
 from shared.process.files import write_atomically
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.messages import HostDependencies
 from shared.protocol.requests.diagnostics import HeartbeatRead, ReadHeartbeat
+from shared.protocol.storage import StorageConfig
 from shared.storage.sr_types import type_or_default
+from shared.xenapi.errors import XenApiError
 
 # Key of stored data: do not reword.
 HEARTBEAT_SUBDIRECTORY: Final = ".vmpool-hosts"
 SAVE_INTERVAL_S: Final = 5.0
 
+CephTool = Callable[[StorageConfig], Awaitable[Rbd]]
+
 log = structlog.get_logger(__name__)
 
 
 class _Choice(Struct, frozen=True, kw_only=True):
-    """The pool's heartbeat SR, if any. It has a `directory` if it has files and is plugged."""
+    """The pool's heartbeat SR, if any. While it is plugged, it has a `directory` or is `ceph`."""
 
     sr_uuid: str = ""
     directory: str = ""
+    ceph: StorageConfig | None = None
 
 
 class _SrHeartbeatStore(DirectoryHeartbeatStore):
@@ -57,9 +64,13 @@ class HeartbeatLocation:
     Args:
         file: stores the leader's choice.
         shared_directory: the shared `storage_directory`, or "".
+        ceph_tool: returns the tool for a Ceph SR, with its key. None if the host cannot use Ceph.
     """
 
-    def __init__(self, host: str, file: Path, *, shared_directory: str) -> None:
+    def __init__(
+        self, host: str, file: Path, *, shared_directory: str, ceph_tool: CephTool | None = None
+    ) -> None:
+        self.ceph_tool = ceph_tool
         self._host, self._file, self.shared_directory = host, file, shared_directory
         self._choice = _Choice()
         with suppress(OSError, DecodeError):  # The leader repeats its choice.
@@ -74,11 +85,11 @@ class HeartbeatLocation:
     def follow(self, dependencies: HostDependencies) -> None:
         """Use the SR that the leader has named in a lease grant."""
         uuid = dependencies.heartbeat_sr if is_uuid(dependencies.heartbeat_sr) else ""
-        srs = (
-            x for x in dependencies.srs if x.sr_uuid == uuid and type_or_default(x.type).has_files
-        )
-        directory = next((x.location for x in srs if is_directory_path(x.location)), "")
-        choice = _Choice(sr_uuid=uuid, directory=directory)
+        srs = [x for x in dependencies.srs if x.sr_uuid == uuid]
+        paths = (x.location for x in srs if type_or_default(x.type).has_files)
+        directory = next(filter(is_directory_path, paths), "")
+        ceph = next((x for x in srs if type_or_default(x.type).needs_blocklisting), None)
+        choice = _Choice(sr_uuid=uuid, directory=directory, ceph=ceph)
         if choice != self._choice and not self.shared_directory:
             log.info("heartbeat.sr_changed", sr=uuid, directory=directory)
             self._choice = choice
@@ -93,10 +104,21 @@ class HeartbeatLocation:
         return await self._store.inspect(request)
 
     async def save_periodically(self) -> None:
-        """Call `save` until cancelled, so that no lease renewal waits for the system disk."""
+        """Call `save` and `fetch_key` until cancelled, so that no lease renewal waits for them."""
         while True:
+            await self.fetch_key()
             await anyio.sleep(SAVE_INTERVAL_S)
             await self.save()
+
+    async def fetch_key(self) -> None:
+        """Get the key of a Ceph SR from libvirt, if it is needed. A failure is only logged."""
+        store = self._store
+        if self.ceph_tool and isinstance(store, CephHeartbeatStore) and store.needs_key:
+            try:
+                with anyio.fail_after(SAVE_INTERVAL_S):
+                    store.use(await self.ceph_tool(store.storage))
+            except (XenApiError, OSError) as error:
+                log.warning("heartbeat.key_not_read", why=str(error))
 
     async def save(self) -> None:
         """Store the choice if it has changed. A failure is only logged."""
@@ -115,4 +137,6 @@ class HeartbeatLocation:
             return _SrHeartbeatStore(
                 Path(self._choice.directory, HEARTBEAT_SUBDIRECTORY), self._host
             )
+        if self._choice.ceph:
+            return CephHeartbeatStore(self._choice.ceph, self._host)
         return VolumeHeartbeatStore(Path("/dev"), self._host, self._choice.sr_uuid)

@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from subprocess import Popen
+from subprocess import DEVNULL, Popen
 from typing import IO, Any, Final
 
 import structlog
@@ -125,6 +125,22 @@ class Rbd:
             arguments = (name, f"/proc/self/fd/{file.fileno()}")
             program = (SYSTEM_PYTHON, "-I", str(script))
             return json.loads(await self._execute(program, arguments, wait, (file.fileno(),)))
+
+    def start_script(self, script: Path, name: str, request: object, stream: int) -> Popen[bytes]:
+        """Start a script like `run_script`, with the descriptor `stream` as its input and output."""
+        with _memory_file() as key, _memory_file() as file:
+            key.write(base64.b64encode(self.key))
+            file.write(json.dumps(request).encode())
+            fds = (key.fileno(), file.fileno())
+            key_path, path = (f"/proc/self/fd/{fd}" for fd in fds)
+            argv = (SYSTEM_PYTHON, "-I", str(script), *self._options(key_path), name, path)
+            files: dict[str, Any] = {
+                "stdin": stream,
+                "stdout": stream,
+                "stderr": DEVNULL,
+                "pass_fds": fds,
+            }
+            return start_sandboxed(argv, (), env=tool_environment(), **files)
 
     async def assert_not_full(self) -> None:
         """Raise SrFull if Ceph blocks writes to the pool, because of a full OSD or a quota."""

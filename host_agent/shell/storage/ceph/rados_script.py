@@ -1,4 +1,4 @@
-"""Looks up RBD images, and lists and blocklists their clients, through Ceph's Python bindings.
+"""Looks up RBD images, blocklists their clients and stores heartbeats, through Ceph's bindings.
 
 The program runs in the system's Python, for which Debian builds the bindings, and imports nothing
 from vmpool. Its arguments are Ceph's options, a method of `Cluster`, and a file with the request.
@@ -25,6 +25,9 @@ from typing import Any, Final
 # The monitors commit concurrent commands together, but only about once a second.
 _THREADS: Final = 64
 _NAMES_PER_PREFIX_MAX: Final = 64
+# Key of stored data: do not reword.
+_HEARTBEAT_OBJECT: Final = "vmpool-hosts"
+HEARTBEAT_TIMEOUT_S: Final = 10
 _MASK: Final = 0xFFFF_FFFF
 _MIX_SHIFTS: Final = ((13, 8, 13), (12, 16, 5), (3, 10, 15))
 
@@ -78,6 +81,27 @@ class Cluster:
                 self._pool.operate_read_op(read, "rbd_directory")
                 names += (key.removeprefix("name_") for key, _ in found)
         return names
+
+    def heartbeats(self, host: str) -> None:
+        """Respond to each line of the input with the heartbeats of the hosts that it names.
+
+        A line also has the new heartbeat of `host`, or "". All heartbeats are in hexadecimal.
+        """
+        for mine, others in map(json.loads, sys.stdin):
+            if mine:
+                # A host that cannot write, as to a full pool, must still learn of its death.
+                with suppress(self._rados.Error), self._rados.WriteOpCtx() as write:
+                    self._pool.set_omap(write, (host,), (bytes.fromhex(mine),))
+                    self._pool.operate_write_op(write, _HEARTBEAT_OBJECT)
+            sys.stdout.write(f"{json.dumps(self._heartbeats_of(others) if others else {})}\n")
+            sys.stdout.flush()
+
+    def _heartbeats_of(self, hosts: list[str]) -> dict[str, str]:
+        with suppress(self._rados.ObjectNotFound), self._rados.ReadOpCtx() as read:
+            found, _ = self._pool.get_omap_vals_by_keys(read, tuple(hosts))
+            self._pool.operate_read_op(read, _HEARTBEAT_OBJECT)
+            return {host: record.hex() for host, record in found}
+        return {}
 
     def watchers(self, volumes: list[str]) -> dict[str, Any]:
         """Return this client's own address, and the watchers of each image."""
@@ -193,6 +217,8 @@ def main() -> int:
     """Execute the request, which has the keys `pool` and `arguments`, and return the exit code."""
     *options, method, path = sys.argv[1:]
     request = json.loads(Path(path).read_bytes())
+    if method == "heartbeats":
+        options.append(f"--rados-osd-op-timeout={HEARTBEAT_TIMEOUT_S}")
     try:
         result = getattr(Cluster(options, request["pool"]), method)(*request["arguments"])
     except Exception as error:

@@ -10,7 +10,7 @@ from pool_master.core.rules.storage.disks import hosts_with_sr
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr
-from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY
+from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
 from shared.xenapi.refs import NULL_SR, SrRef
 
 
@@ -24,12 +24,22 @@ def decide_heartbeat_sr(pool: Pool, _context: Context) -> list[ev.Event]:
 
 
 def _choose(pool: Pool) -> SrRef:
+    """Return the SR for the heartbeat. Ceph has it only while no other storage can.
+
+    On other storage, it also shows that the locks of frozen guests can still be trusted.
+    """
+    srs = [sr for sr in pool.srs.values() if _is_suitable(pool, sr)]
+    in_ceph = [sr for sr in srs if type_of(sr).needs_blocklisting]
+    chosen = _choose_among(pool, [sr for sr in srs if sr not in in_ceph], HEARTBEAT_SR_CAPABILITY)
+    return chosen if chosen != NULL_SR else _choose_among(pool, in_ceph, CEPH_HEARTBEAT_CAPABILITY)
+
+
+def _choose_among(pool: Pool, suitable: list[Sr], capability: str) -> SrRef:
     """Return the current SR for as long as it is suitable, or else the first suitable SR."""
     hosts = [host for host in pool.hosts.values() if host.has_been_live]
-    is_supported = [HEARTBEAT_SR_CAPABILITY in host.capabilities for host in hosts]
+    is_supported = [capability in host.capabilities for host in hosts]
     if not any(is_supported):
         return NULL_SR
-    suitable = [sr for sr in pool.srs.values() if _is_suitable(pool, sr)]
     if any(sr.ref == pool.record.heartbeat_SR for sr in suitable):
         return pool.record.heartbeat_SR
     live = {host.ref for host in hosts if pool.is_reachable(host.ref)}

@@ -6,7 +6,7 @@ from pool_master.core.hosts.conditions import dependencies_of
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.storage.heartbeat import decide_heartbeat_sr
-from shared.protocol.storage import HEARTBEAT_SR_CAPABILITY
+from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
 from shared.xenapi.refs import SrRef, derive_ref
 from tests.support.controllers import run_until_stable
 from tests.support.facts import HOST, a_pool, host_described
@@ -42,3 +42,12 @@ def test_an_updated_pool_keeps_the_lun_that_its_hosts_have_used() -> None:
     assert not chosen_after(example, host_described(1, capabilities=CAPABILITIES))
     assert chosen_after(example, host_described(2, capabilities=CAPABILITIES)) == "1"
     assert chosen_after(example, *shared_sr("0", "lvmohba")) == "1"
+
+
+def test_ceph_has_the_heartbeat_once_all_hosts_can_use_it_and_until_other_storage_can() -> None:
+    updated = (*CAPABILITIES, CEPH_HEARTBEAT_CAPABILITY)
+    example = given(*a_pool(2, capabilities=CAPABILITIES), *shared_sr("c", "rbd"))
+    assert not chosen_after(example, host_described(1, capabilities=updated))
+    assert chosen_after(example, host_described(2, capabilities=updated)) == "c"
+    assert chosen_after(example, *shared_sr("b", "rbd"), *an_sr(1, shared=True)) == "c"
+    assert chosen_after(example, *plugged_on(2)) == SR_UUID
