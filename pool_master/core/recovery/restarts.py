@@ -105,6 +105,7 @@ from pool_master.core.rules.scheduling.dependency_graph import prepare_graph
 from pool_master.core.rules.scheduling.scheduler import COARSE_BANDS, FINE_BANDS, HostAssignments
 from pool_master.core.rules.scheduling.wait_limits import start_delay
 from pool_master.core.rules.storage.disks import attach_error, merge_error
+from pool_master.core.rules.storage.sr_access import awaits_release
 from pool_master.core.schema.restart_causes import HELD_BACK, RestartCause
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.evacuation import Evacuation
@@ -530,7 +531,11 @@ class _StartBatch:
         if not is_down(vm):
             is_awaited = delays_later_orders(pool, vm, now)
             return RestartStatus.BUSY if is_awaited else RestartStatus.LATER, NULL_HOST
-        if now < restart.not_before or self._is_backing_off(restart):
+        if (
+            now < restart.not_before
+            or self._is_backing_off(restart)
+            or awaits_release(pool, restart, now)
+        ):
             return RestartStatus.LATER, NULL_HOST
         # The following checks are too slow for thousands of VMs that wait for their storage.
         is_recordable = self._recordings_left > 0 and not has_met_obstacle(restart)

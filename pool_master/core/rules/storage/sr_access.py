@@ -14,12 +14,14 @@ function here reads a clock.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
 from pool_master.core.rules.storage.disks import held_vdis_of, layers_of, pbd_of, vbds_of_vm
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state import arguments as args
+from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.host import RecordedCondition
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_access import KeyState, SrAccess
@@ -31,6 +33,7 @@ from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.storage.disk_names import boot_image
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VdiRef
 
+RELEASE_WAIT_MAX: Final = timedelta(seconds=10)
 _NO_ACCESS: Final = (Failure.HANGS, Failure.FAILS)
 
 
@@ -108,6 +111,18 @@ def may_fence(pool: Pool, conflict: Conflict) -> bool:
         return False
     stopped = (x.vm for x in pool.restarts.values() if x.cause is RestartCause.STORAGE_LOST)
     return any(_has_volume(pool, pool.vms[x], conflict.volume) for x in stopped if x in pool.vms)
+
+
+def awaits_release(pool: Pool, restart: Restart, now: datetime) -> bool:
+    """Return whether a restart after a storage loss should wait for the old host to unmap a disk.
+
+    An earlier claim would fence that host, and pause its other guests. Queued writes outlast the wait.
+    """
+    if restart.cause is not RestartCause.STORAGE_LOST or now >= restart.due_at + RELEASE_WAIT_MAX:
+        return False
+    holders = (x for records in pool.sr_access.values() for x in records if not is_dead(pool, x))
+    volumes = (name for x in holders for name, writes in x.volumes.items() if writes)
+    return any(_has_volume(pool, pool.vms[restart.vm], name) for name in volumes)
 
 
 def storage_losses(pool: Pool, host: HostRef) -> list[RecordedCondition]:

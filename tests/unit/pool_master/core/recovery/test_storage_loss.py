@@ -16,6 +16,7 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.recovery import storage_loss
 from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.rules.capacity.placement import memory_available, memory_needed
+from pool_master.core.rules.storage.sr_access import RELEASE_WAIT_MAX
 from pool_master.core.state.vm import Vm
 from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol.messages import DomainObservation, DomainState, KillDomainWithoutPaths
@@ -94,6 +95,22 @@ def test_the_guest_is_stopped_after_the_delay_and_its_destination_stays_reserved
     answer(example, stop)
     assert example.vm(DB).power_state is PowerState.HALTED
     assert memory_available(example.pool, HOST_2) == free
+    assert begun(look(example)) == {DB: HOST_2}
+
+
+@pytest.mark.parametrize("has_queued_writes", [False, True])
+def test_the_restart_waits_briefly_for_the_old_host_to_unmap_the_disk(
+    has_queued_writes: bool,
+) -> None:
+    example = a_san_pool()
+    (volume,) = (x.location for x in example.pool.vdis.values())
+    example.and_given(aev.VolumesActivated(host=HOST, sr_uuid=SR_UUID, volumes={volume: True}))
+    answer(example, stops(after_the_delay(example))[0])
+    assert begun(look(example.after(RELEASE_WAIT_MAX.total_seconds() - 1))) == {}
+    if has_queued_writes:
+        example.after(1)
+    else:
+        example.and_given(aev.VolumesDeactivated(host=HOST, sr_uuid=SR_UUID, volumes=(volume,)))
     assert begun(look(example)) == {DB: HOST_2}
 
 
