@@ -72,9 +72,10 @@ from pool_master.core.rules.scheduling.wait_limits import (
     has_recent_operation,
     shutdown_delay,
 )
-from pool_master.core.rules.storage.disks import attach_error
+from pool_master.core.rules.storage.disks import attach_error, destination_vdis
 from pool_master.core.state.derived import Index
 from pool_master.core.state.evacuation import Evacuation, EvacuationMethod, MovedDisks
+from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool, StaleDomain
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
@@ -140,7 +141,9 @@ class _Plans:
                 evacuation.migration_failures,
                 is_forced=evacuation.is_forced,
                 network=evacuation.network,
-                moved_disks=evacuation.moved_disks,
+                moved_disks=MovedDisks.NONE
+                if _is_late(self._draft, evacuation)
+                else evacuation.moved_disks,
             )
             self._errors[evacuation.task] = self._plans[evacuation.task].errors
         return self._plans[evacuation.task]
@@ -210,6 +213,8 @@ def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = No
     has_booted = evacuation.then is not None and _has_booted(draft.pool, evacuation)
     stored, refusals = _stored_objects(draft.pool, evacuation), dict[str, XenApiError]()
     if is_live and not (evacuation.is_cancelling or has_booted):
+        if _is_late(draft, evacuation):
+            draft.add(*_cancel_disk_moves(draft.pool, evacuation))
         if evacuation.by is EvacuationMethod.MIGRATE:
             _begin_migrations(draft, evacuation, plans)
             if evacuation.moved_disks is not MovedDisks.NONE:
@@ -231,6 +236,22 @@ def advance_evacuation(draft: Draft, task: TaskRef, *, plans: _Plans | None = No
             _finish(draft, evacuation)
     elif evacuation.is_cancelling:
         _fail(draft, task, TaskCancelled(task))
+
+
+def _is_late(draft: Draft, evacuation: Evacuation) -> bool:
+    """Return whether the machine shuts down, and has no time left to copy disks."""
+    deadline = draft.pool.tasks[evacuation.task].created + FORCED_WAIT_MAX
+    return evacuation.is_forced and draft.context.now >= deadline
+
+
+def _cancel_disk_moves(pool: Pool, evacuation: Evacuation) -> Iterator[ev.Event]:
+    """Yield the events that cancel the moves of the guests' disks, whoever has started them."""
+    for ref in pool.residents_of(evacuation.host):
+        for task in pool.vms[ref].current_operations:
+            running = pool.operations.get(task)
+            has_disks = isinstance(running, Operation) and destination_vdis(running)
+            if (has_disks or isinstance(running, Move)) and pool.tasks[task].is_cancellable:
+                yield ev.CancelRequested(task=task)
 
 
 def _stored_objects(pool: Pool, evacuation: Evacuation) -> list[str]:

@@ -8,21 +8,21 @@ from msgspec.structs import replace
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.maintenance import local_disks
-from pool_master.core.maintenance.evacuation_steps import COPIES_MAX, EJECTIONS_MAX
+from pool_master.core.maintenance.evacuation_steps import COPIES_MAX, EJECTIONS_MAX, FORCED_WAIT_MAX
 from pool_master.core.maintenance.reboot import decide_system_shutdown
 from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.evacuation import Evacuation
 from shared.backup.managed_state import HeldReplica
-from shared.xenapi.enums import TaskStatus, VdiType
+from shared.xenapi.enums import TaskStatus, VdiType, VmOperation
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL, NULL_VDI, HostRef, SrRef, TaskRef, VbdRef, VdiRef, derive_ref
 from tests.support.call_counts import count_calls
 from tests.support.facts import GIB, HOST, HOST_2, HOST_3, POOL, a_pool, host_uuid, task
 from tests.support.spec import Example, given
 from tests.support.storage import VDI, an_sr, vbd_created, vdi_created
-from tests.unit.pool_master.core.maintenance.evacuations import guest, look, vm_ref
+from tests.unit.pool_master.core.maintenance.evacuations import failed, guest, look, vm_ref
 from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY
 
 LOCAL: Final = {number: SrRef(derive_ref(f"local{number}", "SR")) for number in (1, 2, 3)}
@@ -80,6 +80,32 @@ def test_an_unattended_evacuation_copies_disks_only_if_configured(
             return
         outcome.then_apply()
     assert [*copies(example)] == [vm_ref("web")] * is_configured
+
+
+@pytest.mark.parametrize("is_by_user", [False, True])
+def test_a_machine_that_shuts_down_ends_a_slow_copy_in_time_to_shut_its_guest_down(
+    is_by_user: bool,
+) -> None:
+    example, web = local_pool(*local_vm("web")), vm_ref("web")
+    example.when_called(
+        "pool.add_to_other_config", POOL, "evacuation-moves-disks", "on"
+    ).then_apply()
+    if is_by_user:
+        moves = {VdiRef(derive_ref("web", "VDI")): LOCAL[2]}
+        example.when_called(
+            "VM.migrate_send", web, {"host": HOST_2}, True, moves, {}, {}, {}
+        ).then_apply()
+    example.record(decide_system_shutdown(example.pool, HOST, example.next_context("shutdown")))
+    look(example.after(FORCED_WAIT_MAX.total_seconds() - 1))
+    (copy,) = example.vm(web).current_operations
+    assert example.pool.tasks[copy].status is TaskStatus.PENDING
+
+    look(example.after(1))
+    assert example.pool.tasks[copy].status is TaskStatus.CANCELLING
+    assert not look(example)
+    failed(example, web, "TASK_CANCELLED", copy)
+    look(example)
+    assert [*example.vm(web).current_operations.values()] == [VmOperation.SHUTDOWN]
 
 
 @pytest.mark.parametrize("source", ["", "home"])
