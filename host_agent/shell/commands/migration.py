@@ -122,6 +122,17 @@ class MigrationRun:
             )
         return failure_report(self._pending.command, error, remaining)
 
+    async def abandon(self) -> None:
+        """Abort a migration that began earlier, and wait for its end. This needs no lease.
+
+        The pool destroys the destination's copy if the source reports that it still has the guest.
+        That report must therefore not precede a hand-over.
+        """
+        status = partial(self._hypervisor.migration_status, self._vm_uuid, self._incarnation)
+        while await status() is MigrationStatus.UNDER_WAY:
+            await self._abort()
+            await anyio.sleep(POLL_INTERVAL_S)
+
     async def _migrate(self) -> XenApiError | None:
         """Run the migration, and return its error, or None if the guest was handed over.
 
@@ -139,6 +150,7 @@ class MigrationRun:
             tasks.start_soon(self._report_at_hand_over)
             tasks.start_soon(self._watch_progress)
             try:
+                self._assert_disks_recorded()
                 action = await pin_destination(self._action)
                 if action.vtpm_target is not None:
                     await self._hypervisor.begin_vtpm_move(self._vm_uuid, action.vtpm_target)
@@ -156,6 +168,11 @@ class MigrationRun:
         if isinstance(error, HypervisorUnavailable):
             raise error
         return error
+
+    def _assert_disks_recorded(self) -> None:
+        if self._hypervisor.cleanups.step_of(_switch_of(self._vm_uuid)):
+            why = "its host has not completed the switch to a new disk image; see the host's alerts"
+            raise VmMigrateFailed(self._vm_uuid, "", self._action.destination_host, why)
 
     async def _watch_progress(self) -> None:
         while True:
@@ -272,14 +289,33 @@ async def _observe_switched(
     host: Host, pending: PendingCommand, move: MoveDisk
 ) -> DomainObservation | None:
     """Return the domain if it uses the new disk, and complete the records of that switch."""
-    vm_uuid, incarnation = pending.domain
-    seen = await host.hypervisor.observe(vm_uuid)
+    hypervisor, (vm_uuid, incarnation) = host.hypervisor, pending.domain
     wanted = AttachedDisk(device=move.disk.device, source=move.disk.source)
-    if seen is None or seen.incarnation != incarnation or wanted not in (seen.disks or ()):
+    complete = partial(hypervisor.change, vm_uuid, incarnation, UseMirror(disk=move.disk))
+
+    async def switched() -> DomainObservation | None:
+        seen = await hypervisor.observe(vm_uuid)
+        is_current = seen is not None and seen.incarnation == incarnation
+        return seen if seen and is_current and wanted in (seen.disks or ()) else None
+
+    if (seen := await switched()) is None:
         return None
     with suppress(XenApiError):
-        return await host.hypervisor.change(vm_uuid, incarnation, UseMirror(disk=move.disk))
+        return await complete()
+    earlier = hypervisor.cleanups.step_of(_switch_of(vm_uuid))
+
+    async def complete_later() -> None:
+        if await switched():
+            await complete()
+        if earlier:  # That of another disk.
+            await earlier()
+
+    hypervisor.cleanups.retry(_switch_of(vm_uuid), complete_later)
     return seen
+
+
+def _switch_of(vm_uuid: str) -> Cleanup:
+    return Cleanup(kind=CleanupKind.SWITCH_DISKS, vm_uuid=vm_uuid)
 
 
 def _control_for(host: Host, pending: PendingCommand) -> CommandControl:

@@ -32,6 +32,7 @@ from shared.protocol.messages import (
     CommandSucceeded,
     DomainObservation,
     HostCommand,
+    MigrateDomain,
     MoveDisk,
 )
 from shared.protocol.storage import SnapshotLiveDisks, StorageAction, StorageObservation
@@ -76,8 +77,8 @@ class CommandRunner:
         """Return a failure with `error` and the domain's current state, without running a handler.
 
         The domain is queried with backoff until the hypervisor responds. A disk move succeeds
-        instead if an earlier agent has switched the disk. A guest that is left below the overlays
-        of a live snapshot raises an alert.
+        instead if an earlier agent has switched the disk, and its migration is ended first. A guest
+        that is left below the overlays of a live snapshot raises an alert.
         """
         return await self._run_watched(pending, partial(self._refuse, error=error))
 
@@ -105,6 +106,8 @@ class CommandRunner:
                     and (moved := await migration.end_disk_move(self._host, pending, action))
                 ):
                     return success_report(pending.command, moved)
+                if isinstance(action, MigrateDomain) and pending.is_resumed:
+                    await migration.MigrationRun(self._host, pending, action).abandon()
                 observation = await self._host.hypervisor.observe(pending.command.vm_uuid)
             except (HypervisorUnavailable, XenApiError) as query_error:
                 log.warning("command.state_not_read", why=str(query_error))

@@ -119,6 +119,7 @@ from host_agent.shell.qemu.firmware import read_nvram
 from host_agent.shell.qemu.grub_image import install_grub_image
 from host_agent.shell.qemu.helper_probes import HelperDaemon, check_emulator, helper_daemons
 from host_agent.shell.qemu.host_memory import HostMemory
+from host_agent.shell.qemu.migration_sockets import MigrationSockets
 from host_agent.shell.qemu.pci_bus import PciBus
 from host_agent.shell.qemu.pid_files import embedded_root
 from host_agent.shell.qemu.processes import (
@@ -231,6 +232,7 @@ class LibvirtHypervisor:
         # hidden, because the pool would treat it as stale.
         self._is_handed_over: dict[str, bool] = {}
         # The VMs whose migration waits for a thread.
+        self.migration_sockets = MigrationSockets(settings.uri)
         self._queued_migrations: set[str] = set()
         # The memory image of each VM that is being resumed.
         self._restored_images: dict[str, Path] = {}
@@ -937,6 +939,7 @@ class LibvirtHypervisor:
         """Return the counters of the VM's outgoing migration, or None if it has none."""
         if vm_uuid in self._queued_migrations:
             return MigrationStatistics(is_queued=True)
+        self.migration_sockets.watch(vm_uuid)
         return await self._on_migration(vm_uuid, read_statistics)
 
     async def _on_migration(self, vm_uuid: str, action: Callable[[Any], T]) -> T | None:

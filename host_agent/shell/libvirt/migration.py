@@ -26,6 +26,7 @@ from host_agent.core.domains.migration_xml import (
     xml_for_migration,
 )
 from host_agent.core.domains.xml import domain_name, read_disks
+from host_agent.shell.libvirt.image_access import keep_owner_access
 from host_agent.shell.libvirt.image_chains import backing_indexes
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, OPERATION, current_job
 from host_agent.shell.libvirt.merge_jobs import abort_merges
@@ -51,8 +52,8 @@ _UNLIMITED_MIB: Final = (2**63 - 1) >> 20
 _MIRROR_GRANULARITY_BYTES: Final = 65_536
 # The extended attribute in which libvirt records the owner that an image had before its guest.
 _REMEMBERED_OWNER: Final = "trusted.libvirt.security.dac"
-# The errors for an image without that attribute, also on Ceph or behind NFS with root_squash.
-_NO_RECORD: Final = (errno.ENODATA, errno.ENOTSUP, errno.ENOENT, errno.EACCES)
+# The errors for that attribute of an image on NFS or in Ceph.
+_NOT_LOCAL: Final = (errno.ENOTSUP, errno.ENOENT, errno.EACCES)
 
 
 def migrate(domain: Any, vm_uuid: str, target: MigrationTarget) -> None:
@@ -92,13 +93,13 @@ def keep_image_owners(xml: str, vm_uuid: str) -> None:
     on an NFS client have no such attribute, and libvirt leaves them alone.
 
     Raises:
-        VmMigrateFailed: An image has the attribute, but it cannot be changed.
+        VmMigrateFailed: The attributes of a local image cannot be changed.
     """
-    shared = {disk.device for disk in pool_disks(xml) if disk.is_shared}
+    shared = {disk.device for disk in pool_disks(xml) if disk.is_shared and not disk.read_only}
     for disk in read_disks(xml):
         try:
-            if disk.device in shared and (owner := _owner_to_record(disk.source)):
-                os.setxattr(disk.source, _REMEMBERED_OWNER, owner, os.XATTR_REPLACE)
+            if disk.device in shared:
+                _keep_owner(disk.source)
         except OSError as error:
             text = (
                 f"the owner of {disk.source} cannot be recorded ({error.strerror}), so the guest "
@@ -107,16 +108,24 @@ def keep_image_owners(xml: str, vm_uuid: str) -> None:
             raise VmMigrateFailed(vm_uuid, "", "", text) from error
 
 
-def _owner_to_record(image: str) -> bytes:
-    """Return the owner of an image file if libvirt has recorded another one, or else b""."""
+def _keep_owner(image: str) -> None:
+    """Make libvirt's record of a local image name its current owner, and add that user to its ACL.
+
+    libvirt discards its record if it computes another boot time, as it can without a utmp file.
+    """
     try:
         status, recorded = os.stat(image), os.getxattr(image, _REMEMBERED_OWNER)
     except OSError as error:
-        if error.errno in _NO_RECORD:
-            return b""
-        raise
-    owner = f"+{status.st_uid}:+{status.st_gid}".encode()
-    return owner if stat.S_ISREG(status.st_mode) and owner != recorded else b""
+        if error.errno in _NOT_LOCAL:
+            return
+        if error.errno != errno.ENODATA:
+            raise
+        status, recorded = os.stat(image), b""
+    if stat.S_ISREG(status.st_mode):
+        if recorded not in {b"", owner := f"+{status.st_uid}:+{status.st_gid}".encode()}:
+            os.setxattr(image, _REMEMBERED_OWNER, owner, os.XATTR_REPLACE)
+        if status.st_uid and status.st_mode & stat.S_IWUSR:
+            keep_owner_access(image, status)
 
 
 def shares_bandwidth(target: MigrationTarget) -> bool:

@@ -84,6 +84,10 @@ class Cleanups:
         self._steps[cleanup] = step
         self._changed.notify()
 
+    def step_of(self, cleanup: Cleanup) -> Step | None:
+        """Return the step that is being retried, if there is one."""
+        return self._steps.get(cleanup)
+
     def give_up(self, cleanup: Cleanup, error: Exception | str) -> None:
         """Report a failed step immediately, because repeating it could undo a later command."""
         problem = str(error)[:PROBLEM_LENGTH_MAX]

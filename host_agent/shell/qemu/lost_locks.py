@@ -77,7 +77,7 @@ def has_lost_locks(pid: int) -> bool:
         OSError: the process has exited, or the agent lacks CAP_SYS_PTRACE.
     """
     for descriptor in _locked_images(pid):
-        with open(_duplicate(pid, descriptor), "rb", buffering=0) as duplicate:
+        with open(duplicate_descriptor(pid, descriptor), "rb", buffering=0) as duplicate:
             if _read_errno(duplicate.fileno()) != errno.EIO:
                 continue
             if (
@@ -103,7 +103,7 @@ def _locked_images(pid: int) -> list[int]:
     return numbers
 
 
-def _duplicate(pid: int, number: int) -> int:
+def duplicate_descriptor(pid: int, number: int) -> int:
     """Duplicate another process's file descriptor, sharing its open file description."""
     process = os.pidfd_open(pid)
     try:

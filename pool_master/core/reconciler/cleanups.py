@@ -34,7 +34,7 @@ _ALERTS: Final = {
     ),
     CleanupKind.SWITCH_DISKS: (
         CRITICAL,
-        "switch {vm} to its new disk images after a failed snapshot",
+        "switch {vm} to its new disk images after a snapshot or a move",
         "Its merges and migrations will fail. Shut the VM down and start it again.",
     ),
     CleanupKind.ABORT_MIRROR: (

@@ -17,6 +17,7 @@ import pytest
 from deploy.lab.hosts import LabHost
 from deploy.lab.network import GUESTS_BRIDGE
 from deploy.lab.processes import command_of, signal_all
+from host_agent.core.incoming_migration.ports import PORTS
 from shared.settings.definitions import MIGRATION_NETWORK, MIGRATION_RATE, MIGRATION_STALL_TIMEOUT
 from tests.e2e.lab.guest_disks import END_S_MAX, SIZE, fill
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
@@ -219,3 +220,38 @@ def test_a_migration_that_hangs_is_cancelled_and_its_guest_keeps_running(
         assert error[0] == "VM_MIGRATE_FAILED"
         assert "made no progress for 5 s" in error[-1]
         assert api.VM.get_resident_on(guest.vm) == hosts.refs[0]
+
+
+def inside(host: LabHost, command: str) -> None:
+    subprocess.run(["ip", "netns", "exec", host.netns, "sh", "-ec", command], check=True)
+
+
+def test_a_guest_resumes_if_the_link_fails_during_its_last_pages(hosts: Hosts) -> None:
+    api, source = hosts.stage.api, hosts.stage.lab.hosts[0]
+    hosts.configure()
+    inside(source, "tc qdisc add dev eth1 root tbf rate 16mbit burst 128kb latency 50ms")
+    with hosts.guest("last-pages") as (guest, _):
+
+        def virsh(command: str, *words: str) -> str:
+            argv = ["virsh", "-c", source.migrate_uri, command, api.VM.get_uuid(guest.vm), *words]
+            return subprocess.check_output(argv, text=True)
+
+        task = api.Async.VM.pool_migrate(guest.vm, hosts.refs[1], {})
+        until(lambda: int(api.task.get_remaining_bytes(task)), what="the transfer has begun")
+        virsh("migrate-setmaxdowntime", "1000000")
+        until(lambda: "paused" in virsh("domstate"), what="the last pages are being sent")
+        with dropping_link(hosts.stage):
+            assert hosts.ended(task)["error_info"][0] == "VM_MIGRATE_FAILED"
+    inside(source, "tc qdisc del dev eth1 root")
+
+
+def test_a_guest_continues_if_the_destination_hangs_before_its_greeting(hosts: Hosts) -> None:
+    api, destination = hosts.stage.api, hosts.stage.lab.hosts[1]
+    hosts.configure()
+    rule = f"tcp sport {PORTS} tcp flags psh drop"
+    table = f"table inet mute {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"
+    inside(destination, f"nft '{table}'")
+    with hosts.guest("ungreeted", disks=1) as (guest, moves):
+        task = api.Async.VM.migrate_send(guest.vm, {"host": hosts.refs[1]}, True, moves, {}, {})
+        assert hosts.ended(task)["error_info"][0] == "VM_MIGRATE_FAILED"
+    inside(destination, "nft delete table inet mute")

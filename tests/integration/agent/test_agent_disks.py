@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.simulated.fabric import after_stop
+from host_agent.shell.simulated.machine import SimulatedTimings
 from shared.protocol.messages import (
     CancelCommand,
     CleanupChanged,
@@ -90,6 +91,42 @@ async def test_a_completed_disk_switch_counts_although_its_response_was_lost() -
         assert moved.observation is not None
         # On the new disk it may run only once the pool knows.
         assert moved.observation.state is DomainState.PAUSED
+
+
+@virtual
+async def test_a_guest_migrates_only_when_its_disk_switch_has_been_completed() -> None:
+    async with agent_test_bed() as pool, pool.agent(1), pool.agent(2):
+        pool.faults = {"change_device.answer": OperationNotAllowed("no metadata")}.get
+        await pool.leader.send(HOST, START, MOVE, SETTLE, command("early", migrate(2)))
+        refused = await pool.leader.outcome("early")
+        assert isinstance(refused, CommandFailed)
+        assert "switch to a new disk" in refused.parameters[-1]
+
+        pool.faults = lambda _: None
+        await anyio.sleep(30.0)
+        await pool.leader.send(HOST, command("later", migrate(2)))
+        assert isinstance(await pool.leader.outcome("later"), CommandSucceeded)
+
+
+@virtual
+async def test_a_migration_that_is_refused_for_lack_of_a_lease_does_not_complete_later() -> None:
+    """The pool destroys the destination's copy after such a failure."""
+    leave = command("migrate", migrate(2))
+    async with agent_test_bed() as pool:
+        pool.timings = SimulatedTimings(migrate_s=100.0)
+        async with pool.agent(2):
+            async with pool.agent(1):
+                await pool.leader.send(HOST, START, leave)
+                await anyio.sleep(3.0)
+            pool.leader.is_silent = True
+            await anyio.sleep(LEASE_S)
+            async with pool.agent(1):
+                await pool.leader.send(HOST, leave)
+                await anyio.sleep(60.0)
+                pool.leader.is_silent = False
+                assert isinstance(await pool.leader.outcome("migrate"), CommandFailed)
+                await anyio.sleep(100.0)
+                assert pool.fabric.get("host1", VM) is not None
 
 
 @pytest.mark.parametrize("outage_s", [5.0, 60.0])

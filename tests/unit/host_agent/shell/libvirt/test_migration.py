@@ -2,7 +2,10 @@
 
 import errno
 import os
+import subprocess
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Final
 from unittest.mock import Mock
 
@@ -83,6 +86,23 @@ def test_libvirt_does_not_return_an_exported_image_to_root(
     emulation = DomainEmulation(driver="qemu", accelerator="kvm")
     keep_image_owners(domain_xml(replace(CONFIG, disks=(disk,)), emulation), "vm")
     assert os.getxattr(image, attribute) == owner
+
+
+def test_qemu_keeps_its_access_if_libvirt_has_lost_its_record_of_the_owner() -> None:
+    with TemporaryDirectory(dir="/var/tmp") as directory:
+        os.chmod(directory, 0o711)
+        (image := Path(directory, "a.qcow2")).touch(0o600)
+        try:
+            os.chown(image, 7, 8)
+        except OSError:
+            pytest.skip("requires root")
+        disk = DiskConfig(device="vda", source=str(image), format="qcow2", is_shared=True)
+        emulation = DomainEmulation(driver="qemu", accelerator="kvm")
+        for _ in range(2):
+            keep_image_owners(domain_xml(replace(CONFIG, disks=(disk,)), emulation), "vm")
+        os.chown(image, 0, 8)
+        write = partial(subprocess.call, ["truncate", "--size=1", image], group=8, extra_groups=())
+        assert [write(user=user) == 0 for user in (7, 9)] == [True, False]
 
 
 def test_a_migration_is_refused_only_if_libvirt_would_return_an_image_to_root(

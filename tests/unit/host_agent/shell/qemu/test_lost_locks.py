@@ -88,7 +88,7 @@ def test_a_descriptor_that_cannot_be_duplicated_is_an_error_and_leaks_no_pidfd(
     pidfd = os.pidfd_open(os.getpid())
     monkeypatch.setattr(os, "pidfd_open", {os.getpid(): pidfd}.get)
     with pytest.raises(OSError, match="pidfd_getfd") as raised:
-        lost_locks._duplicate(os.getpid(), 1 << 30)
+        lost_locks.duplicate_descriptor(os.getpid(), 1 << 30)
     assert (bool(raised.value.errno), Path(f"/proc/self/fdinfo/{pidfd}").exists()) == (True, False)
 
 
