@@ -504,6 +504,13 @@ DISK_MERGE_FAILED: Final = _STORAGE.condition(
     remedy="See the [runbook](../how-to/runbook/disk-chains.md).",
     until="the merge succeeds, or is no longer needed",
 )
+DISK_MERGE_RISKY: Final = _STORAGE.notice(
+    "DISK_MERGE_RISKY",
+    WARNING,
+    "An SR is short of space, or a chain is long, so guests merge disks although their QEMU can "
+    "crash if another monitoring tool reads them meanwhile. It is repeated weekly.",
+    remedy="See [Other monitoring tools](../how-to/monitoring.md#other-monitoring-tools).",
+)
 DISK_CHAIN_TOO_DEEP: Final = _STORAGE.condition(
     "DISK_CHAIN_TOO_DEEP",
     WARNING,

@@ -318,10 +318,10 @@ LOCK_RELEASE: Final = Setting(
 )
 LIVE_PULL: Final = Setting(
     key="live-pull",
-    values=one_of("on", "off"),
-    default="on",
-    doc="whether a running guest merges the last backing image into its disk; `off` avoids a crash "
-    "of QEMU before 10.0.10, but a disk can then take twice its size until its VM is halted",
+    values=one_of("auto", "on", "off"),
+    default="auto",
+    doc="whether a running guest merges the last backing image into its disk, which can crash QEMU "
+    "before 10.0.10; with `auto`, such a guest does so only if space is short or its chain is long",
 )
 
 # --- replicas and backups

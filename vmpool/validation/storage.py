@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
+from pool_master.core.rules.storage.pull_crash import always_pulls
 from shared.storage.sr_types import SrType
 from shared.xenapi.validation import Area
 from vmpool.backup.jobs.operations import back_up
@@ -128,11 +129,15 @@ class _SrSteps:
         second = self._take_snapshot(context)
         # The first deletion causes a commit into a backing image, for which a confined QEMU needs
         # additional rights. The second one causes a pull into the active image.
-        for snapshot in (self._first_snapshot, second):
-            before = self._probe.console.status()
-            self._merge_after_deleting(context, snapshot)
-            self._probe.verify_uninterrupted(before)
-        return "two snapshots were deleted, and their images were merged under the running guest"
+        call, before = context.client.call, self._probe.console.status()
+        settings = call("pool.get_other_config", *call("pool.get_all"))
+        self._merge_after_deleting(context, self._first_snapshot)
+        if always_pulls(call("host.get_software_version", self._place.host), settings):
+            self._merge_after_deleting(context, second)
+        else:
+            destroy_with_disks(context.client, [second])
+        self._probe.verify_uninterrupted(before)
+        return "two snapshots were deleted, and images were merged under the running guest"
 
     def delete_snapshot(self, context: Context) -> str:
         self._ensure_running(context)

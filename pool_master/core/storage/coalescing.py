@@ -55,6 +55,7 @@ from pool_master.core.rules.storage.merges import (
     plan_merge,
     vms_with,
 )
+from pool_master.core.rules.storage.pull_crash import avoids_pulls, pull_reason, risky_pull_alert
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.pool import Pool
@@ -218,13 +219,19 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
     # with the last replica.
     is_replicated = any(_snapshot_source(pool, vm).replication for vm in vms)
     is_kept = plan.upper.managed and (is_replicated or is_disk_of_replica(pool, plan.upper))
-    if is_kept or (is_shared and not plan.is_pull):
+    is_avoided = any(_is_risky(pool, plan, vbd) for vbd in live) and not pull_reason(pool, plan)
+    if is_kept or is_avoided or (is_shared and not plan.is_pull):
         return None
     vbd, depth = live[0] if live else None, len(layers_of(pool, lower))
     is_due = is_retry_due(pool, plan.removed_image, context.now)
     adds_overlay = not is_due and needs_overlay(pool, plan, is_live=bool(live))
     merge = _MergeCandidate(plan=plan, disks=disks, vbd=vbd, depth=depth, adds_overlay=adds_overlay)
     return merge if is_due or adds_overlay else None
+
+
+def _is_risky(pool: Pool, plan: MergePlan, vbd: Vbd) -> bool:
+    """Return whether the guest with this VBD would pull an image into it on a host that avoids that."""
+    return plan.upper.managed and avoids_pulls(pool, pool.vms[vbd.config.VM].resident_on)
 
 
 def _is_idle(image: Vdi) -> bool:
@@ -328,7 +335,8 @@ def _start_merge(
         vm=vm,
         arguments=with_changes(arguments, is_pull=plan.is_pull, locked=locked),
     )
-    return [accepted]
+    is_risky = vbd is not None and _is_risky(pool, plan, vbd)
+    return [accepted, *(risky_pull_alert(pool, plan, context) if is_risky else ())]
 
 
 def _add_overlay(pool: Pool, disk: Vdi, context: Context) -> list[ev.Event]:

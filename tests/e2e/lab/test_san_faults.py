@@ -263,6 +263,7 @@ def create_stage(pool: SanPool) -> Stage:
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
     with running_san_pool(tmp_path_factory.mktemp("san")) as pool:
+        pool.call("pool.add_to_other_config", *pool.call("pool.get_all"), "live-pull", "on")
         yield create_stage(pool)
 
 

@@ -50,10 +50,12 @@ def test_the_chain_of_a_vm_that_is_off_at_night_stays_short(
         assert has_nights(image(kept), NIGHTS - 1)
         assert has_nights(image(last), NIGHTS)
 
+        api.pool.add_to_other_config(pool := api.pool.get_all()[0], "live-pull", "on")
         api.VM.start(vm, False, False)
         api.VDI.destroy(kept)
         api.VDI.destroy(last)
         wait_for_images(1)
+        api.pool.remove_from_other_config(pool, "live-pull")
         api.VM.hard_shutdown(vm)
         assert has_nights(image(disk), NIGHTS)
 

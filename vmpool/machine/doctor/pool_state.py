@@ -106,7 +106,7 @@ def check_conditions(hosts: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding
 def check_live_pulls(
     hosts: Mapping[str, Mapping[str, Any]], settings: Mapping[str, str]
 ) -> Iterator[Finding]:
-    """Report the hosts whose QEMU can crash in a live pull, unless the pool's settings forbid it."""
+    """Report the hosts whose QEMU can crash in a live pull, if the pool's settings force those."""
     names = sorted(x["name_label"] for x in hosts.values() if has_pull_bug(x["software_version"]))
     if names and LIVE_PULL.value_in(settings) == "on":
         where = join_truncated(names, _NAMES_MAX)

@@ -27,6 +27,7 @@ from pool_master.core.rules.storage.merges import (
     plan_merge,
     updated_retry_state,
 )
+from pool_master.core.rules.storage.pull_crash import DEPTH_MAX
 from pool_master.core.schema.restart_causes import RestartCause
 from pool_master.core.state.protection.host_replication import IdleReplication
 from pool_master.core.state.storage import MergeRetry, StorageOperationRecord
@@ -132,12 +133,48 @@ def test_without_live_pulls_a_running_guest_keeps_one_backing_image(is_running: 
     assert settle(example) == ("0",) * is_running
 
 
+def running_on(version: str, example: Example, *, used_gib: int = 0) -> Example:
+    host = host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,))
+    space = sev.SrMeasured(sr=SR, physical_size=100 * GIB, physical_utilisation=used_gib * GIB)
+    host = with_changes(host, software_version={"hypervisor": version})
+    return example.and_given(host, space, vm_started())
+
+
+@pytest.mark.parametrize(
+    ("version", "used_gib", "remaining", "warnings"),
+    [
+        ("7.2.22", 78, ("0",), 0),
+        ("7.2.22", 80, (), 1),
+        ("10.0.10", 0, (), 0),
+        ("10.0.10", 90, (), 0),
+    ],
+)
+def test_a_qemu_that_can_crash_pulls_only_before_its_sr_fills_up(
+    version: str, used_gib: int, remaining: tuple[str, ...], warnings: int
+) -> None:
+    example = running_on(version, chain(GIB, 0, is_written=True), used_gib=used_gib)
+    assert settle(example) == remaining
+    assert sum(x.name == "DISK_MERGE_RISKY" for x in example.pool.alerts.values()) == warnings
+
+
+@pytest.mark.parametrize(
+    ("images", "remaining"), [(DEPTH_MAX - 2,) * 2, (DEPTH_MAX - 1, DEPTH_MAX - 2)]
+)
+def test_a_qemu_that_can_crash_pulls_before_its_chain_is_too_deep(
+    images: int, remaining: int
+) -> None:
+    snapshots = (an_image(f"snapshot{n}", str(n), managed=True) for n in range(images - 1))
+    example = running_on("7.2.22", chain(*[0] * images, is_written=True).and_given(*snapshots))
+    assert len(settle(example)) == remaining < ALERT_DEPTH - 1
+
+
 @pytest.mark.parametrize("pull", ["none", "running", "failed"])
 @pytest.mark.parametrize("version", ["7.2.22", "10.0.10"])
 def test_a_crash_during_a_pull_names_the_bug_of_an_old_qemu(version: str, pull: str) -> None:
     host = host_described(1, capabilities=(LIVE_SNAPSHOT_CAPABILITY,))
     host = with_changes(host, software_version={"hypervisor": version})
     example = chain(0, is_written=True).and_given(host, vm_started())
+    example.when_called("pool.add_to_other_config", POOL, "live-pull", "on").then_apply()
     if pull != "none":
         coalesce(example)
     if pull == "failed":

@@ -24,16 +24,16 @@ def test_a_subject_from_before_users_and_groups_were_told_apart_is_named() -> No
     assert "vmpool user create admins --external" in finding.advice
 
 
-def test_the_hosts_whose_qemu_can_crash_in_a_pull_are_named_unless_pulls_are_off() -> None:
+def test_the_hosts_whose_qemu_can_crash_in_a_pull_are_named_if_pulls_are_forced() -> None:
     versions = {"a": "7.2.22", "b": "10.0.9", "c": "10.0.10", "d": "11.1.4", "e": "simulated"}
     hosts = {
         name: {"name_label": name, "software_version": {"hypervisor": version}}
         for name, version in versions.items()
     }
-    (finding,) = check_live_pulls(hosts, {})
+    (finding,) = check_live_pulls(hosts, {"live-pull": "on"})
     assert " on a, b: " in finding.text
     assert "Debian 13" in finding.advice
-    assert not [*check_live_pulls(hosts, {"live-pull": "off"})]
+    assert not [*check_live_pulls(hosts, {})]
 
 
 def test_hosts_with_the_same_mac_address_on_a_network_are_named_once() -> None:
