@@ -7,6 +7,7 @@ from typing import Final
 from bench.backups.ceph import measure_ceph_backups
 from bench.backups.compressed import measure_compression
 from bench.backups.directory import measure_directory_backups
+from bench.backups.recovery import measure_recovery
 from bench.backups.s3 import measure_s3_backups
 from bench.results import BenchmarkResult
 
@@ -15,6 +16,7 @@ PARTS: Final = {
     "ceph": measure_ceph_backups,
     "compressed": measure_compression,
     "s3": measure_s3_backups,
+    "recovery": measure_recovery,
 }
 
 

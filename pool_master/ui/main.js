@@ -1,1 +1,1 @@
-import"./chunk-76EIGRA6.js";
+import"./chunk-KBTAAZD4.js";

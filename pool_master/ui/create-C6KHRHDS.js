@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-EDASYSKT.js";import"./chunk-KSF42TDV.js";import"./chunk-3BTGEXF4.js";import"./chunk-ZKAM4RPQ.js";import"./chunk-YUVTU7GM.js";import"./chunk-OVEQVHAU.js";import"./chunk-76EIGRA6.js";export{o as CreateVm,m as images,r as isos};

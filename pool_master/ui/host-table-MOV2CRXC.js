@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-XSSUQ7DF.js";import"./chunk-ESEGR4U3.js";import"./chunk-Q47HYH32.js";import"./chunk-VJB6FYAN.js";import"./chunk-VF3KGZYV.js";import"./chunk-HGGETEO3.js";import"./chunk-76EIGRA6.js";export{o as HostTable};

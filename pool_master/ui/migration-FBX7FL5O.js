@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-HQUU46L2.js";import"./chunk-IRZZZYJR.js";import"./chunk-ZKAM4RPQ.js";import"./chunk-YUVTU7GM.js";import"./chunk-76EIGRA6.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
