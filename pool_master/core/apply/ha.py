@@ -314,6 +314,7 @@ def _(
         # keep any guest running without a lease.
         silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
         silent = with_changes(silent, reported_conditions=(), is_fencing_requested=False)
+        silent = with_changes(silent, is_silent_since_restore=False)
         # The fence device may have been rewired since the backup.
         touched += pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
         touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))

@@ -282,6 +282,8 @@ def _(
         is_unreachable=bool(survivors)
         or (isinstance(event, HostBecameUnreachable) and (metrics.live or host.is_unreachable)),
         is_unresponsive=False,
+        is_silent_since_restore=isinstance(event, HostBecameUnreachable)
+        and host.ref in pool.unconfirmed_hosts,
         reported_conditions=conditions_after_outage(pool, host)
         if isinstance(event, ev.HostDeclaredDead)
         else host.reported_conditions,

@@ -423,13 +423,19 @@ def decide_host_report(
 def decide_host_unreachable(
     pool: Pool, host: HostRef, evidence: str, *, silence_us: int | None = None
 ) -> list[ev.Event]:
-    """Return the event that marks a live host as unreachable, without declaring it dead.
+    """Return the event that marks a host as unreachable, without declaring it dead.
 
     The host may still run its guests, so its operations wait for it. The arguments are the fields
     of the event.
     """
     event = HostBecameUnreachable(host=host, evidence=evidence, silence_us=silence_us)
-    return [event] if pool.is_reachable(host) else []
+    return [event] if awaits_timeout(pool, host) else []
+
+
+def awaits_timeout(pool: Pool, host: HostRef) -> bool:
+    """Return whether the host is live, or a restored pool does not yet know that it is silent."""
+    is_awaited = host in pool.unconfirmed_hosts and host in pool.hosts
+    return pool.is_reachable(host) or (is_awaited and not pool.hosts[host].is_silent_since_restore)
 
 
 def decide_watchdog_seen(pool: Pool, host: HostRef, *, has_watchdog: bool) -> list[ev.Event]:

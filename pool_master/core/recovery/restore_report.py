@@ -22,6 +22,7 @@ from pool_master.core.rules.image_candidates import (
     open_images,
     owners_of,
 )
+from pool_master.core.rules.networks.vifs import hosts_with_network
 from pool_master.core.rules.storage.disks import disks_of, layers_of, vbds_of_vdi, vdi_in
 from pool_master.core.rules.storage.lineage import lineage_of, was_created_as_replica
 from pool_master.core.rules.storage.merges import disk_name
@@ -50,6 +51,7 @@ def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
     sources = (
         _waits(pool),
         _decisions(pool),
+        _missing_networks(pool),
         _security_alerts(pool),
         _adoptions(pool),
         _leftovers(pool),
@@ -63,10 +65,13 @@ def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
 
 def _waits(pool: Pool) -> Iterator[Entry]:
     for host in (pool.hosts[ref] for ref in pool.unconfirmed_hosts if ref in pool.hosts):
-        text = (
-            f"The host {host.name_label} has not reported its guests. If it is permanently off, run "
-            f"`vmpool host declare-dead {shlex.quote(host.name_label)} --reason WHY`."
-        )
+        text = f"The pool is waiting for the guests of the host {host.name_label}."
+        if host.is_silent_since_restore:
+            text = (
+                f"The host {host.name_label} does not respond. If it is running, run `vmpool pool "
+                "find ADDRESS` there, with the address of a master. If it is permanently off, run "
+                f"`vmpool host declare-dead {shlex.quote(host.name_label)} --reason WHY`."
+            )
         yield EntryKind.WAITING, host.uuid, text
     if pool.unconfirmed_hosts:
         return
@@ -110,6 +115,21 @@ def _decisions(pool: Pool) -> Iterator[Entry]:
             text := describe_decision(pool, disk, is_held=disk.ref in held)
         ):
             yield EntryKind.DECISION, disk.uuid, text
+
+
+def _missing_networks(pool: Pool) -> Iterator[Entry]:
+    """Yield the networks of VMs whose bridges were only on the machines that the pool has lost."""
+    if not pool.record.restore_id or not any(map(pool.is_reachable, pool.hosts)):
+        return
+    for network in pool.networks.values():
+        is_used = bool(pool.linked_refs("network.VIFs", network.ref))
+        if is_used and not network.config.managed and not hosts_with_network(pool, network.ref):
+            text = (
+                f"No host has the network '{network.config.name_label}', so its VMs cannot start. "
+                f"Run `vmpool network bridge --name {shlex.quote(network.config.bridge)}` as root on each "
+                "host, with `--interface` unless it has the default route, and wait a minute."
+            )
+            yield EntryKind.DECISION, network.uuid, text
 
 
 def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:

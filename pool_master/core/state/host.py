@@ -114,6 +114,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     lost_count: int = 0
     has_been_live: bool = False
     is_provisional: bool = False
+    is_silent_since_restore: bool = False
     healthy_since_us: int = 0
     is_busy: bool = False
     busy_changed_us: int = 0

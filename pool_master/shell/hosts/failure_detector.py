@@ -41,7 +41,7 @@ from pool_master.core.leases.lease import LeaseTable
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.reconciler.host_death import decide_declare_dead, decide_lease_lost
-from pool_master.core.reconciler.inventory import decide_host_unreachable
+from pool_master.core.reconciler.inventory import awaits_timeout, decide_host_unreachable
 from pool_master.core.rules.allowed.host_operations import recovery_advice
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.lookup import host_of
@@ -60,6 +60,8 @@ log = structlog.get_logger(__name__)
 POLL_INTERVAL_S: Final = 0.25
 # Avoids a busy loop when a timer fires slightly early.
 POLL_DELAY_S_MIN: Final = 0.005
+# A running host finds a restored pool within this time. It polls the masters once a minute.
+RESTORE_SILENCE_TIMEOUT_S: Final = 80.0
 
 
 class FailureDetector:
@@ -188,7 +190,7 @@ class FailureDetector:
         )
 
     def _should_declare_unreachable(self, pool: Pool, host: Host) -> bool:
-        """Return whether a host that the log shows as live has timed out without proof of death.
+        """Return whether a live or an unconfirmed host has timed out without proof of death.
 
         The result is False while this leader may not grant leases.
         """
@@ -196,10 +198,13 @@ class FailureDetector:
         leases, has_grace = self._leases, not is_drained(pool, host)
         expires_at = leases.expires_at(host.uuid, has_grace=has_grace)
         is_due = now >= max(expires_at, leases.since + leases.times.dead_after_s())
+        if host.ref in pool.unconfirmed_hosts:
+            last_at = max(leases.since, leases.last_request_at(host.uuid))
+            is_due = now >= last_at + RESTORE_SILENCE_TIMEOUT_S
         return (
             is_due
             and bool(self._missing_proof_reason(pool, pool.hosts.get(host.ref, host), now))
-            and pool.is_reachable(host.ref)
+            and awaits_timeout(pool, host.ref)
             and self._may_grant()
         )
 

@@ -23,12 +23,18 @@ from pool_master.core.log.ha_events import (
 )
 from pool_master.core.log.hash_chain import Tail
 from pool_master.core.reconciler.host_death import decide_lease_lost
+from pool_master.core.reconciler.restored import decide_pool_restore
 from pool_master.core.recovery.reset import power_state_reset
+from pool_master.core.recovery.restore_report import get_restore_report
 from pool_master.core.rules.alerts import ALERTS_BY_NAME
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts import failure_detector
-from pool_master.shell.hosts.failure_detector import POLL_INTERVAL_S, FailureDetector
+from pool_master.shell.hosts.failure_detector import (
+    POLL_INTERVAL_S,
+    RESTORE_SILENCE_TIMEOUT_S,
+    FailureDetector,
+)
 from pool_master.shell.hosts.fencing import NO_FENCING
 from pool_master.shell.log.writer import Commit, Proposal, ProposalDropped, Writer
 from shared.process.event_loop import loop_time
@@ -439,3 +445,20 @@ async def test_a_provisional_member_delays_a_death_until_a_full_member_is_steady
         assert not pool.writer.pool.is_lost(HOST)
         await asyncio.sleep(1.0 + 2 * POLL_INTERVAL_S)
         assert pool.writer.pool.is_lost(HOST)
+
+
+@virtual
+async def test_a_restored_pool_offers_to_declare_only_a_long_silent_host_dead() -> None:
+    async with stage() as pool:
+
+        def offered() -> list[str]:
+            report = get_restore_report(pool.writer.pool)
+            return [entry["uuid"] for entry in report if "declare-dead" in entry["text"]]
+
+        await pool.record(*decide_pool_restore(pool.writer.pool))
+        await asyncio.sleep(RESTORE_SILENCE_TIMEOUT_S - 1)
+        assert offered() == []
+        await asyncio.sleep(60.0)
+        assert (offered(), len(pool.verdicts)) == ([host_uuid(1)], 1)
+        await pool.record(*decide_pool_restore(pool.writer.pool))
+        assert offered() == []

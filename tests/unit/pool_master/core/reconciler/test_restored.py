@@ -4,13 +4,15 @@ from typing import Any
 
 from pool_master.core.apply.ha import INCARNATIONS_SKIPPED
 from pool_master.core.log import events as ev
+from pool_master.core.log.network_events import NetworkCreated, VifCreated
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.reconciler.host_death import decide_host_dead
 from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.subject import SubjectConfig
 from shared.protocol.messages import DomainChange, DomainState
 from shared.xenapi.enums import PowerState, VmOperation
-from shared.xenapi.refs import NULL_HOST, HostRef, SubjectRef
+from shared.xenapi.refs import NULL_HOST, HostRef, NetworkRef, SubjectRef, VifRef
 from tests.support.facts import (
     HOST,
     HOST_2,
@@ -52,6 +54,21 @@ def test_the_administrator_learns_which_revocations_may_be_undone() -> None:
     (text,) = (entry["text"] for entry in entries if entry["kind"] == "security")
     assert "as they were at 2024-04-20 12:00 UTC" in text
     assert "`vmpool token list` (0), `vmpool consumer list` (1)" in text
+
+
+def test_the_report_names_a_network_of_vms_that_no_host_has() -> None:
+    lan = NetworkConfig(name_label="lan", bridge="br0", managed=False)
+    network = NetworkCreated(network=NetworkRef("OpaqueRef:lan"), uuid="lan", config=lan)
+    config = VifConfig(device="0", network=network.network, VM=VM, MAC="02:00:00:00:00:01")
+    vif = VifCreated(vif=VifRef("OpaqueRef:vif"), uuid="vif", config=config)
+
+    def advice(example: Example) -> list[str]:
+        return [x["text"] for x in example.answer("pool.get_restore_report") if x["uuid"] == "lan"]
+
+    assert advice(given(*a_pool(1), vm_created(), network, vif)) == []
+    assert advice(reports(restored(vm_created(), network, hosts=1), 1)) == []
+    (text,) = advice(reports(restored(vm_created(), network, vif, hosts=1), 1))
+    assert "`vmpool network bridge --name br0`" in text
 
 
 def test_a_guest_that_was_started_after_the_backup_is_taken_over() -> None:
