@@ -7,6 +7,7 @@ A tiebreaker has no agent, so its machine service powers it off when the whole p
 """
 
 import asyncio
+import socket
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
@@ -22,14 +23,18 @@ from shared.xenapi.errors import XenApiError
 from vmpool.client.errors import ApiError, ClientError, is_leader_unavailable
 from vmpool.client.output.views import ha_pause_notice
 from vmpool.client.pool_client import PoolClient, open_client
+from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.config.plan import Machine, Plan
 from vmpool.machine.joining.client import api_target
 
 # The machine is off by the end of this time. The pause also lasts until there is a leader again.
 PAUSE_S: Final = 300
-# Short, because the system shutdown waits for it.
-RESPONSE_TIMEOUT_S: Final = 5.0
-CHECKS_MAX: Final = 5
+# Outlasts the elections of NATS and of the masters. TimeoutStopSec in vmpool-machine.service allows
+# for this and for one more attempt.
+PAUSE_TIMEOUT_S: Final = 60.0
+RESPONSE_TIMEOUT_S: Final = 20.0
+CONNECT_TIMEOUT_S: Final = 2.0
+CONFIRMATION_PERIOD_S: Final = 4.0
 CHECK_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 3.0
 # A pool that has had no leader for this long has lost its quorum. An election takes less time.
@@ -62,35 +67,59 @@ def would_lose_quorum(masters: Mapping[str, Mapping[str, str]], name: str) -> bo
 
 
 def _confirm_quorum_loss(client: PoolClient, name: str) -> bool:
-    """Return whether `would_lose_quorum` is true in CHECKS_MAX consecutive checks.
+    """Return whether `would_lose_quorum` is true in all checks for CONFIRMATION_PERIOD_S.
 
     One check is not sufficient, because a busy replica lags occasionally.
     """
-    for _ in range(CHECKS_MAX):
-        if not would_lose_quorum(client.call("pool.get_masters"), name):
-            return False
+    deadline = time.monotonic() + CONFIRMATION_PERIOD_S
+    while would_lose_quorum(client.call("pool.get_masters"), name):
+        if time.monotonic() >= deadline:
+            return True
         time.sleep(CHECK_INTERVAL_S)
-    return True
+    return False
 
 
 def pause_ha_before_shutdown(plan: Plan, machine: Machine) -> None:
     """Pause high availability if the pool cannot elect a leader without this machine.
 
     The pause is requested for PAUSE_S. Nothing is done on a machine without a master, or if high
-    availability is disabled or already paused. API errors are logged, not raised.
+    availability is disabled or already paused. While the leader does not respond, the shutdown is
+    delayed for up to PAUSE_TIMEOUT_S, unless the quorum is lost already. Errors are only logged.
     """
     if not plan.has_secrets or machine not in plan.master_machines:
         return
+    deadline = time.monotonic() + PAUSE_TIMEOUT_S
+    while True:
+        try:
+            with open_client(api_target(plan), response_timeout_s=RESPONSE_TIMEOUT_S) as client:
+                _pause_if_needed(client, machine.name)
+        except ClientError as error:
+            log.warning("machine.ha_pause_failed", why=str(error))
+            if is_leader_unavailable(error) and time.monotonic() < deadline and _may_elect(plan):
+                time.sleep(CHECK_INTERVAL_S)
+                continue
+        return
+
+
+def _pause_if_needed(client: PoolClient, name: str) -> None:
+    (pool,) = client.call("pool.get_all_records").values()
+    if pool["ha_enabled"] and not ha_pause_notice(pool) and _confirm_quorum_loss(client, name):
+        client.call("pool.pause_ha", PAUSE_S)
+        log.warning("machine.shutdown_loses_quorum", why="high availability is paused")
+
+
+def _may_elect(plan: Plan) -> bool:
+    """Return whether a majority of the nats-servers that store the event log is running."""
+    stores = plan.master_machines[: plan.replicas]
+    return 2 * sum(_accepts_nats_clients(each.address) for each in stores) > plan.replicas
+
+
+def _accepts_nats_clients(address: str) -> bool:
     try:
-        with open_client(api_target(plan), response_timeout_s=RESPONSE_TIMEOUT_S) as client:
-            if not _confirm_quorum_loss(client, machine.name):
-                return
-            (pool,) = client.call("pool.get_all_records").values()
-            if pool["ha_enabled"] and not ha_pause_notice(pool):
-                client.call("pool.pause_ha", PAUSE_S)
-                log.warning("machine.shutdown_loses_quorum", why="high availability is paused")
-    except ClientError as error:
-        log.warning("machine.ha_pause_failed", why=str(error))
+        socket.create_connection((address, CLIENT_PORT), CONNECT_TIMEOUT_S).close()
+    except OSError:
+        return False
+    return True
 
 
 async def call_in_thread(client: PoolClient, method: str, *parameters: Any) -> Any:

@@ -2,13 +2,17 @@
 
 import asyncio
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import reduce
 from typing import Any
 
 import pytest
 
 from shared.process.event_loop import loop_time
 from vmpool.client.errors import ApiError, Unreachable
+from vmpool.machine.config.plan import Machine, admit, new_plan
+from vmpool.machine.jobs import shutdown
 from vmpool.machine.jobs.shutdown import NO_LEADER_TIMEOUT_S, TiebreakerShutdown, would_lose_quorum
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -95,3 +99,49 @@ async def test_a_tiebreaker_powers_off_only_when_the_pool_no_longer_needs_it(
 
     assert powered_off_s == ([] if off_after_s is None else [pytest.approx(off_after_s, abs=4)])
     assert pool.confirmations == 1
+
+
+@dataclass
+class SlowLeader:
+    """A pool that has lost n3, and a clock. No call is answered until `responds_at_s`."""
+
+    responds_at_s: float
+    now_s: float = 0.0
+    is_paused: bool = False
+
+    def call(self, method: str, *_arguments: Any) -> Any:
+        if self.now_s < self.responds_at_s:
+            self.sleep(shutdown.RESPONSE_TIMEOUT_S)
+            raise Unreachable("no response")
+        self.is_paused |= method == "pool.pause_ha"
+        masters = {"n1": WHOLE, "n2": WHOLE, "n3": AWAY}
+        return masters if method == "pool.get_masters" else {"pool": {"ha_enabled": True}}
+
+    def monotonic(self) -> float:
+        return self.now_s
+
+    def sleep(self, seconds: float) -> None:
+        self.now_s += seconds
+
+
+@pytest.mark.parametrize(
+    ("responds_at_s", "running", "is_paused", "delay_s_max"),
+    [(30, "n1 n2", True, 50), (math.inf, "n1 n2", False, 90), (math.inf, "n1", False, 20)],
+)
+def test_a_shutdown_waits_for_the_pause_while_a_leader_is_possible(
+    monkeypatch: pytest.MonkeyPatch,
+    responds_at_s: float,
+    running: str,
+    *,
+    is_paused: bool,
+    delay_s_max: float,
+) -> None:
+    leader = SlowLeader(responds_at_s)
+    monkeypatch.setattr(shutdown, "time", leader)
+    monkeypatch.setattr(shutdown, "open_client", lambda *_, **__: nullcontext(leader))
+    monkeypatch.setattr(shutdown, "ha_pause_notice", lambda _: "")
+    monkeypatch.setattr(shutdown, "_accepts_nats_clients", running.split().__contains__)
+    machines = [Machine(name=name, address=name) for name in ("n1", "n2", "n3")]
+    shutdown.pause_ha_before_shutdown(reduce(admit, machines, new_plan("lab", 3)), machines[0])
+    assert leader.is_paused == is_paused
+    assert leader.now_s <= delay_s_max
