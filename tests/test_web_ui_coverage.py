@@ -199,7 +199,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "pool proxy": Place("Pool > Edit HTTP proxy", "pool/http-proxy.tsx"),
     "pool update": Place("Pool > Software > Update all machines", "pool/software.tsx"),
     "pool init, pool join, pool find, pool rejoin, pool storage, pool recovery-key": ON_A_MACHINE,
-    "pool restore, pool restore-report, pool confirm-time": RECOVERY,
+    "pool restore, pool recover, pool restore-report, pool confirm-time": RECOVERY,
     "master list": Place("Pool > Masters", "pool/settings.tsx"),
     "master step-down": "Another master takes over automatically when the leader's machine stops.",
     "ha status, ha plan": Place("Pool > Tolerated now", "pool/high-availability.tsx"),

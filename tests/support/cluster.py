@@ -64,7 +64,7 @@ from vmpool.machine.config.one_machine import (
     PoolOnOneMachine,
 )
 from vmpool.machine.config.plan import Machine, new_plan, with_consumers
-from vmpool.machine.joining.api_redirect import API_PORT
+from vmpool.machine.joining.messages import API_PORT
 
 USER: Final = "root"
 PASSWORD: Final = "correct horse"

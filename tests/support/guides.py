@@ -23,8 +23,13 @@ MAINTENANCE: Final = "maintain-a-host.md"
 BACKUPS: Final = "back-up-vms.md"
 HIGH_AVAILABILITY: Final = "high-availability.md"
 TOTAL_LOSS: Final = "runbook/total-loss.md"
+MAJORITY_LOST: Final = "runbook/majority-lost.md"
+RESTORE: Final = "runbook/restore.md"
+REINSTALL: Final = "runbook/reinstall.md"
+COPIED_MACHINE: Final = "runbook/copied-machine.md"
+RUNBOOKS: Final = (TOTAL_LOSS, MAJORITY_LOST, RESTORE, REINSTALL, COPIED_MACHINE)
 DAILY_GUIDES: Final = (EVERYDAY, MAINTENANCE, BACKUPS, HIGH_AVAILABILITY)
-TESTED_GUIDES: Final = (DEPLOY, *DAILY_GUIDES, TOTAL_LOSS)
+TESTED_GUIDES: Final = (DEPLOY, *DAILY_GUIDES, *RUNBOOKS)
 SHELL_LANGUAGES: Final = ("sh", "console", "")
 MARK: Final = re.compile(r"<!-- not run:(.*?)-->", re.DOTALL)
 

@@ -159,6 +159,7 @@ SUBCOMMANDS: Final = {
         "backup": "pool.backup:backup",
         "recovery-key": "pool.recovery_key:recovery_key",
         "restore": "pool.backup:restore",
+        "recover": "pool.recovery:recover",
         "restore-report": "pool.restore_report:restore_report",
         "proxy": "pool.proxy:proxy",
         "confirm-time": "pool.clock:confirm_time",

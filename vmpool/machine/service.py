@@ -93,14 +93,20 @@ from vmpool.machine.jobs.shutdown import (
     call_in_thread,
     pause_ha_before_shutdown,
 )
-from vmpool.machine.joining.api_redirect import API_PORT, make_forwarder, make_redirect_app
+from vmpool.machine.joining.api_redirect import make_forwarder, make_redirect_app
 from vmpool.machine.joining.client import ConnectionCache, api_target, fetch_plan
 from vmpool.machine.joining.key_renewal import KeyRenewal
-from vmpool.machine.joining.messages import MemberRequest
+from vmpool.machine.joining.messages import API_PORT, MemberRequest
 from vmpool.machine.joining.plan_store import PlanStore
+from vmpool.machine.joining.revocation import (
+    RevocationExchange,
+    assert_not_revoked,
+    is_this_machine_revoked,
+)
 from vmpool.machine.joining.server import make_app
 from vmpool.machine.log_store.local_store import MachineAlerts, monitor_local_store
-from vmpool.machine.log_store.replication import replaced_masters, replicate
+from vmpool.machine.log_store.recovery import Recovery, read_request
+from vmpool.machine.log_store.replication import remove_replaced_voters, replaced_masters, replicate
 from vmpool.machine.log_store.system_disk import Ballast, MasterDiskAlert
 from vmpool.machine.system.addresses import AddressTracker
 from vmpool.machine.system.install import install_master, replace_files
@@ -116,6 +122,8 @@ from vmpool.machine.system.services import (
 # A revocation reaches the other masters within this interval.
 MASTER_POLL_INTERVAL_S: Final = 2.0
 HOST_POLL_INTERVAL_S: Final = 60.0
+# A host learns of a recovery within this interval.
+NO_MAJORITY_POLL_INTERVAL_S: Final = 5.0
 CANCELLATION_TIMEOUT_S: Final = 5.0
 AGENT_UNIT: Final = "vmpool-agent.service"
 MASTER_UNIT: Final = "vmpool-master.service"
@@ -160,6 +168,8 @@ async def _run() -> None:
     with contextlib.suppress(OSError):  # The service must also start on a full disk.
         store.adopt_root_password()
     plan = store.read()
+    if not has_systemd():  # With systemd, the master's unit does this.
+        await asyncio.to_thread(is_this_machine_revoked)
     async with restarting_task_group() as group:
         services: ServiceManager = SystemdServices() if has_systemd() else ChildServices(group)
         member, jobs = Member(store, identity, services), PeriodicJobs()
@@ -173,6 +183,9 @@ async def _run() -> None:
         redirecting = partial(_redirect_clients, store, member.machine(plan).uuid)
         group.create_task(internal_errors.run_with_restarts("clients", redirecting), name="clients")
         while True:
+            if await asyncio.to_thread(read_request) is not None:
+                await _cancel(master_tasks)
+                master_tasks, plan = None, await member.recover(plan)
             if plan.has_secrets and master_tasks is None:
                 # A task that fails, for example without free file descriptors, stops neither the
                 # others nor this process.
@@ -184,26 +197,25 @@ async def _run() -> None:
                 await services.start()
             except Revoked as error:
                 log.warning("machine.revoked", why=str(error))
-                if master_tasks is not None:
-                    master_tasks.cancel()
-                    # A cancelled repair of the log store starts the nats-server again.
-                    await asyncio.wait({master_tasks}, timeout=CANCELLATION_TIMEOUT_S)
-                await asyncio.to_thread(member.leave)
-                await services.start()
+                await _cancel(master_tasks)
+                await member.leave()
             except (DeployError, OSError) as error:
                 log.warning("machine.sync_failed", why=str(error))
                 interval_s = MASTER_POLL_INTERVAL_S if plan.has_secrets else HOST_POLL_INTERVAL_S
             else:
-                # This includes a host that has learned of its promotion, and must still fetch the
-                # secrets.
-                is_master = plan.member_by_host_key(identity.host.public) in plan.master_machines
-                if is_master or plan.installation.is_active(time.time()):
-                    interval_s = MASTER_POLL_INTERVAL_S
+                interval_s = member.poll_interval_s(plan)
                 installing = partial(member.install_pending_update, plan)
                 group.create_task(internal_errors.run_with_restarts("installation", installing))
             await asyncio.sleep(interval_s)
             while not await asyncio.to_thread(member.needs_sync, plan):  # noqa: ASYNC110 - files must be polled
                 await asyncio.sleep(interval_s)
+
+
+async def _cancel(master_tasks: asyncio.Task[None] | None) -> None:
+    if master_tasks is not None:
+        master_tasks.cancel()
+        # A cancelled repair of the log store starts the nats-server again.
+        await asyncio.wait({master_tasks}, timeout=CANCELLATION_TIMEOUT_S)
 
 
 def _master_tasks(
@@ -221,9 +233,12 @@ def _master_tasks(
     machine, disks = member.machine(plan), SystemDisks(state_directories(ROOT / MASTER_DATA))
     alerts = MachineAlerts(lambda: api_target(store.read()), machine.name)
     disk_alert = jobs.runner(MasterDiskAlert(disks, alerts, machine.name).update)
+    revocations = RevocationExchange(store, lambda: bool(member.silent_masters), member.leave)
     tasks: dict[str, Callable[[], Awaitable[None]]] = {
         **({} if machine.is_host else {"system disk alert": disk_alert}),
-        "membership server": partial(_serve_membership, store),
+        "membership server": partial(_serve_membership, store, member),
+        "check for revocation": jobs.runner(revocations.query),
+        "notices to replaced masters": jobs.runner(revocations.notify),
         "event log replication": jobs.runner(member.replicate_log),
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
         "machines and consumers": jobs.runner(report_machines_periodically, leader, store),
@@ -240,8 +255,8 @@ def _master_tasks(
     return tasks
 
 
-async def _serve_membership(store: PlanStore) -> None:
-    async with _serving(make_app(store, ROOT / MASTER_DATA / PACKAGES), PORT):
+async def _serve_membership(store: PlanStore, member: "Member") -> None:
+    async with _serving(make_app(store, ROOT / MASTER_DATA / PACKAGES, member.leave), PORT):
         await asyncio.Event().wait()
 
 
@@ -299,6 +314,8 @@ class Member:
         self._failed: Installation | None = None
         # The masters for which `replicate` has finished.
         self._replicated: list[Machine] = []
+        # The UUIDs of the masters that did not respond to the last poll.
+        self.silent_masters: set[str] = set()
 
     def machine(self, plan: Plan) -> Machine:
         """Return this machine's entry in the plan.
@@ -310,6 +327,22 @@ class Member:
         if machine is None:
             raise DeployError("this machine's keys are revoked: it is no longer in the pool")
         return machine
+
+    def poll_interval_s(self, plan: Plan) -> float:
+        """Return the delay after a successful `synchronize`."""
+        masters = plan.master_machines
+        # This includes a host that has learned of its promotion, and must still fetch the secrets.
+        is_master = plan.member_by_host_key(self._identity.host.public) in masters
+        if is_master or plan.installation.is_active(time.time()):
+            return MASTER_POLL_INTERVAL_S
+        has_majority = 2 * sum(x.uuid in self.silent_masters for x in masters) < len(masters)
+        return HOST_POLL_INTERVAL_S if has_majority else NO_MAJORITY_POLL_INTERVAL_S
+
+    async def recover(self, plan: Plan) -> Plan:
+        """Execute the request of `vmpool pool recover`, and return the resulting plan."""
+        me, services = self.machine(plan), self._services
+        await Recovery(self._store, me, services=services, synchronize=self.synchronize).run()
+        return await asyncio.to_thread(self._store.read)
 
     def needs_sync(self, plan: Plan) -> bool:
         """Return whether `synchronize` may have work to do.
@@ -349,6 +382,7 @@ class Member:
         self._seen_at_ns, seen_at_ns = None, self._store.changed_at_ns()
         plan = self._store.read()
         machine = self.machine(plan)
+        assert_not_revoked(self._store)
         address = self._address.current(machine.address, machine.earlier_addresses)
         if plan.has_secrets:
             plan = self._store.change(
@@ -362,6 +396,8 @@ class Member:
         is_known = self._written == (plan, keys) and time.monotonic() < self._next_write_at
         if not is_known or self._needs_nats_reload:
             self._needs_nats_reload |= self._written is not None and self._written[1] != keys
+            if _admits_replacement(plan, machine):
+                asyncio.run(remove_replaced_voters(plan, machine))
             self._apply_plan(plan, machine)
             self._written = plan, keys
             self._next_write_at = time.monotonic() + HOST_POLL_INTERVAL_S
@@ -387,15 +423,16 @@ class Member:
             plan = self._poll_masters(plan, me)  # The host has just learned its new address.
         return plan, self.keys.installed
 
-    def leave(self) -> None:
+    async def leave(self) -> None:
         """Permanently stop the nats-server, the agent and the master of a revoked machine.
 
         The nats-server stops first. The other servers close their routes to it once they know the
         keys of all masters. The pool's masters and agents would stay connected to it nevertheless.
         """
-        for unit in (NATS_UNIT, AGENT_UNIT, MASTER_UNIT):
-            if unit_file(unit).exists():
-                self._services.remove(unit)
+        for unit in (NATS_UNIT, ARBITER_UNIT, AGENT_UNIT, MASTER_UNIT):
+            if await asyncio.to_thread(unit_file(unit).exists):
+                await asyncio.to_thread(self._services.remove, unit)
+        await self._services.start()
 
     # The interval determines how soon a new master gets a replica of the event log.
     @periodic("event log replication", every_s=10.0, expected=(OSError,))
@@ -452,13 +489,16 @@ class Member:
         """Fetch and merge the plans of the other masters, and install received certificates.
 
         Returns the resulting plan. Masters are polled in random order, and those that fail are
-        logged and skipped. A host stops after the first response that leaves no certificate due.
+        logged and skipped. A host also polls all of them, because one may have replaced the others.
 
         Raises:
             Revoked: a master reports that this machine's keys are revoked.
         """
         others = [each for each in plan.master_machines if each.uuid != machine.uuid]
+        silent = set()
         for master in random.sample(others, len(others)):
+            if plan.member(master.uuid) is None:
+                continue  # An earlier response has revoked it.
             request = MemberRequest(uuid=machine.uuid, address=machine.address, failed=self._failed)
             request = self.keys.extend_request(request, plan, self.machine(plan))
             try:
@@ -474,12 +514,12 @@ class Member:
                 raise
             except (DeployError, OSError) as error:
                 self._log_change("machine.master_poll_failed", master.name, str(error))
+                silent.add(master.uuid)
                 continue
             self._log_change("machine.master_poll_succeeded", master.name, "")
             plan = self._store.merge_from_master(response.plan)
             self.keys.receive(response)
-            if not plan.has_secrets and not self.keys.is_due(plan, self.machine(plan)):
-                break
+        self.silent_masters = silent
         return plan
 
     def _apply_plan(self, plan: Plan, machine: Machine) -> None:
@@ -553,6 +593,13 @@ class Member:
                     self._store.change(partial(with_host_added, uuid=each.uuid))
         except ClientError as error:
             self._log_change("machine.pool_not_ready", "", str(error))
+
+
+def _admits_replacement(plan: Plan, machine: Machine) -> bool:
+    """Return whether the next nats.conf of the first of two masters admits a new second one."""
+    if not (plan.has_secrets and plan.arbiter == machine.name and replaced_masters(plan)):
+        return False
+    return plan.master_machines[-1].master_key not in (ROOT / NATS).read_text()
 
 
 def _new_hosts(plan: Plan) -> list[Machine]:

@@ -117,12 +117,12 @@ async def check_replica_intact(replica: LogReplica) -> None:
     Raises:
         RestoreRefused: a record is damaged or missing.
     """
-    report = await verify(_EmptyLog(), replica)
+    report = await verify(EmptyLog(), replica)
     if not (report.is_intact or report.is_stream_short):
         raise RestoreRefused(report.summary)
 
 
-class _EmptyLog:
+class EmptyLog:
     """An `EventLog` without records, for verifying a log replica on its own."""
 
     async def append(self, data: bytes, *, expected_position: int) -> int:

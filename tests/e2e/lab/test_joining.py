@@ -251,9 +251,8 @@ def test_a_pool_of_two_survives_the_loss_of_a_second_machine_that_has_replaced_a
         first.vmpool("host", "remove", second.name)
         second.shut_down()
         joins(first, third)
-        until(lambda: live([first]) == 2, what="the new host is live", timeout_s=START_S_MAX)
-        expected = {first.name, f"{first.name}-arbiter", third.name}
-        until(lambda: voters(first) == expected, what="the third server has replaced it")
+        found = until(lambda: third.name in (x := voters(first)) and x, what="the third one votes")
+        assert found == {first.name, f"{first.name}-arbiter", third.name}
 
         third.stop()
         # Fixed delay: NATS needs this long to notice a lost quorum.

@@ -14,7 +14,7 @@ from contextlib import contextmanager, nullcontext
 from dataclasses import asdict
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import IO, TYPE_CHECKING, Annotated, BinaryIO, Final, cast
+from typing import IO, Annotated, BinaryIO, Final, cast
 
 import typer
 
@@ -31,9 +31,9 @@ from shared.protocol.version import earlier_build_error
 from shared.untrusted.archives import open_untrusted_tar
 from vmpool.cli.pool.bridge import BridgeFlag
 from vmpool.cli.pool.membership import AddressOption, NameOption
-from vmpool.cli.pool.new_master import install_master, remove_former_masters
+from vmpool.cli.pool.new_master import finish_replacement, install_master
 from vmpool.cli.pool.recovery_key import back_up_to_stores, open_stored_backup
-from vmpool.cli.pool.restore_report import Entries, await_report
+from vmpool.cli.pool.restore_report import await_report
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.log_location import LogLocation, locate_log, restore_log
@@ -41,9 +41,6 @@ from vmpool.client.options import JsonFlag, YesFlag
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size
 from vmpool.client.settings import MACHINE_DIRECTORY
-
-if TYPE_CHECKING:
-    from vmpool.machine.config.plan import Plan
 
 MANIFEST_BYTES_MAX: Final = 1 << 20
 INSTALLED_CONFIG: Final = MACHINE_DIRECTORY / "master.toml"
@@ -168,7 +165,7 @@ def restore(
     Stop all masters and NATS servers of the old pool first, or VMs may run twice (split brain).
     You are asked to confirm that, unless --yes is given.
     """
-    terminal, replaced = Terminal(is_json=as_json), None
+    terminal, plan = Terminal(is_json=as_json), None
     if bool(file) == bool(store) or (file and (key_file or restore_point)):
         raise UsageError("specify either FILE, or --from with its --key-file and --restore-point")
     if not (is_new := config == INSTALLED_CONFIG and not os.path.exists(config)):
@@ -181,12 +178,14 @@ def restore(
             f"backup of {manifest.created_at}: {manifest.events} events of the pool {manifest.pool}"
         )
         if is_new:
-            replaced = install_master(
+            plan = install_master(
                 archive, name=name, address=address, bridge=bridge, is_confirmed=yes
             )
         awaited = _restore_archive(archive, manifest, config, is_confirmed=yes or is_new)
     terminal.print_text("The event log is restored.", "green")
-    entries = _finish(context, terminal, replaced)
+    entries = (
+        finish_replacement(context, terminal, plan) if plan else await_report(context, terminal)
+    )
     terminal.print_json({**asdict(manifest), "hosts": awaited, "report": entries})
 
 
@@ -213,26 +212,13 @@ def _restore_archive(
         return asyncio.run(_restore(location, extract_log(archive, Path(staging)), manifest))
 
 
-def _finish(context: typer.Context, terminal: Terminal, replaced: "Plan | None") -> Entries | None:
-    """Remove the masters of `replaced`, and print and return the report.
-
-    On a new machine, the command does not wait for the other hosts, which may be lost too.
-    """
-    if replaced is None:
-        return await_report(context, terminal)
-    remove_former_masters(context, terminal, replaced)
-    entries = await_report(context, terminal, timeout_s=0.0)
-    if replaced.masters > 1:
-        terminal.print_text("The next two machines that join become masters: `vmpool pool token`.")
-    return entries
-
-
 def _assert_empty(replica: Path) -> None:
     """Raise an `OperationError` if this master still has a log replica or a log archive."""
     if replica.exists():
         raise OperationError(
             f"this master has a log replica at {replica}, which may be newer than the backup: "
-            "restore it with `vmpool log restore --from-replica`, or move it away if it is unusable"
+            "run `vmpool pool recover` if the other masters are lost, and otherwise `vmpool log "
+            "restore --from-replica`. Move the replica away only if it is unusable"
         )
     if any((old := replica.with_name(ARCHIVE)).glob("*")):
         raise OperationError(f"this master has a log archive at {old}: move it away first")

@@ -1,4 +1,4 @@
-"""The additional steps of `vmpool pool restore` on a machine that is in no pool."""
+"""The steps of `vmpool pool restore` and `recover` in which one master replaces the others."""
 
 import socket
 import tarfile
@@ -9,6 +9,7 @@ import typer
 
 from vmpool.cli.pool.bridge import offer_bridge
 from vmpool.cli.pool.removal import declare_dead
+from vmpool.cli.pool.restore_report import Entries, await_report
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ClientError, OperationError
 from vmpool.client.options import pool_session
@@ -28,7 +29,7 @@ def install_master(
     """Ask for confirmation, and install this machine as the only master of a backup's pool.
 
     Returns:
-        The plan at the time of the backup.
+        The plan without the former masters.
     """
     from vmpool.machine.config.machine_files import Identity
     from vmpool.machine.config.plan import Machine
@@ -59,12 +60,24 @@ def install_master(
             "this machine is now a master, but has no systemd: keep `vmpool pool run` running, and "
             "repeat this command"
         )
-    return saved.plan
+    return plan
 
 
-def remove_former_masters(context: typer.Context, terminal: Terminal, plan: "Plan") -> None:
-    """Remove the hosts of the masters in `plan` from the restored pool, once it has a leader."""
-    former, deadline = {x.uuid for x in plan.master_machines}, time.monotonic() + LEADER_TIMEOUT_S
+def finish_replacement(context: typer.Context, terminal: Terminal, plan: "Plan") -> Entries | None:
+    """Remove the masters that `plan` lists as replaced, and print and return the report.
+
+    This does not wait for the other hosts, which may be lost too.
+    """
+    _remove_former_masters(context, terminal, {x.uuid for x in plan.machines if x.replaced_at_s})
+    entries = await_report(context, terminal, timeout_s=0.0)
+    if plan.masters > 1:
+        terminal.print_text("The next two machines that join become masters: `vmpool pool token`.")
+    return entries
+
+
+def _remove_former_masters(context: typer.Context, terminal: Terminal, former: set[str]) -> None:
+    """Remove the hosts with these UUIDs from the restored pool, once it has a leader."""
+    deadline = time.monotonic() + LEADER_TIMEOUT_S
     terminal.print_text("Removing the former masters.", "dim")
     while True:
         try:
@@ -72,7 +85,7 @@ def remove_former_masters(context: typer.Context, terminal: Terminal, plan: "Pla
                 hosts = client.call("host.get_all_records")
                 lost = {ref: x["name_label"] for ref, x in hosts.items() if x["uuid"] in former}
                 for ref, name in lost.items():
-                    declare_dead(client, ref, name, "replaced by a pool restore")
+                    declare_dead(client, ref, name, "replaced as a master, and confirmed to be off")
                 for ref in lost:
                     client.call("host.destroy", ref)
         except ClientError as error:

@@ -10,10 +10,12 @@ the certificate revocation list (CRL) starts at a time that does not depend on t
 
 import secrets
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import (
@@ -167,6 +169,16 @@ class Authority(Struct):
         if revocations and serials <= known and crl_expiry(revocations) >= self.expires_at:
             return revocations
         return self.sign_crl(sorted(serials | known), revocations)
+
+    def serials_revoked_by(self, crl: bytes) -> set[int]:
+        """Return the serial numbers in an untrusted PEM CRL; none unless this CA has signed it."""
+        key = self._parsed_certificate.public_key()
+        assert isinstance(key, ec.EllipticCurvePublicKey)
+        with suppress(ValueError, UnsupportedAlgorithm, x509.InvalidVersion):
+            parsed = x509.load_pem_x509_crl(crl)
+            if parsed.is_signature_valid(key):
+                return {each.serial_number for each in parsed}
+        return set()
 
     @property
     def _parsed_certificate(self) -> x509.Certificate:

@@ -266,6 +266,11 @@ def master_files(
     return found | plan_dependent_files(plan, machine, layout) | units
 
 
+def arbiter_files(plan: Plan, machine: Machine) -> dict[Path, bytes]:
+    """Return the configuration and the systemd unit of the arbiter, by relative path."""
+    return {ARBITER: nats_text(plan, machine, is_arbiter=True).encode()} | _unit_files(ARBITER_UNIT)
+
+
 def _unit_files(*names: str) -> dict[Path, bytes]:
     return {SYSTEMD / name: (UNITS / name).read_bytes() for name in names}
 

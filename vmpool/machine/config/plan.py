@@ -85,6 +85,7 @@ class Machine(Struct, kw_only=True):
             this machine by its UUID.
         qemu_serials: QEMU's own certificates.
         nats_keys: the fingerprints of the keys of its nats-server.
+        replaced_at_s: the Unix time at which a restore or a recovery replaced this master, or 0.
     """
 
     name: str
@@ -103,6 +104,7 @@ class Machine(Struct, kw_only=True):
     is_namesake: bool = False
     qemu_serials: list[int] = []
     nats_keys: list[str] = []
+    replaced_at_s: float = 0.0
 
     def __post_init__(self) -> None:
         """Validate the fields that are used in paths, in addresses and in nats.conf.
@@ -685,6 +687,7 @@ def _merge_machine(mine: Machine, other: Machine) -> Machine:
         nats_keys=sorted({*mine.nats_keys, *other.nats_keys}),
         is_revoked=mine.is_revoked or other.is_revoked,
         is_added=mine.is_added or other.is_added,
+        replaced_at_s=max(mine.replaced_at_s, other.replaced_at_s),
     )
 
 

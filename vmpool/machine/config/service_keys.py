@@ -168,14 +168,19 @@ def with_certificates(plan: Plan, machine: Machine, certificates: Mapping[str, s
     """Return the plan with the serial numbers of a machine's new certificates.
 
     `certificates` holds PEM texts by service name. The CRLs are updated too, so that libvirt's CRL
-    lists the new QEMU certificate.
+    lists the new QEMU certificate. The key of a nats-server is recorded too, because the routes
+    accept even a revoked master's key while that of a new master is unknown.
     """
+    nats_keys = {*machine.nats_keys}
+    if certificate := certificates.get(Service.NATS):
+        nats_keys.add(key_fingerprint(x509.load_pem_x509_certificate(certificate.encode())))
     serials = {service: serial_of(each) for service, each in certificates.items()}
     qemu_serials = [serial for service, serial in serials.items() if service == Service.QEMU]
     changed = replace(
         machine,
         serials=[*machine.serials, *serials.values()],
         qemu_serials=[*machine.qemu_serials, *qemu_serials],
+        nats_keys=sorted(nats_keys),
     )
     return with_revocations(with_machine(plan, changed))
 
@@ -200,9 +205,7 @@ def issue_keys(
         The updated plan and the key pairs.
     """
     certificates = sign_keys(plan, machine, public_keys(private))
-    keys = make_key_pairs(private, certificates)
-    plan = with_certificates(plan, machine, certificates)
-    return with_nats_key(plan, machine.uuid, keys), keys
+    return with_certificates(plan, machine, certificates), make_key_pairs(private, certificates)
 
 
 def nats_fingerprint(installed: ServiceKeys) -> str:

@@ -73,8 +73,8 @@ from vmpool.machine.doctor.qemu import (
     check_qemu_access,
     check_secure_boot_certificates,
 )
-from vmpool.machine.joining.api_redirect import API_PORT
 from vmpool.machine.joining.client import is_removed
+from vmpool.machine.joining.messages import API_PORT
 from vmpool.machine.system.services import NATS
 from vmpool.machine.system.storage import why_unusable
 

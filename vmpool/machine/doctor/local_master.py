@@ -93,7 +93,8 @@ def check_event_log(config: MasterConfig) -> Iterator[Finding]:
         yield Finding(
             "error",
             text,
-            f"a majority of the masters must be running; on this machine, check {service_log_hint(NATS)}",
+            f"a majority of the masters must be running; on this machine, check "
+            f"{service_log_hint(NATS)}. If the others are lost for good, run `vmpool pool recover`",
         )
         yield from check_log_store(ROOT / NATS_STORE, config.pool)
         return

@@ -39,9 +39,9 @@ from shared.xenapi.errors import HostIsSlave, HostStillBooting, SessionInvalid, 
 from shared.xenapi.paths import AUTHORITY_PATH, PER_HOST_PATHS, handler_path
 from vmpool.machine.config.machine_files import CA_FILE, KEY_FILES, ROOT
 from vmpool.machine.config.service_keys import Service
+from vmpool.machine.joining.messages import API_PORT, REVOCATIONS_PATH
 from vmpool.machine.joining.plan_store import PlanStore
 
-API_PORT: Final = 443
 RESPONSE_TIMEOUT_S: Final = 5.0
 # A stale entry is harmless, because the previous leader redirects clients to the new one.
 LEADER_CACHE_TTL_S: Final = 0.5
@@ -73,9 +73,9 @@ def make_forwarder(store: PlanStore) -> Forwarder:
 def make_redirect_app(store: PlanStore, host_uuid: str) -> Starlette:
     """Return the HTTP application that redirects clients from this host to the leader.
 
-    /health and the CA certificate are served locally, PER_HOST_PATHS are proxied if possible, and
-    API calls are rejected as on a standby master. `host_uuid` is added to forwarded URLs that name
-    no host.
+    /health, the CA certificate and the CRL are served locally, PER_HOST_PATHS are proxied if
+    possible, and API calls are rejected as on a standby master. `host_uuid` is added to forwarded
+    URLs that name no host.
     """
     pool = _RedirectingApi(store)
     calls = make_app(pool, HttpLimits())
@@ -97,11 +97,15 @@ def make_redirect_app(store: PlanStore, host_uuid: str) -> Starlette:
     async def authority(_: Request) -> Response:
         return PlainTextResponse((await asyncio.to_thread(store.read)).authority.certificate)
 
+    async def revocations(_: Request) -> Response:
+        return PlainTextResponse((await asyncio.to_thread(store.read)).revocations)
+
     return Starlette(
         routes=[
             # Not redirected, because a load balancer must not mistake this machine for the leader.
             Route("/health", calls, methods=["GET"]),
             Route(AUTHORITY_PATH, authority),
+            Route(REVOCATIONS_PATH, revocations),
             Route(_ANY_PATH, redirect, methods=["GET", "PUT"]),
             Route(_ANY_PATH, calls, methods=["POST", "OPTIONS"]),
         ]

@@ -113,7 +113,7 @@ def _tls_context_for(token: JoinToken) -> ssl.SSLContext:
     Raises:
         DeployError: the certificate does not match the token's fingerprint.
     """
-    certificate = _request(token.address, AUTHORITY_PATH, _unverified_context(), b"", {}).decode()
+    certificate = _request(token.address, AUTHORITY_PATH, unverified_context(), b"", {}).decode()
     try:
         matches = Authority(certificate).fingerprint == token.fingerprint
     except ValueError:
@@ -186,7 +186,7 @@ def _usable_authority(address: str, known: Authority) -> str:
     """
     if known.expires_at > datetime.now(UTC):
         return known.certificate
-    offered = _request(address, AUTHORITY_PATH, _unverified_context(), b"", {})
+    offered = _request(address, AUTHORITY_PATH, unverified_context(), b"", {})
     return known.with_renewal(offered.decode(errors="replace")).certificate
 
 
@@ -290,7 +290,7 @@ def _round_trip(
     return _round_trip(connection, path, body, headers)
 
 
-def _unverified_context() -> ssl.SSLContext:
+def unverified_context() -> ssl.SSLContext:
     """Return a context for downloading the CA certificate, which the caller checks by its key."""
     context = ssl.create_default_context()
     context.check_hostname = False

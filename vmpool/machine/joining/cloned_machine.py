@@ -14,7 +14,7 @@ from host_agent.shell.machine import is_clone, store_identity
 from shared.tls.trust import request_pool_certificate
 from vmpool.machine.config.machine_files import ROOT, Identity
 from vmpool.machine.config.plan import DeployError, Machine, Plan
-from vmpool.machine.joining.api_redirect import API_PORT
+from vmpool.machine.joining.messages import API_PORT
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.system.addresses import has_address_conflict
 from vmpool.machine.system.services import SERVICES, has_systemd, run_and_log, unit_file

@@ -128,7 +128,7 @@ def new_token(store: PlanStore, creator: str = "") -> str:
         DeployError: this machine is not a master, or the pool has too few masters and this is not
             its first master.
     """
-    plan, me = _require_master(store)
+    plan, me = require_master(store)
     first = plan.master_machines[0]
     if plan.lacks_masters and me != first:
         # Otherwise two masters could each admit a different third master.
@@ -151,7 +151,7 @@ def prepare_storage_change(location: str, *, allow_local: bool) -> Plan:
     Raises:
         DeployError: the location cannot be shared, or this machine is not a master.
     """
-    plan, _ = _require_master(PlanStore())
+    plan, _ = require_master(PlanStore())
     plan = with_changed_storage(plan, location)
     write_marker(location, plan.authority.fingerprint, allow_local=allow_local)
     return plan
@@ -173,7 +173,7 @@ def revoke_machine(name: str) -> bool:
             is not a master.
     """
     store = PlanStore()
-    plan, me = _require_master(store)
+    plan, me = require_master(store)
     machine = plan.member(name)
     if machine is None:
         raise DeployError(f"the pool has no machine {name}")
@@ -185,7 +185,7 @@ def revoke_machine(name: str) -> bool:
     return plan.is_master(machine)
 
 
-def _require_master(store: PlanStore) -> tuple[Plan, Machine]:
+def require_master(store: PlanStore) -> tuple[Plan, Machine]:
     """Return the plan and this machine's entry; raise DeployError unless it is a master."""
     plan = store.read()
     me = plan.member_by_host_key(Identity.load(ROOT).host.public)

@@ -17,6 +17,9 @@ EARLIER_BUILD_JOIN_PATHS: Final = ("/join", "/v1/join")
 MEMBER_PATH: Final = "/member"
 STORAGE_PATH: Final = "/storage"
 PACKAGE_PATH: Final = "/package"
+# A master's machine serves this path on the membership port, and other machines on API_PORT.
+REVOCATIONS_PATH: Final = "/revocations"
+API_PORT: Final = 443
 # The HTTP status for a revoked machine. Every other rejection has the status 403.
 STATUS_REVOKED: Final = 410
 

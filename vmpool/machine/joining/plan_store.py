@@ -19,12 +19,13 @@ from msgspec.structs import replace
 from shared.process.files import remove_durably
 from shared.protocol.password_file import read_password_file
 from vmpool.machine.config.certificate_authority import longer_crl
-from vmpool.machine.config.machine_files import ETC, NEW_PLAN, write_private
-from vmpool.machine.config.plan import DeployError, Plan, merge, parse_plan
+from vmpool.machine.config.machine_files import ETC, NEW_PLAN, Identity, write_private
+from vmpool.machine.config.plan import DeployError, Machine, Plan, merge, parse_plan
 
 PLAN: Final = ETC / "plan.json"
 TOKENS: Final = ETC / "tokens.json"
 LOCK: Final = ETC / "plan.lock"
+REVOCATION_PROOF: Final = ETC / "revocation.pem"
 TOKEN_LIFETIME_S: Final = 3_600
 
 
@@ -106,6 +107,22 @@ class PlanStore:
             return merge(mine, theirs) if theirs.has_secrets else mine  # Ignore a host's view.
 
         return self.change(merged)
+
+    def own_machine(self, plan: Plan) -> Machine | None:
+        """Return the plan's member that has this machine's keys, or None if there is none."""
+        return plan.member_by_host_key(Identity.load(self._root).host.public)
+
+    def revocation_proof(self) -> bytes:
+        """Return the stored CRL that revokes this machine (revocation.py), or b"" if there is none."""
+        try:
+            return (self._root / REVOCATION_PROOF).read_bytes()
+        except FileNotFoundError:
+            return b""
+
+    def store_revocation_proof(self, crl: bytes) -> None:
+        """Store the CRL for `revocation_proof`."""
+        with self._locked():
+            write_private(self._root / REVOCATION_PROOF, crl)
 
     def new_token(self, creator: str = "") -> str:
         """Create and store the secret of a single-use join token that is valid for one hour.

@@ -13,7 +13,7 @@ from shared.process.programs import run_program
 from vmpool.machine.config.machine_files import ETC
 from vmpool.machine.config.nats_config import ARBITER_PORT, CLIENT_PORT, CLUSTER_PORT
 from vmpool.machine.config.plan import DeployError
-from vmpool.machine.joining.api_redirect import API_PORT
+from vmpool.machine.joining.messages import API_PORT
 
 RESPONSE_TIMEOUT_S: Final = 3.0
 # Any machine may become a master.

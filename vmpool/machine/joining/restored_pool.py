@@ -6,6 +6,7 @@ revoked, and the next machines that join become masters. Other hosts remain memb
 """
 
 import tarfile
+import time
 import tomllib
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,6 +19,7 @@ from vmpool.machine.config.backup_files import FILE_BYTES_MAX, POOL_FILE_SETTING
 from vmpool.machine.config.machine_files import ARBITER, ETC, MASTER, NEW_PLAN
 from vmpool.machine.config.plan import (
     DeployError,
+    Machine,
     Plan,
     parse_plan,
     with_revocations,
@@ -79,9 +81,17 @@ def read_saved_pool(archive: tarfile.TarFile) -> SavedPool:
     return SavedPool(plan=parse_plan(plan), settings=settings, files=files)
 
 
-def without_masters(plan: Plan) -> Plan:
-    """Return the plan with all masters revoked, and no other machine promoted."""
-    machines = [replace(x, is_revoked=x.is_revoked or plan.is_master(x)) for x in plan.machines]
+def without_masters(plan: Plan, survivor: Machine | None = None) -> Plan:
+    """Return the plan with all masters but `survivor` revoked, and no other machine promoted.
+
+    The survivor becomes the first master, and runs the arbiter until two more have joined.
+    """
+    lost = {x.uuid for x in plan.master_machines} - {survivor.uuid if survivor else ""}
+    machines = [
+        replace(x, is_revoked=True, replaced_at_s=time.time()) if x.uuid in lost else x
+        for x in plan.machines
+    ]
+    leading, arbiter = ([survivor.master_id], survivor.name) if survivor else ([], "")
     return with_revocations(
-        replace(without_installation(plan), machines=machines, leading=[], arbiter="")
+        replace(without_installation(plan), machines=machines, leading=leading, arbiter=arbiter)
     )

@@ -60,6 +60,7 @@ from vmpool.machine.joining.messages import (
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
+    REVOCATIONS_PATH,
     STATUS_REVOKED,
     STORAGE_PATH,
     JoinRequest,
@@ -69,6 +70,7 @@ from vmpool.machine.joining.messages import (
     StorageResponse,
 )
 from vmpool.machine.joining.plan_store import PlanStore
+from vmpool.machine.joining.revocation import Leave, receive_revocations
 
 STATUS_REJECTED: Final = 403
 BODY_BYTES_MAX: Final = 64 * 1024
@@ -99,10 +101,11 @@ def is_creator_revoked(store: PlanStore, creator: str) -> bool:
         ) from error
 
 
-def make_app(store: PlanStore, packages: Path) -> Starlette:
+def make_app(store: PlanStore, packages: Path, leave: Leave | None = None) -> Starlette:
     """Return the HTTP application of the membership protocol.
 
-    `packages` is the directory of update packages, whose file names are their digests.
+    `packages` is the directory of update packages, whose file names are their digests. `leave` is
+    called when a request proves that this machine is revoked.
     """
 
     async def authority(_: Request) -> Response:
@@ -133,6 +136,7 @@ def make_app(store: PlanStore, packages: Path) -> Starlette:
     return Starlette(
         routes=[
             Route(AUTHORITY_PATH, authority),
+            Route(REVOCATIONS_PATH, partial(_exchange_crls, store, leave), methods=["GET", "POST"]),
             Route(f"{PACKAGE_PATH}/{{digest}}", package),
             Route(STORAGE_PATH, storage, methods=["POST"]),
             Route(JOIN_PATH, join, methods=["POST"]),
@@ -155,6 +159,19 @@ async def _respond(request: Request, handler: Callable[[bytes, str], Struct]) ->
             str(error), STATUS_REVOKED if isinstance(error, Revoked) else STATUS_REJECTED
         )
     return Response(msgspec.json.encode(result), media_type="application/json")
+
+
+async def _exchange_crls(store: PlanStore, leave: Leave | None, request: Request) -> Response:
+    """Return the pool's CRL, or accept one that may revoke this machine (revocation.py)."""
+    if request.method != "POST":
+        return PlainTextResponse((await asyncio.to_thread(store.read)).revocations)
+    try:
+        crl = await _read_body(request)
+        if await asyncio.to_thread(receive_revocations, store, crl) and leave:
+            await leave()
+    except DeployError as error:
+        return PlainTextResponse(str(error), STATUS_REJECTED)
+    return Response()
 
 
 async def _refuse_earlier_build(_: Request) -> Response:

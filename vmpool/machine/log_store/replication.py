@@ -6,13 +6,13 @@ JetStream's Raft meta group, and then raises each stream's replica count to thre
 and the arbiter, it only removes the servers of former masters.
 
 Safety:
-- No server is removed before the servers of all masters are current voters, which preserves the
-  quorum.
+- No server is removed unless the current voters that remain are a quorum.
 - No server is removed while it has the only replica of a stream.
 """
 
+import asyncio
 from collections.abc import Collection
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -29,6 +29,9 @@ from vmpool.machine.config.nats_config import CLIENT_PORT, SERVER
 from vmpool.machine.config.plan import MASTERS, Machine, Plan
 
 RESPONSE_TIMEOUT_S: Final = 5.0
+# Allows for an election, because the voter to be removed may have been the leader.
+REMOVAL_TIMEOUT_S: Final = 30.0
+RETRY_DELAY_S: Final = 0.5
 # JetStream's error code for a server whose removal is in progress or complete.
 NO_MEMBER: Final = 10044
 
@@ -60,22 +63,41 @@ def replaced_masters(plan: Plan) -> set[str]:
 def surplus_voters(
     voters: Collection[Voter], masters: Collection[str], replaced: Collection[str]
 ) -> list[Voter] | None:
-    """Return the voters to remove, or None until all masters are current voters.
+    """Return the voters to remove, or None if that is not safe yet.
 
-    With three masters, these are all other voters. With fewer, they are the `replaced` ones.
+    With three masters, these are all other voters, once all masters are current voters. With fewer,
+    they are the `replaced` ones, once a majority of the others is current.
     """
+    if len(masters) < MASTERS:
+        staying = [each for each in voters if each.name not in replaced]
+        has_quorum = 2 * sum(each.is_current for each in staying) > len(staying)
+        return [each for each in voters if each not in staying] if has_quorum else None
     if not {*masters} <= {each.name for each in voters if each.is_current}:
         return None
-    if len(masters) < MASTERS:
-        return [each for each in voters if each.name in replaced]
     return [each for each in voters if each.name not in masters]
+
+
+async def remove_replaced_voters(plan: Plan, machine: Machine) -> None:
+    """Remove the `replaced_masters` from the voters, before their replacement can become one.
+
+    With both as voters, the loss of the replacement would end the quorum. A failure is only logged,
+    and `replicate` then removes them later.
+    """
+    with suppress(TimeoutError):
+        async with asyncio.timeout(REMOVAL_TIMEOUT_S):
+            while True:
+                with suppress(BusUnavailable):
+                    if await replicate(plan, machine):
+                        return
+                await asyncio.sleep(RETRY_DELAY_S)
+    log.warning("nats.replaced_voter_remains", servers=sorted(replaced_masters(plan)))
 
 
 async def replicate(plan: Plan, machine: Machine) -> bool:
     """Expand the NATS streams to three replicas, and return whether all replicas are current.
 
     Raft voters that are not masters, such as the arbiter, are removed first. Nothing is changed
-    until all masters are current voters and streams exist. If a voter to be removed has the only
+    until `surplus_voters` permits it and streams exist. If a voter to be removed has the only
     replica of a stream, an error is logged and the result is False.
 
     With fewer than three masters, only the `replaced_masters` are removed, and the result is True

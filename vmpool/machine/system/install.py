@@ -15,6 +15,7 @@ from vmpool.machine.config.machine_files import (
     ROOT,
     Identity,
     MachineLayout,
+    arbiter_files,
     machine_files,
     master_files,
     write_private,
@@ -94,6 +95,11 @@ def install_master(plan: Plan, machine: Machine) -> None:
         DeployError: `deploy/install.sh` fails, for example because a requirement is not met.
     """
     _install_files(master_files(plan, machine))
+
+
+def install_arbiter(plan: Plan, machine: Machine) -> None:
+    """Install the arbiter on this master, and start it. Raises DeployError if that fails."""
+    _install_files(arbiter_files(plan, machine))
 
 
 def _install_files(files: Mapping[Path, bytes]) -> None:

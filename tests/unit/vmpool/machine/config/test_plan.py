@@ -126,6 +126,8 @@ def test_a_removed_master_of_a_small_pool_votes_until_another_name_has_replaced_
 def test_the_arbiter_keeps_voting_when_a_replaced_master_stops() -> None:
     voters = [Voter(name, name, is_current=True) for name in ("n1", "n1-arbiter", "n2", "n3")]
     assert surplus_voters(voters, ["n1", "n3"], {"n2"}) == [voters[2]]
+    assert surplus_voters(voters[:3], ["n1", "n3"], {"n2"}) == [voters[2]], "before n3 votes"
+    voters[1] = Voter("n1-arbiter", "n1-arbiter", is_current=False)
     assert surplus_voters(voters[:3], ["n1", "n3"], {"n2"}) is None
 
 
