@@ -94,6 +94,7 @@ from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_m
 from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import RequestRouter, serving_requests
+from host_agent.shell.storage.exit_flush import flush_shared_files
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
@@ -122,7 +123,7 @@ CONNECT_TIMEOUT_S: Final = 30.0
 AUTO: Final = "auto"
 JOURNAL: Final = "journal.sqlite"
 INSTALLED_DATA_DIR: Final = Path("/var/lib/vmpool/agent")
-GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts)
+GUEST_FILES: Final = GuestFiles(guest_mounts, guest_images, shared_mounts, flush_shared_files)
 
 log = structlog.get_logger(__name__)
 
