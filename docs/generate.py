@@ -441,8 +441,8 @@ def _configuration_page() -> str:
         "The table shows seconds after a host's last lease renewal, with the default "
         "configuration. Without high availability, a host is declared dead after "
         f"{times.dead_after_s():g} s and its guests keep running. The last two columns show when "
-        "the host is declared dead if the leader fails together with it ([ADR "
-        "19](../explanation/adr/0019-witnesses.md)).",
+        "the host is declared dead if the leader fails together with it "
+        "([witnesses](../design/leases-and-fencing.md#witnesses)).",
         _table(TIMES_HEADER, [_times_row(times, timeout_s) for timeout_s in TIMEOUTS_S]),
         "## vmpool-agent",
         f"Environment variable prefix: `{host_agent.config.ENVIRONMENT_PREFIX}`.",

@@ -40,7 +40,7 @@ OTHER_HOST = "3f8e6b1c-7d52-4a09-9c1e-5b2a8d4f6e71"
 PASSWORD = "secret" * 4
 PASSWORDS = dict.fromkeys(("MASTER_PASSWORD", "HOST1_PASSWORD", "CONSUMER1_PASSWORD"), PASSWORD)
 LINK = re.compile(r"\[([^\]]*)\]\(([^)#\s]+)(#[^)]*)?\)")
-PAGE = re.compile(r"\bdocs/[\w/.-]+\.md")
+PAGE = re.compile(r"\b(docs/[\w/.-]+\.md)(?:#([\w-]+))?")
 # Matches a module's file name, and the name that precedes it in "`Name` (module.py)".
 MODULE = re.compile(r"(?:`@?(\w+)`\s+\()?([\w/]+\.py)\b")
 INSTALLED_PACKAGES = ("pool_master", "host_agent", "vmpool", "shared", "deploy")
@@ -135,7 +135,7 @@ def defines(module: Path, name: str) -> bool:
     return not name or bool(re.search(definition, module.read_text(), re.MULTILINE))
 
 
-def test_every_page_that_the_code_names_exists() -> None:
+def test_every_page_and_section_that_the_code_names_exists() -> None:
     named = {
         name
         for path in text_files()
@@ -143,7 +143,8 @@ def test_every_page_that_the_code_names_exists() -> None:
         for name in PAGE.findall(path.read_text(encoding="utf-8"))
     }
     assert len(named) > 10
-    assert [name for name in sorted(named) if not (ROOT / name).exists()] == []
+    assert [name for name, _ in sorted(named) if not (ROOT / name).exists()] == []
+    assert [(name, x) for name, x in sorted(named) if x and x not in anchors_of(ROOT / name)] == []
 
 
 def test_a_name_that_links_to_code_is_defined_there() -> None:

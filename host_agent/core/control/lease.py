@@ -12,7 +12,8 @@ The passage of time leads from each state to the next, and a grant leads back to
   covers the pool's HA timeout. Promises of peers can extend it (a lease extension).
 - `Lapsed`, until `fence_at`: the same, for a last attempt to get a lease or promises.
 - `MustFence`: the agent stops the guests. If it has not done so by `watchdog_at`, the watchdog
-  does. The guests are frozen, so that they can resume if the whole network was down (ADR 62).
+  does. The guests are frozen, so that they can resume if the whole network was down
+  (docs/design/leases-and-fencing.md#freezing).
 
 Timeline after the last successful renewal, without promises:
 

@@ -6,7 +6,7 @@ That machine may be a developer's, with a lab on it, and the device may belong t
 Mechanism: the devices are described by sysfs, and are never opened here. The search is repeated
 while high availability is on, because a driver may load late and systemd's settings may change.
 
-Safety (ADR 108):
+Safety (docs/design/leases-and-fencing.md#the-kernel-watchdog):
 
 - Only the system service of the machine's real init process searches or loads a module.
 - A device is skipped if systemd is configured to use it, or unless it can be disarmed again.

@@ -1,4 +1,6 @@
-"""Storage heartbeats on the NFS shares of further SRs, which only report failovers (ADR 117).
+"""Storage heartbeats on the NFS shares of further SRs, which only report failovers.
+
+See docs/design/leases-and-fencing.md#the-storage-heartbeat.
 
 Problem: a frozen guest keeps the locks on its disks. If its share responds, the host must either
 learn through that share whether the VM is being restarted elsewhere, or kill the guest.

@@ -18,7 +18,7 @@ line:
 - `device_timeout_s`: the timeout of the hardware watchdog, which follows the pool's HA timeout.
 - `device`: the device in use, for the next agent. This process gets its device as an argument.
 
-Safety (ADR 96):
+Safety (docs/design/leases-and-fencing.md#the-watchdog-process):
 
 - The main thread only reads the clock and the orders, and sends signals. All other I/O runs in
   worker threads, so it cannot delay or prevent a freeze or a kill by blocking or failing.

@@ -3,7 +3,7 @@
 Problem: on some machines /dev/kvm can be opened, but guests fail, or run slower than emulated ones.
 The time that a guest takes to boot does not identify them, because a loaded server is slow too.
 
-Mechanism: emulation is selected only on evidence that does not depend on time (ADR 108):
+Mechanism: emulation is selected only on evidence that does not depend on time:
 
 - KVM has no hardware support. Software implementations, such as PVM, interpret a guest's firmware.
 - A probe guest fails under KVM, but not under emulation. It is a boot sector that makes QEMU exit

@@ -1,4 +1,6 @@
-"""Postpones a failover that could restart no VM, while the leader may itself be isolated (ADR 117).
+"""Postpones a failover that could restart no VM, while the leader may itself be isolated.
+
+See docs/design/leases-and-fencing.md#freezing.
 
 Problem: a pool with a single master keeps its leader when the whole network is down, and the host
 on the leader's machine keeps its lease. The leader would declare all other hosts dead. That kills

@@ -3,7 +3,8 @@
 The failover plan (ha/planner.py) considers only capacity. But only a leader restarts VMs, and a
 leader needs a majority of the masters that store the log. Hosts usually run those masters too, so
 some of the failures that the plan tolerates leave no leader. Witnesses do not change this count:
-they are the same masters, and affect only how soon a new leader may restart VMs (ADR 19).
+they are the same masters, and affect only how soon a new leader may restart VMs
+(docs/design/leases-and-fencing.md#witnesses).
 
 The state of the masters is not in the log, so the API's shell supplies it.
 """

@@ -6,7 +6,7 @@ risks split brain. A leader must keep granting during a NATS election, so that l
 is long, and always waiting for it would delay failover.
 
 Mechanism: each renewal of the leader key names *witnesses*, which are other masters that keep
-promising to remember the leader (ADR 19). After it has sent a renewal, a leader may grant:
+promising to remember the leader. After it has sent a renewal, a leader may grant:
 
 - for `authority_s`, if the renewal names no witnesses;
 - for PROMISE_S if it names witnesses, and beyond that only while one of their promises is valid, up

@@ -1,4 +1,4 @@
-"""The messaging of the witness protocol (ADR 19), whose rules are in core/leases/authority.py.
+"""The messaging of the witness protocol, whose rules are in core/leases/authority.py.
 
 Problem: a leader must keep granting leases while it cannot renew the leader key, and its successor
 must know how long to wait for it to stop.

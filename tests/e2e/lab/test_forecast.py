@@ -147,5 +147,5 @@ def restore(machines: Sequence[BootedMachine], victim: BootedMachine, guests: li
     victim.vmpool("host", "enable", victim.name)
     for name in guests:
         victim.vmpool("vm", "migrate", name, "--to", victim.name)
-    # Fixed delay: a master that has just started is not yet a witness (ADR 19).
+    # Fixed delay: a master that has just started is not yet a witness.
     time.sleep(WARM_UP_S)

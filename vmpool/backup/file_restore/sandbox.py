@@ -167,7 +167,7 @@ def _mount_options(files: dict[str, Path], scratch_bytes: int) -> Iterator[str]:
     for inside, outside in files.items():
         yield from ("--ro-bind", str(outside), inside)
     yield from ("--proc", "/proc", "--dev", "/dev")
-    # A software implementation of KVM can pause the helper VM forever (ADR 108).
+    # A software implementation of KVM can pause the helper VM forever.
     if check_hardware_support() is None:
         yield from ("--dev-bind-try", str(_KVM), str(_KVM))
     yield from ("--perms", "1777", "--size", str(scratch_bytes), "--tmpfs", _SCRATCH)

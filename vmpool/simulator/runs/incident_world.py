@@ -79,7 +79,7 @@ POLL_INTERVAL_S: Final = 0.25
 # The limit for the election of a leader, and again for the first reports of all hosts.
 START_TIMEOUT_S: Final = 60.0
 # A real pool's masters were started long ago. A master that has just started is not yet a witness,
-# so the successor of a failed leader would wait 19 s longer before it declares a host dead (ADR 19).
+# so the successor of a failed leader would wait 19 s longer before it declares a host dead.
 # Wait this long after `start_pool` if times matter.
 WARM_UP_S: Final = 40.0
 # The time that the leader gets to act on those reports.
