@@ -374,7 +374,7 @@ async def _serve_requests(
             *([backends.luns.probe] if backends.luns else ()),
             *([backends.migration_checks] if backends.migration_checks else ()),
             *([x.synchronize] if (x := backends.drift or backends.frame_filter) else ()),
-            is_refused=lambda: agent.is_identity_refused,
+            may_answer=agent.lease.may_answer,
         )
         topic = Topics(config.pool).requests(config.host_uuid)
         async with streaming, serving_requests(bus, topic, router):

@@ -21,7 +21,7 @@ import structlog
 from msgspec import structs
 
 from host_agent.config import AgentConfig
-from host_agent.core.control.decoding import read_commands
+from host_agent.core.control.decoding import read_commands, read_log_mark
 from host_agent.core.control.outcomes import internal_error_report
 from host_agent.shell.commands.handlers import DepartureCleanups, Host
 from host_agent.shell.commands.post_install import PostInstallScripts
@@ -77,9 +77,7 @@ from shared.process.threads import is_thread_shortage
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     OLD_JOURNAL,
-    OTHER_BOOT,
     OTHER_MACHINE,
-    REPLACED,
     CommandFailed,
     CommandProgressed,
     DomainChange,
@@ -133,12 +131,10 @@ class Agent:
     Attributes:
         has_old_journal: the leader has rejected the command journal as outdated, so the next agent
             must start a new one.
-        is_identity_refused: the leader has taken another machine or boot for this host, and has
-            not granted a lease since.
         conditions: the host's conditions. Other parts of the agent can add their probes to it.
     """
 
-    has_old_journal = is_identity_refused = _has_opened_hypervisor = False
+    has_old_journal = _has_opened_hypervisor = False
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
     _vm_queues: VmQueues | None = None
@@ -514,14 +510,16 @@ class Agent:
     async def _receive_commands(self, vm_queues: VmQueues, tasks: anyio.abc.TaskGroup) -> None:
         """Receive and queue the leader's commands, and acknowledge each delivery immediately.
 
-        While `pending_commands_max` commands are pending, deliveries are dropped unacknowledged.
-        The leader resends a command until it has received the command's outcome. An undecodable
-        command is counted and, if possible, answered with a failure.
+        While `pending_commands_max` commands are pending, or the machine may be a clone, deliveries
+        are dropped unacknowledged. The leader resends a command until it has received the command's
+        outcome. An undecodable command is counted and, if possible, answered with a failure.
         """
 
         def receive(_topic: str, data: bytes) -> bytes | None:
-            if vm_queues.pending_count >= self._config.pending_commands_max:
+            is_full = vm_queues.pending_count >= self._config.pending_commands_max
+            if is_full or self.lease.may_be_clone():
                 return None  # The leader resends the commands.
+            self.lease.record_log_mark(read_log_mark(data))
             for read in read_commands(data):
                 if isinstance(read, HostCommand):
                     vm_queues.submit(read)
@@ -723,8 +721,6 @@ class Agent:
         machine or its command journal.
         """
         refusal = reply.reason if isinstance(reply, LeaseRefused) else ""
-        if refusal in {"", OTHER_MACHINE, OTHER_BOOT, REPLACED}:
-            self.is_identity_refused = bool(refusal)
         if refusal in {OTHER_MACHINE, OLD_JOURNAL}:
             self.has_old_journal = refusal == OLD_JOURNAL
             self.stop()

@@ -5,7 +5,7 @@ request of an unknown type, for example from a newer master, gets no response.
 
 A clone of the host's disk receives the same requests, and a master accepts the first response. The
 clone could supply outdated TPM state, or confirm a write that the host has not made. A machine
-therefore ignores all requests while the leader refuses its identity.
+therefore ignores all requests until a leader has accepted its boot as the host.
 """
 
 import asyncio
@@ -50,13 +50,13 @@ class RequestRouter:
     """Decodes each request, and dispatches it to the handler for its type.
 
     Args:
-        is_refused: returns whether the leader takes another machine or boot for this host.
+        may_answer: returns whether a leader has accepted this boot of the machine as the host.
     """
 
     def __init__(
-        self, *handlers: RequestHandler, is_refused: Callable[[], bool] = lambda: False
+        self, *handlers: RequestHandler, may_answer: Callable[[], bool] = lambda: True
     ) -> None:
-        self._is_refused = is_refused
+        self._may_answer = may_answer
         self._handlers: Final = {
             kind: handler for handler in handlers for kind in _request_types(handler)
         }
@@ -65,11 +65,11 @@ class RequestRouter:
     async def dispatch(self, topic: str, data: bytes) -> bytes | None:
         """Pass a request to its handler, and return the encoded response.
 
-        The result is None if the machine's identity is refused. It is also None, with a logged
+        The result is None if the machine may be a clone. It is also None, with a logged
         warning, if the request cannot be decoded or the handler raises XenApiError or
         HypervisorUnavailable. Other errors propagate.
         """
-        if self._is_refused():
+        if not self._may_answer():
             return None
         try:
             request: Any = decode(data, self._request_type)

@@ -261,7 +261,7 @@ POOL_LOG_REWOUND: Final = _MASTERS.notice(
     CRITICAL,
     "The event log has lost its latest changes, usually because a master was started from an older "
     "image. The pool verifies its guests and disks, as after a restore.",
-    remedy="[Read the report](../how-to/runbook/restore.md#read-the-report).",
+    remedy="See the [runbook](../how-to/runbook/older-image.md).",
 )
 POOL_ACCESS_ROLLED_BACK: Final = _MASTERS.notice(
     "POOL_ACCESS_ROLLED_BACK",

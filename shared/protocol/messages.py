@@ -43,6 +43,7 @@ from shared.protocol.guest import GuestLoad as GuestLoad
 from shared.protocol.guest import GuestsThawed as GuestsThawed
 from shared.protocol.guest import StorageStalled as StorageStalled
 from shared.protocol.hotplug import GrowDomain as GrowDomain
+from shared.protocol.log_mark import LogMark
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.memory_images import CommitResume as CommitResume
 from shared.protocol.memory_images import DiscardImage as DiscardImage
@@ -423,6 +424,9 @@ class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
 
     `observation` is the domain's state afterwards, or None if there is no domain. If `was_started`
     is False, nothing was changed and the domain was not read, so `observation` is meaningless.
+
+    `discarded` is the term and host epoch of a command that the host has discarded as outdated. The
+    failure counts only if they are current, because the leader otherwise sends the command again.
     """
 
     command_id: str
@@ -433,6 +437,7 @@ class CommandFailed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     parameters: tuple[str, ...] = ()
     observation: DomainObservation | None = None
     was_started: bool = True
+    discarded: tuple[int, int] | None = None
 
 
 class CommandProgressed(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -589,6 +594,7 @@ class CommandBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The commands for one host, in order. One batch is sent per host and event log commit."""
 
     commands: tuple[HostCommand, ...]
+    log_mark: LogMark | None = None
 
 
 class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -622,6 +628,8 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         wants_dependencies: The grant should contain `dependencies`.
         is_report_only: The agent cannot reach its hypervisor yet, and only reports `conditions`.
             The request is refused, and is no heartbeat.
+        log_mark: The newest mark that the host has received.
+        log_mark_age_s: The time since a lease has brought this agent a mark; infinity if none has.
     """
 
     host: str
@@ -646,6 +654,8 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     conditions: tuple[HostCondition, ...] | None = None
     wants_dependencies: bool = False
     is_report_only: bool = False
+    log_mark: LogMark | None = None
+    log_mark_age_s: float = 0.0
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -684,6 +694,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
             therefore not make a peer conclude that its guests are being restarted.
         protocol: The leader's PROTOCOL_VERSION.
         dependencies: The response to `wants_dependencies`.
+        log_mark: The end of the event log, or None while the leader does not trust its log yet.
     """
 
     term: int
@@ -702,6 +713,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     is_failover_postponed: bool = False
     protocol: int = 0
     dependencies: HostDependencies | None = None
+    log_mark: LogMark | None = None
 
 
 # The refusal reasons on which the agent or the machine service acts.
@@ -710,6 +722,7 @@ OTHER_MACHINE: Final = "other_machine"
 OTHER_BOOT: Final = "other_boot"
 OLD_JOURNAL: Final = "old_journal"
 REPLACED: Final = "replaced"
+REPORT_ONLY: Final = "report_only"
 
 
 class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -735,6 +748,7 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
       disk.
     - replaced: Another machine or boot has acted as this host in the meantime, so the frozen guests
       must be killed.
+    - report_only: The request has not asked for a lease. The machine may act as the host.
 
     An agent of a build before 0.2.0 gets an error message as the reason, which it logs. `protocol`
     is the leader's PROTOCOL_VERSION.

@@ -10,6 +10,7 @@ ENTRIES_MAX: Final = 500
 class EntryKind(StrEnum):
     """The section of a restore report to which an entry belongs."""
 
+    CAUSE = "cause"  # an active alert about a rewound event log
     WAITING = "waiting"  # the pool is still working on it
     DECISION = "decision"  # blocked until a person acts
     SECURITY = "security"  # an active alert about a lost secret or undone revocations

@@ -78,7 +78,11 @@ LARGEST: Final = tuple(
 # Nearly fills an object.
 MUCH: Final = {"x": "x" * (OBJECT_BYTES_MAX - 8_000)}
 # These methods block, or end the session that the next input needs.
-LEFT_OUT: Final = ("event.from", "event.next", "session.logout", "session.login_with_password")
+# After pool.declare_rewound, the pool would refuse most other calls.
+LEFT_OUT: Final = (
+    *("event.from", "event.next", "session.logout", "session.login_with_password"),
+    "pool.declare_rewound",
+)
 
 
 class FuzzedPool:

@@ -74,7 +74,11 @@ ROUTE_EVENTS: Final[dict[str, tuple[type, str]]] = {
     "/audit_log": (aev.AuditLogRead, ""),
 }
 # These methods end the session, need none, or wait. Other tests below call them.
-LEFT_OUT: Final = ("session.logout", "session.login_with_password", "event.next", "event.from")
+# After pool.declare_rewound, the pool would refuse most other calls.
+LEFT_OUT: Final = (
+    *("session.logout", "session.login_with_password", "event.next", "event.from"),
+    "pool.declare_rewound",
+)
 
 
 class Audited:

@@ -41,7 +41,9 @@ FROZEN: Final = {
         *("stalled-replication", "data-loss", "switch-outage", "power-failure", "no-operator"),
         "speed",
         # Keys in the agent's command journal.
-        *("leased_boot_id", "no_watchdog", "thaw_refused"),
+        *("leased_boot_id", "log_mark", "no_watchdog", "thaw_refused"),
+        # The purpose in the signatures of the marks that hosts store.
+        "log mark",
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
         # The subdirectory of an SR with TPM state.

@@ -9,6 +9,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.hash_chain import LOG_FORMAT
+from pool_master.core.log.restore_events import LogKeyCreated
 from pool_master.core.log.subject_events import SubjectCreated
 from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, encode_pool
 from pool_master.core.state.subject import SubjectConfig
@@ -77,6 +78,15 @@ def test_a_savepoint_file_has_the_state_but_no_password_hash(tmp_path: Path) -> 
     assert HASH.encode() not in saved.read_bytes()
     assert saved.stat().st_mode & 0o077 == 0
     assert encode_pool(load_incident(saved).pool) == encode_pool(load_incident(export).pool)
+
+
+async def test_a_pool_that_is_read_from_a_replica_lacks_the_key_of_its_log(tmp_path: Path) -> None:
+    key = LogKeyCreated(pool=installed().pool.record.ref, credential=HASH)
+    path = tmp_path / "master" / "log.sqlite"
+    await (await replica_without_old_records(path, extended(key))).close()
+    loaded = await asyncio.to_thread(load_incident, path)
+    assert HASH.encode() in encode_pool(installed(key).pool)
+    assert HASH.encode() not in encode_pool(loaded.pool)
 
 
 def test_a_run_without_a_restart_says_so(

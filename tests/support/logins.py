@@ -71,6 +71,7 @@ class LoginPool:
             writer=self,
             changes=ChangeNotifier(),
             is_current=lambda: True,
+            wait_until_trusted=lambda: asyncio.sleep(0, True),
             now=self.now,
             leadership_transfer=transfer,
         )

@@ -6,7 +6,7 @@ at most once, and must not start a guest that may be running elsewhere (I6, I14)
 Mechanism: `admit` applies these rules in order:
 
 1. A finished command is answered from the command journal, whichever leader sent it.
-2. A command is dropped if its term or host epoch is older than the highest seen, or if it would
+2. A command is discarded if its term or host epoch is older than the highest seen, or if it would
    start an incarnation older than the newest seen.
 3. A command that lets a guest run needs a lease. Without a lease it waits, unacknowledged, so that
    one late renewal does not fail a start. After the time limit it fails with HOST_NOT_LIVE.
@@ -16,9 +16,10 @@ Mechanism: `admit` applies these rules in order:
 The commands of one VM run in order of arrival. The exception is a command that stops the guest. It
 overtakes commands that are waiting for the guest to shut down, migrate or release a device.
 
-Safety: dropping a command loses nothing, because the current leader derives it from the event log
-again if it is still needed. The lease that ends a wait carries the host epoch, which shows whether
-the leader declared this host dead during the wait.
+Safety: discarding a command loses nothing, because the current leader derives it from the event log
+again if it is still needed. The host reports the discard, so the task fails if that leader's own
+command is outdated. The lease that ends a wait carries the host epoch, which shows whether the leader
+declared this host dead during the wait.
 """
 
 from collections.abc import Iterable
@@ -97,7 +98,7 @@ class Refuse:
 
 @dataclass(frozen=True, slots=True)
 class Stale:
-    """Decision: drop an outdated command without a report. `reason` is for the service log."""
+    """Decision: discard a command, because the host has seen a later value of `reason`."""
 
     reason: str
 

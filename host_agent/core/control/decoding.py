@@ -10,6 +10,7 @@ from msgspec import Raw, Struct
 
 from shared.protocol.codec import DecodeError, decode
 from shared.protocol.fields import struct_from
+from shared.protocol.log_mark import LogMark
 from shared.protocol.messages import CommandFailed, HostCommand
 from shared.xenapi.errors import NotImplementedInPool
 
@@ -27,6 +28,12 @@ class _Batch(Struct):
     """A CommandBatch whose commands have not been decoded yet."""
 
     commands: list[Raw] = []
+
+
+class _MarkedBatch(Struct):
+    """A CommandBatch without its commands."""
+
+    log_mark: LogMark | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +59,14 @@ def read_commands(data: bytes) -> list[HostCommand | UndecodableCommand]:
     except DecodeError as error:
         return [UndecodableCommand(str(error))]
     return [_decode_command(item) for item in batch.commands]
+
+
+def read_log_mark(data: bytes) -> LogMark | None:
+    """Return the mark of a CommandBatch, or None if it has none or is malformed."""
+    try:
+        return decode(data, _MarkedBatch).log_mark
+    except DecodeError:
+        return None
 
 
 def _decode_command(item: Raw) -> HostCommand | UndecodableCommand:

@@ -1,5 +1,7 @@
 """Builds the success and failure reports of commands."""
 
+from msgspec.structs import replace
+
 from shared.protocol.fields import struct_from
 from shared.protocol.messages import (
     CommandFailed,
@@ -7,8 +9,8 @@ from shared.protocol.messages import (
     DomainObservation,
     HostCommand,
 )
-from shared.protocol.storage import StorageObservation
-from shared.xenapi.errors import InternalError, XenApiError
+from shared.protocol.storage import StorageAction, StorageObservation
+from shared.xenapi.errors import InternalError, OperationNotAllowed, XenApiError
 
 
 def failure_report(
@@ -24,6 +26,23 @@ def failure_report(
         code=error.wire_code,
         parameters=error.parameters,
         observation=observation,
+    )
+
+
+def discard_report(command: HostCommand, reason: str, *, has_begun: bool) -> CommandFailed:
+    """Return the report that the host has discarded `command`, because its `reason` is outdated.
+
+    The state of a domain is not read. The next inventory reports it.
+    """
+    error = OperationNotAllowed(
+        f"the host has discarded the command, because it has seen a later {reason} than the pool's "
+        "event log has. If a master was started from an older image, follow "
+        "docs/how-to/runbook/older-image.md#if-the-pool-has-not-noticed"
+    )
+    return replace(
+        failure_report(command, error),
+        was_started=has_begun and isinstance(command.action, StorageAction),
+        discarded=(command.term, command.host_epoch),
     )
 
 

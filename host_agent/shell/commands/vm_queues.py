@@ -50,6 +50,7 @@ from host_agent.core.control.journal_state import (
     JournalChange,
     TermSeen,
 )
+from host_agent.core.control.outcomes import discard_report
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.ports.journal import Journal
@@ -91,6 +92,10 @@ class Lease(Protocol):
 
     def losses(self) -> int:
         """Return how many times the lease has been lost."""
+        ...
+
+    def has_log_mark(self) -> bool:
+        """Return whether a leader has sent a mark of its event log."""
         ...
 
     async def wait_changed(self, *, timeout_s: float) -> None:
@@ -350,8 +355,8 @@ class VmQueues:
         """Run, resume, refuse or drop the command, or repeat its outcome, as decided.
 
         A new command is journaled before it runs. The outcome of a command that is run, resumed or
-        refused is journaled and reported. A stale command is only counted and logged, and gets no
-        response.
+        refused is journaled and reported. A stale command is reported, but gets no outcome, because
+        the current leader may send it again.
         """
         outcome: CommandOutcome
         match admission:
@@ -362,6 +367,12 @@ class VmQueues:
             case Stale(reason=reason):
                 self._metrics.commands_skipped.labels("stale").inc()
                 log.info("command.stale", command=pending.command.command_id, reason=reason)
+                # A leader without marks would take the report for the outcome of its own delivery.
+                if self._lease.has_log_mark():
+                    has_begun = self._has_begun(pending)
+                    await self._reporter.repeat(
+                        discard_report(pending.command, reason, has_begun=has_begun)
+                    )
                 return
             case Refuse(code=code):
                 pending.is_resumed = pending.may_have_removed_domain = self._has_begun(pending)

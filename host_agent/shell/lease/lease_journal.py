@@ -22,6 +22,7 @@ from host_agent.shell.ports.notifier import Notifier
 from shared.process.threads import is_resource_shortage
 from shared.protocol.codec import decode, encode
 from shared.protocol.fencing_exemptions import NONE_UNBOUND
+from shared.protocol.log_mark import LogMark
 from shared.protocol.messages import LeaseGranted
 
 LEASE_KEY: Final = "lease"
@@ -34,6 +35,8 @@ NO_WATCHDOG_KEY: Final = "no_watchdog"
 # Not empty from a grant that refuses a thaw until all frozen guests have certainly been killed.
 # Key of stored data: do not reword.
 THAW_REFUSED_KEY: Final = "thaw_refused"
+# Key of stored data: do not reword.
+LOG_MARK_KEY: Final = "log_mark"
 PROMISES_KEY: Final = "promises"
 # The key in the promises entry for the longest remaining time. All other keys are peer UUIDs.
 LONGEST_PROMISE: Final = ""
@@ -48,11 +51,14 @@ class LeaseJournal:
     """The lease's entries in the agent's journal. The `record_` methods do not wait; `run` flushes.
 
     `durable` is the newest state whose peers and guest list would survive a restart of the agent.
+    `log_mark` is the newest mark of the event log that the host has received.
     """
 
     def __init__(self, journal: Journal, initial: LeaseGuard, boot_id: str) -> None:
         self._journal, self._boot_id = journal, boot_id
         self.durable = self._recorded = initial
+        stored = journal.state.lease_values.get(LOG_MARK_KEY)
+        self.log_mark = decode(bytes.fromhex(stored), LogMark) if stored else None
         self._is_dirty, self._dirtied = False, Notifier()
         # By peer, how long a promise would last after a reboot: according to the newest entry, and
         # to the shortest entry since the start of the latest sync and of the last completed sync.
@@ -95,6 +101,11 @@ class LeaseJournal:
         return self._journal.state.lease_values.get(BOOT_KEY, self._boot_id) != self._boot_id
 
     @property
+    def has_leased_boot(self) -> bool:
+        """Whether this boot of the machine has had a lease."""
+        return LEASE_KEY in self._journal.state.lease_values and not self.has_rebooted
+
+    @property
     def had_no_watchdog(self) -> bool:
         """Whether the host received its last lease without a watchdog."""
         return bool(self._journal.state.lease_values.get(NO_WATCHDOG_KEY))
@@ -117,6 +128,12 @@ class LeaseJournal:
         if term > self._journal.state.highest_term:
             self._write_behind(TermSeen(term=term))
 
+    def record_log_mark(self, mark: LogMark | None) -> None:
+        """Record a leader's mark, if it is the newest one so far."""
+        if mark is not None and mark.is_after(self.log_mark):
+            self.log_mark = mark
+            self._write_behind(ValueStored(name=LOG_MARK_KEY, value=encode(mark).hex()))
+
     def record_grant(self, grant: LeaseGranted, guard: LeaseGuard) -> bool:
         """Journal a lease grant, without a flush, if its persistent settings have changed.
 
@@ -134,6 +151,7 @@ class LeaseJournal:
                 wants_inventory=False,
                 arrivals=(),
                 dead_hosts={},
+                log_mark=None,
                 unbound=guard.unbound,
             )
             self._write_behind(ValueStored(name=LEASE_KEY, value=encode(stored).hex()))

@@ -57,10 +57,14 @@ from shared.hardware.host_facts import KernelWatchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.fencing_exemptions import ALL_VMS
+from shared.protocol.log_mark import LogMark
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.messages import (
     FORGOTTEN,
+    OTHER_BOOT,
+    OTHER_MACHINE,
     REPLACED,
+    REPORT_ONLY,
     IncomingVmPermit,
     LeaseGranted,
     LeaseRefused,
@@ -191,8 +195,10 @@ class LeaseKeeper:
         self._storage_heartbeat = (
             None if heartbeat_store is None else StorageHeartbeat(heartbeat_store, host, run_id)
         )
-        self._answers_received = 0
-        self._is_killing = False
+        self._answers_received, self._is_killing = 0, False
+        self._marked_at = -math.inf
+        # The leader's last decision whether this machine may act as the host.
+        self._is_identity_accepted: bool | None = None
         self._known_peers = _KnownPeers()
         self._lease_journal = LeaseJournal(journal, self.guard, machine.boot_id)
 
@@ -263,6 +269,24 @@ class LeaseKeeper:
         """
         # The report of a kill observes the VM's domain, and must not find a new guest there.
         return self.guard.may_start(self._clock()) and not self.fencing.unreported_kills
+
+    def may_answer(self) -> bool:
+        """Return whether a leader has accepted this boot as the host, so that it is no clone."""
+        is_accepted = self._is_identity_accepted
+        return self._lease_journal.has_leased_boot if is_accepted is None else is_accepted
+
+    def may_be_clone(self) -> bool:
+        """Return whether another boot has had this host's leases, and may still have them."""
+        is_accepted = self._is_identity_accepted
+        return self._lease_journal.has_rebooted if is_accepted is None else not is_accepted
+
+    def record_log_mark(self, mark: LogMark | None) -> None:
+        """Remember the mark of a batch of commands. It is durable before any of them begins."""
+        self._lease_journal.record_log_mark(mark)
+
+    def has_log_mark(self) -> bool:
+        """Return whether a leader has sent a mark, which those of version 0.3.0 do not."""
+        return self._lease_journal.log_mark is not None
 
     def must_fence(self) -> bool:
         """Return whether the guests' time without a lease is over. The watchdog acts only then."""
@@ -395,11 +419,20 @@ class LeaseKeeper:
             protocol=PROTOCOL_VERSION,
             conditions=conditions,
             is_report_only=True,
+            log_mark=self._lease_journal.log_mark,
+            log_mark_age_s=math.inf,
         )
-        with suppress(BusUnavailable):
-            await self._bus.request(
+        with suppress(BusUnavailable, DecodeError):
+            data = await self._bus.request(
                 self._topic, encode(request), timeout_s=LEASE_REQUEST_TIMEOUT_S_MIN
             )
+            self._record_identity(read_reply(data))
+
+    def _record_identity(self, reply: LeaseReply) -> None:
+        if isinstance(reply, LeaseGranted) or reply.reason == REPORT_ONLY:
+            self._is_identity_accepted = True
+        elif reply.reason in {OTHER_MACHINE, OTHER_BOOT, REPLACED}:
+            self._is_identity_accepted = False
 
     async def _request_lease(
         self, sent_at: float, arriving: str = "", *, returns: bool = False
@@ -469,11 +502,14 @@ class LeaseKeeper:
             protocol=PROTOCOL_VERSION,
             conditions=self._conditions(),
             wants_dependencies=self._wants_dependencies(),
+            log_mark=self._lease_journal.log_mark,
+            log_mark_age_s=self._clock() - self._marked_at,
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
         is_outdated = reply.term < self._journal.state.highest_term
         self._lease_journal.record_term(reply.term)
+        self._record_identity(reply)
         match reply:
             case LeaseGranted():
                 if not await self._kill_outdated_guests(reply):
@@ -517,6 +553,9 @@ class LeaseKeeper:
     async def _handle_grant(self, grant: LeaseGranted, sent_at: float, known: _KnownPeers) -> None:
         if self._storage_heartbeat is not None:
             self._storage_heartbeat.reset()
+        if grant.log_mark is not None:
+            self._lease_journal.record_log_mark(grant.log_mark)
+            self._marked_at = max(self._marked_at, sent_at)
         was_valid = isinstance(self.guard.status(self._clock()), Valid)
         self.guard = self.guard.with_grant(grant, sent_at=sent_at, known_peers=known.others)
         self._lease_journal.record_watchdog(is_enabled=self._watchdog.is_enabled)

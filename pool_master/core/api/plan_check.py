@@ -71,6 +71,7 @@ EXEMPTIONS: Final[dict[str, Exemption]] = {
     "VM.power_state_reset": Exemption(_RECOVERS),
     "VM.fail_over": Exemption(_RECOVERS),
     "host.fence": Exemption(_RECOVERS),
+    "pool.declare_rewound": Exemption("No host counts as live until it has reported again."),
     "host.destroy": Exemption(_RECOVERS),
     "pool.eject": Exemption(_RECOVERS, lambda pool, x: not pool.is_reachable(x.host)),
     "pool.disable_ha": Exemption(_RELAXES),

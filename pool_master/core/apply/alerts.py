@@ -607,7 +607,9 @@ def _pool_restored_alert(pool: Pool, event: ev.PoolRestored) -> MaybeAlert:
         return None
     names = ", ".join(_host_name(pool, host) for host in event.hosts) or "none"
     cause = "The pool was restored from a backup or a log replica"
-    if event.evidence:
+    if event.term_min:  # POOL_LOG_REWOUND has the evidence.
+        cause = "The pool is waiting for its hosts, because its event log was rewound"
+    elif event.evidence:
         cause = f"The event log may lack its latest changes: {event.evidence}"
     text = (
         f"{cause}. No operation starts until these hosts have "

@@ -129,8 +129,12 @@ def _decide_result(
 
     A result that does not match the operation's current step is ignored. A result without an
     operation can fail a client-managed task, or conclude the removal of a stale domain. An internal
-    error in handling the result fails the operation.
+    error in handling the result fails the operation. A command that the host has discarded fails
+    only if sending it again would not help.
     """
+    current = pool.term, pool.hosts[host].lost_count
+    if isinstance(result, msg.CommandFailed) and result.discarded not in {None, current}:
+        return []
     if TaskRef(result.task) not in pool.operations:
         return _fail_client_task(pool, result) or _decide_removal_result(pool, host, result)
     operation = _matching_operation(pool, host, result)

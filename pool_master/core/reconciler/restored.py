@@ -86,7 +86,8 @@ def decide_pool_restore(
             abandoned += vm.replication.new_disks
             events.append(ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound()))
     unattached = tuple(ref for ref in abandoned if not vbds_of_vdi(pool, ref))
-    return [*events, DiskRecordsOutdated(abandoned=unattached), access_rollback_alert(pool)]
+    access_alert = access_rollback_alert(pool, is_rewound=bool(term_min))
+    return [*events, DiskRecordsOutdated(abandoned=unattached), access_alert]
 
 
 def _disowned_backups_alert(pool: Pool, backup_owner: str) -> ev.Event:

@@ -10,11 +10,13 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.restored import decide_pool_restore
+from pool_master.core.rules.calls import call
+from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
 from shared.protocol.codec import datetime_to_us
-from shared.xenapi.enums import MessageClass
+from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.refs import derive
 
 # Hosts ignore a leader whose term is older than the newest that they have seen. This exceeds the
@@ -57,10 +59,21 @@ def decide_log_rewound(
     text = (
         f"The event log has lost its latest changes: {evidence}. A master was probably started "
         "from an older image of its disk. The pool verifies its guests and disks, as after a "
-        "restore, and running guests are not affected. Run `vmpool pool restore-report`."
+        "restore, and running guests are not affected. `vmpool pool restore-report` shows the "
+        "result. See docs/how-to/runbook/older-image.md."
     )
     alert_type = catalog.POOL_LOG_REWOUND
     alert = new_alert_event(
         f"{alert_type}/{term}", alert_type, text, cls=MessageClass.POOL, obj_uuid=pool.record.uuid
     )
     return [*restored, alert]
+
+
+@call(command, role=Role.POOL_ADMIN, of="pool")
+def declare_rewound(pool: Pool, context: Context) -> list[ev.Event]:
+    """vmpool extension: verify the guests and disks, because a master has run from an older image.
+
+    The pool normally detects that itself. Unfinished tasks fail, and no operation starts until all
+    hosts have reported their guests. XenAPI reference 6.11.
+    """
+    return decide_log_rewound(pool, context, "an administrator has called pool.declare_rewound")

@@ -45,10 +45,11 @@ Entry = tuple[EntryKind, str, str]
 def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
     """vmpool extension: return the state of the disks and guests after the last pool restore.
 
-    Each entry has the keys kind (waiting, decision, security, adopted or leftover), uuid and text.
-    At most 500 entries of each kind are returned. XenAPI reference 6.11.
+    Each entry has the keys kind (cause, waiting, decision, security, adopted or leftover), uuid and
+    text. At most 500 entries of each kind are returned. XenAPI reference 6.11.
     """
     sources = (
+        ((EntryKind.CAUSE, x.uuid, x.body) for x in active_alerts(pool, catalog.POOL_LOG_REWOUND)),
         _waits(pool),
         _decisions(pool),
         _missing_networks(pool),

@@ -1,6 +1,6 @@
 """The context of an API call: the caller, the method, and the leader's services."""
 
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Protocol
@@ -74,6 +74,8 @@ class LeaderServices:
         are_hosts_informed: returns whether every responsive host knows which guests it must stop
             when it self-fences.
         is_current: returns whether it is certain that no other master has become the leader.
+        wait_until_trusted: waits until the hosts have shown whether the event log is current, and
+            returns whether it is.
     """
 
     writer: Writer
@@ -88,7 +90,8 @@ class LeaderServices:
     site_accounts: CredentialStore
     storage_passwords: StoragePasswords
     are_hosts_informed: Callable[[], bool]
-    is_current: Callable[[], bool] = lambda: True
+    is_current: Callable[[], bool]
+    wait_until_trusted: Callable[[], Awaitable[bool]]
 
     @property
     def now(self) -> datetime:

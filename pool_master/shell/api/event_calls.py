@@ -229,6 +229,7 @@ class EventCalls:
         batch: dict[str, Any] = {}
 
         def compute(state: Pool) -> Any:
+            _assert_token_current(poll, caller.session, state)
             batch.update(_batch_members(state, poll.subscription, since, poll.fields))
             return batch["events"]
 
@@ -262,6 +263,7 @@ class EventCalls:
         await self._wait_for_changes(caller.session, poll, has_changes, services)
         await read.admit()
         rights, now = await self._rights_in(read.hold(pool), user, read)
+        _assert_token_current(poll, caller.session, pool)
         self._visibility.remember(rights, now)
         await read.pacer.wait()
         counts = {name.lower(): count for name, count in Counter(now.classes.values()).items()}
@@ -396,6 +398,12 @@ class EventCalls:
             session.ref, EventRegistration(registration.classes, batch["token"])
         )
         return batch["events"]
+
+
+def _assert_token_current(poll: _Poll, session: Session, pool: Pool) -> None:
+    """Raise EventsLost if the log has turned out to be rewound while the poll was waiting."""
+    if pool.record.restore_id:
+        sequence_of(poll.token, _session_fingerprint(session, pool))
 
 
 def _read_of(caller: Caller) -> Read:

@@ -109,6 +109,7 @@ from shared.protocol.version import EARLIER_BUILD_ORIGINATOR, earlier_build_erro
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
+    HostStillBooting,
     OperationNotAllowed,
     UuidInvalid,
 )
@@ -218,7 +219,7 @@ class ShellCalls:
             case "host":
                 return await self._handle_host_call(caller, request, services)
             case "task":
-                return self._get_jobs(caller, request, services)
+                return await self._get_jobs(caller, request, services)
             case "event":
                 return await self._events.execute(caller, request, services)
             case _:
@@ -264,10 +265,12 @@ class ShellCalls:
         pool, passwords = services.writer.pool, services.storage_passwords
         await assert_erased_lun_unused(self._hosts, pool, caller.values, passwords)
 
-    def _get_jobs(
+    async def _get_jobs(
         self, caller: Caller, request: GetJobs, services: LeaderServices
     ) -> list[dict[str, str]]:
         """Return the job queue, and record the heartbeats of the workers that have logged in."""
+        if not await services.wait_until_trusted():
+            raise HostStillBooting  # A job would prune or replicate on the strength of old state.
         queue, known = current_jobs(services.writer.pool, services.now), self.worker_heartbeats
         is_serial, now = caller.actor.kind is not ActorKind.MACHINE, loop_time()
         started = {x.id for x in queue if isinstance(x, SiteJob)} if is_serial else {*known}

@@ -5,8 +5,9 @@ Every step of an operation must still be executed exactly once.
 
 Mechanism: a command is pending from when its step is in the event log (I21) until its result is.
 Delivery is not recorded. Pending commands are derived from the pool state when a term starts, after
-each commit, when a host's agent starts or regains its lease, and every REPLAN_INTERVAL_S. Only a
-migration is held back here, until its destination has a lease.
+each commit, when a host's agent starts or regains its lease, and every REPLAN_INTERVAL_S. A
+migration is held back here until its destination has a lease, and any command until the host's mark
+has shown that the log is current (log_marks.py).
 
 Safety: a command gets the same ID each time that it is derived, and the host executes each ID only
 once (I6).
@@ -33,6 +34,7 @@ from pool_master.core.reconciler.reports import decide_unsendable_command
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
+from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.log.writer import Commit, Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.messaging.bus import Bus, BusUnavailable, MessageTooLarge
@@ -68,13 +70,14 @@ class CommandSender:
         leases: LeaseTable,
         metrics: Metrics,
         *,
+        marks: LogMarks,
         add_password: AddPassword | None = None,
     ) -> None:
         self._add_password = add_password
         self._bus = bus
         self._topics = topics
         self._writer = writer
-        self._leases = leases
+        self._leases, self._marks = leases, marks
         self._metrics = metrics
         # By ID of each pending command: its action's name, and when it was first sent.
         self._sent: dict[str, tuple[str, float]] = {}
@@ -83,6 +86,7 @@ class CommandSender:
         self._sending: set[HostRef] = set()
         self._awaited_destinations: dict[str, None] = {}
         writer.listeners.append(self._on_commit)
+        marks.on_cleared = self._on_cleared
 
     @property
     def _pool(self) -> Pool:
@@ -109,6 +113,10 @@ class CommandSender:
         """Queue all pending commands of a host, except migrations that `_enqueue` holds back."""
         for planned in plan_all_commands(self._pool, host):
             self._enqueue(*planned)
+
+    def _on_cleared(self, host_uuid: str) -> None:
+        if (host := self._pool.host_of_uuid(host_uuid)) is not None:
+            self.resend(host.ref)
 
     def _on_commit(self, commit: Commit) -> None:
         """Queue the commands that have become pending through this commit.
@@ -187,7 +195,7 @@ class CommandSender:
 
     async def _send_to(self, ref: HostRef, commands: dict[str, HostCommand]) -> None:
         try:
-            if (host := self._pool.hosts.get(ref)) is not None:
+            if (host := self._pool.hosts.get(ref)) and self._marks.is_cleared(host.uuid):
                 await self._deliver(host, list(commands.values()))
         finally:
             self._sending.discard(ref)
@@ -206,10 +214,9 @@ class CommandSender:
             self._sent.setdefault(command.command_id, (tag_of(command.action), now))
         try:
             complete = [await self._with_password(command) for command in commands]
+            batch = CommandBatch(commands=tuple(complete), log_mark=self._marks.issue(host.uuid))
             await self._bus.request(
-                self._topics.commands(host.uuid),
-                encode(CommandBatch(commands=tuple(complete))),
-                timeout_s=ACK_TIMEOUT_S,
+                self._topics.commands(host.uuid), encode(batch), timeout_s=ACK_TIMEOUT_S
             )
             self._metrics.host_commands_sent.inc(len(commands))
         except BusUnavailable as error:

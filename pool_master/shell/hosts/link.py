@@ -14,6 +14,7 @@ Safety:
   declared dead (I12).
 - Only one boot of one machine acts as a host at a time. A new boot, or the loss of the watchdog, is
   recorded in the event log before the host gets a lease.
+- A leader whose log was rewound grants no lease to a host that is ahead of it (log_marks.py).
 """
 
 import asyncio
@@ -45,6 +46,7 @@ from pool_master.shell.hosts.condition_recorder import ConditionRecorder
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
+from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.hosts.peer_directory import PeerDirectory
 from pool_master.shell.hosts.rejected_hosts import RejectedHosts
 from pool_master.shell.hosts.sr_requests import SrRequests
@@ -63,6 +65,7 @@ from shared.protocol.messages import (
     FORGOTTEN,
     OLD_JOURNAL,
     OTHER_MACHINE,
+    REPORT_ONLY,
     REPORTS_PER_MESSAGE_MAX,
     CommandFailed,
     CommandSucceeded,
@@ -97,6 +100,7 @@ class HostLink:
         topics: the pool's topics.
         writer: the leader's writer.
         leases: the leases that this leader has granted.
+        marks: tells whether the hosts are ahead of this leader's log.
         may_grant: returns whether this leader currently has the authority to grant leases.
         grant_grace: takes the desired grace period of a lease, and records and returns the one that
             may be granted.
@@ -114,6 +118,7 @@ class HostLink:
         writer: Writer,
         leases: LeaseTable,
         *,
+        marks: LogMarks,
         may_grant: Callable[[], bool],
         grant_grace: Callable[[float], float] = lambda _wanted_s: 0.0,
         configured_grace_s: Callable[[], float] = lambda: 0.0,
@@ -125,7 +130,7 @@ class HostLink:
         self._bus, self._topics = bus, topics
         self._writer = writer
         self._internal_errors = writer.internal_errors
-        self._leases = leases
+        self._leases, self.marks = leases, marks
         self._may_grant, self._last_contact_at = may_grant, last_contact_at
         self._grant_grace, self._configured_grace_s = grant_grace, configured_grace_s
         # The grace period of each host's last lease.
@@ -140,7 +145,7 @@ class HostLink:
         )
         self._metrics = metrics
         self._commands = CommandSender(
-            bus, topics, writer, leases, metrics, add_password=add_password
+            bus, topics, writer, leases, metrics, marks=marks, add_password=add_password
         )
         # By host UUID: the machine whose lease request was accepted last, and the addresses of the
         # clones for which an alert was raised.
@@ -178,6 +183,8 @@ class HostLink:
             detector = self.failure_detector
             for loop in (
                 self._commands.run,
+                self.marks.await_hosts,
+                self.marks.read_old_records,
                 detector.watch,
                 detector.power.run,
                 self.heartbeats.run,
@@ -195,8 +202,8 @@ class HostLink:
         """Process a batch of reports, and acknowledge it once its events are in the log (I21).
 
         An invalid batch is acknowledged and discarded. None means no response: the host's previous
-        batch is still being processed, its boot has not been accepted yet, or the writer has
-        stopped. The host then resends the batch, to this leader or the next.
+        batch is still being processed, its boot has not been accepted yet, the log is rewound, or
+        the writer has stopped. The host then resends the batch, to this leader or the next.
         """
         host = host_of(topic)
         batch = self._decode_reports(host, data)
@@ -208,6 +215,8 @@ class HostLink:
             return None
         self._reporting.add(sender)
         try:
+            if not await self.marks.wait_until_trusted():
+                return None
             if batch.sr_request is not None:
                 return await self._sr_requests.answer(host, batch.boot_id, batch.sr_request)
             reports = batch.reports
@@ -396,6 +405,8 @@ class HostLink:
     def _decide_lease(self, request: LeaseRequest) -> LeaseReply:
         """Grant or refuse a lease request, and record what the request reports about the host."""
         term, now = self._writer.term, asyncio.get_running_loop().time()
+        if not self.marks.check(request):
+            return LeaseRefused(term=term, reason="no_authority")
         host = self._pool.host_of_uuid(request.host)
         if host is None:
             self._record_rejection(request.host, RejectionReason.UNKNOWN_HOST)
@@ -404,9 +415,9 @@ class HostLink:
             return LeaseRefused(term=term, reason=reason)
         if request.is_report_only:
             # Such a request must delay neither the host's power fencing nor its declared death.
-            if not self._identity_refusal_reason(host, request, now):
+            if not (reason := self._identity_refusal_reason(host, request, now)):
                 self._conditions.record(host, request, now)
-            return LeaseRefused(term=term, reason="no_authority")
+            return LeaseRefused(term=term, reason=reason or REPORT_ONLY)
         is_known_boot = host.machine.is_same_boot(request.machine.boot_id)
         self.failure_detector.power.record_request(request.host, is_known_boot=is_known_boot)
         if self._may_grant():
@@ -469,6 +480,7 @@ class HostLink:
             arrivals=arriving,
             unbound=unbound,
             dependencies=dependencies,
+            log_mark=self.marks.issue(host.uuid),
             # A leader that may have a successor cannot know that a dead host has not returned.
             dead_hosts=self._dead_hosts() if self._writer.is_current() else {},
             # A restored log may lack the record that the host was declared dead.
@@ -544,7 +556,8 @@ class HostLink:
         are:
 
         - "no_authority": this leader may not grant leases, the host's keys are revoked, or the host
-          is being fenced or declared dead.
+          is being fenced or declared dead. Frozen guests also wait until the log is trusted, because
+          lost records may have restarted them elsewhere.
         - "not_known_to_all": the host is new, and has not been admitted yet.
         - "not_noted": the event log does not record the host's new boot or lost watchdog yet.
         - "not_heard": the leader's responses are not reaching the host.
@@ -555,7 +568,8 @@ class HostLink:
             self._pool, host
         )
         is_fenced = host.is_fencing_requested and host.machine.is_same_boot(request.machine.boot_id)
-        if is_refused or is_fenced or not self._may_grant():
+        is_early = request.has_frozen_guests and not self.marks.is_trusted
+        if is_refused or is_fenced or is_early or not self._may_grant():
             return "no_authority"
         self._peers.record_address(request.host, request.peer_address)
         self._record_peer_digest(request)

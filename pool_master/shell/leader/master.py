@@ -8,7 +8,8 @@ with the complete state. Every master therefore runs this loop:
    leader's address.
 3. After winning the leader election, read the log to its end, and append the `MasterElected`
    record.
-4. Run the leader's services. A service that fails is restarted automatically.
+4. Run the leader's services. Those that act on the pool's state wait until the hosts have shown that
+   the log is current (hosts/log_marks.py). A service that fails is restarted automatically.
 5. Stop all services together when the leadership ends, and return to step 1. It ends when the
    leader key is lost, an append is rejected, or the master steps down. An internal error in the
    writer or the log replica also stops all services, and is fatal.
@@ -54,6 +55,7 @@ from pool_master.shell.election.transfer import LeadershipTransfer
 from pool_master.shell.hosts.console_logs import sweep_console_logs
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
 from pool_master.shell.hosts.link import HostLink
+from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.hosts.unknown_domains import UnknownDomains
 from pool_master.shell.leader.alert_settings import AlertSettings
@@ -407,8 +409,7 @@ class Master:
             renewing,
             self._wait_for_stop_request(),
         ) as essential_tasks:
-            await self._begin_term(writer, election, essential_tasks)
-            link = self._host_link(writer, election)
+            link = await self._begin_term(writer, election, essential_tasks)
             clocks = ClockMonitor(
                 writer,
                 parts.wall_clock_us,
@@ -421,10 +422,10 @@ class Master:
             async with in_background(
                 link.run,
                 publisher.run,
-                ReconcileLoop(writer).run,
+                link.marks.when_trusted(ReconcileLoop(writer).run),
                 self.jobs.runner(clocks.compare),
                 self.jobs.runner(PublisherMonitor(writer, publisher).report),
-                *self._periodic_jobs(writer, changes, notifier),
+                *map(link.marks.when_trusted, self._periodic_jobs(writer, changes, notifier)),
                 *parts.leader_tasks,
                 internal_errors=writer.internal_errors,
             ):
@@ -479,13 +480,15 @@ class Master:
             applied_at=follower.applied_at,
         )
 
-    def _host_link(self, writer: Writer, election: Election) -> HostLink:
+    def _host_link(self, writer: Writer, election: Election, *, had_key: bool) -> HostLink:
         parts, leases = self._parts, self._leases(election)
+        marks = LogMarks(writer, parts.lease_times, history=self._follower, has_predecessor=had_key)
         link = HostLink(
             parts.bus,
             parts.topics,
             writer,
             leases,
+            marks=marks,
             may_grant=parts.leadership.may_grant,
             grant_grace=parts.leadership.grant_grace,
             configured_grace_s=parts.leadership.configured_grace_s,
@@ -578,6 +581,7 @@ class Master:
             self._parts.secrets.storage,
             lambda: are_bindings_current(writer.pool) and link.are_hosts_informed(),
             is_current,
+            link.marks.wait_until_trusted,
         )
 
     def _leadership_transfer(self) -> LeadershipTransfer:
@@ -594,13 +598,16 @@ class Master:
 
     async def _begin_term(
         self, writer: Writer, election: Election, essential_tasks: list[asyncio.Task[object]]
-    ) -> None:
-        """Append the election record, after which the log rejects the previous leader's appends.
+    ) -> HostLink:
+        """Append the election record, and return this term's link to the hosts.
+
+        The log then rejects the previous leader's appends.
 
         Raises:
             Deposed: the append failed, or one of `essential_tasks` ended first. If that task
                 failed, its own exception is raised instead.
         """
+        had_key = bool(writer.pool.pools and writer.pool.record.log_key)
         elected = asyncio.ensure_future(
             writer.submit(
                 Proposal(
@@ -622,6 +629,7 @@ class Master:
             await elected
         except XenApiError as error:
             raise Deposed(str(error)) from error
+        return self._host_link(writer, election, had_key=had_key)
 
     def _election_events(self, pool: Pool, election: Election) -> list[ev.Event]:
         """Return the first events of a term, which create the pool and its key if necessary."""

@@ -87,6 +87,8 @@ RESTORE_COMMAND: Final = "vmpool log restore --from-replica"
 # 10 s were measured, and its election timeouts allow at most twice that.
 STALE_LEADER_TIMEOUT_S: Final = 20.0
 POLL_INTERVAL_S: Final = 1.0
+# The hosts' marks are among the latest records, so that a new leader's leases wait for no disk.
+RECENT_TAILS_MAX: Final = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,6 +155,7 @@ class Follower:
         self._replica = replica
         self._savepoints = savepoints
         self._pending: deque[_PendingRecord] = deque()
+        self._recent_tails: deque[Tail] = deque(maxlen=RECENT_TAILS_MAX)
         self._has_pending = asyncio.Event()
         self._flush_lock = asyncio.Lock()
         self._savepoint_sequence = 0
@@ -162,6 +165,22 @@ class Follower:
     def progress(self) -> tuple[int, int]:
         """A value that changes whenever a record is applied or a batch is taken for the replica."""
         return self.tail.position, len(self._pending)
+
+    def recent_hash(self, position: int) -> bytes | None:
+        """Return the hash of the record at a position up to `tail`, or None if it is too old."""
+        age = self.tail.position - position
+        if age > len(self._recent_tails):
+            return None
+        return (self._recent_tails[-age] if age else self.tail).hash
+
+    async def read_hash(self, position: int) -> bytes | None:
+        """Return the hash of a record in the log replica, or None if it cannot be read."""
+        try:
+            found = await self._replica.records(after=position - 1, limit=1)
+        except LogReplicaError as error:
+            log.warning("follower.record_unreadable", position=position, why=str(error))
+            return None
+        return found[0].hash if found and found[0].position == position else None
 
     async def load(self) -> None:
         """Check the log replica against the stream, load it, and catch up with the stream.
@@ -195,6 +214,7 @@ class Follower:
         self.pool, self.tail, self._savepoint_sequence = Pool(), EMPTY_TAIL, 0
         self.foreign = ForeignRecords()
         self._pending.clear()
+        self._recent_tails.clear()
         savepoint = await self._replica.latest_savepoint()
         while savepoint is not None and not await self._load_savepoint(savepoint):
             savepoint = await self._replica.latest_savepoint(before=savepoint.position)
@@ -351,6 +371,7 @@ class Follower:
             log.critical("follower.history_broken", where=str(verified))
             is_other_format = verified.kind is BreakKind.OTHER_FORMAT
             raise (UnsupportedLogFormat if is_other_format else HistoryBroken)(str(verified))
+        self._recent_tails.append(self.tail)
         self.tail, record = verified
         events = events_of(record)
         self.foreign.observe(position, data, events)
@@ -361,6 +382,7 @@ class Follower:
 
     def on_commit(self, commit: Commit) -> None:
         """Advance past a record from this master's own writer, and queue it for the replica."""
+        self._recent_tails.append(self.tail)
         self.tail, self.applied_at = commit.tail, loop_time()
         self.foreign.observe(commit.position, commit.data, commit.events)
         self._queue_for_replica(commit.position, commit.data, commit.events, commit.touched)

@@ -383,23 +383,22 @@ async def test_the_only_host_keeps_its_guests_until_it_hears_that_it_was_forgott
 
 
 @virtual
-async def test_an_agent_knows_that_its_identity_is_refused_until_its_next_lease() -> None:
-    """It ignores requests meanwhile, because it may run on a clone of the host."""
+async def test_an_agent_answers_no_requests_until_its_boot_is_accepted() -> None:
+    """It may run on a clone of the host."""
     pool = AgentTestBed()
     await pool.leader.serve()
     pool.leader.refused = {HOST}
     async with pool.agent() as agent:
-        for reason, is_refused in (
-            ("no_authority", False),
-            (OTHER_BOOT, True),
-            ("no_authority", True),
-        ):
+        for reason in ("no_authority", OTHER_BOOT, "no_authority"):
             pool.leader.refusal = reason
             await anyio.sleep(10.0)
-            assert agent.is_identity_refused is is_refused
+            assert not agent.lease.may_answer()
         pool.leader.refused = set()
         await anyio.sleep(10.0)
-        assert not agent.is_identity_refused
+        assert agent.lease.may_answer()
+    pool.leader.refused = {HOST}
+    async with pool.agent() as agent:
+        assert agent.lease.may_answer(), "a new agent of the same boot needs no new lease"
 
 
 @virtual

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from random import Random
+from typing import cast
 
 import pytest
 from structlog.testing import capture_logs
@@ -30,11 +31,14 @@ from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool import Pool
 from pool_master.shell.hosts import condition_recorder
 from pool_master.shell.hosts.link import HostLink
+from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.hosts.rejected_hosts import (
     REJECTED_MAX,
     RETENTION_S,
     UNKNOWN_HOST_LOG_THRESHOLD,
 )
+from pool_master.shell.log.follower import Follower
+from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
@@ -84,6 +88,7 @@ from tests.support.storage import a_disk, storage_observation
 from vmpool.simulator.memory.broker import MemoryBroker
 from vmpool.simulator.memory.bus import MemoryBus
 from vmpool.simulator.memory.log import NO_FAULT, CallOutcome, MemoryLog, MemoryRecords
+from vmpool.simulator.memory.replica import MemoryLogReplica, MemoryReplicaDisk
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES
 from vmpool.simulator.world.virtual_time import virtual
 
@@ -212,11 +217,13 @@ async def stage(*facts: ev.Event) -> AsyncIterator[Stage]:
     writer = Writer(event_log, Pool(), Tail(), term=1, wall_clock_us=lambda: NOW_US)
     running_writer = asyncio.create_task(writer.run())
     loop = asyncio.get_running_loop()
+    history = Follower(event_log, cast("LogReplica", MemoryLogReplica(MemoryReplicaDisk())))
     link = HostLink(
         bus,
         topics,
         writer,
         LeaseTable(TIMES, since=loop.time(), predecessor=Predecessor(loop.time())),
+        marks=LogMarks(writer, TIMES, history=history, has_predecessor=False),
         may_grant=lambda: True,
         grant_grace=lambda wanted_s: max(0.0, min(wanted_s, leading.grace_s_max)),
         configured_grace_s=lambda: leading.configured_grace_s,

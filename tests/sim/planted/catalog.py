@@ -30,14 +30,24 @@ class Bug:
     scenario: str = ""
     is_protected: bool = False  # by high availability: hosts then end guests
     restores_pool: bool = False
+    rewinds_masters: bool = False
     installs_vms: bool = False
 
 
 STALE_DISKS: Final = Bug(
     name="trusts_the_disks_of_a_restored_log", seen_by="47 ", kinds=(), restores_pool=True
 )
+IGNORED_MARKS: Final = Bug(
+    name="ignores_the_marks_of_hosts",
+    seen_by=("1 ", "47 "),
+    kinds=(),
+    restores_pool=True,
+    rewinds_masters=True,
+)
 BUGS: Final = (
     STALE_DISKS,
+    IGNORED_MARKS,
+    Bug(name="takes_old_marks_for_lost_records", seen_by="61 "),
     Bug(name="forgets_the_disks_of_an_installation", seen_by="55 ", kinds=(), installs_vms=True),
     Bug(name="collects_found_disks_as_garbage", seen_by="47 ", kinds=(), restores_pool=True),
     Bug(
@@ -262,6 +272,7 @@ def seeds_that_see(bug: Bug) -> list[str]:
         kinds=bug.kinds,
         is_protected=bug.is_protected,
         restores_pool=bug.restores_pool,
+        rewinds_masters=bug.rewinds_masters,
         installs_vms=bug.installs_vms,
     )
     found: list[str] = []

@@ -1,4 +1,4 @@
-"""Planted bugs in the verification of disks after a pool restore (I47)."""
+"""Planted bugs in the verification of disks after a pool restore (I47), and of the log (I61)."""
 
 from typing import Any
 
@@ -10,7 +10,9 @@ from pool_master.core.state.storage import StorageTask
 from pool_master.core.storage import sr
 from pool_master.core.storage.comparison import compare_sr
 from pool_master.core.storage.operations import begin_storage
+from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.log import restore
+from pool_master.shell.log.follower import Follower
 
 Patch = pytest.MonkeyPatch
 
@@ -32,3 +34,11 @@ def collects_found_disks_as_garbage(patch: Patch) -> None:
         return [*events, *(begin_storage(x, "VDI.destroy", kind, vdi=x, **where) for x in found)]
 
     patch.setattr(sr, "compare_sr", collecting)
+
+
+def ignores_the_marks_of_hosts(patch: Patch) -> None:
+    patch.setattr(LogMarks, "_is_settled", lambda *_: True)
+
+
+def takes_old_marks_for_lost_records(patch: Patch) -> None:
+    patch.setattr(Follower, "recent_hash", lambda self, _position: self.tail.hash)

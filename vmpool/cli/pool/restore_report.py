@@ -20,6 +20,7 @@ REPORT_TIMEOUT_S: Final = 180.0
 RESPONSE_TIMEOUT_S: Final = 5.0
 POLL_INTERVAL_S: Final = 1.0
 _SECTIONS: Final = {
+    EntryKind.CAUSE: ("Cause", "red"),
     EntryKind.ADOPTED: ("Adopted", "green"),
     EntryKind.LEFTOVER: ("Left over", "yellow"),
     EntryKind.SECURITY: ("Secrets and access rights", "red"),

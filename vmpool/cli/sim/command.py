@@ -5,6 +5,7 @@ A violation results in exit code 1, and is printed with the command line that re
 
 import time
 from dataclasses import replace
+from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -116,6 +117,12 @@ RestoreFlag = Annotated[
         "--restore", help="Lose all masters in every seed, and restore an older pool backup."
     ),
 ]
+RewindFlag = Annotated[
+    bool,
+    typer.Option(
+        "--rewind", help="Start all masters from older images of their disks in every seed."
+    ),
+]
 InstallFlag = Annotated[
     bool, typer.Option("--install", help="Add clients that install and uninstall VMs.")
 ]
@@ -165,6 +172,7 @@ def sim(
     ha: HaFlag = False,
     san: SanFlag = False,
     restore: RestoreFlag = False,
+    rewind: RewindFlag = False,
     install: InstallFlag = False,
     move: MoveFlag = False,
     timeline: TimelineFile = None,
@@ -181,20 +189,19 @@ def sim(
     if scenario:
         play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline, log=from_log)
         return
+    sizes = {"hosts": hosts, "masters": masters, "vms": vms}
+    rates = {"operations": operations, "fault_rate": fault_rate}
     config = _config(
         hours,
-        hosts=hosts,
-        masters=masters,
-        vms=vms,
+        **sizes | rates,
         kinds=parse_fault_kinds(faults),
         only=parse_fault_numbers(only),
         is_protected=ha,
         uses_san=san,
-        restores_pool=restore,
+        restores_pool=restore or rewind,
+        rewinds_masters=rewind,
         installs_vms=install,
         moves_vms=move,
-        operations=operations,
-        fault_rate=fault_rate,
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
@@ -250,8 +257,8 @@ def reject_conflicting_options(context: typer.Context) -> None:
     """Raise a `UsageError` if an option would have no effect in combination with another.
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
-    --hosts or --masters, --restore with --from-log, --operations, --install or --move, and --only with
-    --seeds. Only options on the command line count.
+    --hosts or --masters, --restore or --rewind with --from-log, --operations, --install, --move or each
+    other, and --only with --seeds. Only options on the command line count.
     """
     given = given_options(context)
     others = [x for x in given if x not in SCENARIO_OPTIONS]
@@ -262,10 +269,15 @@ def reject_conflicting_options(context: typer.Context) -> None:
             raise UsageError(
                 f"--{kind} cannot be combined with --from-log, which has its own {kind}"
             )
-    for option in ("--from-log", "--operations"):
-        if "--restore" in given and option in given:
-            raise UsageError(f"--restore needs a new pool: omit {option}")
-    if len(workloads := [x for x in ("--move", "--install", "--restore") if x in given]) > 1:
+    for loss, option in product(("--restore", "--rewind"), ("--from-log", "--operations")):
+        if loss in given and option in given:
+            raise UsageError(f"{loss} needs a new pool: omit {option}")
+    if (
+        len(
+            workloads := [x for x in ("--move", "--install", "--restore", "--rewind") if x in given]
+        )
+        > 1
+    ):
         raise UsageError(f"{workloads[0]} cannot be combined with {workloads[1]}")
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")

@@ -30,6 +30,7 @@ from vmpool.simulator.checks.master_state import StateChecks
 from vmpool.simulator.world.cluster import Cluster, MasterNode
 
 # Covers small steps of the clock, and the delay between a decision and its append.
+NO_FALSE_REWIND: Final = "61 A rewound log is verified before it is used"
 LOG_TIME_TOLERANCE: Final = timedelta(minutes=10)
 
 # A host's name, and a domain on that host.
@@ -55,6 +56,8 @@ class Checks(LogChecks):
         self.contracts.on_self_fenced = self.fencing.check_kill
         self.listeners: list[Callable[[ev.RecordedEvent], None]] = []
         self.rewind_listeners: list[Callable[[], None]] = []
+        # The masters have started from older images, and the pool has not recorded that yet.
+        self.is_rewind_unnoticed = False
         # The content of the imports that failed after a restored backup, unknown to the pool.
         self.unrecorded_imports: set[str] = set()
         # Is set after each log record, change of a domain and LVM command. Waiters clear it.
@@ -172,6 +175,10 @@ class Checks(LogChecks):
 
     def on_event(self, recorded: ev.RecordedEvent) -> None:
         """Pass an event to the observer, the contract checks and the listeners."""
+        if isinstance(recorded.event, ev.PoolRestored) and recorded.event.evidence:
+            if not self.is_rewind_unnoticed:
+                self.fail(NO_FALSE_REWIND, f"the log is complete, but {recorded.event.evidence}")
+            self.is_rewind_unnoticed = False
         self.observer.on_event(recorded, self.pool)
         self.contracts.on_event(recorded)
         for listener in self.listeners:

@@ -121,7 +121,9 @@ class StaleDataChecks:
                 # Unlike QEMU's, a simulated mirror lacks the writes just before the switch to it.
                 self._last_values.pop(before.value, None)
                 self._stale_by_vm[vm_uuid].discard(value)
-                self._stale_by_vdi[vdi].discard(value)
+                # The new VDI inherits the stale values of the old one when the move is recorded.
+                for each in (vdi, before.vdi):
+                    self._stale_by_vdi[each].discard(value)
         if value in self._stale_by_vm[vm_uuid] or value in self._stale_by_vdi[vdi]:
             text = f"{vm_uuid} opens {key} with {value!r}, which a guest has overwritten"
             self._checks.fail(NO_STALE_DATA, text)

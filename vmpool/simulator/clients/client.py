@@ -376,7 +376,7 @@ class Watcher:
         self.records: dict[str, bytes] = {}
         self._first_records = {} if first_records is None else first_records
         self.token = ""
-        self._may_lose_events = False
+        self._may_lose_events = self._is_outdated = False
         self._world = world
         self._checks = checks
         self._session = Session(world, random.Random(f"watcher/{world.random.random()}"))
@@ -384,6 +384,13 @@ class Watcher:
     def expect_lost_events(self) -> None:
         """Accept one EVENTS_LOST, because the pool has been restored from a backup."""
         self._may_lose_events = True
+
+    def start_again(self) -> None:
+        """Discard all records, because the masters start from older images.
+
+        The pool sends EVENTS_LOST only once it has noticed that.
+        """
+        self._is_outdated = self._may_lose_events = True
 
     async def watch(self) -> None:
         """Apply events until the task is cancelled, or `event.from` fails, which is a violation."""
@@ -404,12 +411,15 @@ class Watcher:
 
         Adding a known object, or changing or deleting an unknown one, is a violation of I10.
         """
+        batch: Any = None
         try:
             batch = await self._session.call("event.from", ["*"], self.token, timeout_s)
         except Refused as refused:
             if refused.code != "EVENTS_LOST" or not self._may_lose_events:
                 raise
-            self.records, self.token, self._may_lose_events = {}, "", False
+            self._is_outdated, self._may_lose_events = True, False
+        if self._is_outdated:
+            self.records, self.token, self._is_outdated = {}, "", False
             batch = await self._session.call("event.from", ["*"], self.token, timeout_s)
         events = batch["events"]
         events.reverse()

@@ -23,6 +23,7 @@ from vmpool.simulator.faults.messaging import (
     StreamStall,
 )
 from vmpool.simulator.faults.pool_restore import PoolRestore
+from vmpool.simulator.faults.rewound_master import draw_rewound_master
 from vmpool.simulator.faults.san import (
     ControllerFailover,
     LateWrite,
@@ -355,9 +356,8 @@ def _add_pool_restore(faults: list[Fault], seed: int, config: SimulationConfig) 
     faults = [x for x in faults if isinstance(x, workloads) or rng.random() < share]
     at, age_s, downtime_s = (round(rng.uniform(*x) * duration_s, 3) for x in RESTORE_PERIODS)
     lasts = round(age_s + downtime_s, 3)
-    faults.append(
-        PoolRestore(at=at, lasts=lasts, downtime_s=downtime_s, declares_dead=rng.random() < 0.5)
-    )
+    loss = PoolRestore(at=at, lasts=lasts, downtime_s=downtime_s, declares_dead=rng.random() < 0.5)
+    faults.append(draw_rewound_master(loss, seed, config.hosts) if config.rewinds_masters else loss)
     if rng.random() < ABSENT_HOST_SHARE:
         off_at, on_at = rng.uniform(at, at + lasts), rng.uniform(at + lasts, duration_s)
         when: dict[str, Any] = {"at": round(off_at, 3), "lasts": round(on_at - off_at, 3)}

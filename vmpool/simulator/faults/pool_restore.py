@@ -45,7 +45,7 @@ async def run_pool_restore(cluster: Cluster, checks: Checks, fault: PoolRestore)
     await asyncio.sleep(fault.lasts - fault.downtime_s)
     outage = Disruption(affects_all_hosts=True, began_at=cluster.loop.time())
     cluster.disruptions.append(outage)
-    _lose_masters(cluster)
+    lose_masters(cluster)
     checks.log("all masters and the log store are lost")
     await asyncio.sleep(fault.downtime_s)
     check_responses(checks)
@@ -65,7 +65,8 @@ def _back_up(cluster: Cluster) -> MemoryReplicaDisk:
     return backup
 
 
-def _lose_masters(cluster: Cluster) -> None:
+def lose_masters(cluster: Cluster) -> None:
+    """Stop the log store and all masters, and empty their log replicas."""
     cluster.links.stop_broker()
     for node in cluster.masters:
         cluster.kill_master(node)

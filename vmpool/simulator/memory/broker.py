@@ -29,6 +29,8 @@ FAST_LINK_DELAY_S_MAX = 0.005
 DIRECT_READ = "$JS.API.DIRECT.GET."
 LEADER_READ = "$JS.API.STREAM.MSG.GET."
 
+KeysImage = tuple[dict[tuple[str, str], tuple[int, bytes]], dict[str, int]]
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LinkFaults:
@@ -335,6 +337,14 @@ class MemoryBroker:
         self.streams[name].last_sequence = len(messages)
 
     # --- keys -------------------------------------------------------------------------------------
+
+    def copy_keys(self) -> KeysImage:
+        """Return a copy of all keys, and of their buckets' revisions."""
+        return dict(self.keys), dict(self._revisions)
+
+    def restore_keys(self, image: KeysImage) -> None:
+        """Replace all keys with a result of `copy_keys`."""
+        self.keys, self._revisions = image
 
     def get(self, bucket_key: tuple[str, str], reader: Client) -> tuple[int, bytes] | None:
         """Return the revision and value of a (bucket, key) pair, or None if it is unset."""

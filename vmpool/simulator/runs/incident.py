@@ -232,7 +232,9 @@ def _find_obstacle(incident: Incident) -> str:
 
 
 def _remove_secrets(pool: Pool) -> None:
-    """Remove the hashes of passwords and tokens, and the tickets for migrations between pools."""
+    """Remove the log's key, the hashes of passwords and tokens, and the tickets for migrations."""
+    for record in list(pool.pools.values()):
+        pool.put(with_changes(record, log_key=""))
     for subject in list(pool.subjects.values()):
         pool.put(with_changes(subject, credential="", totp_enrolment=""))
     for task in list(pool.tasks.values()):

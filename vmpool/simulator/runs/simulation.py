@@ -54,6 +54,7 @@ from vmpool.simulator.faults.dependencies import Impairment
 from vmpool.simulator.faults.draw import draw_faults, expand_to_machine
 from vmpool.simulator.faults.fault import Fault
 from vmpool.simulator.faults.pool_restore import PoolRestore, run_pool_restore
+from vmpool.simulator.faults.rewound_master import RewoundMaster, run_rewound_master
 from vmpool.simulator.faults.san import PathLoss
 from vmpool.simulator.faults.schedule import (
     Action,
@@ -221,7 +222,10 @@ class Simulation:
         self.clients[0].excluded = ReservedVms(self.replication_checks, self.checks)
         self.operator = Operator(self.cluster, self.checks, timeout_s=config.ha_timeout_s(seed))
         self.watcher = Watcher(self.cluster, self.checks)
-        self.checks.rewind_listeners.append(self.watcher.expect_lost_events)
+        watcher, is_silent = self.watcher, self.config.rewinds_masters
+        self.checks.rewind_listeners.append(
+            watcher.start_again if is_silent else watcher.expect_lost_events
+        )
         self.recovered_s = 0.0
 
     def _configure_client(self, client: Client) -> None:
@@ -465,6 +469,9 @@ class Simulation:
             await self.replication_clients[-1].use_replication(lasts=action.lasts)
         elif isinstance(action, TriggeredFault):
             await run_triggered_fault(self.cluster, self.checks, action, expand=self._expand)
+        elif isinstance(action, RewoundMaster):
+            await run_rewound_master(self.cluster, self.checks, action)
+            await self.operator.finish_restore(action)
         elif isinstance(action, PoolRestore):
             await run_pool_restore(self.cluster, self.checks, action)
             await self.operator.finish_restore(action)

@@ -567,7 +567,7 @@ class Cluster:
         vtpms = self.vtpms.stores[host.name].handle_request
         handlers = agent.transfers.handle, agent.supervisor.restart, probe_port, vtpms
         extra = self.extra_handlers(host) if self.extra_handlers else ()
-        return RequestRouter(*handlers, *extra, is_refused=lambda: agent.is_identity_refused)
+        return RequestRouter(*handlers, *extra, may_answer=agent.lease.may_answer)
 
     def _poll_guest_agents(self, name: str) -> None:
         """Make a host query its guest agents now.

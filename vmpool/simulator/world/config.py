@@ -144,6 +144,7 @@ class SimulationConfig:
         is_protected: Whether HA is enabled and protects every VM.
         uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
         restores_pool: Whether every seed loses all masters, and restores an older pool backup.
+        rewinds_masters: With `restores_pool`, the masters start from older images instead.
         installs_vms: Whether further clients install and uninstall VMs.
         moves_vms: Whether further clients move VMs with local disks between hosts.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
@@ -162,6 +163,7 @@ class SimulationConfig:
     is_protected: bool = False
     uses_san: bool = False
     restores_pool: bool = False
+    rewinds_masters: bool = False
     installs_vms: bool = False
     moves_vms: bool = False
     operations: int = 0
@@ -347,7 +349,7 @@ class SimulationConfig:
         if self.uses_san and not self.log:
             words.append("--san")
         if self.restores_pool:
-            words.append("--restore")
+            words.append("--rewind" if self.rewinds_masters else "--restore")
         if self.installs_vms:
             words.append("--install")
         if self.moves_vms:

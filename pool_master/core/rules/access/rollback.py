@@ -12,14 +12,20 @@ from shared.schedules.time_zones import format_time
 from shared.xenapi.enums import MessageClass
 
 
-def access_rollback_alert(pool: Pool) -> AlertRaised:
-    """Return the event that raises POOL_ACCESS_ROLLED_BACK. `pool` is the state in the backup."""
+def access_rollback_alert(pool: Pool, *, is_rewound: bool = False) -> AlertRaised:
+    """Return the event that raises POOL_ACCESS_ROLLED_BACK. `pool` is the state in the backup.
+
+    A log that `is_rewound` has been continued since, so its time is not that of its old state.
+    """
+    since = f"at {format_time(datetime_from_us(pool.time_us))}"
+    if is_rewound:
+        since = "when the older image of the master was taken"
     subjects = pool.subjects.values()
     consumers = sum(subject.is_consumer for subject in subjects)
     tokens = sum(subject.is_token and not subject.is_consumer for subject in subjects)
     users = sum(not subject.is_token for subject in subjects)
     text = (
-        f"All access rights are as they were at {format_time(datetime_from_us(pool.time_us))}. "
+        f"All access rights are as they were {since}. "
         "Later revocations and changes of passwords or roles are undone, also for root. Repeat "
         f"them: check `vmpool user list` ({users}), `vmpool token list` ({tokens}), `vmpool "
         f"consumer list` ({consumers}) and `vmpool host list` ({len(pool.hosts)}). See "

@@ -34,5 +34,5 @@ async def test_an_unknown_or_failing_request_gets_no_response() -> None:
 
 
 async def test_a_machine_whose_identity_is_refused_handles_no_request() -> None:
-    clone = RequestRouter(about_vtpm, is_refused=lambda: True)
+    clone = RequestRouter(about_vtpm, may_answer=lambda: False)
     assert await clone.dispatch("", encode(ReadVtpm(vm_uuid="vm"))) is None

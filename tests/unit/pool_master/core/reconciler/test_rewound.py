@@ -1,12 +1,18 @@
 """A pool whose log was rewound is verified like a restored one, on authentic evidence only."""
 
+import pytest
+from msgspec.structs import replace
+
+from host_agent.core.control.outcomes import discard_report
 from pool_master.core.log import events as ev
 from pool_master.core.log.authentication import is_authentic, is_before_restore, sign
 from pool_master.core.log.codec import without_secrets
 from pool_master.core.log.restore_events import LogKeyCreated
+from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.reconciler.rewound import decide_log_rewound
 from pool_master.core.state.pool import Pool
-from tests.support.facts import HOST, HOST_2, POOL, a_pool, vm_created
+from shared.xenapi.enums import VmOperation
+from tests.support.facts import HOST, HOST_2, POOL, a_pool, operation_accepted, vm_created
 from tests.support.spec import Example, given
 
 # A term that a restore with a correct clock has given to the lost records.
@@ -54,3 +60,20 @@ def test_a_signature_holds_only_for_its_pool_purpose_and_values() -> None:
 
 def test_readers_of_the_log_do_not_get_the_key() -> None:
     assert without_secrets(LogKeyCreated(pool=POOL, credential="key")) == LogKeyCreated(pool=POOL)
+
+
+def test_the_report_names_the_cause_and_no_wrong_time() -> None:
+    example = given(*a_pool(1))
+    entries = example.and_given(*rewind(example)).answer("pool.get_restore_report")
+    texts = {x["kind"]: x["text"] for x in entries}
+    assert "h1 is ahead" in texts["cause"]
+    assert "as they were when the older image" in texts["security"]
+
+
+@pytest.mark.parametrize("age", [(0, 0), (1, 0), (0, 1)], ids=["current", "term", "host epoch"])
+def test_a_discard_fails_a_task_only_if_the_command_is_current(age: tuple[int, int]) -> None:
+    example = given(*a_pool(1), vm_created(), operation_accepted(VmOperation.START))
+    ((_, command),) = plan_all_commands(example.pool)
+    sent = replace(command, term=command.term - age[0], host_epoch=command.host_epoch - age[1])
+    example.when_host_reports(discard_report(sent, "term", has_begun=False)).then_apply()
+    assert bool(example.pool.operations) is any(age)
