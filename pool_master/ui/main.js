@@ -1,1 +1,1 @@
-import"./chunk-KBTAAZD4.js";
+import"./chunk-DPV7YJMB.js";

@@ -13,6 +13,7 @@ import { currentSection, SectionTabs } from "../tabs";
 import { formatMoment } from "../time";
 import { activeAlerts, allAlerts, severityOf } from "./alert-lists";
 import { AlertActions, AlertText, groupAlerts, textOf } from "./alert-rows";
+import { RestoreReport } from "./restore-report";
 import { query } from "../model/search";
 import { formatCount, parseTime } from "../model/view";
 
@@ -69,6 +70,7 @@ export function AlertsView() {
   const isResolved = currentSection(sections) === "resolved";
   return (
     <section class="stack" aria-label="Alerts">
+      <RestoreReport />
       <LastFailover />
       <div class="toolbar">
         <SectionTabs sections={sections} />

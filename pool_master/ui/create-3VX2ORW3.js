@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-YTLSZDHT.js";import"./chunk-PQRYZPJ7.js";import"./chunk-Z5N2YKV5.js";import"./chunk-CKMCLR7B.js";import"./chunk-MME6WPDA.js";import"./chunk-XTPBITEA.js";import"./chunk-KBTAAZD4.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-CU7B2WBE.js";import"./chunk-JCNYU4QV.js";import"./chunk-CC7XGJZG.js";import"./chunk-A44VZI5R.js";import"./chunk-WNVUREIE.js";import"./chunk-HGGETEO3.js";import"./chunk-KBTAAZD4.js";export{o as HostTable};

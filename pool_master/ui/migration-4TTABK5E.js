@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-3B4CKC3W.js";import"./chunk-SQ47DAOZ.js";import"./chunk-CKMCLR7B.js";import"./chunk-MME6WPDA.js";import"./chunk-KBTAAZD4.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

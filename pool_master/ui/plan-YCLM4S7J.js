@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m,d as p,e as t}from"./chunk-AR2JYQWI.js";import"./chunk-MME6WPDA.js";import"./chunk-KBTAAZD4.js";export{o as EVACUATION_ACTIONS,r as computePlan,m as confirmDeclareDead,t as fetchEvacuationPlan,p as retryUntilLeaseExpires};
