@@ -18,6 +18,7 @@ import os
 import traceback
 
 import shared.process.lean_imports  # noqa: F401 - before all that logs
+from host_agent.shell.commands.marks import MarkRequests
 from host_agent.shell.metrics.endpoint import serving_metrics
 from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
 from shared.protocol.version import PROTOCOL_VERSION
@@ -364,7 +365,7 @@ async def _serve_requests(
     ):
         router = RequestRouter(
             *(consoles.handle_request, logs.read, logs.sweep),
-            *(backends.probe_storage, backends.probe_port),
+            *(backends.probe_storage, backends.probe_port, MarkRequests(backends.storage).handle),
             *(backends.hypervisor.find_domains, agent.transfers.handle),
             *(collector.query, exports.handle, backends.vtpms.handle_request),
             *(certificate.show_certificate, diagnostics.diagnose, diagnostics.collect_logs),

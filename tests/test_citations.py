@@ -113,4 +113,4 @@ def test_every_invariant_links_to_the_code_that_enforces_it_and_to_its_checks() 
 def test_the_simulator_numbers_its_checks_as_the_invariants() -> None:
     printed = [int(text.split(" ", 1)[0]) for text in INVARIANTS]
     # The same list is in ARCHITECTURE.md.
-    assert printed == [*range(1, 18), 25, 26, 27, 33, *range(38, 44), 45, 46, 47, 61]
+    assert printed == [*range(1, 18), 25, 26, 27, 33, *range(38, 44), 45, 46, 47, 61, 62]

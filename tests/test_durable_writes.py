@@ -17,6 +17,7 @@ AGENT: Final = "host_agent/shell/"
 EXEMPT: Final = {
     "calls fsync directly, or its caller does": (
         f"{AGENT}libvirt/adoption.py",
+        f"{AGENT}storage/label_files.py",
         "shared/process/files.py",
         "vmpool/backup/store/checksums.py",
         "vmpool/backup/store/prune.py",

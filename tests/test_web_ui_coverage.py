@@ -120,6 +120,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "sr plug": Place("Storage > Connect", "storage/panel.tsx"),
     "sr forget": Place("Storage > More > Disconnect", "storage/panel.tsx"),
     "sr default": Place("Storage > More > Set as default", "storage/panel.tsx"),
+    "sr accept-rollback": Place("Storage > Accept older copy", "storage/panel.tsx"),
     "sr relocate": Place("Storage > More > Change location", "storage/panel.tsx"),
     "network list": Place("Networks", "network/networks.tsx"),
     "network create": Place("Networks > Add network", "network/networks.tsx"),

@@ -62,6 +62,7 @@ from host_agent.shell.reports.rtc_watch import RtcWatch
 from host_agent.shell.reports.storage_probes import StorageProbes
 from host_agent.shell.reports.storage_watch import GuestFiles, StorageWatch
 from host_agent.shell.reports.usage_watch import watch_usage
+from host_agent.shell.storage.generations import SrGenerations
 from host_agent.shell.storage.guest_volumes import GuestVolumes
 from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
 from host_agent.shell.storage.incoming_disks import IncomingDisks
@@ -95,6 +96,7 @@ from shared.protocol.messages import (
     StopMachine,
 )
 from shared.protocol.migration import IncomingVmPermit
+from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
 from shared.xenapi.errors import XenApiError
 
@@ -168,7 +170,8 @@ class Agent:
         self._config, self._bus, self._journal, self._machine = config, bus, journal, machine
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
-        self.capabilities = ["post-install"] if config.postinstall_directory else []
+        scripts = ["post-install"] if config.postinstall_directory else []
+        self.capabilities = [*scripts, GENERATIONS_CAPABILITY]
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files
@@ -184,6 +187,7 @@ class Agent:
         self.transfers = self._create_disk_transfers(storage, images, files)
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
+        self._generations = self._create_generations()
         self._runner, self._coordinator = self._create_command_runner(storage, luns), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
         self._add_probes()
@@ -252,6 +256,7 @@ class Agent:
             self._guests.run,
             self._rtc_watch.run,
             self._volumes.sweep_idle,
+            self._generations.run,
             partial(self._volumes.expire_arrivals, self.lease.query_arrivals),
             self._disk_errors.run,
             partial(self.cleanups.run, self._reporter.report),
@@ -380,6 +385,11 @@ class Agent:
             batch_reports_max=self._config.batch_reports_max,
         )
 
+    def _create_generations(self) -> SrGenerations:
+        topic, boot_id = self._topics.reports(self._config.host_uuid), self._machine.boot_id
+        errors = self.internal_errors
+        return SrGenerations(self._storage, self._bus, errors, topic=topic, boot_id=boot_id)
+
     def _add_probes(self) -> None:
         self.conditions.add_source(self._hypervisor.probes)
         self.conditions.add_source(SrSpaceProbes(self._storage))
@@ -485,6 +495,7 @@ class Agent:
             request_inventory=self.request_inventory,
             stop_machine=self._stop_machine,
             volumes=self._volumes,
+            generations=self._generations,
             luns=luns,
             foreign_cas=self.foreign,
             departure_cleanups=self._departure_cleanups,
@@ -637,6 +648,7 @@ class Agent:
                             f"the firmware state of VM {seen.vm_uuid}"
                         ):
                             await self._report_firmware_state(seen.vm_uuid, seen.incarnation)
+                        await self._generations.note_stop(changed)
                     self._guests.note_change(changed)
                     self._disk_errors.note_change(changed)
                     if not self._guests.defer_if_rate_limited(changed):
@@ -805,5 +817,6 @@ class Agent:
             "kernel_watchdog": self.lease.kernel_watchdog().to_map(),
         }
         await self._reporter.report(structs.replace(inventory, **facts, **identity))
+        self._generations.note_inventory(inventory.domains)
         self._is_first_inventory = False
         return True

@@ -1,1 +1,1 @@
-import"./chunk-DPV7YJMB.js";
+import"./chunk-GGXAPBUU.js";

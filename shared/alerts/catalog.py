@@ -567,6 +567,13 @@ SR_SCAN_INCOMPLETE: Final = _STORAGE.condition(
     remedy="Repair or remove the images, and scan again.",
     until="a scan reads all images, or a new alert lists other images",
 )
+SR_OLDER_COPY: Final = _STORAGE.condition(
+    "SR_OLDER_COPY",
+    CRITICAL,
+    "An SR was replaced by an older copy. Its disks cannot be started, backed up or merged.",
+    remedy="[Bring the storage back, or accept the copy](../how-to/storage.md#restore-an-sr-from-a-copy).",
+    until="the current storage is back, or the copy is accepted",
+)
 RESTORE_NEEDS_DECISION: Final = _STORAGE.condition(
     "RESTORE_NEEDS_DECISION",
     CRITICAL,

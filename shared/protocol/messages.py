@@ -59,6 +59,7 @@ from shared.protocol.migration import MoveDisk as MoveDisk
 from shared.protocol.power import MachineStopping as MachineStopping
 from shared.protocol.power import StopMachine as StopMachine
 from shared.protocol.sr_access import SrRequest
+from shared.protocol.sr_generations import ExpectedGeneration, GenerationRequest
 from shared.protocol.storage import (
     ConfiguredStorage,
     DiskConfig,
@@ -350,6 +351,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
         host_epoch: The number of times that the host has been declared dead. The host must not
             execute a command from an earlier epoch.
         owner: The user against whose quota the host counts the command (quotas.py).
+        generations: The host must find these in the SRs before it executes the command (I62).
     """
 
     command_id: str
@@ -360,6 +362,7 @@ class HostCommand(Struct, frozen=True, kw_only=True, omit_defaults=True):
     action: HostAction
     host_epoch: int = 0
     owner: str = POOL
+    generations: tuple[ExpectedGeneration, ...] = ()
 
 
 class DomainObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -582,12 +585,14 @@ class ReportBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Consecutive reports of one host, sent together so that they share one write to disk.
 
     `boot_id` is the boot ID of the sending machine. A batch with an `sr_request` has no reports,
-    and is answered with an `SrResponse`.
+    and is answered with an `SrResponse`. The same holds for a `generation_request`, and its
+    `GenerationResponse`.
     """
 
     reports: tuple[HostReport, ...]
     boot_id: str = ""
     sr_request: SrRequest | None = None
+    generation_request: GenerationRequest | None = None
 
 
 class CommandBatch(Struct, frozen=True, kw_only=True, omit_defaults=True):

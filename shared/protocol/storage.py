@@ -186,6 +186,8 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         disks: The disks that the command affected, or all disks after a scan.
         skipped: Up to SKIPPED_MAX images that a scan found but did not read.
         quiescence: The result of the freeze that a live snapshot has requested, if any.
+        generation: The stamp that InspectStorage has found, or "". An older agent leaves it None.
+        marks: The marks that ScanStorage has found (sr_marks.py).
     """
 
     physical_size: int
@@ -193,6 +195,8 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     disks: tuple[DiskObservation, ...] = ()
     skipped: tuple[str, ...] = ()
     quiescence: Quiescence | None = None
+    generation: str | None = None
+    marks: tuple[str, ...] = ()
 
 
 class ConfiguredStorage(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -392,6 +396,7 @@ class ImportDisk(Action, frozen=True, kw_only=True):
             parent, it must be one of these.
         is_disposable: Another host sends the data, and the pool deletes the disk after a failure.
             A qcow2 delta is then written while it arrives, instead of being staged in a file.
+        conversion_id: Identifies the import in the SR, if it is a part of its VM's conversion.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -403,6 +408,7 @@ class ImportDisk(Action, frozen=True, kw_only=True):
     content: str = "raw"
     holds: tuple[str, ...] = ()
     is_disposable: bool = False
+    conversion_id: str = ""
 
 
 class BaseDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -763,6 +763,10 @@ class DiskLocked(SrBackendFailure):
         super().__init__(self.status, image, why)
 
 
+class SrRolledBack(XenApiError):
+    """SR_ROLLED_BACK [sr]: the SR was replaced by an older copy of itself."""
+
+
 class SrBusy(SrBackendFailure):
     """SR_BACKEND_FAILURE [SR_BUSY, "", why]: the host may not write to a shared LUN at the moment."""
 

@@ -112,6 +112,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         hosts=(HostRef("OpaqueRef:host"),),
         plugged=(PbdRef("OpaqueRef:pbd"),),
         allow_missing=True,
+        allow_older=True,
     ),
     args.Resize(size=7),
     args.LiveResize(size=7, device_name="vdb", incarnation=3),

@@ -3,10 +3,20 @@
 from typing import Final
 
 from pool_master.core.log import events as ev
+from pool_master.core.log import generation_events as gev
 from pool_master.core.log import restore_events as rev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.state import arguments as args
-from pool_master.core.state.storage import NewDisk, RestoreResult, StorageTask, VbdConfig, VdiConfig
+from pool_master.core.state.sr_generation import SrRollback
+from pool_master.core.state.storage import (
+    Doubt,
+    NewDisk,
+    RestoreResult,
+    StorageTask,
+    VbdConfig,
+    VdiConfig,
+)
+from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import VbdMode, VbdType, VdiType
 from shared.xenapi.refs import CrashdumpRef, PbdRef, SrRef, VbdRef, VdiRef
 from tests.golden.arguments import JOB
@@ -82,6 +92,14 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     rev.GuestImagesSettled(vm_uuid="guest"),
     rev.VdiImageLost(vdi=VDI, parent=BASE, location="image.qcow2"),
     rev.SrCompared(sr=SR),
+    rev.SrWaitEnded(sr=SR),
+    rev.VdisDoubted(vdis=(VDI,), doubt=Doubt.IMPORT),
+    gev.SrGenerationsAdvanced(generations={"sr": (7, 1_700_000_000)}),
+    gev.SrRollbackDetected(
+        sr=SR, rollback=SrRollback(host=HOST_2, number=5, issued_at=datetime_from_us(10**15))
+    ),
+    gev.SrRollbackEnded(sr=SR),
+    gev.SrRollbackAccepted(sr=SR),
     rev.VdisVerified(vdis=(VDI,), are_adopted=True),
     sev.VdiRebased(
         vdi=VDI,

@@ -51,6 +51,7 @@ class RewoundPool:
         example: the current pool.
         lost: the pool at the time of its loss; before that, the same as `example`.
         images: by SR, the images that scans find in addition to those of `lost`.
+        marks: by SR, the marks that scans find.
         unreadable: the names of the images that scans skip.
     """
 
@@ -66,6 +67,7 @@ class RewoundPool:
             *more,
         )
         self.images: dict[SrRef, list[DiskObservation]] = {}
+        self.marks: dict[SrRef, list[str]] = {}
         self.unreadable: tuple[str, ...] = ()
         self._backup: list[ev.Event] = []
 
@@ -115,7 +117,7 @@ class RewoundPool:
         """Let a host report the guests that it ran when the pool was lost."""
         vms = (x for x in self.lost.guests.values() if x.resident_on == host_ref(number))
         domains = [_domain(self.lost, vm.ref, vm.incarnation) for vm in vms]
-        self._report(inventory(number, *domains, capabilities=CAPABILITIES), number)
+        self.report_as(inventory(number, *domains, capabilities=CAPABILITIES), number)
 
     def settle(self) -> Self:
         """Run the controllers, and let all commands succeed, until nothing is left to do."""
@@ -157,9 +159,10 @@ class RewoundPool:
             storage=storage,
             observation=domain and with_changes(domain, disks=None),
         )
-        self._report(result, next(x for x in _HOSTS if host_ref(x) == operation.host))
+        self.report_as(result, next(x for x in _HOSTS if host_ref(x) == operation.host))
 
-    def _report(self, body: ReportBody, number: int) -> None:
+    def report_as(self, body: ReportBody, number: int) -> None:
+        """Let a host send a report."""
         sequence = self.example.host(host_ref(number)).report_sequence + 1
         self.example.when_host_reports(body, number=number, sequence=sequence).then_apply()
 
@@ -178,7 +181,8 @@ class RewoundPool:
         images += self.images.get(sr, [])
         skipped = tuple(x.location for x in images if x.location in self.unreadable)
         readable = (x for x in images if x.location not in skipped)
-        return with_changes(storage_observation(*readable), skipped=skipped)
+        marks = tuple(self.marks.get(sr, ()))
+        return with_changes(storage_observation(*readable), skipped=skipped, marks=marks)
 
 
 def _domain(example: Example, ref: VmRef, incarnation: int) -> DomainObservation:

@@ -135,6 +135,7 @@ SUBCOMMANDS: Final = {
         "report": "commands.ha_report:report",
     },
     "sr": {
+        "accept-rollback": "commands.sr_rollback:accept_rollback",
         "create": "commands.sr_create:create",
         "relocate": "commands.sr_relocate:relocate",
         "set-password": "commands.sr_create:set_password",

@@ -1,5 +1,6 @@
 """Connects the hosts to an SR that is new, or has a new location."""
 
+import shlex
 import time
 from typing import Any, Final
 
@@ -12,8 +13,8 @@ from vmpool.client.pool_client import PoolClient
 from vmpool.client.tasks import follow_task, start_task
 
 STALE_COPY_WARNING: Final = (
-    "The pool checks the SR's marker and images at the new location, but a stale copy passes these "
-    "checks too. If the data was copied, the last copy must have begun after the VMs had stopped."
+    "The pool refuses a stale copy at the new location, but cannot tell whether a copy is complete. "
+    "If the data was copied, the last copy must have begun after the VMs had stopped, and have ended."
 )
 # A host that is not a master learns of new shared storage within a minute, and restarts its agent.
 PLUG_TIMEOUT_S: Final = 120.0
@@ -24,7 +25,13 @@ CONNECT_POLL_INTERVAL_S: Final = 0.2
 
 
 def relocate_sr(
-    client: PoolClient, terminal: Terminal, sr: str, *, config: dict[str, str], allow_missing: bool
+    client: PoolClient,
+    terminal: Terminal,
+    sr: str,
+    *,
+    config: dict[str, str],
+    allow_missing: bool = False,
+    allow_older: bool = False,
 ) -> None:
     """Call SR.relocate, wait until the live hosts have plugged the SR, and print the result.
 
@@ -33,7 +40,9 @@ def relocate_sr(
     """
     name = client.call("SR.get_name_label", sr)
     label = f"Relocating {name}"
-    run_command_task(client, terminal, "SR.relocate", sr, config, allow_missing, label=label)
+    # A leader with 0.3.0 lacks the last parameter.
+    flags = (allow_missing, True) if allow_older else (allow_missing,)
+    run_command_task(client, terminal, "SR.relocate", sr, config, *flags, label=label)
     terminal.print_text(f"{name} has its new location. Waiting for the hosts to connect.")
     deadline = time.monotonic() + PLUG_TIMEOUT_S
     while not _is_plugged(client, sr) and time.monotonic() < deadline:
@@ -43,6 +52,10 @@ def relocate_sr(
         raise OperationError(f"{name} was relocated, but not all hosts can use it yet: {reasons}")
     terminal.print_json({"ref": sr, "name_label": name})
     terminal.print_text(f"All live hosts use {name} at its new location.", "green")
+    if allow_older and (loss := client.call("SR.get_data_loss", sr)):
+        terminal.print_note(
+            f"{loss} Its disks are blocked until you run `vmpool sr accept-rollback {shlex.quote(name)}`."
+        )
 
 
 def _is_plugged(client: PoolClient, sr: str) -> bool:

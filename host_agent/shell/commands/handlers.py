@@ -24,6 +24,7 @@ from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.storage.generations import SrGenerations
 from host_agent.shell.storage.guest_volumes import GuestVolumes, activate_disks, record_writers
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.iso_libraries import IsoLibraries
@@ -57,6 +58,7 @@ class Host:
         lease_left_s: returns for how many more seconds this host may write to images that no guest
             uses.
         volumes: deactivates idle volumes, and holds those of incoming guests.
+        generations: the generations of the host's SRs, or None if the host has no leader to ask.
         luns: the host's shared LUNs, or None if it cannot have any.
         guest_images: lists the images that guests have open. None if the guests are simulated.
         foreign_cas: the CAs of other pools that are trusted during cross-pool migrations.
@@ -80,6 +82,7 @@ class Host:
     stop_machine: Callable[[StopMachine], Awaitable[None]]
     lease_left_s: Callable[[], float]
     volumes: GuestVolumes
+    generations: SrGenerations | None = None
     luns: Luns | None = None
     guest_images: Callable[[], list[Path]] | None = None
     foreign_cas: ForeignAuthorities = NO_FOREIGN_CAS

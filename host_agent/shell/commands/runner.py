@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from host_agent.core.control.admission import CommandOutcome
 from host_agent.core.control.outcomes import failure_report, success_report
 from host_agent.shell.commands import changes, lifecycle, merges, migration, storage, suspend
+from host_agent.shell.commands.generations import advance_generations, check_generations
 from host_agent.shell.commands.handlers import HANDLERS, Host, Result
 from host_agent.shell.commands.live_snapshots import watch_switch
 from host_agent.shell.commands.pending_command import PendingCommand
@@ -177,7 +178,13 @@ class CommandRunner:
 
     async def _call_handler(self, pending: PendingCommand) -> CommandOutcome:
         action = pending.command.action
-        return _outcome(pending.command, await HANDLERS[type(action)](self._host, pending, action))
+        await check_generations(self._host, pending)
+        outcome = _outcome(
+            pending.command, await HANDLERS[type(action)](self._host, pending, action)
+        )
+        if isinstance(outcome, CommandSucceeded):
+            await advance_generations(self._host, pending)
+        return outcome
 
 
 def _outcome(command: HostCommand, result: Result) -> CommandOutcome:

@@ -6,7 +6,7 @@ follow.
 """
 
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, contextmanager
+from contextlib import AsyncExitStack, contextmanager, nullcontext
 from typing import Final
 
 import anyio
@@ -16,11 +16,13 @@ from msgspec.structs import replace
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import resize_disk, snapshot_live
+from host_agent.shell.commands.marks import marking_import, remove_marks
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.storage import CommandControl
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.foreign_addresses import pin_disk_url
 from shared.protocol.messages import HostCommand
+from shared.protocol.sr_marks import MARKS_MAX
 from shared.protocol.storage import (
     AttachStorage,
     CopyLiveDisks,
@@ -81,7 +83,8 @@ async def _(host: Host, pending: PendingCommand, scan: ScanStorage) -> Result:
         await host.shares.plug(scan.storage)
         return await host.libraries.attach(scan.storage, is_new=False)
     _assert_no_abandoned_creation(host, pending.command, scan.storage.sr_uuid)
-    return await host.storage.scan(scan.storage)
+    found = await host.storage.scan(scan.storage)
+    return replace(found, marks=tuple((await host.storage.read_marks(scan.storage))[:MARKS_MAX]))
 
 
 @command_handler
@@ -112,7 +115,8 @@ async def _attach_and_scan(host: Host, storage: StorageConfig) -> StorageObserva
         return await host.libraries.attach(storage, is_new=False)
     await host.storage.attach(storage, is_new=False)
     await host.storage.check(storage)
-    return await host.storage.scan(storage)
+    stamp = await host.storage.read_generation(storage)
+    return replace(await host.storage.scan(storage), generation=stamp)
 
 
 async def _release(host: Host, storage: StorageConfig) -> None:
@@ -290,7 +294,9 @@ async def _(host: Host, _pending: PendingCommand, delete: DeleteDisk) -> Result:
         )
     host.incoming_disks.forget(delete.location)
     await host.volumes.abandon_arrival(delete.location)
-    return await host.storage.delete(delete.storage, delete.location)
+    observed = await host.storage.delete(delete.storage, delete.location)
+    await remove_marks(host.storage, delete.storage, delete.location)
+    return observed
 
 
 @command_handler
@@ -309,4 +315,9 @@ async def _(host: Host, pending: PendingCommand, transfer: ImportDisk | ExportDi
         return pending.command.term
 
     name, control = pending.command.command_id, host.control_for(pending)
-    return await host.transfers.run(name, transfer, control, checked_term)
+    async with (
+        marking_import(host.storage, transfer)
+        if isinstance(transfer, ImportDisk)
+        else nullcontext()
+    ):
+        return await host.transfers.run(name, transfer, control, checked_term)

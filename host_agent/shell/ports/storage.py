@@ -8,7 +8,7 @@ Every implementation follows these rules:
 """
 
 import json
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -34,6 +34,11 @@ KEY_ID: Final = "key0"
 TLS_ID: Final = "tls0"
 TLS_OPTION: Final = "file.tls-creds"
 TLS_DIRECTORY: Final = "/etc/pki/qemu"
+# The prefixes of stamps and marks among LVM's tags and Ceph's keys.
+# Key of stored data: do not reword.
+STAMP_PREFIX: Final = "vmpool.generation."
+# Key of stored data: do not reword.
+MARK_PREFIX: Final = "vmpool.mark."
 # Half of the kernel's limit for one argument of a command.
 _ARGUMENT_CHARACTERS_MAX: Final = 65_536
 
@@ -238,6 +243,30 @@ class Storage(Protocol):
         Raises:
             SrBackendFailure, OSError: the SR is missing, unreadable or read-only.
         """
+        ...
+
+    async def read_generation(self, storage: StorageConfig) -> str:
+        """Return the stamp with the SR's generation, or "" if it has none (I62).
+
+        Raises:
+            SrBackendFailure, OSError: the SR is missing or unreadable.
+        """
+        ...
+
+    async def replace_generation(self, storage: StorageConfig, old: str, new: str) -> str:
+        """Durably replace the stamp `old` if the SR still has it, and return the SR's stamp.
+
+        A call that takes effect late never replaces a higher generation. In a directory, `new` may
+        be the same stamp, which is then only flushed.
+        """
+        ...
+
+    async def read_marks(self, storage: StorageConfig) -> list[str]:
+        """Return the SR's marks (protocol/sr_marks.py)."""
+        ...
+
+    async def set_mark(self, storage: StorageConfig, mark: str, *, is_set: bool) -> None:
+        """Durably add a valid mark to the SR, or remove it."""
         ...
 
     def activate(
@@ -457,6 +486,11 @@ def validate_image_name(location: str) -> ImageName:
     if not is_image_name(location):
         raise SrBackendFailure("", "", f"{location} is not a valid disk name")
     return location
+
+
+def with_prefix(names: Iterable[str], prefix: str) -> list[str]:
+    """Return the names that have the prefix, without it."""
+    return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
 
 
 def vdi_missing_error(storage: StorageConfig, location: str) -> VdiMissing:

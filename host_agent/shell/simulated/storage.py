@@ -29,6 +29,8 @@ from host_agent.shell.ports.storage import (
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
 from shared.protocol.codec import decode, encode
+from shared.protocol.sr_generations import latest_stamp
+from shared.protocol.sr_marks import is_mark
 from shared.protocol.storage import (
     DiskConfig,
     DiskObservation,
@@ -110,6 +112,13 @@ class DirectoryMapping(MutableMapping[str, bytes]):
         with self._lock():
             return {key: self[key] for key in self}.items()
 
+    def edit(self, key: str, change: Callable[[bytes], bytes]) -> None:
+        """Apply a function to an entry, although other processes change it."""
+        path = self._path(key)
+        with self._lock():
+            path.with_suffix(".tmp").write_bytes(change(self[key]))
+            path.with_suffix(".tmp").replace(path)
+
     @contextmanager
     def _lock(self) -> Iterator[None]:
         self._directory.mkdir(parents=True, exist_ok=True)
@@ -119,6 +128,11 @@ class DirectoryMapping(MutableMapping[str, bytes]):
             yield
         finally:
             os.close(descriptor)
+
+
+def marker_uuid(marker: bytes | None) -> str:
+    """Return the SR's UUID in a marker, where its stamp and its marks follow."""
+    return (marker or b"").decode().partition(" ")[0]
 
 
 def _no_faults(_: str) -> Exception | None:
@@ -262,7 +276,7 @@ class SimulatedStorage(AlwaysActive, WithoutBlockLists):
         """
         await self._simulate_call("detach")
         marker = self._key(storage, MARKER)
-        if not is_final or self._disks.get(marker) != storage.sr_uuid.encode():
+        if not is_final or marker_uuid(self._disks.get(marker)) != storage.sr_uuid:
             return
         if self._read_all(storage):
             raise SrNotEmpty
@@ -272,6 +286,43 @@ class SimulatedStorage(AlwaysActive, WithoutBlockLists):
         """Raise SrBackendFailure if the SR's marker is missing, or belongs to another SR."""
         await self._simulate_call("check")
         self._verify_marker(storage)
+
+    async def read_generation(self, storage: StorageConfig) -> str:
+        """Return the stamp with the SR's generation, or ""."""
+        await self._simulate_call("read_labels")
+        return latest_stamp(self._labels(storage))
+
+    async def replace_generation(self, storage: StorageConfig, old: str, new: str) -> str:
+        """Replace the stamp `old` if the SR still has it, and return the SR's stamp."""
+        await self._simulate_call("write_label")
+        self._edit_labels(storage, lambda x: x - {old} | {new} if latest_stamp(x) == old else x)
+        return latest_stamp(self._labels(storage))
+
+    async def read_marks(self, storage: StorageConfig) -> list[str]:
+        """Return the SR's marks."""
+        await self._simulate_call("read_labels")
+        return list(filter(is_mark, self._labels(storage)))
+
+    async def set_mark(self, storage: StorageConfig, mark: str, *, is_set: bool) -> None:
+        """Add a mark to the SR, or remove it."""
+        await self._simulate_call("write_label")
+        self._edit_labels(storage, lambda x: x | {mark} if is_set else x - {mark})
+
+    def _labels(self, storage: StorageConfig) -> list[str]:
+        self._verify_marker(storage)
+        return self._disks[self._key(storage, MARKER)].decode().split()[1:]
+
+    def _edit_labels(self, storage: StorageConfig, change: Callable[[set[str]], set[str]]) -> None:
+        def edit(marker: bytes) -> bytes:
+            uuid, *labels = marker.decode().split()
+            return " ".join((uuid, *sorted(change(set(labels))))).encode()
+
+        self._verify_marker(storage)
+        key = self._key(storage, MARKER)
+        if isinstance(self._disks, DirectoryMapping):
+            self._disks.edit(key, edit)
+        else:
+            self._disks[key] = edit(self._disks[key])
 
     async def measure(self, storage: StorageConfig) -> Space:
         """Return an unknown size, because a simulated SR is full only if a fault says so."""
@@ -633,7 +684,7 @@ class SimulatedStorage(AlwaysActive, WithoutBlockLists):
         self._disks[self._key(storage, name)] = encode(disk)
 
     def _verify_marker(self, storage: StorageConfig) -> None:
-        if self._disks.get(self._key(storage, MARKER)) != storage.sr_uuid.encode():
+        if marker_uuid(self._disks.get(self._key(storage, MARKER))) != storage.sr_uuid:
             raise SrBackendFailure("", "", f"{self._location(storage)} does not contain this SR")
 
     def _observation(self, storage: StorageConfig, *names: str) -> StorageObservation:

@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
-from typing import Final
+from typing import Final, TypeVar
 
 import structlog
 from msgspec import structs
@@ -61,6 +61,7 @@ from host_agent.shell.ports.storage import (
 )
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
 from host_agent.shell.qemu.vtpm_store import remove_all_copies
+from host_agent.shell.storage import label_files
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.heartbeat_location import HEARTBEAT_SUBDIRECTORY
 from host_agent.shell.storage.isos import observe_directory
@@ -96,6 +97,8 @@ from shared.xenapi.errors import (
 DISKS_MAX: Final = 30_000
 _UUID_BYTES: Final = 36
 _SECTOR_BYTES: Final = 512
+
+T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -156,6 +159,7 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
                 rmtree(import_directory, ignore_errors=True)
             remove_all_copies(directory)
             marker.unlink()
+            label_files.remove_labels(directory)
             # Hosts write heartbeats for as long as the marker exists.
             rmtree(directory / HEARTBEAT_SUBDIRECTORY, ignore_errors=True)
             fsync_path(directory)
@@ -165,6 +169,28 @@ class FileStorage(AlwaysActive, WithoutBlockLists):
     async def check(self, storage: StorageConfig) -> None:
         """Verify the SR's marker, and that its file system responds and is writable."""
         await in_sr_thread(storage.location, _check_directory, storage)
+
+    async def read_generation(self, storage: StorageConfig) -> str:
+        """Return the stamp with the SR's generation, or ""."""
+        return await in_sr_thread(
+            storage.location, _while_verified, storage, label_files.read_stamp
+        )
+
+    async def replace_generation(self, storage: StorageConfig, old: str, new: str) -> str:
+        """Replace the stamp `old` if the SR still has it, and return the SR's stamp."""
+        change = partial(label_files.replace_stamp, old=old, new=new)
+        return await in_sr_thread(storage.location, _while_verified, storage, change)
+
+    async def read_marks(self, storage: StorageConfig) -> list[str]:
+        """Return the SR's marks."""
+        return await in_sr_thread(
+            storage.location, _while_verified, storage, label_files.read_marks
+        )
+
+    async def set_mark(self, storage: StorageConfig, mark: str, *, is_set: bool) -> None:
+        """Add a mark to the SR, or remove it."""
+        change = partial(label_files.set_mark, mark=mark, is_set=is_set)
+        await in_sr_thread(storage.location, _while_verified, storage, change)
 
     async def measure(self, storage: StorageConfig) -> Space:
         """Return the space of the SR's file system."""
@@ -571,6 +597,13 @@ def _verified_directory(storage: StorageConfig) -> Path:
     if marker_uuid != storage.sr_uuid:
         raise SrBackendFailure("", "", f"{directory} belongs to another SR, {marker_uuid}")
     return directory
+
+
+def _while_verified(storage: StorageConfig, call: Callable[[Path], T]) -> T:
+    """Call a function of the SR's directory. An unmount meanwhile must not look like an empty SR."""
+    result = call(_verified_directory(storage))
+    _verified_directory(storage)
+    return result
 
 
 def _check_directory(storage: StorageConfig) -> None:

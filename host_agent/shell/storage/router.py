@@ -41,6 +41,10 @@ class StorageRouter:
 
     add_blocks = _route(Storage.add_blocks)
     scan = _route(Storage.scan)
+    read_generation = _route(Storage.read_generation)
+    replace_generation = _route(Storage.replace_generation)
+    read_marks = _route(Storage.read_marks)
+    set_mark = _route(Storage.set_mark)
     measure = _route(Storage.measure)
     extend = _route(Storage.extend)
     shrink = _route(Storage.shrink)

@@ -45,6 +45,8 @@ from host_agent.shell.libvirt.secrets import delete_key, read_key, store_key
 from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
     KEY_ID,
+    MARK_PREFIX,
+    STAMP_PREFIX,
     BulkWrite,
     CommandControl,
     CopyWrite,
@@ -58,9 +60,12 @@ from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copi
 from host_agent.shell.storage.ceph import diffs, images
 from host_agent.shell.storage.ceph.clients import assert_may_blocklist
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError, ignoring
+from host_agent.shell.storage.ceph.labels import read_labels, replace_stamp, set_label
 from host_agent.shell.storage.ceph.space import observe_all, pool_space
 from host_agent.shell.storage.without_files import WithoutFiles
 from shared.limits.names import host_and_port
+from shared.protocol.sr_generations import latest_stamp
+from shared.protocol.sr_marks import is_mark
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskSpec,
@@ -162,6 +167,26 @@ class PoolStorage(AlwaysActive, WithoutFiles):
         rbd = await self.tool(storage)
         if not await images.is_readable(rbd, _marker_name(storage)):
             _verify_names(await images.list_images(rbd), storage)
+
+    async def read_generation(self, storage: StorageConfig) -> str:
+        """Return the stamp with the SR's generation, or ""."""
+        rbd = await self.tool(storage)
+        return latest_stamp(await read_labels(rbd, _marker_name(storage), STAMP_PREFIX))
+
+    async def replace_generation(self, storage: StorageConfig, old: str, new: str) -> str:
+        """Replace the stamp `old` if the SR still has it, and return the SR's stamp."""
+        return await replace_stamp(await self.tool(storage), _marker_name(storage), old, new)
+
+    async def read_marks(self, storage: StorageConfig) -> list[str]:
+        """Return the SR's marks."""
+        labels = await read_labels(await self.tool(storage), _marker_name(storage), MARK_PREFIX)
+        return list(filter(is_mark, labels))
+
+    async def set_mark(self, storage: StorageConfig, mark: str, *, is_set: bool) -> None:
+        """Add a mark to the SR, or remove it."""
+        await set_label(
+            await self.tool(storage), _marker_name(storage), MARK_PREFIX + mark, is_set=is_set
+        )
 
     @asynccontextmanager
     async def activate(

@@ -41,6 +41,7 @@ from pool_master.core.storage import (
     probes,
     sr_introduction,
     sr_relocation,
+    sr_rollback,
     usage,
     vdi_copies,
     vdi_introduction,
@@ -80,6 +81,13 @@ SR_FIELDS: Final[tuple[Field, ...]] = (
         bool,
         "vmpool extension: the SR is a directory, and can also store memory images and backups",
         lambda _pool, sr: type_of(sr).has_files,
+    ),
+    derived(
+        "data_loss",
+        str,
+        "vmpool extension: if the SR was replaced by an older copy, the changes that it lacks;"
+        " empty otherwise",
+        sr_rollback.data_loss,
     ),
     inert("blobs", StringMap, EMPTY_MAP),
     inert("local_cache_enabled", bool, False),
@@ -180,7 +188,12 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         "SR",
         "A storage repository",
         SR_FIELDS,
-        calls_in(sr_methods, sr_introduction, sr_relocation, probes, sr_reach, usage),
+        (
+            *calls_in(
+                sr_methods, sr_introduction, sr_relocation, sr_rollback, probes, sr_reach, usage
+            ),
+            *calls_in(restored_disks, of="SR"),
+        ),
     ),
     class_model("SM", "A type of SR that hosts can attach", SM_FIELDS),
     class_model(

@@ -30,26 +30,33 @@ def _(pool: Pool, event: ev.DiskRecordsOutdated, recorded: RecordedEvent) -> Tou
     """
     comparison, touched = PendingComparison(due=datetime_from_us(recorded.time_us)), []
     for sr in [sr for sr in pool.srs.values() if not type_of(sr).has_isos]:
-        touched += pool.put(with_changes(sr, comparison=comparison))
+        is_older = sr.comparison is not None and sr.comparison.is_storage_older
+        pending = with_changes(comparison, is_storage_older=is_older)
+        touched += pool.put(with_changes(sr, comparison=pending))
     abandoned = frozenset(event.abandoned)
     for vdi in list(pool.vdis.values()):
         if vdi.config.SR not in pool.srs or type_of(pool.srs[vdi.config.SR]).has_isos:
             continue
-        unverified = with_changes(
-            vdi,
-            is_unverified=True,
-            is_pristine=False,
-            content="",
-            restore_result=RestoreResult.FOUND if vdi.ref in abandoned else None,
-            # A person can choose the image of any other disk, which then gets the current one.
-            is_temporary=vdi.is_temporary and vdi.is_a_snapshot and vdi.ref not in abandoned,
-            image_of=NULL_VM if vdi.is_incomplete else vdi.image_of,
-        )
-        pool.put(unverified)
+        mark_unverified(pool, vdi, is_abandoned=vdi.ref in abandoned)
         touched += touched_by_disk(pool, vdi.ref)
     for host in [host for host in pool.hosts.values() if host.guest_images]:
         pool.put(with_changes(host, guest_images=EMPTY_MAP))
     return touched
+
+
+def mark_unverified(pool: Pool, vdi: Vdi, *, is_abandoned: bool = False) -> None:
+    """Block a disk until it is verified, and forget what is known about its content."""
+    unverified = with_changes(
+        vdi,
+        is_unverified=True,
+        is_pristine=False,
+        content="",
+        restore_result=RestoreResult.FOUND if is_abandoned else None,
+        # A person can choose the image of any other disk, which then gets the current one.
+        is_temporary=vdi.is_temporary and vdi.is_a_snapshot and not is_abandoned,
+        image_of=NULL_VM if vdi.is_incomplete else vdi.image_of,
+    )
+    pool.put(unverified)
 
 
 @applies
@@ -91,10 +98,23 @@ def _(pool: Pool, _event: ev.SrCompared, _recorded: RecordedEvent, sr: Sr) -> To
 
 
 @applies
+def _(pool: Pool, _event: ev.SrWaitEnded, _recorded: RecordedEvent, sr: Sr) -> Touched:
+    comparison = sr.comparison and with_changes(sr.comparison, is_awaited=False)
+    return pool.put(with_changes(sr, comparison=comparison))
+
+
+@applies
+def _(pool: Pool, event: ev.VdisDoubted, _recorded: RecordedEvent) -> Touched:
+    for vdi in (pool.vdis[ref] for ref in event.vdis if ref in pool.vdis):
+        pool.put(with_changes(vdi, doubt=event.doubt))
+    return []
+
+
+@applies
 def _(pool: Pool, event: ev.VdisVerified, _recorded: RecordedEvent) -> Touched:
     touched: Touched = []
     for vdi in (pool.vdis[ref] for ref in event.vdis if ref in pool.vdis):
         result = RestoreResult.ADOPTED if event.are_adopted else vdi.restore_result
-        pool.put(with_changes(vdi, is_unverified=False, restore_result=result))
+        pool.put(with_changes(vdi, is_unverified=False, doubt=None, restore_result=result))
         touched += touched_by_disk(pool, vdi.ref)
     return touched

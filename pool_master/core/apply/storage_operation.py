@@ -25,12 +25,13 @@ from pool_master.core.rules.storage.unknown_disks import (
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import PendingComparison, StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
+from shared.protocol.sr_marks import import_id
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
 
@@ -93,6 +94,7 @@ def _(pool: Pool, event: ev.StorageOperationAccepted, recorded: RecordedEvent) -
     is_cancellable = bool(event.new_disks) or event.kind in _TRANSFERS
     touched = begin_task(pool, event, recorded, is_cancellable=is_cancellable)
     if event.kind is StorageTask.IMPORT and (vdi := pool.vdis.get(event.vdi)) is not None:
+        vdi = with_changes(vdi, last_import=import_id(event.task))
         pool.put(with_changes(vdi, missing=True, is_incomplete=True, is_pristine=False, content=""))
     if any(new_disk.is_temporary for new_disk in event.new_disks):
         _record_overlay_attempt(pool, event.vdi)
@@ -247,7 +249,8 @@ def _postpone_comparison(
         return
     failures, max_s = sr.comparison.failures, SCAN_RETRY_DELAY.total_seconds()
     delay_s = backoff_delay_s(failures, initial_s=COMPARISON_RETRY_DELAY_S, max_s=max_s)
-    comparison = PendingComparison(
+    comparison = with_changes(
+        sr.comparison,
         due=now + timedelta(seconds=delay_s),
         failures=failures + 1,
         error=" ".join(filter(None, error_info)),

@@ -67,7 +67,7 @@ def insert(pool: Pool, context: Context, vbd: Vbd, vdi: Vdi) -> list[ev.Event]:
     if not vbd.currently_attached:
         return [sev.VbdInserted(vbd=vbd.ref, vdi=vdi.ref), ev.TaskSucceeded(task=context.task)]
     vm = pool.vms[vbd.config.VM]
-    assert_available(vdi)
+    assert_available(pool, vdi)
     if operations := vdi.current_operations:
         raise OtherOperationInProgress("VDI", vdi.ref, operations)
     if not can_access_sr(pool, vm.resident_on, vdi.config.SR):

@@ -43,6 +43,7 @@ from pool_master.core.rules.capacity.impairments import conditions_affecting
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.hung_guests import describe_hang_remedy, is_hung
+from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.lost_disks import describe_disk_loss
 from pool_master.core.schema.restart_causes import HELD_BACK_TEXT
 from pool_master.core.state.alert import Alert
@@ -333,7 +334,11 @@ def _other_host_obstacles(pool: Pool, vm: Vm) -> str:
 
 def _disk_reasons(pool: Pool, vdi: Vdi) -> Iterator[Reason]:
     name = vdi.config.name_label or vdi.location
-    if vdi.is_unverified:
+    if rollback_error(pool, vdi):
+        advice = "Bring the current storage back, or run `vmpool sr accept-rollback SR`."
+        causes = last_events(vdi.config.SR, "SrRollbackDetected")
+        yield Reason(f"the SR of {name} was replaced by an older copy", advice, causes)
+    elif vdi.is_unverified:
         advice = "Run `vmpool pool restore-report` for the required action."
         yield Reason(f"{name} has not been verified since the pool was restored", advice, ())
     elif vdi.missing:

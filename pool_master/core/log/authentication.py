@@ -24,9 +24,14 @@ def sign(pool: Pool, purpose: str, *values: str | int | bytes) -> str:
     return hmac.digest(key.encode(), encode((purpose, *values)), "sha256").hex() if key else ""
 
 
-def is_authentic(pool: Pool, signature: str, purpose: str, *values: str | int | bytes) -> bool:
-    """Return whether this pool has signed the values, in this history of its log or another."""
-    expected = sign(pool, purpose, *values)
+def is_authentic(
+    pool: Pool, signature: str, purpose: str, *values: str | int | bytes, digits: int | None = None
+) -> bool:
+    """Return whether this pool has signed the values, in this history of its log or another.
+
+    `digits` is the length to which this kind of signature is cut, if any.
+    """
+    expected = sign(pool, purpose, *values)[:digits]
     return bool(expected) and hmac.compare_digest(signature.encode(), expected.encode())
 
 

@@ -2,6 +2,7 @@
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.host import GuestImages
+from pool_master.core.state.storage import Doubt
 from shared.xenapi.refs import NULL_VDI, HostRef, PoolRef, SrRef, VdiRef
 
 
@@ -52,6 +53,19 @@ class SrCompared(Event, frozen=True, kw_only=True):
     """The records of the SR's images match the storage again."""
 
     sr: SrRef
+
+
+class SrWaitEnded(Event, frozen=True, kw_only=True):
+    """A user has given up an SR that cannot be scanned. The disks in other SRs stop waiting for it."""
+
+    sr: SrRef
+
+
+class VdisDoubted(Event, frozen=True, kw_only=True):
+    """These disks stay unverified until a person chooses their images."""
+
+    vdis: tuple[VdiRef, ...]
+    doubt: Doubt
 
 
 class VdisVerified(Event, frozen=True, kw_only=True):

@@ -154,7 +154,7 @@ def _is_stranded(pool: Pool, task: TaskRef) -> bool:
 def _assert_copies_usable(pool: Pool, move: Move) -> None:
     """Raise a XenAPI error if a copy is missing, or if its host has failed since it was written."""
     for copy in (vdi_of(pool, ref) for ref in move.copies.values()):
-        assert_available(copy)
+        assert_available(pool, copy)
         if not hosts_with_access(pool, [copy.config.SR]):
             raise SrHasNoPbds(copy.config.SR)
 
@@ -258,7 +258,7 @@ def _destination_sr(pool: Pool, step: CreateStep | ResizeStep | SendStep) -> SrR
     ref = step.disk.source if isinstance(step, CreateStep) else step.disk
     if isinstance(step, CreateStep) and ref == NULL_VDI:
         return step.disk.config.SR
-    assert_available(disk := vdi_of(pool, ref))
+    assert_available(pool, disk := vdi_of(pool, ref))
     return disk.config.SR
 
 
@@ -280,7 +280,7 @@ def _send(
     source = vdi_of(pool, step.source)
     base = None if step.base == NULL_VDI else vdi_of(pool, step.base)
     for image in filter(None, (source, base)):
-        assert_available(image)
+        assert_available(pool, image)
     # The move of another linked clone may be sending the same backing image.
     if others := {task: x for task, x in source.current_operations.items() if task != move.task}:
         raise OtherOperationInProgress("VDI", source.ref, others)

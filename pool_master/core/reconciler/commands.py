@@ -29,6 +29,7 @@ from pool_master.core.state.subject import ActorKind
 from pool_master.core.state.task import NO_OWNER
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import vtpm_sr_config
+from pool_master.core.storage.expected_generations import expected_generations
 from shared.limits.quotas import POOL, owner_of
 from shared.protocol.messages import (
     VTPM_STATE,
@@ -110,6 +111,7 @@ def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
         host_epoch=pool.hosts[operation.host].lost_count,
         action=action,
         owner=_owner(pool, operation),
+        generations=expected_generations(pool, operation, action),
     )
 
 

@@ -95,6 +95,7 @@ from pool_master.core.rules.capacity.placement import (
 )
 from pool_master.core.rules.hardware.sizes import resize_events
 from pool_master.core.rules.host_conditions import Effect, prefer_healthy
+from pool_master.core.rules.image_candidates import awaited_srs
 from pool_master.core.rules.internal_errors import isolate, step_of_vm
 from pool_master.core.rules.managed_state import is_test_vm
 from pool_master.core.rules.scheduling.dependencies import (
@@ -182,7 +183,9 @@ def decide_restarts(pool: Pool, context: Context) -> list[ev.Event]:
     if pool.record.ha_enabled:
         _fail_over(draft)
         isolate(draft, PLANNING, partial(_reserve_hosts, draft), HostAssignments())
-    is_held = context.now < pool.record.ha_restarts_held_until
+    # The scans after a restore may reveal that a VM has left the pool (departures.py).
+    is_scanning = any(x.comparison and x.comparison.is_awaited for x in awaited_srs(pool))
+    is_held = is_scanning or context.now < pool.record.ha_restarts_held_until
     if not is_held and len(draft.recorded) < EVENTS_WITH_STARTS_MAX:
         _begin_starts(draft)
     is_settled = context.now >= pool.record.conditions_settle_at

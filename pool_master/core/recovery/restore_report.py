@@ -21,6 +21,7 @@ from pool_master.core.rules.image_candidates import (
     is_compared,
     open_images,
     owners_of,
+    unscanned_srs,
 )
 from pool_master.core.rules.networks.vifs import hosts_with_network
 from pool_master.core.rules.storage.disks import disks_of, layers_of, vbds_of_vdi, vdi_in
@@ -31,6 +32,7 @@ from pool_master.core.schema.units import format_size
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import RestoreResult, Sr, Vdi
+from pool_master.core.storage.departures import departed_vms
 from shared.alerts import catalog
 from shared.xenapi.refs import PbdRef
 from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
@@ -101,7 +103,13 @@ def _decisions(pool: Pool) -> Iterator[Entry]:
             f"The SR {_sr_name(pool, sr)} has not been scanned: {why}. Its disks cannot be used. The "
             "pool scans it as soon as it can. If the SR is lost, see docs/how-to/runbook/restore.md."
         )
+        if sr.comparison.is_awaited:
+            text += (
+                " Halted VMs in other SRs wait for it too. If none has moved or failed over to it "
+                f"since the pool backup, run `vmpool sr-stop-waiting uuid={sr.uuid}`."
+            )
         yield EntryKind.DECISION, sr.uuid, text
+    yield from ((EntryKind.DECISION, vm.uuid, text) for vm, text in departed_vms(pool))
     for host in pool.hosts.values():
         for uuid in (x for x in host.guest_images if pool.vm_of_uuid(x) is None):
             text = (
@@ -139,11 +147,13 @@ def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
     `is_held` means that the disk is one of `open_images`. The text is "" if there is nothing to
     choose, because the disk only waits for its guest's verification or for the scan of its SR.
     """
-    candidates, doubt = assess(pool, disk)
+    candidates, doubt, _ = assess(pool, disk)
     doubt = _guest_doubt(pool, disk) if is_held else doubt
     if not doubt or not (is_held or candidates or is_compared(pool, disk)):
         return ""
-    sentences = [f"After the pool restore, the {disk_name(pool, disk)} cannot be used: {doubt}."]
+    sentences = [f"After a restore, the {disk_name(pool, disk)} cannot be used: {doubt}."]
+    if unscanned_srs(pool):
+        sentences.append("`vmpool pool restore-report` names the SRs that have not been scanned.")
     is_gone = disk.missing and not disk.is_incomplete
     if is_gone or is_held:
         sentences.append(

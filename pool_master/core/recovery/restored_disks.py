@@ -9,7 +9,8 @@ The controller here then verifies the disks:
 
 - The disks of a running guest get the images that it has open.
 - Any other disk gets its only candidate, unless there is a doubt (rules/image_candidates.py).
-- A disk with a doubt stays unverified, and gets an alert. VDI.choose_image ends that.
+- A disk with a doubt stays unverified, and gets an alert. Only VDI.choose_image ends that, unless
+  the disk just waits for an SR. The doubt is recorded before any candidate can be used or deleted.
 
 Safety: adopting an image swaps it with the disk's old one, so no image is lost (I47). An image that
 a guest has open stays unverified until it belongs to that guest's VM, and so is neither merged nor
@@ -34,6 +35,7 @@ from pool_master.core.rules.alerts import active_alert, active_alerts, resolve
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.vtpms import choose_vtpm_target
 from pool_master.core.rules.image_candidates import (
+    DISKS_BY_LINEAGE,
     UNVERIFIED_DISKS,
     assess,
     awaited_srs,
@@ -58,12 +60,13 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vm,
     vdi_in,
 )
+from pool_master.core.rules.storage.lineage import lineage_of
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ActiveReplication, StoppedReplication
-from pool_master.core.state.storage import Vbd, VbdConfig, Vdi
+from pool_master.core.state.storage import Doubt, Sr, Vbd, VbdConfig, Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.cloning import new_vbd
@@ -100,13 +103,46 @@ def decide_restored_disks(pool: Pool, context: Context) -> list[ev.Event]:
         disk = draft.pool.vdis.get(ref)
         if disk is None or not disk.is_unverified:
             continue  # Another disk has just adopted its image.
-        is_plain = is_auxiliary(draft.pool, disk) and not disk.missing
-        if is_plain and is_compared(pool, disk) and ref not in held:
+        needs_no_choice = is_auxiliary(draft.pool, disk) and is_compared(pool, disk)
+        if relatives := _undecided_relatives(draft.pool, disk) if needs_no_choice else []:
+            if not is_complete:
+                continue
+            draft.add(*_record_doubts(draft.pool, relatives))
+        if needs_no_choice and not disk.missing and ref not in held:
             unchanged.append(ref)
         elif is_complete:
             verify = partial(_verify_disk, draft.pool, disk, context, is_held=ref in held)
             draft.add(*contain_errors(draft.pool, f"verification of {disk.uuid}", verify))
     return [*draft.events, *([rev.VdisVerified(vdis=tuple(unchanged))] if unchanged else [])]
+
+
+def _undecided_relatives(pool: Pool, image: Vdi) -> list[Vdi]:
+    """Return the unverified disks of which the image could be a later state."""
+    relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(image)) if image.managed else []
+    return [x for x in relatives if x.is_unverified and not (x.doubt or is_auxiliary(pool, x))]
+
+
+def _record_doubts(pool: Pool, disks: list[Vdi]) -> list[ev.Event]:
+    """Return the event that records the disks' doubts, before another candidate becomes usable.
+
+    A disk in an SR that cannot be scanned counts as its own candidate.
+    """
+    doubted = tuple(
+        disk.ref
+        for disk in disks
+        if assess(pool, disk).is_lasting or not (disk.missing or is_compared(pool, disk))
+    )
+    return [rev.VdisDoubted(vdis=doubted, doubt=Doubt.RIVALS)] if doubted else []
+
+
+@call(command, of="SR", role=Role.POOL_OPERATOR)
+def stop_waiting(sr: Sr) -> list[ev.Event]:
+    """vmpool extension: let a restored pool verify its disks without an SR that it cannot scan.
+
+    The caller confirms that no halted VM has moved or failed over to the SR since the pool backup.
+    The SR's own disks stay blocked until it is scanned. XenAPI reference 6.11.
+    """
+    return [rev.SrWaitEnded(sr=sr.ref)] if sr.comparison and sr.comparison.is_awaited else []
 
 
 @call(command, role=Role.POOL_OPERATOR)
@@ -186,8 +222,15 @@ def _verify_disk(pool: Pool, disk: Vdi, context: Context, *, is_held: bool) -> l
     if is_auxiliary(pool, disk):
         may_verify = is_compared(pool, disk) and not is_held
         return _verify_missing_auxiliary(pool, disk, context) if may_verify else []
-    if not is_held and not (assessment := assess(pool, disk)).doubt:
+    assessment = assess(pool, disk)
+    if not is_held and not assessment.doubt:
         return _adopt(pool, disk, assessment.candidates[0], context)
+    is_new = assessment.is_lasting and disk.doubt is None
+    doubted = [rev.VdisDoubted(vdis=(disk.ref,), doubt=Doubt.RIVALS)] if is_new else []
+    return [*doubted, *_update_alert(pool, disk, context, is_held=is_held)]
+
+
+def _update_alert(pool: Pool, disk: Vdi, context: Context, *, is_held: bool) -> list[ev.Event]:
     kind, body = catalog.RESTORE_NEEDS_DECISION, describe_decision(pool, disk, is_held=is_held)
     last = active_alert(pool, kind, disk.uuid, disk.uuid)
     if not body or (

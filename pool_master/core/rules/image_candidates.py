@@ -24,11 +24,11 @@ from pool_master.core.state.derived import Index, cached
 from pool_master.core.state.host import GuestImages
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ConfiguredReplication
-from pool_master.core.state.storage import RestoreResult, Sr, Vdi
+from pool_master.core.state.storage import Doubt, RestoreResult, Sr, Vdi
 from pool_master.core.state.vm import Vm
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import VdiType
-from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, VdiRef
+from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, SrRef, VdiRef
 
 UNVERIFIED_DISKS: Final = Index[Vdi]("vdis", lambda vdi: vdi.is_unverified)
 UNCOMPARED_SRS: Final = Index[Sr]("srs", lambda sr: sr.comparison is not None)
@@ -41,6 +41,11 @@ _BY_BOOT_IMAGE: Final = Index[Vdi](
 # The last of this many scans accepts unreadable images. If it fails too, no disk waits for the SR.
 COMPARISON_ATTEMPTS: Final = 3
 UNRELATED_CANDIDATES_MAX: Final = 100
+_DOUBTS: Final = {
+    Doubt.RIVALS: "another image may have had its current data",
+    Doubt.IMPORT: "an import into it has failed, so it may be partly overwritten",
+    Doubt.CONVERSION: "its VM was converted after the pool backup, and may be partly converted",
+}
 
 
 class Assessment(NamedTuple):
@@ -49,10 +54,12 @@ class Assessment(NamedTuple):
     Attributes:
         candidates: the VDIs whose images may be the disk's current one, including the disk itself.
         doubt: the reason why a person must choose, or "" if the only candidate is certain.
+        is_lasting: the doubt does not end with the scan of an SR, or with the loss of a candidate.
     """
 
     candidates: list[Vdi]
     doubt: str = ""
+    is_lasting: bool = False
 
 
 def is_compared(pool: Pool, vdi: Vdi) -> bool:
@@ -63,14 +70,22 @@ def is_compared(pool: Pool, vdi: Vdi) -> bool:
 def awaited_srs(pool: Pool) -> list[Sr]:
     """Return the uncompared SRs whose scan can be expected soon.
 
-    A disk without a guest waits for them, because any of them may have a later image of it. It does
-    not wait for an SR that is inaccessible or keeps failing.
+    A disk without a guest is not assessed until then. An SR that is inaccessible or keeps failing
+    is a doubt instead (`unscanned_srs`).
     """
     return [
         sr
         for sr in UNCOMPARED_SRS.find(pool)
         if sr.comparison and sr.comparison.failures < COMPARISON_ATTEMPTS and scan_hosts(pool, sr)
     ]
+
+
+@cached
+def unscanned_srs(pool: Pool) -> tuple[SrRef, ...]:
+    """Return the SRs that may have a later image of any disk, and that no user has given up."""
+    return tuple(
+        x.ref for x in UNCOMPARED_SRS.find(pool) if x.comparison and x.comparison.is_awaited
+    )
 
 
 def scan_hosts(pool: Pool, sr: Sr) -> list[HostRef]:
@@ -175,9 +190,18 @@ def assess(pool: Pool, disk: Vdi) -> Assessment:
         return Assessment(candidates, "its SR has not been scanned since the restore")
     if not candidates:
         return Assessment(_unrelated_candidates(pool, disk), "its image is gone")
+    if doubt := _lasting_doubt(pool, disk, candidates):
+        return Assessment(candidates, doubt, is_lasting=True)
+    if unscanned_srs(pool) and not disk.is_a_snapshot:
+        return Assessment(candidates, "an SR that has not been scanned may have a later image")
+    return Assessment(candidates)
+
+
+def _lasting_doubt(pool: Pool, disk: Vdi, candidates: list[Vdi]) -> str:
     if len(candidates) > 1:
-        return Assessment(candidates, "several images may have its current data")
-    return Assessment(candidates, _failover_doubt(pool, disk) or _doubt(pool, disk, candidates[0]))
+        return "several images may have its current data"
+    recorded = _DOUBTS[disk.doubt] if disk.doubt else ""
+    return _failover_doubt(pool, disk) or _doubt(pool, disk, candidates[0]) or recorded
 
 
 def _failover_doubt(pool: Pool, disk: Vdi) -> str:
@@ -198,8 +222,6 @@ def _doubt(pool: Pool, disk: Vdi, image: Vdi) -> str:
         return ""
     if was_created_as_replica(image):
         return "the only candidate is a replica, which may be older"
-    if image.config.SR != disk.config.SR and UNCOMPARED_SRS.total(pool):
-        return "it has left its SR, and another SR has not been scanned since the restore"
     relatives = DISKS_BY_LINEAGE.find(pool, lineage_of(disk))
     has_rival = any(x.ref != disk.ref and not is_auxiliary(pool, x) for x in relatives)
     is_free = is_found(image) and is_unattached(pool, image)

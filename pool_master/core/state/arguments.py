@@ -312,6 +312,7 @@ class NewLocation(Arguments, frozen=True):
     hosts: tuple[HostRef, ...]
     plugged: tuple[PbdRef, ...]
     allow_missing: bool = False
+    allow_older: bool = False
 
     @property
     def release_steps(self) -> int:

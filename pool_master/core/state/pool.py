@@ -36,6 +36,7 @@ from pool_master.core.state.pool_record import Certificate, PoolRecord
 from pool_master.core.state.protection.backup import BackupJobRecord, VmBackup
 from pool_master.core.state.schedule import PowerScheduleState, SnapshotRun, Vmss
 from pool_master.core.state.sr_access import SrAccess
+from pool_master.core.state.sr_generation import SrGeneration
 from pool_master.core.state.storage import Crashdump, Pbd, Sm, Sr, StorageOperationRecord, Vbd, Vdi
 from pool_master.core.state.subject import Subject
 from pool_master.core.state.table import UNSPLIT_ENTRIES_MAX, Fork, Records, Table
@@ -204,6 +205,8 @@ class Pool:
     stale_domains: Records[str, StaleDomain] = attribute(default_factory=Table)
     # By the UUID of each SR on a shared LUN.
     sr_access: Records[str, tuple[SrAccess, ...]] = attribute(default_factory=Table)
+    # By the UUID of each SR. An entry outlives its SR, which may be introduced again.
+    sr_generations: Records[str, SrGeneration] = attribute(default_factory=Table)
     restarts: Records[VmRef, Restart] = attribute(default_factory=Table)
     power_schedules: Records[VmRef, PowerScheduleState] = attribute(default_factory=Table)
     residents: Records[HostRef, tuple[VmRef, ...]] = attribute(default_factory=Table)

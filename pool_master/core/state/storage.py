@@ -19,6 +19,7 @@ from pool_master.core.schema.datamodel import (
     rw,
 )
 from pool_master.core.state import arguments as args
+from pool_master.core.state.sr_generation import SrRollback
 from shared.backup.managed_state import OwningJob
 from shared.hardware.key_rules import VBD_QOS_PARAMETERS
 from shared.limits.ranges import DISK_SIZE_RANGE, SPACE_RESERVE_RANGE
@@ -54,22 +55,28 @@ class PendingComparison(Struct, frozen=True, kw_only=True, omit_defaults=True, g
     Attributes:
         due: when the next attempt starts.
         error: the description of the last attempt's failure, or "".
+        is_storage_older: the SR was rolled back, so a base image may be a disk again.
+        is_awaited: the disks in other SRs wait, because this SR may have later images of them.
     """
 
     due: datetime
     failures: int = 0
     error: str = ""
+    is_storage_older: bool = False
+    is_awaited: bool = True
 
 
 class Sr(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """SR: a storage repository, which holds disks.
 
     `is_overcommitted` means that its disks can grow beyond its physical size. `comparison` is set
-    while the records of its disks may be older than the storage.
+    while the records of its disks may differ from the storage. `rollback` is set while the SR is an
+    older copy of itself, which no user has accepted (I62).
     """
 
     ref: SrRef
     comparison: PendingComparison | None = None
+    rollback: SrRollback | None = None
     is_overcommitted: bool = False
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     name_label: Annotated[str, constructor("a human-readable name")] = ""
@@ -205,6 +212,14 @@ class RestoreResult(StrEnum):
     ADOPTED = "adopted"  # the image is the current one of a disk
 
 
+class Doubt(StrEnum):
+    """A reason why the image of an unverified disk is uncertain, which only a person can end."""
+
+    RIVALS = "rivals"  # another image or disk was in question, even if it has gone since
+    IMPORT = "import"  # an import that the log does not know has failed
+    CONVERSION = "conversion"  # a conversion that the log does not know has written to it
+
+
 class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     """VDI: a virtual disk.
 
@@ -221,6 +236,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
             taken only to give its source a new overlay, or has an unused image of a move.
         is_unverified: the pool was restored, and this may not be the disk's current image. The disk
             cannot be used (I47).
+        doubt: the reason why a person must choose the image of this unverified disk.
+        last_import: identifies the last import that has begun, as in a mark of the SR.
     """
 
     ref: VdiRef
@@ -233,6 +250,8 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_deep: bool = False
     is_temporary: bool = False
     is_unverified: bool = False
+    doubt: Doubt | None = None
+    last_import: str = ""
     restore_result: RestoreResult | None = None
     merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]

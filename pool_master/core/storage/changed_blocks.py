@@ -122,7 +122,7 @@ def plan_changed_blocks(pool: Pool, request: VdiListChangedBlocks) -> tuple[Host
     if not is_related(pool, vdi, base):
         raise VdiContentIdMismatch(vdi.ref, base.ref)
     for each in (base, vdi):
-        assert_available(each)
+        assert_available(pool, each)
     if vdi.config.type is not VdiType.CBT_METADATA:
         # A merge changes neither the disk's content nor the images between two snapshots.
         operations = {

@@ -43,6 +43,7 @@ from pool_master.core.rules.storage.disks import (
     persistent_disk_error,
     vbds_of_vdi,
 )
+from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.merges import (
     MergePlan,
     cancel_merge,
@@ -203,7 +204,7 @@ def _possible_merge(pool: Pool, lower: Vdi, context: Context) -> _MergeCandidate
     if plan_merge(pool, lower, is_live=False) is None:
         return None
     images = images_above(pool, lower)
-    if any(not _is_idle(x) for x in images):
+    if any(not _is_idle(x) for x in images) or rollback_error(pool, lower):
         return None
     disks = [image for image in images if image.managed]
     vms = list(vms_with(pool, disks))

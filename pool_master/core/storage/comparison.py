@@ -27,6 +27,7 @@ from pool_master.core.rules.storage.unknown_disks import BASE_COPY, names_to_ski
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import (
+    Doubt,
     RestoreResult,
     Sr,
     StorageOperationRecord,
@@ -34,9 +35,11 @@ from pool_master.core.state.storage import (
     VdiConfig,
 )
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.departures import block_departed_vms
 from pool_master.core.storage.operations import task_succeeded
 from shared.alerts import catalog
 from shared.limits.names import is_image_name
+from shared.protocol.sr_marks import MarkKind, image_mark, is_mark
 from shared.protocol.storage import SKIPPED_MAX, DiskObservation, StorageObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import MessageClass
@@ -76,7 +79,23 @@ def compare_sr(
         )
         identity, kind = f"{scan.identity}/found", catalog.RESTORE_FOUND_IMAGES
         alerts.append(new_alert_event(identity, kind, body, cls=MessageClass.SR, obj_uuid=sr.uuid))
+    marks = list(filter(is_mark, observed.marks))
+    events += [*_doubt_marked_disks(pool, sr, marks), *block_departed_vms(pool, marks)]
     return [*events, task_succeeded(scan), rev.SrCompared(sr=sr.ref), *alerts]
+
+
+def _doubt_marked_disks(pool: Pool, sr: Sr, marks: list[str]) -> list[ev.Event]:
+    """Return the events for the disks whose marks reveal an import that the log does not know."""
+    # By the mark without its last part, the ID of its import.
+    ids = {".".join(x.split(".")[:2]): "".join(x.split(".")[2:]) for x in marks}
+    doubted: dict[Doubt, list[VdiRef]] = {}
+    for vdi in (pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr.ref)):
+        conversion = ids.get(image_mark(MarkKind.CONVERSION, vdi.location), vdi.last_import)
+        if vdi.is_unverified and conversion != vdi.last_import:
+            doubted.setdefault(Doubt.CONVERSION, []).append(vdi.ref)
+        elif vdi.is_unverified and image_mark(MarkKind.IMPORT, vdi.location) in ids:
+            doubted.setdefault(Doubt.IMPORT, []).append(vdi.ref)
+    return [rev.VdisDoubted(vdis=tuple(refs), doubt=doubt) for doubt, refs in doubted.items()]
 
 
 class _Comparison:
@@ -90,6 +109,9 @@ class _Comparison:
         self, pool: Pool, scan: StorageOperationRecord, observed: StorageObservation
     ) -> None:
         self._pool, self._scan, self.found_count = pool, scan, 0
+        comparison = pool.srs[scan.sr].comparison
+        self._is_storage_older = comparison is not None and comparison.is_storage_older
+        self._marks = frozenset(observed.marks)
         vdis = (pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", scan.sr))
         self._known = {vdi.location: vdi for vdi in vdis}
         unreadable = (
@@ -164,8 +186,12 @@ class _Comparison:
         """Return the events for an image whose backing files have all been recorded."""
         name, vdi = image.location, self._known.get(image.location)
         parent, is_base = self._refs[self._backing(name) or ""], name in self._children
-        if vdi is None or (is_base and (vdi.managed or vdi.is_incomplete)):
+        # In an older copy of the SR, a base image can be the disk that it was before a snapshot.
+        is_disk_again = self._is_storage_older and not is_base and vdi and not vdi.managed
+        if vdi is None or is_disk_again or (is_base and (vdi.managed or vdi.is_incomplete)):
             created = self._created(image, parent=parent, is_base=is_base)
+            if not is_base and image_mark(MarkKind.IMPORT, name) in self._marks:
+                created = with_changes(created, is_incomplete=True)
             self._refs[name] = created.vdi
             return [created, *([] if vdi is None else [_displace(vdi, created)])]
         self._refs[name] = vdi.ref
@@ -222,7 +248,8 @@ class _Comparison:
         if not vdi.managed or vdi.restore_result is RestoreResult.FOUND:
             return [sev.VdiForgotten(vdi=vdi.ref)]
         below = () if vdi.is_a_snapshot else layers_of(self._pool, vdi)[1:]
-        parent = next((self._refs[x.location] for x in below if x.location in self._refs), NULL_VDI)
+        bases = (x for x in below if not self._is_storage_older or x.location in self._children)
+        parent = next((self._refs[x.location] for x in bases if x.location in self._refs), NULL_VDI)
         is_recorded = (vdi.missing, vdi.is_incomplete, vdi.parent) == (True, False, parent)
         return [] if is_recorded else [rev.VdiImageLost(vdi=vdi.ref, parent=parent)]
 

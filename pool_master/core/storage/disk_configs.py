@@ -198,12 +198,14 @@ def needs_activation(pool: Pool, vm: VmRef) -> bool:
 
 
 def _storage_to_activate(pool: Pool, vdi: Vdi, host: HostRef) -> StorageConfig | None:
-    """Return the configuration of the disk's SR if its disks need activation, otherwise None.
+    """Return the configuration of the disk's SR if its disks need activation, otherwise None."""
+    storage = storage_without_login(pool, vdi.config.SR, host)
+    return storage if storage is not None and storage.kind.needs_activation else None
 
-    The login is omitted, because the result is stored in domain definitions and memory images.
-    """
-    storage = storage_config(pool, vdi.config.SR, host)
-    if storage is None or not storage.kind.needs_activation:
+
+def storage_without_login(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | None:
+    """Return `storage_config` for an SR that is plugged, in a form that hosts may store anywhere."""
+    if (storage := storage_config(pool, ref, host)) is None:
         return None
     settings = {key: value for key, value in storage.device_config.items() if key not in _LOGIN}
     return replace(storage, device_config=settings)

@@ -243,7 +243,7 @@ def _plan_full_copies(
     new_disks = []
     for number, vbd in enumerate(vbds):
         vdi = pool.vdis[vbd.config.VDI]
-        assert_available(vdi)
+        assert_available(pool, vdi)
         is_linked = may_link and can_link(pool, vdi)
         if is_linked:
             guard_vdi(pool, vdi, VdiOperation.SNAPSHOT)

@@ -88,7 +88,7 @@ def plan_export(
     Raises:
         VdiMissing: the disk is missing from its SR.
     """
-    assert_available(vdi)
+    assert_available(pool, vdi)
     for host in filter(may_export, hosts_with_access(pool, [vdi.config.SR])):
         if export := export_action(pool, host, vdi, RAW, None):
             return pool.hosts[host], export

@@ -56,6 +56,7 @@ from shared.xenapi.errors import (
     HostOffline,
     SrBusy,
     SrHasManyImages,
+    SrRolledBack,
 )
 from shared.xenapi.refs import (
     PbdRef,
@@ -292,7 +293,11 @@ def _on_scanned(
             *record_missing_isos(pool, operation.sr, observed.disks),
             task_succeeded(operation),
         ]
-    if (sr := pool.srs.get(operation.sr)) is not None and sr.comparison is not None:
+    sr = pool.srs.get(operation.sr)
+    if sr is not None and sr.rollback is not None:  # An agent of 0.3.0 scans it nevertheless.
+        error = tuple(SrRolledBack(sr.ref).description)
+        return [ev.TaskFailed(task=operation.task, error_info=error)]
+    if sr is not None and sr.comparison is not None:
         return [*sizes, *compare_sr(pool, sr, operation, observed)]
     new = discovery_events(pool, operation, observed)[:CHANGES_PER_SCAN_MAX]
     return [

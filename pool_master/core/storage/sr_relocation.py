@@ -26,6 +26,7 @@ from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpm_sr_of
 from pool_master.core.rules.host_conditions import is_stalled, storage_usage
 from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import pbd_of, srs_of_vm
+from pool_master.core.rules.storage.generations import describe_loss, generation_of, parse_stamp
 from pool_master.core.rules.storage.luns import lun_access_error
 from pool_master.core.rules.storage.relocated import (
     outdated_configuration,
@@ -54,6 +55,7 @@ from pool_master.core.storage.sr_locations import (
 from pool_master.core.storage.suspend_images import is_unwritten
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import HostAction
+from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from shared.protocol.storage import (
     RELOCATION_CAPABILITY,
     InspectStorage,
@@ -80,16 +82,23 @@ _SUPERSEDED: Final = (StorageTask.ATTACH, StorageTask.DETACH, StorageTask.SCAN)
 
 @call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE", *LUN_ERRORS))
 def relocate(
-    pool: Pool, context: Context, sr: Sr, *, device_config: StringMap, allow_missing: bool = False
+    pool: Pool,
+    context: Context,
+    sr: Sr,
+    *,
+    device_config: StringMap,
+    allow_missing: bool = False,
+    allow_older: bool = False,
 ) -> list[ev.Event]:
     """vmpool extension: give the SR a new server address or path on all hosts. No data is copied.
 
     `device_config` has the keys of SR.create. Shared SRs on the same NFS share move together, and
     keep their subdirectories. So do the targets of backup schedules there.
 
-    The call is refused while a guest could use the old location. It checks the SR's marker and,
-    unless `allow_missing` is set, its images. An outdated copy can pass these checks too. The hosts
-    plug the SR in the background. XenAPI reference 5.2.
+    The call is refused while a guest could use the old location. It checks the SR's marker, its
+    generation unless `allow_older` is set, and the images of a current copy unless `allow_missing` is set. An older copy
+    stays blocked until SR.accept_rollback. The hosts plug the SR in the background. XenAPI
+    reference 5.2.
     """
     configs = new_device_configs(pool, sr, device_config)
     pbds = [pbd for ref in configs for pbd in pbds_of(pool, ref)]
@@ -104,7 +113,11 @@ def relocate(
         if x.currently_attached or x.plug_due != EPOCH or (x.host, x.SR) in plugging
     )
     arguments = args.NewLocation(
-        device_configs=configs, hosts=hosts, plugged=plugged, allow_missing=allow_missing
+        device_configs=configs,
+        hosts=hosts,
+        plugged=plugged,
+        allow_missing=allow_missing,
+        allow_older=allow_older,
     )
     directories = [current_config(pool, x).location for x in configs if is_configured(pool, x)]
     _assert_no_suspended_kernel(pool, directories)
@@ -153,7 +166,11 @@ def _live_hosts(pool: Pool, sr: Sr) -> tuple[HostRef, ...]:
             raise OperationNotAllowed(reason)
     kind = type_of(sr)
     live.sort(
-        key=lambda x: (x.currently_attached, not lun_access_error(pool, pool.hosts[x.host], kind))
+        key=lambda x: (
+            GENERATIONS_CAPABILITY in pool.hosts[x.host].capabilities,
+            x.currently_attached,
+            not lun_access_error(pool, pool.hosts[x.host], kind),
+        )
     )
     return tuple(pbd.host for pbd in live)
 
@@ -252,14 +269,29 @@ def _on_step_done(
     if relocation.step >= arguments.release_steps:
         # A host may have returned with a guest meanwhile.
         error = error or _usage_error(pool, arguments.device_configs)
-        if not arguments.allow_missing:
-            error = error or _image_error(pool, pool.srs[arguments.sr_at(step - 1)], observed)
+        error = error or _copy_error(pool, pool.srs[arguments.sr_at(step - 1)], observed, arguments)
     if error:
         return [*_roll_back(pool, relocation), _failure(relocation, error)]
     if step == arguments.release_steps + count:
         return [*_switch(pool, relocation), task_succeeded(relocation)]
     task, vdi = relocation.task, relocation.vdi
     return [sev.StorageOperationAdvanced(task=task, step=step, vdi=vdi, host=host)]
+
+
+def _copy_error(
+    pool: Pool, sr: Sr, observed: StorageObservation, arguments: args.NewLocation
+) -> XenApiError | None:
+    """Return an error if the new location has an older or incomplete copy that is not allowed."""
+    stamp = parse_stamp(observed.generation or "")
+    if observed.generation is None or stamp.number >= generation_of(pool, sr.uuid).number:
+        return None if arguments.allow_missing else _image_error(pool, sr, observed)
+    if arguments.allow_older:
+        return None  # The plug blocks the SR, and its acceptance compares the images.
+    return OperationNotAllowed(
+        f"the new location has an older copy of {sr_name(pool, sr)}. "
+        f"{describe_loss(pool, sr.uuid, stamp.issued_at)} Copy the SR again, including its hidden "
+        "files, or accept this loss (`vmpool sr relocate --allow-older`)"
+    )
 
 
 def _image_error(pool: Pool, sr: Sr, observed: StorageObservation) -> XenApiError | None:

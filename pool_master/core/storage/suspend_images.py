@@ -22,6 +22,7 @@ from pool_master.core.rules.storage.disks import (
     vbds_of_vdi,
     vdi_in,
 )
+from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.sr_types import can_store_memory_images, type_of
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool
@@ -152,7 +153,7 @@ def delete_images(
         vdi = pool.vdis.get(ref)
         if vdi is None or any(task != identity for task in vdi.current_operations):
             continue
-        if vdi.is_unverified:
+        if vdi.is_unverified or rollback_error(pool, vdi):
             continue
         sr = vdi.config.SR
         hosts = [host for host in hosts_with_access(pool, [sr]) if host != lost_host]

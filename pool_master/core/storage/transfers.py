@@ -29,6 +29,7 @@ from pool_master.core.rules.storage.disks import (
     common_layer,
     hosts_with_access,
     is_related,
+    vms_of_vdi,
 )
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
@@ -59,6 +60,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VDI, HostRef, TaskRef, VdiRef
+from shared.xenapi.start_blocks import find_conversion_block
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,7 +254,7 @@ def _check_base(pool: Pool, request: DiskTransfer) -> None:
             request.content,
             f"an export with a base requires the format {VHD}, {QCOW2} or {QCOW2_DELTA}",
         )
-    assert_available(base)
+    assert_available(pool, base)
     # One host must access both disks, but the VM may have moved with its disks to another host
     # since the base was taken.
     is_comparable = bool(hosts_with_access(pool, [vdi.config.SR, base.config.SR]))
@@ -340,6 +342,8 @@ def _import_disk(pool: Pool, operation: StorageOperationRecord) -> ImportDisk | 
     if vdi is None or storage is None:
         return None
     assert isinstance(arguments, args.Transfer)
+    vms = (pool.vms[ref] for ref in vms_of_vdi(pool, vdi.ref))
+    is_converted = any(find_conversion_block(x.config.blocked_operations.values()) for x in vms)
     return ImportDisk(
         storage=storage,
         location=vdi.location,
@@ -348,6 +352,7 @@ def _import_disk(pool: Pool, operation: StorageOperationRecord) -> ImportDisk | 
         content=arguments.content,
         holds=tuple(arguments.holds.split()),
         is_disposable=arguments.is_disposable,
+        conversion_id=vdi.last_import if is_converted else "",
     )
 
 

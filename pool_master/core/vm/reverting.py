@@ -180,7 +180,7 @@ def _check_failover_plan(
 def _plan_disks(pool: Pool, vm: Vm, snapshot: Vm, context: Context) -> tuple[NewDisk, ...]:
     """Return the clones of the snapshot's disks, which succeed the VM's disks."""
     for vbd in disks_of(pool, vm):
-        assert_verified(vdi_in(pool, vbd))  # Its image would be deleted.
+        assert_verified(pool, vdi_in(pool, vbd))  # Its image would be deleted.
     saved = [vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot)]
     return tuple(
         as_successor(

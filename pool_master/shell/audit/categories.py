@@ -70,7 +70,7 @@ _TYPES_BY_CATEGORY: Final = {
         PoolBackupStored
         SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
         DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
-        VdisVerified
+        VdisDoubted VdisVerified SrGenerationsAdvanced SrRollbackDetected SrRollbackEnded
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft
         FailoverForecastCompleted FailoverForecastFailed HostLoadChanged AlertsResolved
         FenceDeviceRemoved ValidationAttempted ValidationCleanupScheduled

@@ -45,6 +45,7 @@ from pool_master.shell.hosts.commands import AddPassword, CommandSender
 from pool_master.shell.hosts.condition_recorder import ConditionRecorder
 from pool_master.shell.hosts.failure_detector import FailureDetector
 from pool_master.shell.hosts.fencing import NO_FENCING, Fencing
+from pool_master.shell.hosts.generation_requests import GenerationRequests
 from pool_master.shell.hosts.heartbeat_monitor import HeartbeatMonitor
 from pool_master.shell.hosts.log_marks import LogMarks
 from pool_master.shell.hosts.peer_directory import PeerDirectory
@@ -159,7 +160,7 @@ class HostLink:
         # By uuid: each host's wall clock, and the loop time of the lease request that carried it.
         self.clock_readings: dict[str, tuple[int, float]] = {}
         self.unbound = UnboundLists(writer)
-        self._sr_requests = SrRequests(writer)
+        self._sr_requests, self._generations = SrRequests(writer), GenerationRequests(writer)
         self._conditions = ConditionRecorder(writer)
         self.rejected_hosts = RejectedHosts()
         self.heartbeats = HeartbeatMonitor(writer, leases)
@@ -188,6 +189,7 @@ class HostLink:
                 detector.watch,
                 detector.power.run,
                 self.heartbeats.run,
+                self._generations.record_collected,
             ):
                 group.create_task(self._internal_errors.run_with_restarts(loop.__qualname__, loop))
 
@@ -198,7 +200,7 @@ class HostLink:
 
     # --- reports
 
-    async def _handle_reports(self, topic: str, data: bytes) -> bytes | None:
+    async def _handle_reports(self, topic: str, data: bytes) -> bytes | None:  # noqa: PLR0911 - one return per case
         """Process a batch of reports, and acknowledge it once its events are in the log (I21).
 
         An invalid batch is acknowledged and discarded. None means no response: the host's previous
@@ -209,6 +211,13 @@ class HostLink:
         batch = self._decode_reports(host, data)
         if not self._machine_of(host).is_same_boot(batch.boot_id):
             return None  # A new boot may report only after its lease request is accepted.
+        if batch.generation_request is not None:
+            is_trusted = await self.marks.wait_until_trusted()
+            return (
+                await self._generations.answer(host, batch.generation_request)
+                if is_trusted
+                else None
+            )
         # A request for an SR does not wait for the host's reports, or for its other SRs.
         sender = host if batch.sr_request is None else f"{host}/{batch.sr_request.sr_uuid}"
         if sender in self._reporting:

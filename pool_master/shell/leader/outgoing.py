@@ -54,6 +54,7 @@ from pool_master.shell.http.outbound import (
     machines_of,
     post_external,
 )
+from pool_master.shell.leader.departure_mark import DepartureMark
 from pool_master.shell.leader.exported_disks import ExportedDisks
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.writer import Commit, Proposal, Writer
@@ -199,12 +200,13 @@ class OutgoingVms:
         request: MigrationRequest | None = None
         arguments: args.Outgoing | None = None
         disks = ExportedDisks(self._hosts, task)
+        mark: DepartureMark | None = None
         while (operation := self._operation(task)) is not None:
             assert isinstance(operation.arguments, args.Outgoing)
             arguments = operation.arguments
-            stage = stage_of(operation)
+            stage, mark = stage_of(operation), mark or DepartureMark(self._hosts, operation.vm)
             try:
-                request, response = await self._exchange(operation, arguments, disks)
+                request, response = await self._exchange(operation, disks, mark)
             except Exception as error:
                 if stage not in EARLY_STAGES:
                     raise  # The guest may be in the other pool, so the request must be repeated.
@@ -225,13 +227,15 @@ class OutgoingVms:
             )
         if arguments is not None and request is not None and request.stage in ABANDON_STAGES:
             await self._abandon(arguments, request)
+        if mark is not None and request is not None and request.stage is not Stage.CHECK:
+            await mark.remove_if_stayed(self._writer.pool)
 
     async def _exchange(
-        self, operation: Operation, arguments: args.Outgoing, disks: ExportedDisks
+        self, operation: Operation, disks: ExportedDisks, mark: DepartureMark
     ) -> tuple[MigrationRequest, MigrationResponse | None]:
         """Send the destination pool the request for the migration's current stage.
 
-        This also exports the `disks_to_export` over NBD, and includes the vTPM of a halted VM.
+        This also stores the `mark`, exports the `disks_to_export` over NBD, and includes the vTPM of a halted VM.
 
         Returns:
             The request and the response, which is None if no master of that pool responds. A local
@@ -239,11 +243,15 @@ class OutgoingVms:
             returned as a refusal.
         """
         pool, authority, urls = self._writer.pool, self._host_ca(), dict[VdiRef, str]()
-        if exported := disks_to_export(pool, operation):
-            try:
+        arguments = operation.arguments
+        assert isinstance(arguments, args.Outgoing)
+        try:
+            if stage_of(operation) is Stage.PREPARE:
+                await mark.store(pool)
+            if exported := disks_to_export(pool, operation):
                 urls = await disks.urls(pool, exported)
-            except XenApiError as error:
-                return build_request(pool, operation, authority), refusal_response(error)
+        except XenApiError as error:
+            return build_request(pool, operation, authority), refusal_response(error)
         request = build_request(pool, operation, authority, urls)
         if is_copying_halted_disks(operation):
             try:

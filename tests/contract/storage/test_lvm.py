@@ -49,6 +49,7 @@ from shared.xenapi.errors import (
 )
 from tests.contract.hypervisors import DAEMON, EMBEDDED, config, running_hypervisor, two_hypervisors
 from tests.contract.storage.chains import READS, WRITES
+from tests.contract.storage.labels import check_labels
 from tests.contract.storage.live_disks import copies
 from tests.contract.storage.lvm_checks import (
     check_cleanup_after_failure,
@@ -107,6 +108,10 @@ async def leave_old_data(host: GroupHost, size: int) -> None:
 @FORMATS
 async def test_every_operation_is_idempotent(host: GroupHost, image_format: str) -> None:
     await check_idempotence(host, image_format)
+
+
+async def test_the_group_keeps_its_generation_and_its_marks(host: GroupHost) -> None:
+    await check_labels(host.storage, host.sr)
 
 
 async def test_the_measured_space_is_that_of_a_scan(host: GroupHost) -> None:

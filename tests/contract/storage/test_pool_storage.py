@@ -30,6 +30,7 @@ from shared.xenapi.errors import (
 )
 from tests.contract.hypervisors import config
 from tests.contract.storage.ceph_hosts import SIZE, a_host, content, sr_at, written
+from tests.contract.storage.labels import check_labels
 from tests.contract.storage.locations import Place, a_ceph
 from tests.contract.storage.srs import calm, names_in, needs_qemu
 from tests.contract.storage.transfers import Bench
@@ -63,6 +64,11 @@ async def held(image: ImageOptions, folder: Path) -> AsyncIterator[None]:
         writing.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await writing
+
+
+async def test_the_pool_keeps_its_generation_and_its_marks(place: Place, tmp_path: Path) -> None:
+    async with a_host(place, tmp_path) as host:
+        await check_labels(host.storage, host.sr)
 
 
 async def test_every_operation_is_idempotent(place: Place, tmp_path: Path) -> None:

@@ -31,6 +31,7 @@ class Bug:
     is_protected: bool = False  # by high availability: hosts then end guests
     restores_pool: bool = False
     rewinds_masters: bool = False
+    rolls_back_srs: bool = False
     installs_vms: bool = False
 
 
@@ -44,7 +45,11 @@ IGNORED_MARKS: Final = Bug(
     restores_pool=True,
     rewinds_masters=True,
 )
+OLDER_SR: Final = Bug(
+    name="uses_an_sr_without_checking_its_generation", seen_by="62 ", kinds=(), rolls_back_srs=True
+)
 BUGS: Final = (
+    OLDER_SR,
     STALE_DISKS,
     IGNORED_MARKS,
     Bug(name="takes_old_marks_for_lost_records", seen_by="61 "),
@@ -271,7 +276,9 @@ def seeds_that_see(bug: Bug) -> list[str]:
     config = SimulationConfig(
         kinds=bug.kinds,
         is_protected=bug.is_protected,
-        restores_pool=bug.restores_pool,
+        restores_pool=bug.restores_pool or bug.rolls_back_srs,
+        rolls_back_srs=bug.rolls_back_srs,
+        keeps_log=bug.rolls_back_srs,
         rewinds_masters=bug.rewinds_masters,
         installs_vms=bug.installs_vms,
     )

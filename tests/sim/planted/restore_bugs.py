@@ -1,9 +1,10 @@
-"""Planted bugs in the verification of disks after a pool restore (I47), and of the log (I61)."""
+"""Planted bugs in the verification of disks (I47), of the log (I61) and of SRs (I62)."""
 
 from typing import Any
 
 import pytest
 
+from host_agent.shell.commands import runner
 from pool_master.core.log.restore_events import DiskRecordsOutdated
 from pool_master.core.log.storage_events import VdiCreated
 from pool_master.core.state.storage import StorageTask
@@ -42,3 +43,10 @@ def ignores_the_marks_of_hosts(patch: Patch) -> None:
 
 def takes_old_marks_for_lost_records(patch: Patch) -> None:
     patch.setattr(Follower, "recent_hash", lambda self, _position: self.tail.hash)
+
+
+def uses_an_sr_without_checking_its_generation(patch: Patch) -> None:
+    async def skip(*_: object) -> None:
+        pass
+
+    patch.setattr(runner, "check_generations", skip)

@@ -25,6 +25,7 @@ import { hasDeletionProtection } from "../vm/protection";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { canRelocate, relocate } from "./relocate";
+import { acceptRollback } from "./rollback";
 import { Losses } from "./losses";
 import type { Loss } from "../host/shown-plan";
 import { DiskTable } from "./disk-table";
@@ -47,6 +48,11 @@ export function SrPanel({ sr }: { sr: Sr }) {
   const badges = (
     <>
       <Badge>{sr.shared ? "shared" : "local"}</Badge> <Badge title="Storage type">{sr.type}</Badge>{" "}
+      {sr.data_loss && (
+        <Badge tone="critical" title={sr.data_loss}>
+          older copy
+        </Badge>
+      )}{" "}
       {sr.ref === pool.value?.default_SR && (
         <Badge tone="info" title="New disks are created here by default">
           default
@@ -69,7 +75,7 @@ export function SrPanel({ sr }: { sr: Sr }) {
   );
 }
 
-/** Return the actions of an SR. The button connects the first disconnected host, or else rescans the SR. */
+/** Return the actions of an SR. The first one is its button. */
 export function srActions(sr: Sr): ObjectAction[] {
   const name = srName(sr);
   const connections = disconnectedHosts(sr).map(
@@ -81,6 +87,11 @@ export function srActions(sr: Sr): ObjectAction[] {
     }),
   );
   return offered<ObjectAction>([
+    Boolean(sr.data_loss) && {
+      label: "Accept older copy",
+      icon: "check",
+      run: () => reportFailure(`Accept the older copy of ${name}`, acceptRollback(sr)),
+    },
     ...connections,
     {
       label: "Rescan",

@@ -28,6 +28,7 @@ export async function relocate(sr: Sr): Promise<void> {
   const { key, label, value } = addressOf(old);
   const secretKey = old.chapuser ? "chappassword" : old.user ? "key" : "";
   const secret = createRef<HTMLInputElement>();
+  const allowOlder = createRef<HTMLInputElement>();
   await showDialog({
     title: `Change the location of ${srName(sr)}`,
     detail: (
@@ -37,10 +38,13 @@ export async function relocate(sr: Sr): Promise<void> {
           within about a minute.
         </p>
         <p>
-          The pool checks the marker and the images at the new location, but a stale copy passes
-          these checks too. If the data was copied, the last copy must have begun after the VMs had
-          stopped.
+          The pool refuses a stale copy at the new location, but cannot tell whether a copy is
+          complete. If the data was copied, the last copy must have begun after the VMs had stopped,
+          and have ended.
         </p>
+        <label class="choice">
+          <input type="checkbox" ref={allowOlder} /> Allow an older copy, which you must then accept
+        </label>
         {secretKey && (
           <label>
             {old.chapuser ? "CHAP password" : "Ceph key"}
@@ -60,7 +64,7 @@ export async function relocate(sr: Sr): Promise<void> {
         [key, text.trim()],
         ...(secret.current ? [[secretKey, secret.current.value]] : []),
       ]);
-      return runTask("SR.relocate", sr.ref, config, choice);
+      return runTask("SR.relocate", sr.ref, config, choice, allowOlder.current?.checked ?? false);
     },
   });
 }

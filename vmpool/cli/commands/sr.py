@@ -51,7 +51,11 @@ def list_srs(context: typer.Context, *, as_json: JsonFlag = False) -> None:
     for row in sorted(rows, key=lambda row: (not row["is_default"], str(row["name_label"]))):
         plugged = [pbds[pbd]["host"] for pbd in row["PBDs"] if pbds[pbd]["currently_attached"]]
         listing.add_row(
-            Text.assemble(row["name_label"], (" default" if row["is_default"] else "", "dim")),
+            Text.assemble(
+                row["name_label"],
+                (" default" if row["is_default"] else "", "dim"),
+                (" older copy" if row.get("data_loss") else "", "red"),
+            ),
             "iso" if row["content_type"] == "iso" else row["type"],
             *_usage_cells(row),
             Text(", ".join(sorted(hosts[host]["name_label"] for host in plugged)) or "none"),

@@ -33,6 +33,12 @@ def relocate(
     allow_missing: Annotated[
         bool, typer.Option("--allow-missing", help="Accept missing or incomplete images.")
     ] = False,
+    allow_older: Annotated[
+        bool,
+        typer.Option(
+            "--allow-older", help="Use an older copy, which `sr accept-rollback` unblocks."
+        ),
+    ] = False,
     yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -55,4 +61,11 @@ def relocate(
                 key: old[key] for key in old if key not in {CHAP_SECRET, KEY_SECRET, PORTAL_LIST}
             }
             config = kept | names | {address: location} | read_secrets(old)
-        relocate_sr(client, terminal, ref, config=config, allow_missing=allow_missing)
+        relocate_sr(
+            client,
+            terminal,
+            ref,
+            config=config,
+            allow_missing=allow_missing,
+            allow_older=allow_older,
+        )

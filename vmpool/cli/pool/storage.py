@@ -51,7 +51,7 @@ def storage(
     with pool_session(context) as client:
         if moved := _confirm_relocation(client, plan, sr_uuid, yes=yes):
             config = {LOCATION: plan.share or f"{plan.shared_directory}/storage"}
-            relocate_sr(client, terminal, moved, config=config, allow_missing=False)
+            relocate_sr(client, terminal, moved, config=config)
             return
         disks = _ensure_sr(client, terminal, plan, "storage", location)
         _ensure_sr(client, terminal, plan, "iso", f"ISOs in {location}")
@@ -73,8 +73,6 @@ def storage(
 
 def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: bool) -> str:
     """Return the SR with this UUID if the pool knows it elsewhere, or else "".
-
-    The new location may be a stale copy, so the user must confirm the relocation.
 
     Raises:
         OperationError: The relocation was not confirmed.

@@ -123,6 +123,9 @@ RewindFlag = Annotated[
         "--rewind", help="Start all masters from older images of their disks in every seed."
     ),
 ]
+RollbackFlag = Annotated[
+    bool, typer.Option("--rollback", help="Replace an SR by an earlier copy in every seed.")
+]
 InstallFlag = Annotated[
     bool, typer.Option("--install", help="Add clients that install and uninstall VMs.")
 ]
@@ -173,6 +176,7 @@ def sim(
     san: SanFlag = False,
     restore: RestoreFlag = False,
     rewind: RewindFlag = False,
+    rollback: RollbackFlag = False,
     install: InstallFlag = False,
     move: MoveFlag = False,
     timeline: TimelineFile = None,
@@ -190,22 +194,30 @@ def sim(
         play_scenarios(scenario, terminal, jobs=jobs, timeline=timeline, log=from_log)
         return
     sizes = {"hosts": hosts, "masters": masters, "vms": vms}
-    rates = {"operations": operations, "fault_rate": fault_rate}
     config = _config(
         hours,
-        **sizes | rates,
+        **sizes | {"operations": operations, "fault_rate": fault_rate},
         kinds=parse_fault_kinds(faults),
         only=parse_fault_numbers(only),
         is_protected=ha,
         uses_san=san,
-        restores_pool=restore or rewind,
-        rewinds_masters=rewind,
+        **_older_state(restore=restore, rewind=rewind, rollback=rollback),
         installs_vms=install,
         moves_vms=move,
         log="" if from_log is None else validate_log_file(from_log),
     )
     reporter = ResultReporter(config=config, first_seed=seed, reruns=reruns, timeline=timeline)
     _run(seeds, reporter, terminal, jobs=jobs, resume=resume, require_situations=require_situations)
+
+
+def _older_state(*, restore: bool, rewind: bool, rollback: bool) -> dict[str, bool]:
+    """Return the fields of the configuration for the options that bring old state back."""
+    return {
+        "restores_pool": restore or rewind or rollback,
+        "rewinds_masters": rewind,
+        "rolls_back_srs": rollback,
+        "keeps_log": rollback and not (restore or rewind),
+    }
 
 
 def _config(hours: float, **fields: Any) -> "SimulationConfig":
@@ -258,7 +270,7 @@ def reject_conflicting_options(context: typer.Context) -> None:
 
     The conflicts are --scenario with any option outside `SCENARIO_OPTIONS`, --from-log with
     --hosts or --masters, --restore or --rewind with --from-log, --operations, --install, --move or each
-    other, and --only with --seeds. Only options on the command line count.
+    other, --rollback with the first four, and --only with --seeds. Only options on the command line count.
     """
     given = given_options(context)
     others = [x for x in given if x not in SCENARIO_OPTIONS]
@@ -269,15 +281,13 @@ def reject_conflicting_options(context: typer.Context) -> None:
             raise UsageError(
                 f"--{kind} cannot be combined with --from-log, which has its own {kind}"
             )
-    for loss, option in product(("--restore", "--rewind"), ("--from-log", "--operations")):
+    for loss, option in product(
+        ("--restore", "--rewind", "--rollback"), ("--from-log", "--operations")
+    ):
         if loss in given and option in given:
             raise UsageError(f"{loss} needs a new pool: omit {option}")
-    if (
-        len(
-            workloads := [x for x in ("--move", "--install", "--restore", "--rewind") if x in given]
-        )
-        > 1
-    ):
+    losses = ("--restore", "--rewind") if {"--restore", "--rewind"} & {*given} else ("--rollback",)
+    if len(workloads := [x for x in ("--move", "--install", *losses) if x in given]) > 1:
         raise UsageError(f"{workloads[0]} cannot be combined with {workloads[1]}")
     if "--only" in given and "--seeds" in given:
         raise UsageError("--only needs a single seed: omit --seeds")

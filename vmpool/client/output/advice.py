@@ -223,6 +223,10 @@ ADVICE: Final[dict[str, str]] = {
         "{2} is missing from {1}: the last scan did not find it. If it is a CD, eject it with "
         "`vmpool vm eject-cd VM`."
     ),
+    "SR_ROLLED_BACK": (
+        "The SR {1} was replaced by an older copy, so its disks cannot be used. Bring the current "
+        "storage back. `vmpool sr accept-rollback SR` shows the loss, and continues with the copy."
+    ),
     "VDI_NOT_AVAILABLE": (
         "{1} cannot be used, because the pool was restored and has not found the disk's current "
         "image yet. Run `vmpool pool restore-report` for the required action."

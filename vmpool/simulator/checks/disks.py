@@ -18,10 +18,12 @@ from host_agent.shell.simulated.storage import (
     MARKER,
     SimulatedDisk,
     disk_key,
+    marker_uuid,
     read_content,
 )
 from pool_master.core.ha.planner import ALIVE
 from pool_master.core.log import events as ev
+from pool_master.core.log.restore_events import VdisVerified
 from pool_master.core.rules.storage.disks import children_of, layers_of, vbds_of_vdi
 from pool_master.core.rules.storage.merges import merges_in_flight
 from pool_master.core.rules.storage.sr_types import type_of
@@ -60,10 +62,11 @@ class DiskChecks:
         checks.listeners.append(self._on_event)
 
     def _on_event(self, recorded: ev.RecordedEvent) -> None:
-        if isinstance(recorded.event, ev.PoolRestored | ev.HostConfirmedAfterRestore):
-            stored = self._cluster.storage
-            partial = [key for key in stored if self._is_partial(key)]
-            self._checks.unrecorded_imports |= {read_content(stored, key) for key in partial}
+        if isinstance(recorded.event, VdisVerified) and recorded.actor.kind is ev.ActorKind.USER:
+            stored, vdis = self._cluster.storage, self._checks.pool.vdis
+            names = {vdis[ref].location for ref in recorded.event.vdis}
+            chosen = [x for x in stored if x.partition("|")[2] in names and self._is_partial(x)]
+            self._checks.chosen_imports |= {read_content(stored, key) for key in chosen}
 
     def _on_domains_changed(self, vms: list[str]) -> None:
         self._next_on_changed(vms)
@@ -161,8 +164,9 @@ class DiskChecks:
         stored = self._cluster.storage
         if not self._checks.is_restored:
             return list(stored)
-        known = {None, *(sr.uuid.encode() for sr in self._checks.pool.srs.values())}
-        return [x for x in stored if stored.get(f"{x.partition('|')[0]}|{MARKER}") in known]
+        known = {"", *(sr.uuid for sr in self._checks.pool.srs.values())}
+        markers = {x: stored.get(f"{x.partition('|')[0]}|{MARKER}") for x in stored}
+        return [key for key, marker in markers.items() if marker_uuid(marker) in known]
 
     def _unverified_disks(self) -> list[str]:
         """Return the disks that a restore still blocks, except those of guests without a VM."""
@@ -236,8 +240,8 @@ class DiskChecks:
     def _is_partial(self, key: str) -> bool:
         """Return whether the image with this storage key was only partially written.
 
-        The result is False if the image or one of its base images is missing, or if a restore has
-        lost the record of the import.
+        The result is False if the image or one of its base images is missing, or if a user has
+        chosen the image after a restore.
         """
         stored = self._cluster.storage
         if key.endswith(f"|{MARKER}"):
@@ -245,7 +249,7 @@ class DiskChecks:
         # A missing image is reported by `_images_without_base`.
         with suppress(VdiMissing):
             content = read_content(stored, key)
-            return is_partial(content) and content not in self._checks.unrecorded_imports
+            return is_partial(content) and content not in self._checks.chosen_imports
         return False
 
     def _images_without_base(self) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Final
 
 from host_agent.shell.simulated.fabric_store import SimulatedDomain
 from pool_master.core.log import events as ev
+from pool_master.core.log.generation_events import SrRollbackDetected
 from pool_master.shell.archive.records import ReplicaRecord
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import DomainState
@@ -32,6 +33,7 @@ from vmpool.simulator.world.cluster import Cluster, MasterNode
 # Covers small steps of the clock, and the delay between a decision and its append.
 NO_FALSE_REWIND: Final = "61 A rewound log is verified before it is used"
 LOG_TIME_TOLERANCE: Final = timedelta(minutes=10)
+NO_OLDER_SR: Final = "62 An older copy of an SR is not used"
 
 # A host's name, and a domain on that host.
 HostDomain = tuple[str, SimulatedDomain]
@@ -58,8 +60,11 @@ class Checks(LogChecks):
         self.rewind_listeners: list[Callable[[], None]] = []
         # The masters have started from older images, and the pool has not recorded that yet.
         self.is_rewind_unnoticed = False
-        # The content of the imports that failed after a restored backup, unknown to the pool.
-        self.unrecorded_imports: set[str] = set()
+        # The content of the failed imports that a user has chosen after a restore.
+        self.chosen_imports: set[str] = set()
+        # The UUIDs of the SRs that a fault has replaced. Listeners get one with its keys' prefix.
+        self.rolled_back_srs: set[str] = set()
+        self.storage_replacers: list[Callable[[str, str], None]] = []
         # Is set after each log record, change of a domain and LVM command. Waiters clear it.
         self.changed = asyncio.Event()
         self._cluster = cluster
@@ -181,6 +186,10 @@ class Checks(LogChecks):
             self.is_rewind_unnoticed = False
         self.observer.on_event(recorded, self.pool)
         self.contracts.on_event(recorded)
+        if isinstance(recorded.event, SrRollbackDetected):
+            uuid = self.pool.srs[recorded.event.sr].uuid
+            if uuid not in self.rolled_back_srs:
+                self.fail(NO_OLDER_SR, f"the SR {uuid} is current, but is taken for an older copy")
         for listener in self.listeners:
             listener(recorded)
 

@@ -7,8 +7,8 @@ the stale values outside the event log, so a restore does not make it forget the
 - No guest opens a disk with a stale value, and no backup stores one.
 - After a restore, the last value of every disk stays in some image.
 
-A revert, an attached snapshot, a deletion, an import, an operator's choice of an image and a failover
-to a replica are deliberate, and exempt the values that they concern.
+A revert, an attached snapshot, a deletion, an import, an operator's choice of an image or of an
+older copy of an SR (I62), and a failover to a replica are deliberate, and exempt the values that they concern.
 """
 
 import asyncio
@@ -24,16 +24,19 @@ from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, disk_key, 
 from pool_master.core.log import events as ev
 from pool_master.core.log import restore_events as rev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.generation_events import SrRollbackAccepted
 from pool_master.core.rules.storage.disks import disks_of, vms_of_vdi
+from pool_master.core.rules.storage.generations import generation_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.storage import StorageTask
 from shared.protocol.codec import decode
 from shared.protocol.messages import DomainState
+from shared.protocol.sr_generations import generation_number, latest_stamp
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import VdiMissing
 from shared.xenapi.refs import NULL_VDI, VdiRef, VmRef
 from vmpool.simulator.checks.contracts import is_executing
-from vmpool.simulator.checks.invariants import Checks
+from vmpool.simulator.checks.invariants import NO_OLDER_SR, Checks
 from vmpool.simulator.memory.images import uniform_content, write_content
 from vmpool.simulator.world.cluster import Cluster
 
@@ -72,7 +75,13 @@ class StaleDataChecks:
         # The unverified disks that a user has attached, each with the UUID of the VM.
         self._added_to: dict[VdiRef, str] = {}
         self._next_on_changed, cluster.store.on_changed = cluster.store.on_changed, self._on_changed
+        # By UUID, the prefix of the keys of each SR that a fault has replaced by an older copy.
+        self._older_srs: dict[str, str] = {}
+        # The VM UUIDs, incarnations and devices of the guests that ran on such an SR at that time.
+        self._cut_off: set[tuple[str, int, str]] = set()
         checks.listeners.append(self._on_event)
+        checks.storage_replacers.append(self._on_sr_replaced)
+        checks.rewind_listeners.append(self._on_log_rewound)
 
     async def run(self) -> None:
         """Make the guests write, and check for deleted data, until the task is cancelled."""
@@ -106,6 +115,7 @@ class StaleDataChecks:
             self._open_disks[vm_uuid] = {
                 x.device: self._open(domain, disk_key(host, x), known.get(x.device))
                 for x in _writable(domain.config.disks)
+                if (vm_uuid, domain.config.incarnation, x.device) not in self._cut_off
             }
 
     def _open(self, domain: SimulatedDomain, key: str, before: _OpenDisk | None) -> _OpenDisk:
@@ -126,7 +136,8 @@ class StaleDataChecks:
                     self._stale_by_vdi[each].discard(value)
         if value in self._stale_by_vm[vm_uuid] or value in self._stale_by_vdi[vdi]:
             text = f"{vm_uuid} opens {key} with {value!r}, which a guest has overwritten"
-            self._checks.fail(NO_STALE_DATA, text)
+            is_older = key.startswith(tuple(self._older_srs.values()))
+            self._checks.fail(NO_OLDER_SR if is_older else NO_STALE_DATA, text)
         self._used_vdis[vm_uuid][vdi] = None
         return _OpenDisk(incarnation=incarnation, vdi=vdi, key=key, value=value)
 
@@ -183,6 +194,39 @@ class StaleDataChecks:
                 text = f"no image holds {value!r} any more, the last write of {vm_uuid} to a disk"
                 self._checks.fail(NO_STALE_DATA, text)
 
+    # --- older copies of SRs
+
+    def _on_sr_replaced(self, sr_uuid: str, prefix: str) -> None:
+        """Stop following the SR's guests and last values, because a fault is about to replace it."""
+        for vm_uuid in list(self._open_disks):
+            self._observe(vm_uuid)
+            disks, guests = self._open_disks[vm_uuid], self._cluster.store.find(vm_uuid)
+            for device in [x for x, disk in disks.items() if disk.key.startswith(prefix)]:
+                del disks[device]
+                self._cut_off |= {(vm_uuid, x.config.incarnation, device) for _, x in guests}
+        for value in self._values_in(prefix):
+            self._last_values.pop(value, None)
+        if self._older_srs.pop(sr_uuid, None) is None:  # Otherwise the current storage returns.
+            self._older_srs[sr_uuid] = prefix
+
+    def _on_log_rewound(self) -> None:
+        """Exempt the SRs that are as old as the log, which only an agent's memory can reveal."""
+        for uuid, prefix in list(self._older_srs.items()):
+            labels = self._cluster.storage[prefix + MARKER].decode().split()
+            number = generation_number(latest_stamp(labels))
+            if generation_of(self._checks.pool, uuid).number <= number:
+                self._accept_sr(uuid)
+
+    def _accept_sr(self, sr_uuid: str) -> None:
+        if (prefix := self._older_srs.pop(sr_uuid, None)) is not None:
+            values = self._values_in(prefix)
+            for stale in (*self._stale_by_vm.values(), *self._stale_by_vdi.values()):
+                stale.difference_update(values)
+
+    def _values_in(self, prefix: str) -> set[str]:
+        keys = (x for x in self._cluster.storage if x.startswith(prefix) and not x.endswith(MARKER))
+        return {value for key in keys if (value := self._read(key)) is not None}
+
     # --- backups
 
     def stale_values(self, vm_uuid: str) -> frozenset[str]:
@@ -220,6 +264,8 @@ class StaleDataChecks:
             case sev.VdisSwapped(vdi=vdi, other=other) if vdi in self._added_to:
                 # The disk was attached before the restored pool had found its current image.
                 self._stale_by_vm[self._added_to[vdi]] -= self._values_of([other])
+            case SrRollbackAccepted(sr=sr) if is_by_user:
+                self._accept_sr(pool.srs[sr].uuid)
             case rev.VdisVerified(vdis=vdis) if is_by_user:
                 for vdi in vdis:
                     self._choose_for_disk(vdi, vdi)

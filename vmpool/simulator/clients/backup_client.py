@@ -5,6 +5,7 @@ working snapshot. The exported data must not be older than the start of the back
 """
 
 from contextlib import suppress
+from itertools import count
 from typing import Final
 
 from pool_master.core.rules.storage.disks import disks_of
@@ -30,7 +31,7 @@ class BackupClient(TransferClient):
 
     def __init__(self, cluster: Cluster, checks: Checks, data_checks: StaleDataChecks) -> None:
         super().__init__(cluster, checks, "backups", vms_max=0)
-        self._data_checks = data_checks
+        self._data_checks, self._numbers = data_checks, count(1)
 
     async def populate(self) -> None:
         """Start guests with disks in local and in shared directories, unless the pool has SRs."""
@@ -77,7 +78,9 @@ class BackupClient(TransferClient):
         call, purpose = self.session.call, SnapshotPurpose.BACKUP.value
         vm_uuid, older = await call("VM.get_uuid", vm), await call("VM.get_snapshots", vm)
         stale = self._data_checks.stale_values(vm_uuid)
-        snapshot = await call("VM.create_working_snapshot", vm, purpose, STORE_UUID, False)
+        # Without a key, the pool would take this for the retry of an earlier, unanswered call.
+        key = f"backup-{next(self._numbers)}"
+        snapshot = await call("VM.create_working_snapshot", vm, purpose, STORE_UUID, False, key=key)
         stale &= self._data_checks.stale_values(vm_uuid)  # A revert may have come first.
         for vbd in await call("VM.get_VBDs", snapshot):
             image = await self._transfer(EXPORT_PATH, await call("VBD.get_VDI", vbd))

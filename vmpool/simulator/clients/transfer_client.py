@@ -43,7 +43,7 @@ class TransferClient(DiskClient):
     def __init__(self, cluster: Cluster, checks: Checks, name: str, *, vms_max: int) -> None:
         super().__init__(cluster, checks, name, vms_max=vms_max)
         self._cluster, self._observer = cluster, checks.observer
-        self._unrecorded_imports = checks.unrecorded_imports
+        self._chosen_imports = checks.chosen_imports
         # The content of each snapshot VDI, by reference.
         self._contents: dict[str, str] = {}
         # The VM that is backed up repeatedly, and its latest snapshot.
@@ -102,7 +102,7 @@ class TransferClient(DiskClient):
             content = content_from_bytes(await self._transfer(EXPORT_PATH, vdi))
             # After a pool restore, a memory image can be an ordinary disk.
             is_import = content != ZEROS and not content.startswith(SAVED_IMAGE_PREFIX)
-            if is_import and is_partial(content) and content not in self._unrecorded_imports:
+            if is_import and is_partial(content) and content not in self._chosen_imports:
                 self._checks.fail(
                     ONE_DISK_WRITER, f"the export of {vdi} contains a partial import: {content}"
                 )

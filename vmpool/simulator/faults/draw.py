@@ -74,6 +74,7 @@ from vmpool.simulator.faults.schedule import (
     TimeoutChanges,
     TransferTrouble,
 )
+from vmpool.simulator.faults.sr_rollback import draw_sr_rollback
 from vmpool.simulator.faults.steering import add_triggered_faults
 from vmpool.simulator.world.config import (
     ADDITIONAL_FAULTS,
@@ -238,7 +239,7 @@ def draw_faults(seed: int, config: SimulationConfig) -> tuple[Fault, ...]:
         )
         faults = draw.draw_exactly(tuple(x for x in kinds if x not in others), wanted)
     if config.restores_pool:
-        faults = _add_pool_restore(faults, seed, config)
+        faults = _add_sr_rollback(_add_pool_restore(faults, seed, config), seed, config)
     if config.is_installed(seed):
         faults = [part for fault in faults for part in expand_to_machine(fault, seed)]
     drawn = sorted(faults, key=lambda fault: fault.at)
@@ -363,6 +364,18 @@ def _add_pool_restore(faults: list[Fault], seed: int, config: SimulationConfig) 
         when: dict[str, Any] = {"at": round(off_at, 3), "lasts": round(on_at - off_at, 3)}
         faults.append(PowerCut(host=rng.randint(1, config.hosts), **when))
     return faults
+
+
+def _add_sr_rollback(faults: list[Fault], seed: int, config: SimulationConfig) -> list[Fault]:
+    """Return `faults` with the rollback of an SR, if that is configured.
+
+    Replication is then left out, because its checks expect that no SR loses an image.
+    """
+    if not config.rolls_back_srs:
+        return faults
+    omitted = CopyUse | PoolRestore if config.keeps_log else CopyUse
+    rollback = draw_sr_rollback(seed, config.duration_s(seed))
+    return [*(x for x in faults if not isinstance(x, omitted)), rollback]
 
 
 def _add_dependency_faults(faults: list[Fault], seed: int, config: SimulationConfig) -> list[Fault]:

@@ -27,6 +27,7 @@ from vmpool.simulator.faults.messaging import (
 )
 from vmpool.simulator.faults.pool_restore import PoolRestore
 from vmpool.simulator.faults.san import SanFault, inject_san_fault
+from vmpool.simulator.faults.sr_rollback import SrRollback
 from vmpool.simulator.memory.broker import LinkFaults
 from vmpool.simulator.world.cluster import Cluster, Host, Machine, MasterNode
 from vmpool.simulator.world.direct_links import DirectLinks
@@ -405,6 +406,7 @@ Action = (
     | CopyUse
     | TriggeredFault
     | PoolRestore
+    | SrRollback
 )
 RunAction = Callable[[Action], Coroutine[None, None, None]]
 

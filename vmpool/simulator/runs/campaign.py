@@ -20,7 +20,7 @@ from vmpool.simulator.checks.contracts import (
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.checks.disks import ONE_DISK_WRITER
 from vmpool.simulator.checks.fencing import SHORT_OUTAGES_ARE_HARMLESS
-from vmpool.simulator.checks.invariants import NO_FALSE_REWIND
+from vmpool.simulator.checks.invariants import NO_FALSE_REWIND, NO_OLDER_SR
 from vmpool.simulator.checks.log_checks import ONE_GUEST_PER_IOMMU_GROUP
 from vmpool.simulator.checks.san import SAN_INVARIANTS
 from vmpool.simulator.checks.stale_data import NO_STALE_DATA
@@ -61,6 +61,7 @@ INVARIANTS: Final = (
     CLIENTS_ARE_BLOCKLISTED,
     NO_STALE_DATA,
     NO_FALSE_REWIND,
+    NO_OLDER_SR,
 )
 
 

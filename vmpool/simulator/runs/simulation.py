@@ -49,6 +49,7 @@ from vmpool.simulator.clients.operator import Operator
 from vmpool.simulator.clients.pci_setup import add_pci_devices, share_pci_devices
 from vmpool.simulator.clients.replication_client import MINIMAL_MEMORY, ReplicationClient
 from vmpool.simulator.clients.san_setup import LUN_ID, Either, populate_san
+from vmpool.simulator.clients.storage_admin import run_sr_rollback
 from vmpool.simulator.clients.transfer_client import TransferClient
 from vmpool.simulator.faults.dependencies import Impairment
 from vmpool.simulator.faults.draw import draw_faults, expand_to_machine
@@ -68,6 +69,7 @@ from vmpool.simulator.faults.schedule import (
     TriggeredFault,
     run_schedule,
 )
+from vmpool.simulator.faults.sr_rollback import SrRollback
 from vmpool.simulator.faults.triggered import run_triggered_fault
 from vmpool.simulator.runs.fence_devices import add_fence_devices
 from vmpool.simulator.world.candidacy import COMPRESSED_TIMES, INSTALLED_TIMES
@@ -475,6 +477,8 @@ class Simulation:
         elif isinstance(action, PoolRestore):
             await run_pool_restore(self.cluster, self.checks, action)
             await self.operator.finish_restore(action)
+        elif isinstance(action, SrRollback):
+            await run_sr_rollback(self.cluster, self.checks, action)
         elif isinstance(action, HostRecovery):
             await self.operator.recover(action)
         elif isinstance(action, Protection):

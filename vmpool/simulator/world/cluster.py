@@ -23,6 +23,7 @@ from starlette.types import ASGIApp
 
 from host_agent.config import AgentConfig
 from host_agent.shell.agent import Agent
+from host_agent.shell.commands.marks import MarkRequests
 from host_agent.shell.lease.cloned_host import report_clone
 from host_agent.shell.ports.hypervisor import HostDescription, Hypervisor, HypervisorUnavailable
 from host_agent.shell.ports.probes import Probe
@@ -535,7 +536,8 @@ class Cluster:
             agent.transfers.streams = MemoryStreamServer(
                 self.direct_links, process, agent.transfers
             )
-        await bus.serve(self.topics.requests(host.uuid), self._request_router(host, agent).dispatch)
+        router = self._request_router(host, agent, MarkRequests(parts.storage))
+        await bus.serve(self.topics.requests(host.uuid), router.dispatch)
         await agent.run()
         if agent.has_old_journal:
             host.disk.reset()
@@ -560,12 +562,12 @@ class Cluster:
         ceph = CephHost(clients, hypervisor.inventory) if self.ceph.is_used else None
         return images, assemble_storage(initiator, files, faults, ceph)
 
-    def _request_router(self, host: Host, agent: Agent) -> RequestRouter:
+    def _request_router(self, host: Host, agent: Agent, marks: MarkRequests) -> RequestRouter:
         async def probe_port(request: ProbePort) -> PortProbeResult:
             return self.boots.probe_port(host.name, request)
 
         vtpms = self.vtpms.stores[host.name].handle_request
-        handlers = agent.transfers.handle, agent.supervisor.restart, probe_port, vtpms
+        handlers = agent.transfers.handle, agent.supervisor.restart, probe_port, vtpms, marks.handle
         extra = self.extra_handlers(host) if self.extra_handlers else ()
         return RequestRouter(*handlers, *extra, may_answer=agent.lease.may_answer)
 

@@ -145,6 +145,8 @@ class SimulationConfig:
         uses_san: Whether every seed has an SR on a SAN. With `log`, whether that pool has one.
         restores_pool: Whether every seed loses all masters, and restores an older pool backup.
         rewinds_masters: With `restores_pool`, the masters start from older images instead.
+        rolls_back_srs: With `restores_pool`, an SR is also replaced by an earlier copy.
+        keeps_log: With `restores_pool`, only its workload runs, and the masters are not lost.
         installs_vms: Whether further clients install and uninstall VMs.
         moves_vms: Whether further clients move VMs with local disks between hosts.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
@@ -164,6 +166,8 @@ class SimulationConfig:
     uses_san: bool = False
     restores_pool: bool = False
     rewinds_masters: bool = False
+    rolls_back_srs: bool = False
+    keeps_log: bool = False
     installs_vms: bool = False
     moves_vms: bool = False
     operations: int = 0
@@ -348,10 +352,12 @@ class SimulationConfig:
             words.append("--ha")
         if self.uses_san and not self.log:
             words.append("--san")
-        if self.restores_pool:
-            words.append("--rewind" if self.rewinds_masters else "--restore")
-        if self.installs_vms:
-            words.append("--install")
-        if self.moves_vms:
-            words.append("--move")
+        flags = {
+            "--rewind" if self.rewinds_masters else "--restore": self.restores_pool
+            and not self.keeps_log,
+            "--rollback": self.rolls_back_srs,
+            "--install": self.installs_vms,
+            "--move": self.moves_vms,
+        }
+        words += (flag for flag, is_set in flags.items() if is_set)
         return " ".join(words)

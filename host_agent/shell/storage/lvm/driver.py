@@ -21,6 +21,8 @@ from host_agent.shell.images.chains import CHAIN_LENGTH_MAX, safe_backing_name
 from host_agent.shell.images.qemu_img import ImageResolver, source_options
 from host_agent.shell.ports.lvm import GroupMetadata, Volume, VolumeImages
 from host_agent.shell.ports.storage import (
+    MARK_PREFIX,
+    STAMP_PREFIX,
     BulkWrite,
     CommandControl,
     ImageOptions,
@@ -34,6 +36,7 @@ from host_agent.shell.storage.lvm.attachment import (
     detach_group,
     grow_group,
 )
+from host_agent.shell.storage.lvm.labels import read_labels, replace_stamp, set_mark
 from host_agent.shell.storage.lvm.sizes import extension_step, full_size, initial_size, table_bytes
 from host_agent.shell.storage.lvm.volume_groups import (
     UNCANCELLABLE,
@@ -48,6 +51,8 @@ from host_agent.shell.storage.lvm.volume_groups import (
 from host_agent.shell.storage.without_files import WithoutFiles
 from shared.limits.names import is_image_name
 from shared.protocol.cleanups import Cleanup, CleanupKind
+from shared.protocol.sr_generations import latest_stamp
+from shared.protocol.sr_marks import is_mark
 from shared.protocol.storage import (
     SKIPPED_MAX,
     DiskObservation,
@@ -99,11 +104,36 @@ class LvmStorage(WithoutFiles, WithoutBlockLists):
         else:
             await self._lvm.check_devices(await self._groups.group(storage))
 
+    async def read_generation(self, storage: StorageConfig) -> str:
+        """Return the stamp with the SR's generation, or "". A LUN is not connected for this."""
+        self._assert_connected(storage)
+        return latest_stamp(await read_labels(self._groups, storage, STAMP_PREFIX))
+
+    async def replace_generation(self, storage: StorageConfig, old: str, new: str) -> str:
+        """Replace the stamp `old` if the SR still has it, and return the SR's stamp."""
+        self._assert_connected(storage)
+        return await replace_stamp(self._groups, storage, old, new)
+
+    async def read_marks(self, storage: StorageConfig) -> list[str]:
+        """Return the SR's marks."""
+        return list(filter(is_mark, await read_labels(self._groups, storage, MARK_PREFIX)))
+
+    async def set_mark(self, storage: StorageConfig, mark: str, *, is_set: bool) -> None:
+        """Add a mark to the SR, or remove it."""
+        await set_mark(self._groups, storage, mark, is_set=is_set)
+
+    def _is_connected(self, storage: StorageConfig) -> bool:
+        connected = (x.sr_uuid for x in self._groups.luns.connected())
+        return not storage.kind.needs_fencing or storage.sr_uuid in connected
+
+    def _assert_connected(self, storage: StorageConfig) -> None:
+        if not self._is_connected(storage):
+            why = f"this host is not connected to the LUN of the SR {storage.sr_uuid}; plug the SR"
+            raise SrBackendFailure("", "", why)
+
     async def measure(self, storage: StorageConfig) -> Space:
         """Return the space of the volume group, without taking its lock or connecting its LUN."""
-        if storage.kind.needs_fencing and all(
-            x.sr_uuid != storage.sr_uuid for x in self._groups.luns.connected()
-        ):
+        if not self._is_connected(storage):
             return Space(0, 0)
         metadata = await self._lvm.read_group(await self._groups.group(storage))
         return Space(metadata.size, metadata.free) if metadata else Space(0, 0)

@@ -214,7 +214,7 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
     # An operation's result would be applied to the other content. Those of a dead host have ended.
     for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
-        assert_verified(vdi_in(pool, vbd))
+        assert_verified(pool, vdi_in(pool, vbd))
         if operations := vdi_in(pool, vbd).current_operations:
             raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
         if self.ref == vbd.config.VM and users_of(pool, vdi_in(pool, vbd)):

@@ -16,6 +16,7 @@ from pool_master.core.rules.storage.disks import (
     users_of,
     writers_of,
 )
+from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, Vbd, Vdi
@@ -28,6 +29,7 @@ from shared.xenapi.errors import (
     SrHasPbd,
     SrNotEmpty,
     SrOperationNotSupported,
+    SrRolledBack,
     VdiIncompatibleType,
     VdiInUse,
     VdiMissing,
@@ -79,6 +81,8 @@ _READING: Final = (_Op.CLONE, _Op.SNAPSHOT, _Op.COPY)
 # These act on the data that a guest has written, if a guest uses the disk.
 _NEED_GUEST_WRITES: Final = (*_READING, _Op.RESIZE)
 _EXCLUSIVE: Final = (_Sr.DESTROY, _Sr.FORGET, _Sr.UNPLUG, _Sr.SCAN)
+# Their host compares the SR's generation first, and so notices that the current storage is back.
+_SCANNING: Final = (_Sr.SCAN, _Sr.UPDATE)
 _DETACHED: Final = (_Sr.DESTROY, _Sr.FORGET)
 # Carried out by a host that has the SR plugged.
 _PLUGGED: Final = (
@@ -148,6 +152,8 @@ def _disk_error(  # noqa: PLR0911 - one return per case
         return SrOperationNotSupported(vdi.config.SR)
     if vdi.current_operations:
         return OtherOperationInProgress("VDI", vdi.ref, vdi.current_operations)
+    if operation is not _Op.UPDATE and (outdated := rollback_error(pool, vdi)):
+        return outdated
     if vdi.is_unverified and not _is_allowed_unverified(pool, vdi, operation):
         return VdiNotAvailable(vdi.ref)
     if operation not in _ALLOWED_ON_ANY_DISK and (error := _content_error(vdi, operation)):
@@ -268,6 +274,8 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
 def _unsupported_error(sr: Sr, operation: StorageOperation) -> XenApiError | None:
     if operation in _NOT_ON_ISO_LIBRARY and type_of(sr).has_isos:
         return SrOperationNotSupported(sr.ref)
+    if sr.rollback is not None and operation in _PLUGGED and operation not in _SCANNING:
+        return SrRolledBack(sr.ref)
     if operation is _Sr.VDI_INTRODUCE and sr.comparison is not None:
         return OperationNotAllowed(f"the restored pool has not scanned the SR {sr.name_label} yet")
     return None

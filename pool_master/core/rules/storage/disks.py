@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from pool_master.core.rules.host_conditions import reachable_hosts
+from pool_master.core.rules.storage.generations import rollback_error
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.schema.marshal import INT64
@@ -489,24 +490,28 @@ def _is_readable(pool: Pool, ref: VdiRef) -> bool:
     """Return whether `disk_error` has no lasting error for any reader. Readers of an ISO share this."""
     vdi = pool.vdis[ref]
     return not (
-        _content_error(vdi) or has_conflicting_user(pool, vdi, for_vm=NULL_VM, writes=False)
+        _content_error(pool, vdi) or has_conflicting_user(pool, vdi, for_vm=NULL_VM, writes=False)
     )
 
 
-def assert_verified(vdi: Vdi) -> None:
-    """Raise VdiNotAvailable if a restored pool does not know the disk's current image (I47)."""
+def assert_verified(pool: Pool, vdi: Vdi) -> None:
+    """Raise an error if the disk's image may not be its current one (I47, I62)."""
+    if error := rollback_error(pool, vdi):
+        raise error
     if vdi.is_unverified:
         raise VdiNotAvailable(vdi.ref)
 
 
-def assert_available(vdi: Vdi) -> None:
-    """Raise VdiNotAvailable if the disk is unverified, or VdiMissing if it is missing."""
-    assert_verified(vdi)
+def assert_available(pool: Pool, vdi: Vdi) -> None:
+    """Raise an error if the disk may be outdated, or VdiMissing if it is missing."""
+    assert_verified(pool, vdi)
     if vdi.missing:
         raise VdiMissing(vdi.config.SR, vdi.ref)
 
 
-def _content_error(vdi: Vdi) -> XenApiError | None:
+def _content_error(pool: Pool, vdi: Vdi) -> XenApiError | None:
+    if error := rollback_error(pool, vdi):
+        return error
     if vdi.is_unverified:
         return VdiNotAvailable(vdi.ref)
     if vdi.missing:
@@ -525,7 +530,7 @@ def disk_error(pool: Pool, vbd: Vbd, *, ignores_merges: bool = False) -> XenApiE
     """
     vdi = pool.vdis[vbd.config.VDI]
     writes = vbd.config.mode is VbdMode.RW
-    if error := _content_error(vdi):
+    if error := _content_error(pool, vdi):
         return error
     if writes and vdi.config.read_only:
         return VdiReadonly(vdi.ref)

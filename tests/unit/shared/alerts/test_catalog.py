@@ -37,6 +37,7 @@ from pool_master.core.ha.pause import END_WARNING_S, decide_pause
 from pool_master.core.log import events as ev
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.generation_events import SrRollbackDetected
 from pool_master.core.log.hash_chain import EMPTY_TAIL
 from pool_master.core.log.live_events import VmGuestAgentResponsive, VmGuestAgentUnresponsive
 from pool_master.core.log.subject_events import PasswordFileTotpEnrolled, PasswordFileTotpReset
@@ -53,10 +54,12 @@ from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.clock import ClockComparison
 from pool_master.core.state.savepoint import decode_pool, encode_pool
+from pool_master.core.state.sr_generation import SrRollback
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.coalescing import ALERT_DEPTH, decide_deep_chains
+from pool_master.core.storage.sr_rollback import decide_rollback_alerts
 from pool_master.core.vm.disk_loss import decide_disk_loss_alerts
 from pool_master.core.vm.guest_alerts import decide_address_alerts, decide_filesystem_alerts
 from pool_master.core.vm.readiness import decide_readiness, vms_awaiting_readiness
@@ -950,6 +953,18 @@ def a_deleted_disk_is_deleted_again() -> Steps:
     pool = RewoundPool().back_up().destroy(VM).restore()
     yield pool.example
     pool.destroy(VM)
+
+
+@scenario(catalog.SR_OLDER_COPY)
+def an_older_copy_is_accepted() -> Steps:
+    example = RewoundPool().example.and_given(
+        SrRollbackDetected(sr=SR, rollback=SrRollback(host=HOST))
+    )
+    run_until_stable(example, decide_rollback_alerts)
+    yield example
+    run_until_stable(
+        example.when_called("SR.accept_rollback", SR).then_apply(), decide_rollback_alerts
+    )
 
 
 # --- VMs and schedules

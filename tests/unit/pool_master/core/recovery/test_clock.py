@@ -57,6 +57,8 @@ DATES: Final = {
     "Subject.valid_until_us",
     "TlsCertificate.not_after",
     "TlsCertificate.not_before",
+    "SrGeneration.issued_at",
+    "SrRollback.issued_at",
     "Vdi.snapshot_time",
     "Vm.snapshot_time",
     "VmGuestMetrics.last_updated",

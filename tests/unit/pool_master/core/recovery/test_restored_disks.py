@@ -12,20 +12,26 @@ from hypothesis import strategies as st
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
+from pool_master.core.log.context import Context
+from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.image_candidates import is_found
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.rules.storage import lineage
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_sr
+from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.host_replication import IdleReplication
-from pool_master.core.state.storage import NewDisk
+from pool_master.core.state.storage import NewDisk, StorageTask
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
+from pool_master.core.storage.operations import begin_storage
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, decide_transfer_cleanup
 from shared.protocol.codec import EPOCH
-from shared.protocol.storage import DiskObservation
+from shared.protocol.sr_marks import MarkKind, departure_mark, image_mark
+from shared.protocol.storage import DiskObservation, ImportDisk
 from shared.storage.disk_names import boot_image
-from shared.xenapi.enums import PowerState
+from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.refs import SrRef, VdiRef, VmRef, VtpmRef, derive
+from shared.xenapi.start_blocks import ConversionBlock, with_conversion_block
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import GIB, HOST_2, OTHER_VM, OTHER_VM_UUID, VM, task, vm_created
 from tests.support.rewound_pool import LOCAL_SR, SECOND_SR, RewoundPool
@@ -278,10 +284,95 @@ def test_the_disks_on_a_host_that_returns_later_wait_for_it() -> None:
     assert_is_current(pool.settle())
 
 
-def test_a_dead_host_does_not_block_the_disks_in_other_srs() -> None:
+def test_a_halted_disk_waits_for_a_dead_host_that_may_have_a_later_image() -> None:
+    pool = RewoundPool().back_up()
+    pool.images[LOCAL_SR] = [an_image(successor_name(pool))]
+    assert_blocked(pool.restore(dead=(2,)))
+    pool.report_inventory(2)
+    assert_blocked(pool.settle())
+    assert len(candidates(pool)) == 2
+
+
+def test_a_person_can_give_up_the_sr_of_a_dead_host() -> None:
     pool = RewoundPool().start().back_up()
     pool.snapshot()
-    assert_is_current(pool.call("VM.hard_shutdown", VM).restore(dead=(2,)))
+    assert_blocked(pool.call("VM.hard_shutdown", VM).restore(dead=(2,)))
+    assert "sr-stop-waiting" in pool.report("decision")[0]
+    assert_is_current(pool.call("SR.stop_waiting", LOCAL_SR))
+
+
+def test_a_dead_host_does_not_block_the_disks_of_running_guests() -> None:
+    pool = RewoundPool().start().back_up()
+    pool.snapshot()
+    assert_is_current(pool.restore(dead=(2,)))
+
+
+@pytest.mark.parametrize("is_examined", [True, False])
+def test_a_doubt_outlasts_the_other_candidate(
+    monkeypatch: pytest.MonkeyPatch, *, is_examined: bool
+) -> None:
+    pool = RewoundPool().back_up()
+    name = successor_name(pool)
+    pool.images[SECOND_SR] = [an_image(name)]
+    if not is_examined:  # In a large pool, the disk's own turn can come late.
+        monkeypatch.setattr(Context, "sample", lambda _, refs, _n: [x for x in refs if x != VDI])
+    pool.restore()
+    pool.call("VDI.destroy", pool.example.pool.uuids["VDI", name.partition(".")[0]])
+    monkeypatch.undo()
+    assert_blocked(pool.settle())
+    assert "another image may have had its current data" in decisions(pool)[0]
+    choose(pool, pool.disk().uuid)
+    assert_is_current(pool)
+
+
+@pytest.mark.parametrize(
+    ("kind", "detail", "reason"),
+    [(MarkKind.IMPORT, "", "has failed"), (MarkKind.CONVERSION, "0a", "partly converted")],
+)
+def test_an_import_after_the_backup_needs_a_choice(
+    kind: MarkKind, detail: str, reason: str
+) -> None:
+    pool = RewoundPool().back_up()
+    pool.marks[SR] = [image_mark(kind, pool.disk().location, detail)]
+    assert_blocked(pool.restore())
+    assert reason in decisions(pool)[0]
+    choose(pool, pool.disk().uuid)
+    assert_is_current(pool)
+
+
+def test_a_conversion_that_the_backup_knows_needs_no_choice() -> None:
+    blocked = with_conversion_block({}, ConversionBlock(run="a", last_start="1", snapshot="b"))
+    pool = RewoundPool()
+    pool.example.when_called("VM.set_blocked_operations", VM, blocked).then_apply()
+    arguments = args.Transfer(content="raw")
+    begun = begin_storage("i", "import", StorageTask.IMPORT, host=HOST_2, sr=SR, vdi=VDI)
+    pool.example.and_given(with_changes(begun, arguments=arguments))
+    ((_, command),) = plan_commands(pool.example.pool, [begun.task])
+    assert isinstance(command.action, ImportDisk)
+    assert command.action.conversion_id
+    complete = sev.VdiMeasured(vdi=VDI, virtual_size=GIB, physical_utilisation=0)
+    pool.example.and_given(complete, ev.TaskSucceeded(task=begun.task))
+    mark = image_mark(MarkKind.CONVERSION, pool.disk().location, command.action.conversion_id)
+    pool.marks[SR] = [mark]
+    assert_is_current(pool.back_up().restore())
+
+
+def test_a_found_disk_whose_import_has_failed_is_incomplete() -> None:
+    pool, name = RewoundPool().back_up(), f"{derive('new', 'image')}.qcow2"
+    pool.images[SR], pool.marks[SR] = [an_image(name)], [image_mark(MarkKind.IMPORT, name)]
+    (found,) = filter(is_found, pool.restore().example.pool.vdis.values())
+    assert (found.missing, found.is_incomplete) == (True, True)
+
+
+def test_a_vm_that_has_left_for_another_pool_does_not_start() -> None:
+    pool = RewoundPool().back_up()
+    pool.marks[SECOND_SR] = [departure_mark(VM), departure_mark(OTHER_VM)]
+    outcome = pool.restore().example.when_called("VM.start", VM, False, False)
+    outcome.then_refused(
+        "OPERATION_BLOCKED", VM, pool.example.vm().config.blocked_operations[VmOperation.START]
+    )
+    assert "vm-cancel-departure" in pool.report("decision")[0]
+    assert not pool.call("VM.cancel_departure", VM).start().report("decision")
 
 
 def test_a_disk_that_may_have_moved_on_to_a_dead_host_is_not_adopted() -> None:

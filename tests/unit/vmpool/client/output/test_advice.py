@@ -9,7 +9,10 @@ import typer
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.generation_events import SrRollbackDetected
+from pool_master.core.log.restore_events import SrCompared, VdisVerified
 from pool_master.core.reconciler.host_death import decide_declare_dead
+from pool_master.core.state.sr_generation import SrRollback
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import NULL, SrRef, derive_ref
 from tests.support.facts import (
@@ -32,6 +35,7 @@ from tests.support.storage import (
     OTHER_VBD,
     OTHER_VDI,
     SR,
+    VDI,
     an_sr,
     pbd_ref,
     vbd_created,
@@ -214,6 +218,19 @@ CASES = (
         named="vmpool pbd-plug",
         cure=("PBD.plug", pbd_ref(1)),
         then=(sev.PbdAttached(pbd=pbd_ref(1)), ev.TaskSucceeded(task=task(2))),
+    ),
+    Case(
+        facts=(
+            *a_pool(1),
+            *an_sr(1),
+            vdi_created(),
+            SrRollbackDetected(sr=SR, rollback=SrRollback(host=HOST)),
+        ),
+        refused=("VDI.destroy", VDI),
+        code="SR_ROLLED_BACK",
+        named="vmpool sr accept-rollback",
+        cure=("SR.accept_rollback", SR),
+        then=(SrCompared(sr=SR), VdisVerified(vdis=(VDI,))),
     ),
     Case(
         facts=(*a_pool(1), *an_sr(1)),

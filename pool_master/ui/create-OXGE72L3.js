@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-5SBZTDX7.js";import"./chunk-WFQVI25C.js";import"./chunk-X4ECORSM.js";import"./chunk-XNMOKKKC.js";import"./chunk-RJWVW6TD.js";import"./chunk-VN5VW6CW.js";import"./chunk-DPV7YJMB.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-I3BOGTEI.js";import"./chunk-IOCINTJX.js";import"./chunk-4UUSMXZT.js";import"./chunk-ADHGS5MS.js";import"./chunk-EWKBHMZW.js";import"./chunk-HGGETEO3.js";import"./chunk-DPV7YJMB.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-JOYNOEKU.js";import"./chunk-37FVGSW3.js";import"./chunk-XNMOKKKC.js";import"./chunk-RJWVW6TD.js";import"./chunk-DPV7YJMB.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
