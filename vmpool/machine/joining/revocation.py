@@ -1,4 +1,4 @@
-"""Lets a replaced master learn that it is revoked, from any machine of the pool.
+"""Lets a replaced master learn that it is revoked, from any machine of the pool (I63).
 
 Problem: masters that a recovery or a restore has replaced can return with their disks. They form a
 quorum, and would start VMs that the pool runs elsewhere. The masters that they know may be gone.
