@@ -1,4 +1,4 @@
-"""Measures what the checks of the guests' host state cost an idle host (ADR 158).
+"""Measures what the checks of the guests' host state cost an idle host.
 
 Usage, as root: python -m bench.drift [--guests 100] [--seconds 60] [--repair]
 
@@ -6,6 +6,8 @@ The guests are paused QEMU processes with a locked VIF and a CPU mask, in privat
 CPU time includes the frame filter's loop, all child processes and libvirtd. The program fails if
 that exceeds CORE_SHARE_MAX, or if the host reports anything from which the leader derives an event.
 With --repair, it also fails if a repair of all guests takes longer than REPAIR_S_MAX.
+
+See docs/design/host-health.md#drift.
 """
 
 import argparse

@@ -1,4 +1,7 @@
-"""House rule: code that writes in bulk runs under a space claim (ADR 66)."""
+"""House rule: code that writes in bulk runs under a space claim.
+
+See docs/design/storage.md#free-space.
+"""
 
 import re
 from typing import Final

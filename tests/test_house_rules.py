@@ -200,7 +200,10 @@ def test_a_decision_on_the_name_of_an_sr_type_is_recognized(source: str) -> None
 
 
 def test_only_the_catalog_spells_the_name_of_an_alert() -> None:
-    """A misspelled or renamed alert would silently match nothing (ADR 102)."""
+    """A misspelled or renamed alert would silently match nothing.
+
+    See docs/design/monitoring.md#alerts.
+    """
     # XenAPI has error codes with the same names.
     names = "|".join(x for x in ALERT_TYPES if x not in {"INTERNAL_ERROR", "UNSAFE_IMAGE"})
     literal = re.compile(rf"""["'`](?:{names})\b(?!`)""")
@@ -408,7 +411,10 @@ FORK: Final = re.compile(
 
 
 def test_the_agent_starts_programs_only_through_its_launcher() -> None:
-    """A fork of the agent would wait for every file that is open on a stalled SR (ADR 97)."""
+    """A fork of the agent would wait for every file that is open on a stalled SR.
+
+    See docs/design/host-health.md#stalled-storage.
+    """
     files = python_files("host_agent", "shared")
     found = [name_of(path) for path in files if FORK.search(path.read_text(encoding="utf-8"))]
     assert sorted(found) == sorted(FORKING_MODULES)
@@ -455,7 +461,10 @@ def names_in(source: str) -> set[str]:
 
 
 def test_a_query_that_can_crash_qemu_follows_the_abort_of_merges() -> None:
-    """libvirt sends `query-named-block-nodes` for these names (ADR 140)."""
+    """libvirt sends `query-named-block-nodes` for these names.
+
+    See docs/design/storage.md#merges.
+    """
     query = re.compile(
         r"_STATS_BLOCK|_ABORT_PIVOT|\.(getAllDomainStats|blockInfo|blockCopy|backupBegin"
         r"|blockRebase|blockCommit|snapshotCreateXML|checkpointCreateXML|migrateToURI3)\("
@@ -470,7 +479,10 @@ def test_a_query_that_can_crash_qemu_follows_the_abort_of_merges() -> None:
 
 
 def test_the_backup_engine_calls_the_api_only_through_typed_functions() -> None:
-    """Use `api` or `task_api`, and pass records on with their types (ADR 105)."""
+    """Use `api` or `task_api`, and pass records on with their types.
+
+    See docs/design/backups.md#the-engine.
+    """
     names = {name_of(x): names_in(x.read_text("utf-8")) for x in python_files("vmpool/backup")}
     assert [(path, x) for path, used in names.items() for x in UNTYPED_CALLS if x in used] == []
     assert {path for path, used in names.items() if "Any" in used} == MODULES_WITH_ANY.keys()
@@ -500,7 +512,7 @@ READERS: Final = (
 TOOLS: Final = re.compile(r"""[(\[]\s*(?:"qemu-(?:img|nbd|io|storage-daemon)"|QEMU_IMG),""")
 # This module only checks that the tools are installed.
 DOCTOR: Final = "vmpool/machine/doctor/examination.py"
-# This script runs inside the sandbox of ADR 51.
+# This script runs inside the sandbox for file restores.
 CONVERTER: Final = "vmpool/importing/guest_converter.py"
 
 

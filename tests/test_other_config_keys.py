@@ -1,7 +1,7 @@
 """Every key of `other_config` that the product reads is classified by who may write it (I36).
 
 Before you read a new key, decide which group it belongs to. State that the pool or a job writes
-and later acts on belongs in a typed field instead (ADR 103).
+and later acts on belongs in a typed field instead (docs/design/backups.md#the-engine).
 """
 
 from typing import Final

@@ -1,7 +1,9 @@
-"""A house rule: every test belongs to CI or to a step of the release check (ADR 136).
+"""A house rule: every test belongs to CI or to a step of the release check.
 
 The rule collects no tests. CI and the steps select by path and marker, so it checks each test file
 with every combination of the markers that they use.
+
+See docs/design/testing.md#the-release-check.
 """
 
 import itertools

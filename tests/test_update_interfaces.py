@@ -1,4 +1,7 @@
-"""The module names that an update depends on (ADR 76), and the packages that the wheel installs."""
+"""The module names that an update depends on, and the packages that the wheel installs.
+
+See docs/design/installation.md#updates.
+"""
 
 import re
 import tomllib

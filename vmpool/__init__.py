@@ -2,7 +2,8 @@
 
 These are the `vmpool` command, the machine service, the validation, the importer, the backup
 engines, the OpenTofu provider and the API client. The public Python interfaces are `vmpool.events`,
-for event consumers (ADR 124), and `vmpool.testing`, for users' failover tests.
+for event consumers (docs/design/audit-log.md#consumers), and `vmpool.testing`, for users' failover
+tests.
 """
 
 from vmpool.name_collisions import assert_own_package

@@ -10,8 +10,9 @@
 The tests run vmpool's masters and agents on virtual time, and never contact the pool. Downtimes have
 the same definition and assumptions as in `vmpool ha forecast`.
 
-A test that would check nothing raises `InvalidTest` instead of passing (ADR 127). This module is
-not a pytest plugin, so it has no effect on test suites that do not import it.
+A test that would check nothing raises `InvalidTest` instead of passing
+(docs/design/testing.md#the-forecast). This module is not a pytest plugin, so it has no effect on
+test suites that do not import it.
 """
 
 import gc

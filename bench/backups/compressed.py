@@ -1,7 +1,9 @@
-"""Measures a full backup of a Debian guest's disk with and without compression (ADR 129).
+"""Measures a full backup of a Debian guest's disk with and without compression.
 
 The two variants alternate. The backups run in this process, because the start of a command would
 hide a part of the difference on so small a disk. The CPU time includes the pool's processes.
+
+See docs/design/backups.md#compression.
 """
 
 import os

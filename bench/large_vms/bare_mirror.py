@@ -1,4 +1,7 @@
-"""Measures what bare QEMU's mirror over NBD, as in a live migration, spends on holes (ADR 178)."""
+"""Measures what bare QEMU's mirror over NBD, as in a live migration, spends on holes.
+
+See docs/design/storage.md#sparse-disks.
+"""
 
 import subprocess
 from pathlib import Path

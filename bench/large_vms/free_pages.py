@@ -1,4 +1,7 @@
-"""Measures the memory that a Linux guest returns to its host by free page reporting (ADR 181)."""
+"""Measures the memory that a Linux guest returns to its host by free page reporting.
+
+See docs/design/guests.md#hardware-versions.
+"""
 
 import re
 from pathlib import Path

@@ -1,7 +1,9 @@
-"""Compares a disk in an I/O thread with one in QEMU's main thread (ADR 180).
+"""Compares a disk in an I/O thread with one in QEMU's main thread.
 
 The endurance test repeats two snapshots, a commit, a pull, a mirror and a migration, while the
 guest writes without a pause. The disk is verified after each round.
+
+See docs/design/storage.md#qemus-settings.
 """
 
 import subprocess

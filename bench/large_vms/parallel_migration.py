@@ -1,6 +1,8 @@
-"""Compares migrations over one and over several TLS connections (ADR 182).
+"""Compares migrations over one and over several TLS connections.
 
 VMPOOL_OTHER_QEMU may name the QEMU of another release. Every pair of the two is then measured.
+
+See docs/design/migration.md#network-bandwidth-and-stalls.
 """
 
 import os

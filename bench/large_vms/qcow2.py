@@ -1,4 +1,7 @@
-"""Compares qcow2's default metadata cache and clusters with a full cache and subclusters (ADR 180)."""
+"""Compares qcow2's default metadata cache and clusters with a full cache and subclusters.
+
+See docs/design/storage.md#qemus-settings.
+"""
 
 import os
 import random

@@ -107,7 +107,7 @@ DEBIAN_GUESTS: Final = _files("e2e/lab", "debian_life", "guides")
 # This file runs three installed pools. A Debian guest beside them does not boot in 15 minutes.
 FAULT_MATRIX: Final = _files("e2e/lab", "fault_matrix")
 # Debian 13 runs all other files of their areas. Debian 12 repeats the files that depend on its apt,
-# systemd, libvirt, QEMU, Ceph or AppArmor profiles (ADR 183).
+# systemd, libvirt, QEMU, Ceph or AppArmor profiles (docs/design/testing.md#the-release-check).
 ONLY_ON_12: Final = _files("e2e/lab", "update_from_release")
 INSTALLED_ON_12: Final = (
     *ONLY_ON_12,

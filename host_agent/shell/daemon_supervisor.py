@@ -1,4 +1,4 @@
-"""Restarts the hypervisor's daemon when it hangs or is down, or on request (ADR 112).
+"""Restarts the hypervisor's daemon when it hangs or is down, or on request.
 
 Problem: while libvirtd does not work, the host executes no command and notices no change of a
 guest. systemd restarts only a libvirtd that has exited, and gives up after a few attempts.
@@ -9,6 +9,8 @@ it was idle without responding, or down, in ROUNDS_TO_RESTART consecutive rounds
 Safety: a daemon that is merely slow responds eventually, uses the CPU or waits for I/O, and is left
 alone. So is a daemon that may be waiting for stalled storage or for frozen guests. Its successor
 could not reconnect to those guests, and libvirt kills a guest to which it fails to reconnect.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 from collections import deque

@@ -1,7 +1,9 @@
-"""Answers a master's requests for this machine's findings, package updates and logs (ADR 169).
+"""Answers a master's requests for this machine's findings, package updates and logs.
 
 The work runs in separate processes, because it waits for other machines and reads much data, which
 must not delay the agent.
+
+See docs/design/monitoring.md#reports-of-hosts.
 """
 
 import asyncio

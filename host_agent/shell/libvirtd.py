@@ -1,8 +1,10 @@
-"""Observes, kills and starts this host's libvirtd (ADR 112).
+"""Observes, kills and starts this host's libvirtd.
 
 The daemon is the process in the QEMU driver's PID file, and only if it is in the agent's network
 namespace. It gets SIGKILL, because a deadlocked daemon ignores SIGTERM. Its guests are not its
 children, and the `KillMode=process` of its systemd unit spares them.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 import asyncio

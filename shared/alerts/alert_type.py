@@ -1,6 +1,8 @@
-"""The declaration of a type of alert: its priority, its documentation, and how it ends (ADR 102).
+"""The declaration of a type of alert: its priority, its documentation, and how it ends.
 
 The `vmpool` command imports this module, so it must stay cheap to load.
+
+See docs/design/monitoring.md#alerts.
 """
 
 from dataclasses import dataclass

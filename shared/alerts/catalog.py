@@ -1,10 +1,12 @@
-"""The catalog of all alerts that vmpool raises (ADR 102). No other module spells their names.
+"""The catalog of all alerts that vmpool raises. No other module spells their names.
 
 docs/reference/alerts.md and ui/src/alerts/catalog.ts are generated from it. Clients may create
 alerts with other names, which count as notices. Names that XenServer also has are used as there.
 
 A new condition needs the code that detects its `until`, usually in core/alerts/resolution.py, and a
 scenario in tests/unit/shared/alerts.
+
+See docs/design/monitoring.md#alerts.
 """
 
 from typing import Final

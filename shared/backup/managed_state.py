@@ -1,8 +1,10 @@
-"""The state that the pool keeps for backups and site replication (I36, ADR 103).
+"""The state that the pool keeps for backups and site replication (I36).
 
 The master stores these values in fields of VMs, disks and networks that no setter can write, and
 the jobs read them from the API. XenAPI has no nested records, so each value is sent as a map of
 strings, which is empty for an object without that state.
+
+See docs/design/backups.md#the-engine.
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""The format of device addresses, which the pool records so that they never change (ADR 77).
+"""The format of device addresses, which the pool records so that they never change.
 
 An address map has these entries:
 
@@ -12,6 +12,8 @@ An address map has these entries:
 In commands and reports, a NIC's key is `nic.MAC` and a drive's key is `disk.NAME`. MACs change in
 a clone, and names such as vdb change when another disk is removed. `VM.platform` therefore has the
 keys `vif.DEVICE` and `vbd.USERDEVICE` instead.
+
+See docs/design/guests.md#device-addresses.
 """
 
 import re

@@ -1,4 +1,7 @@
-"""QEMU's versioned machine types, such as pc-q35-7.2, and the range that a host offers (ADR 46)."""
+"""QEMU's versioned machine types, such as pc-q35-7.2, and the range that a host offers.
+
+See docs/design/migration.md#cpu-features-and-machine-types.
+"""
 
 import re
 from collections.abc import Iterable

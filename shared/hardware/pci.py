@@ -1,4 +1,7 @@
-"""The PCI functions that hosts report, and their assignment to guests (ADR 135)."""
+"""The PCI functions that hosts report, and their assignment to guests.
+
+See docs/design/guests.md#pci-devices.
+"""
 
 from enum import StrEnum
 from typing import Final

@@ -1,6 +1,7 @@
 """The offset of a guest's real-time clock (RTC) from UTC, and the keys that control guest clocks.
 
-As in XenServer, the pool stores the offset in `platform:timeoffset` (ADR 79).
+As in XenServer, the pool stores the offset in `platform:timeoffset`
+(docs/design/guests.md#clocks-mtu-and-sleep).
 """
 
 from typing import Final

@@ -1,4 +1,7 @@
-"""The limit of one call of VM.uninstall, which the pool and its clients share (ADR 148)."""
+"""The limit of one call of VM.uninstall, which the pool and its clients share.
+
+See docs/design/api.md#whole-vms-in-one-call.
+"""
 
 from typing import Final
 

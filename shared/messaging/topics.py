@@ -5,7 +5,7 @@ group.
 
 Builds before 0.2.0 use other subjects for commands, reports and requests, so their agents and
 masters never receive those of this version. They share the subject for leases, on which they are
-refused with a message (ADR 101).
+refused with a message (docs/design/installation.md#compatibility).
 """
 
 from dataclasses import dataclass

@@ -1,7 +1,7 @@
 """The pool's outbound HTTP proxy: the hosts that it applies to, and its use by urllib and programs.
 
-Only requests that leave the pool are given a proxy (ADR 161). Host names and addresses are compared
-as they are written in the URL, because restic and apt do the same.
+Only requests that leave the pool are given a proxy (docs/design/api.md#the-http-proxy). Host names
+and addresses are compared as they are written in the URL, because restic and apt do the same.
 """
 
 import base64

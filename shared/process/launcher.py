@@ -1,4 +1,4 @@
-"""The launcher, a small process that starts programs for the agent (ADR 97).
+"""The launcher, a small process that starts programs for the agent.
 
 Problem: a child inherits the open files of its parent, and closes them before or during its exec.
 Closing a file on NFS or FUSE waits for the server. While the agent has one file open on a stalled
@@ -16,6 +16,8 @@ A request is one byte on standard input, with the descriptors of a new socket an
 files. On that socket, the launcher responds with the PID, the agent sends the `Settings`, and the
 child either reports an error or closes the socket with its exec. launcher_client.py is the other
 side. This file runs without the package, and imports only the standard library.
+
+See docs/design/host-health.md#stalled-storage.
 """
 
 import contextlib

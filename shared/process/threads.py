@@ -1,4 +1,4 @@
-"""Runs blocking calls in threads, so that stalled storage delays only its own users (ADR 97).
+"""Runs blocking calls in threads, so that stalled storage delays only its own users.
 
 Problem: a call on a hard NFS mount or on a LUN without paths blocks for as long as the outage lasts.
 On the event loop, it stops the lease renewals. In a shared thread pool, such calls soon occupy every
@@ -9,6 +9,8 @@ limited number of threads, and further calls wait on the event loop.
 
 Safety: a thread counts against its partition until its call has returned, even if the caller has
 been cancelled. Retries after timeouts therefore cannot accumulate threads.
+
+See docs/design/host-health.md#stalled-storage.
 """
 
 import asyncio

@@ -36,7 +36,9 @@ class NicConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class DeviceLimit(Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The rate limit of a NIC or a drive (ADR 115). 0 means no limit.
+    """The rate limit of a NIC or a drive. 0 means no limit.
+
+    See docs/design/guests.md#rate-limits.
 
     Attributes:
         kib_per_s: For a NIC, the data that the guest sends. For a drive, reads and writes together.

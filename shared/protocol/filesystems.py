@@ -1,7 +1,8 @@
 """The usage of a guest's file systems, and its representation as metrics.
 
 A guest chooses its mount points, so metrics that are named after them are not archived. They are
-part of a host's latest sample only. The archive has FULLEST, whose name is fixed (ADR 82).
+part of a host's latest sample only. The archive has FULLEST, whose name is fixed
+(docs/design/monitoring.md#metrics).
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,9 @@
-"""Memory and CPU hot-plug: the command that grows a running guest, and its limits (ADR 81).
+"""Memory and CPU hot-plug: the command that grows a running guest, and its limits.
 
 A domain's headroom consists of empty DIMM slots and absent CPUs. Neither uses host memory or CPU
 time, and the guest cannot use them until its host has plugged something in.
+
+See docs/design/guests.md#sizes.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""The proof that a client is root on a master's machine (ADR 126).
+"""The proof that a client is root on a master's machine.
 
 Root's password does not show where a client runs, and neither does its address. The machine service
 and root's CLI therefore also send the machine secret, in the `originator` parameter of their login.
@@ -7,6 +7,8 @@ has only its digest.
 
 A user of the password file who sends the secret needs no second factor. The machine service is also
 recorded under its own name. A login with a wrong secret is treated like one without.
+
+See docs/design/access-control.md#users.
 """
 
 from typing import Final, NamedTuple

@@ -215,10 +215,12 @@ class DestroyDomain(Action, frozen=True, kw_only=True):
 
 
 class KillDomainWithoutPaths(Action, frozen=True, kw_only=True):
-    """Kill the guest, unless the host has a path to the LUN of one of these SRs (ADR 113).
+    """Kill the guest, unless the host has a path to the LUN of one of these SRs.
 
     A success confirms that the guest can never execute again, even if its process cannot exit yet.
     The result has an observation if the domain could not be removed.
+
+    See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
     """
 
     ends_guest: ClassVar[bool] = True

@@ -42,7 +42,8 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
             `migrate_uri` is an address on a migration network, or has replaced a host name.
         rate_mib: The bandwidth limit over the memory and all disks in MiB/s, or 0 for none.
         qemu_version: The version of the destination's QEMU, or () if it is unknown.
-        vtpm_target: The SR to which the guest's TPM state moves, if any (ADR 110).
+        vtpm_target: The SR to which the guest's TPM state moves, if any
+            (docs/design/guests.md#tpm-state).
     """
 
     needs_lease: ClassVar[bool] = True
@@ -118,7 +119,8 @@ class MoveDisk(Action, frozen=True, kw_only=True):
         disk: The disk's new configuration. Its device name selects the disk to move.
         copy: The same disk described as a copy of its source, from which the host estimates its
             size.
-        vtpm_target: The SR to which the guest's TPM state moves, if any (ADR 110).
+        vtpm_target: The SR to which the guest's TPM state moves, if any
+            (docs/design/guests.md#tpm-state).
     """
 
     needs_lease: ClassVar[bool] = True

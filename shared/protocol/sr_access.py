@@ -1,10 +1,13 @@
-"""The messages with which a host asks the leader for access to an SR on a shared LUN (ADR 92).
+"""The messages with which a host asks the leader for access to an SR on a shared LUN.
 
 A request states everything that the host holds and wants in one SR. It replaces all earlier
 requests, so a lost message needs no recovery. The response is the leader's command: the key that
 the host may register, the keys that it must preempt, and the requests that are granted.
 
-For an SR in Ceph, the addresses of RBD clients take the place of keys (ADR 133).
+For an SR in Ceph, the addresses of RBD clients take the place of keys
+(docs/design/storage-fencing.md#ceph).
+
+See docs/design/storage-fencing.md#shared-luns.
 """
 
 import re

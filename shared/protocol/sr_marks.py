@@ -1,6 +1,7 @@
 """Marks: the facts that the pool also stores in SRs, because a restored event log may lack them.
 
-A mark is a short name without content. The scan after a restore reads them (ADR 141).
+A mark is a short name without content. The scan after a restore reads them
+(docs/design/event-log.md#disks-after-a-restore).
 """
 
 import re

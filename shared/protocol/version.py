@@ -1,8 +1,10 @@
-"""The protocol version, by which a pool's services and clients recognise earlier builds (ADR 101).
+"""The protocol version, by which a pool's services and clients recognise earlier builds.
 
 Builds before 0.2.0 were never released, and this version refuses their data. Each stored format has
 its own number. Messages share PROTOCOL_VERSION, which the builds 0.1.0 do not send, so their
 messages are refused too.
+
+See docs/design/installation.md#compatibility.
 """
 
 from typing import Final

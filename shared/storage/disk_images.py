@@ -25,7 +25,7 @@ IMPORT_FORMATS: Final = (RAW, VHD, QCOW2, VMDK, VHDX)
 EXPORT_FORMATS: Final = (RAW, VHD, QCOW2)
 VHD_BYTES_MAX: Final = 2040 * 1024**3
 # A format of transfers, not of files: a qcow2 image whose clusters are applied to the content of a
-# disk (ADR 154). Only hosts with the capability export and import it.
+# disk (docs/design/storage.md#qcow2-deltas). Only hosts with the capability export and import it.
 QCOW2_DELTA: Final = "qcow2-delta"
 QCOW2_DELTA_CAPABILITY: Final = "qcow2-deltas"
 

@@ -1,4 +1,7 @@
-"""The memory for QEMU's caches of qcow2 metadata, which the pool reserves and hosts use (ADR 180)."""
+"""The memory for QEMU's caches of qcow2 metadata, which the pool reserves and hosts use.
+
+See docs/design/storage.md#qemus-settings.
+"""
 
 from collections.abc import Mapping
 from typing import Final

@@ -1,7 +1,8 @@
 """The thresholds of free space.
 
-Bulk writes leave the space reserve for running guests (ADR 66). On a system disk, guests leave the
-system reserve for the pool's services (ADR 114).
+Bulk writes leave the space reserve for running guests (docs/design/storage.md#free-space). On a
+system disk, guests leave the system reserve for the pool's services
+(docs/design/placement.md#the-system-disk).
 """
 
 from typing import Final, NamedTuple
@@ -41,7 +42,10 @@ class Space(NamedTuple):
 
     @property
     def system_reserve(self) -> int:
-        """The free space of a system disk that guests may not use (ADR 114)."""
+        """The free space of a system disk that guests may not use.
+
+        See docs/design/placement.md#the-system-disk.
+        """
         return min(_SYSTEM_RESERVE_BYTES_MAX, self.size // _SYSTEM_DIVISOR)
 
     @property

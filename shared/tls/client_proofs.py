@@ -1,4 +1,4 @@
-"""Proves that a service of the pool has named the client of a forwarded connection (ADR 160).
+"""Proves that a service of the pool has named the client of a forwarded connection.
 
 Problem: local users and guests behind NAT share the address of a forwarding machine.
 
@@ -7,6 +7,8 @@ Mechanism: the service signs the client's address with its TLS key, and adds its
 Safety: a proof is sent only to a verified master over TLS, so it needs no nonce. It is valid only
 for one client, and only from an address in the certificate. QEMU's certificates are rejected,
 because they are not server certificates.
+
+See docs/design/access-control.md#certificates-and-forwarding.
 """
 
 from base64 import b64decode, b64encode

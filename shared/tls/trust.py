@@ -14,7 +14,8 @@ RENEWABLE_ERRORS: Final = (10, 18)
 # X509_V_ERR_EC_KEY_EXPLICIT_PARAMS.
 STRICT_MODE_ERRORS: Final = range(79, 95)
 # A client offers this ALPN protocol to get the API's certificate from the pool's CA, even if an
-# administrator has installed another one. No server selects it (ADR 160).
+# administrator has installed another one. No server selects it
+# (docs/design/access-control.md#certificates-and-forwarding).
 POOL_CA_PROTOCOL: Final = "vmpool-pool-ca"
 _CLIENT_HELLO_BYTES_MAX: Final = 4_096
 

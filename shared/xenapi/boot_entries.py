@@ -1,7 +1,9 @@
-"""UEFI boot entries for a VM whose disks were installed elsewhere (ADR 175).
+"""UEFI boot entries for a VM whose disks were installed elsewhere.
 
 Without an entry, the firmware finds only `EFI/BOOT/BOOTX64.EFI`. An entry that consists of a file
 path makes it search all file systems, and is skipped if none has the file (UEFI 2.10, 3.1.2).
+
+See docs/design/storage.md#imports-from-other-hypervisors.
 """
 
 import struct

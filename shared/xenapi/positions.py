@@ -1,8 +1,10 @@
-"""The position of an event, which a consumer stores to resume after that event (ADR 124).
+"""The position of an event, which a consumer stores to resume after that event.
 
 A sequence number alone is ambiguous: every pool has an event 100, and a pool restore gives the
 numbers after the backup to new events. Even the term repeats if a backup is restored twice. A
 position therefore also contains the event's ID and time.
+
+See docs/design/audit-log.md#consumers.
 """
 
 import re

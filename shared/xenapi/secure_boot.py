@@ -2,7 +2,8 @@
 
 Those expired in 2026, so newer boot loaders are signed under the certificates of 2023. A VM needs a
 certificate of 2023 only if it trusts the predecessor, so an update never restores trust that an
-administrator has removed. Keys under a custom platform key are left to their owner (ADR 83).
+administrator has removed. Keys under a custom platform key are left to their owner
+(docs/design/guests.md#uefi-variables).
 
 The master derives `VM.secureboot_certificates_state` from the same function that the agent uses
 for the update. Guests control the variables, so malformed content never raises an exception.

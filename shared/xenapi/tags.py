@@ -1,7 +1,9 @@
-"""Selection of VMs by tag. Tags form a tree, in which `prod/web` is nested in `prod` (ADR 145).
+"""Selection of VMs by tag. Tags form a tree, in which `prod/web` is nested in `prod`.
 
 Backup schedules and filters select a tag with its nested tags. Scopes and failovers select only the
 tag itself. The web UI has the same rule in `model/tags.ts`.
+
+See docs/design/backups.md#schedules.
 """
 
 from collections.abc import Iterable

@@ -41,8 +41,9 @@ CPU_MISSING_FEATURES: Final = "model_hvm_without"
 HYPERV_FEATURES: Final = "hyperv"
 # A key that vmpool adds to VM.last_boot_CPU_flags.
 MACHINE: Final = "machine"
-# The value of VM.PV_bootloader that selects the GRUB image (ADR 157), and the capability of hosts
-# that have the image. It is also a key of VM.last_boot_CPU_flags if the image has booted the guest.
+# The value of VM.PV_bootloader that selects the GRUB image (docs/design/guests.md#foreign-guests),
+# and the capability of hosts that have the image. It is also a key of VM.last_boot_CPU_flags if the
+# image has booted the guest.
 PYGRUB: Final = "pygrub"
 
 # The keys of VM.platform in which the pool records the hardware that the guest knows.
@@ -116,7 +117,8 @@ HARDWARE_CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: _VERSION_2_CHANGES,
     3: ("The balloon gets free page reporting: memory that Linux frees returns to the host.",),
 }
-# The keys of VM.platform that offer the guest suspend to RAM and suspend to disk (ADR 109).
+# The keys of VM.platform that offer the guest suspend to RAM and suspend to disk
+# (docs/design/guests.md#clocks-mtu-and-sleep).
 ACPI_S3: Final = "acpi_s3"
 ACPI_S4: Final = "acpi_s4"
 # The entries that hide both states from an imported VM of version 1.

@@ -1,4 +1,7 @@
-"""The settings of a Windows VM, for the default template, `--os windows` and imports (ADR 175)."""
+"""The settings of a Windows VM, for the default template, `--os windows` and imports.
+
+See docs/design/storage.md#imports-from-other-hypervisors.
+"""
 
 from typing import Final
 

@@ -1,7 +1,8 @@
 """Rewrites XenAPI's terms in a message for a person: references, sizes in bytes, and "VBD".
 
 Errors keep their parameters on the wire. The renderers of errors, alerts and audit log entries
-pass their texts through `readable` instead. ui/src/api/errors.ts has the same rules (ADR 170).
+pass their texts through `readable` instead. ui/src/api/errors.ts has the same rules
+(docs/design/api.md#data-not-text).
 """
 
 import re

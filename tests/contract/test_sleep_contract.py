@@ -1,4 +1,7 @@
-"""The hypervisor contract for guests that suspend themselves to RAM (ADR 109)."""
+"""The hypervisor contract for guests that suspend themselves to RAM.
+
+See docs/design/guests.md#clocks-mtu-and-sleep.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,7 @@
-"""A program behaves the same whether this process or the launcher has forked it (ADR 97)."""
+"""A program behaves the same whether this process or the launcher has forked it.
+
+See docs/design/host-health.md#stalled-storage.
+"""
 
 import os
 import signal

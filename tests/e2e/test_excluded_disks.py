@@ -1,4 +1,7 @@
-"""Backups omit an excluded disk, and every restore creates it empty and says so (ADR 155)."""
+"""Backups omit an excluded disk, and every restore creates it empty and says so.
+
+See docs/design/backups.md#schedules.
+"""
 
 import shutil
 from collections.abc import Iterator

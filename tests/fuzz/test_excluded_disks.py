@@ -1,4 +1,7 @@
-"""Only a pool-operator decides whether a disk is excluded from backups (I37, ADR 155)."""
+"""Only a pool-operator decides whether a disk is excluded from backups (I37).
+
+See docs/design/backups.md#schedules.
+"""
 
 from collections.abc import Iterator
 from typing import Final

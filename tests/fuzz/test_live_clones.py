@@ -1,4 +1,7 @@
-"""VM.clone_live creates a complete VM or nothing, in any power state (ADR 155)."""
+"""VM.clone_live creates a complete VM or nothing, in any power state.
+
+See docs/design/api.md#whole-vms-in-one-call.
+"""
 
 from collections.abc import Iterator
 from typing import Final

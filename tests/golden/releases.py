@@ -1,4 +1,4 @@
-"""Keeps the golden files and the commit of each release, in the directory `released` (ADR 139).
+"""Keeps the golden files and the commit of each release, in the directory `released`.
 
     python -m tests.golden.releases freeze           archives the golden files of this version
     python -m tests.golden.releases record [COMMIT]  records the commit of this version
@@ -9,6 +9,8 @@ code against each archive, and needs no Git history for that.
 
 A commit cannot contain its own hash, so a later commit records it. The tests of updates start from
 the commit of the last release before the current version.
+
+See docs/design/installation.md#compatibility.
 """
 
 import argparse

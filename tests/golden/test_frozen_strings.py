@@ -1,7 +1,9 @@
-"""Pins the strings that read like prose, but that are identifiers (ADR 104).
+"""Pins the strings that read like prose, but that are identifiers.
 
 Each such string is a constant or an enum directly below one of the comments in `FROZEN`, which says
 why it cannot change. No decision reads any other text, so all other messages can be reworded.
+
+See docs/design/api.md#data-not-text.
 """
 
 import ast

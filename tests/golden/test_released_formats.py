@@ -37,7 +37,8 @@ def test_the_formats_of_every_release_were_only_added_to() -> None:
     for version in releases.frozen_versions():
         files = releases.released_files(version), releases.current_files()
         breaks = [*find_breaks(*files, wire_types())]
-        assert not breaks, "\n".join([f"incompatible with {version} (see ADR 139):", *breaks])
+        advice = f"incompatible with {version} (see docs/design/installation.md#compatibility):"
+        assert not breaks, "\n".join([advice, *breaks])
 
 
 def test_a_release_has_exactly_its_frozen_formats() -> None:

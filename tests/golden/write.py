@@ -4,9 +4,10 @@ Existing event files are never rewritten, and recorded formats and names are onl
 changed state digest in state.json is accepted only after SAVEPOINT_SCHEMA has been raised, and a
 changed index digest only after INDEX_VERSION has.
 
-Formats that no release contains may still change (ADR 101). `--reset` returns to the golden files of
-the last release, if there is one, and records the current formats and names as additions to them. It
-still refuses an incompatible change to the files of VM backups.
+Formats that no release contains may still change (docs/design/installation.md#compatibility).
+`--reset` returns to the golden files of the last release, if there is one, and records the current
+formats and names as additions to them. It still refuses an incompatible change to the files of VM
+backups.
 """
 
 import argparse

@@ -1,8 +1,10 @@
-"""Mutation testing: checks that the tests detect bugs in safety-critical code (ADR 137).
+"""Mutation testing: checks that the tests detect bugs in safety-critical code.
 
 Runs the planted mutants, and a random sample of the generated ones, each in a sandbox. Repeat the
 command to resume it. The exit code is 1 if a planted mutant survives, or if the sample's score
 without harmless mutants is below the target.
+
+See docs/design/testing.md#mutants.
 """
 
 import argparse

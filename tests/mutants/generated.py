@@ -1,8 +1,10 @@
-"""Generates the mutants of a source file with mutmut's operators (ADR 137).
+"""Generates the mutants of a source file with mutmut's operators.
 
 Like mutmut, this module mutates only functions. It leaves out their signatures, annotations,
 assertions, log calls, metrics, and the text of messages. It adds one operator, which mutmut lacks:
 the deletion of a call, a `raise` or an early exit.
+
+See docs/design/testing.md#mutants.
 """
 
 import re

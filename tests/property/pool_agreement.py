@@ -1,8 +1,8 @@
 """Compares a complete pool with the model: records, advertised operations, and guests.
 
 Each difference is returned as a sentence. The model omits objects that no client requested: default
-templates, hidden base disks and suspend images. It also omits background merges (ADR 64): a call
-must have the same result whether or not it meets a merge.
+templates, hidden base disks and suspend images. It also omits background merges
+(docs/design/storage.md#merges): a call must have the same result whether or not it meets a merge.
 """
 
 from typing import Any, Final

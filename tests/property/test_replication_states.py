@@ -1,4 +1,7 @@
-"""The transitions of host replication follow ADR 40's table, and lose no snapshot or disk."""
+"""The transitions of host replication follow their table, and lose no snapshot or disk.
+
+See docs/design/backups.md#replicas-on-another-host.
+"""
 
 from collections.abc import Callable
 from datetime import datetime, timedelta

@@ -1,4 +1,7 @@
-"""`vmpool validate` finds a live merge that AppArmor denies (ADR 98)."""
+"""`vmpool validate` finds a live merge that AppArmor denies.
+
+See docs/design/storage.md#apparmor.
+"""
 
 from contextlib import suppress
 from typing import Final

@@ -1,7 +1,9 @@
-"""Operations on a VM with 1 TiB of memory and 16 TiB of data, in virtual time (ADR 179).
+"""Operations on a VM with 1 TiB of memory and 16 TiB of data, in virtual time.
 
 The master and the agents have their installed timeouts. Only the simulated hypervisor and storage
 are slowed down, to the rate that a test gives.
+
+See docs/design/api.md#timeouts-and-progress.
 """
 
 import asyncio

@@ -1,7 +1,9 @@
-"""The leader's work for one VM grows at most with the number of hosts (ADR 119).
+"""The leader's work for one VM grows at most with the number of hosts.
 
 The same operations run in simulated pools of three sizes. The work is the number of lines that the
 leader executes in each function, including the rounds of its controllers after the operation.
+
+See docs/design/event-log.md#the-cache.
 """
 
 import asyncio

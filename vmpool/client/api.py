@@ -1,4 +1,4 @@
-"""The typed form of the API methods and records that the engines use (ADR 105).
+"""The typed form of the API methods and records that the engines use.
 
 `api(client).VM.get_record(vm)` is exactly `client.call("VM.get_record", vm)`, but mypy checks the
 name, the arguments and the use of the result. Nothing is converted or validated at run time, so the
@@ -8,6 +8,8 @@ To use another method or field, declare it here as docs/api describes it. A refe
 `str`. An enum is a `str`, or a `Literal` with all its values. An optional parameter has the default
 `...`, because the master supplies the value. tests/unit/vmpool/client/test_api.py compares every
 declaration with the master's data model.
+
+See docs/design/backups.md#the-engine.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,7 @@
-"""Asks the pool which hardware version a VM can get (ADR 181)."""
+"""Asks the pool which hardware version a VM can get.
+
+See docs/design/guests.md#hardware-versions.
+"""
 
 from shared.xenapi.virtual_hardware import BASELINE_HARDWARE_VERSION
 from vmpool.client.errors import ApiError

@@ -2,7 +2,8 @@
 
 A XenAPI error is raised as `ApiError`, and a connection failure as `Unreachable`. The client
 follows a standby master's HOST_IS_SLAVE redirect to the leader. It asks the standby to forward its
-connections instead if it was given only one server, or if it cannot reach the leader (ADR 160).
+connections instead if it was given only one server, or if it cannot reach the leader
+(docs/design/access-control.md#certificates-and-forwarding).
 """
 
 import os

@@ -1,6 +1,8 @@
-"""Deletes a VM with its snapshots and disks, which the pool selects (I53, ADR 148).
+"""Deletes a VM with its snapshots and disks, which the pool selects (I53).
 
 Jobs use `destroy_with_disks` instead, because they may talk to a pool of release 0.2.0.
+
+See docs/design/api.md#whole-vms-in-one-call.
 """
 
 import re

@@ -3,7 +3,7 @@
 Problem: the changes span several disks and the VM's settings, and the client, a host or the leader
 can die between any two of them.
 
-Mechanism (ADR 176):
+Mechanism (docs/design/storage.md#imports-from-other-hypervisors):
 
 1. Block the VM, and take a snapshot.
 2. Convert the guest on local overlays of the snapshot (overlays.py). The VM is still unchanged.

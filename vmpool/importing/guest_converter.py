@@ -1,4 +1,4 @@
-"""A standalone script that converts a guest on qcow2 overlays, inside the sandbox (ADR 176).
+"""A standalone script that converts a guest on qcow2 overlays, inside the sandbox.
 
 It inspects the guest and names its NICs in one helper VM, and then runs virt-v2v-in-place. In this
 order, the `.link` files also reach the new initramfs, and get their SELinux labels.
@@ -8,6 +8,8 @@ The argument is a JSON request from overlays.py. Each line of the output is a JS
 
 The script must not import vmpool. It runs under the distribution's Python, which has the libguestfs
 module.
+
+See docs/design/storage.md#imports-from-other-hypervisors.
 """
 
 import json

@@ -1,8 +1,10 @@
-"""Runs guest_converter.py in the sandbox of ADR 51, and returns the overlays that it has written.
+"""Runs guest_converter.py in the sandbox, and returns the overlays that it has written.
 
 A conversion runs the guest's own programs, so everything that leaves the sandbox is untrusted. The
 overlays are limited in size, and QEMU never opens them outside. They are files without a name, so a
 crash leaves none behind.
+
+See docs/design/backups.md#single-files.
 """
 
 import asyncio

@@ -1,5 +1,7 @@
-"""The experimental provider for OpenTofu and Terraform (ADR 173).
+"""The experimental provider for OpenTofu and Terraform.
 
 Only `plugin.py` knows the plugin protocol and needs the extra `provider`. The resources are
 functions from dictionaries to API calls, which `schema.py` describes.
+
+See docs/design/api.md#the-provider-and-the-inventory.
 """

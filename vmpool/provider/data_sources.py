@@ -43,7 +43,10 @@ def read_data_source(session: Session, source: DataSource, name: str) -> State:
 
 
 def _find_image(session: Session, name: str) -> str:
-    """Return a template. A catalog name never matches one that a user has named so (ADR 165)."""
+    """Return a template. A catalog name never matches one that a user has named so.
+
+    See docs/design/guests.md#cloud-init-and-images.
+    """
     template = catalog_templates(session).get(name)
     if template == "":
         raise NotFound(

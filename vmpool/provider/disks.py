@@ -1,8 +1,8 @@
 """Distinguishes a resource's own disks from foreign ones, and deletes only its own.
 
 A migration or a revert changes a disk's UUID, but keeps its last digits, which are the disk's lineage
-(ADR 141). A copy has another lineage. The disk of an adopted guest has none until it has moved, so
-the state also has the UUIDs of the VBDs.
+(docs/design/event-log.md#disks-after-a-restore). A copy has another lineage. The disk of an adopted
+guest has none until it has moved, so the state also has the UUIDs of the VBDs.
 """
 
 from dataclasses import dataclass

@@ -1,8 +1,10 @@
-"""Runs a validation as a queued job: cleans up, runs the checks, and cleans up again (ADR 106).
+"""Runs a validation as a queued job: cleans up, runs the checks, and cleans up again.
 
 An interrupted worker does not clean up, because it may have lost its master or be about to be
 killed. The job stays in the queue, and its next worker begins with the cleanup. After a
 cancellation or too many attempts, that worker does nothing else.
+
+See docs/design/installation.md#validation.
 """
 
 from contextlib import AbstractContextManager, nullcontext

@@ -1,4 +1,7 @@
-"""Validates a pool: plans the checks, runs them, and returns the report (ADR 106)."""
+"""Validates a pool: plans the checks, runs them, and returns the report.
+
+See docs/design/installation.md#validation.
+"""
 
 from collections.abc import Sequence
 from functools import partial

@@ -1,4 +1,4 @@
-"""The hysteresis that turns the findings of probes into host conditions (ADR 111).
+"""The hysteresis that turns the findings of probes into host conditions.
 
 Problem: a dependency that is briefly slow or restarting must not raise an alert or divert work, and
 one that works only now and then must not fill the event log.
@@ -8,6 +8,8 @@ all contradict it. Rounds are counted instead of seconds, so that a pause of the
 raises nor clears anything. A probe counts as hanging while it runs, and those findings are retracted
 if it succeeds in time. Otherwise several slow probes could add up to a hang, and a slow dependency
 could never recover.
+
+See docs/design/host-health.md#conditions.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,4 +1,4 @@
-"""Reads the addresses of a domain's devices, and gives a definition the recorded ones (ADR 77).
+"""Reads the addresses of a domain's devices, and gives a definition the recorded ones.
 
 Problem: libvirt numbers devices in the order of the definition, so adding or removing one device
 moves the others. Guests name their NICs and disks by these addresses.
@@ -8,6 +8,8 @@ recorded addresses then replace those that libvirt has chosen. No list of device
 
 Safety: users can edit the record. An address is used only if it exists on the machine and is free,
 and libvirt assigns all others. shared/hardware/device_addresses.py describes the format.
+
+See docs/design/guests.md#device-addresses.
 """
 
 import re

@@ -1,6 +1,8 @@
-"""Adds the tablet, the random number generator and the NIC queues of hardware version 2 (ADR 78).
+"""Adds the tablet, the random number generator and the NIC queues of hardware version 2.
 
 The functions apply only to QEMU. A device or setting that an adopted domain already has is kept.
+
+See docs/design/guests.md#hardware-versions.
 """
 
 from typing import Final

@@ -1,7 +1,9 @@
-"""Converts the rate limits of NICs and drives into libvirt's XML and parameters (ADR 115).
+"""Converts the rate limits of NICs and drives into libvirt's XML and parameters.
 
 libvirt enforces a NIC's limit with a policer on its tap device, which drops the excess frames. QEMU
 enforces a drive's limit by delaying the guest's requests. It does not delay block jobs.
+
+See docs/design/guests.md#rate-limits.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,7 @@
 """Domain XML for memory hot-plug, and the guest agent's lists of memory blocks and CPUs.
 
 Memory is added as DIMMs. QEMU maps a DIMM only when it is plugged in, so the empty slots give the
-guest no access to host memory (I8, ADR 81).
+guest no access to host memory (I8, docs/design/guests.md#sizes).
 """
 
 import json

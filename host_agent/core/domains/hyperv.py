@@ -1,9 +1,11 @@
-"""Hyper-V enlightenments and timers for Windows guests of hardware version 2 (ADR 78).
+"""Hyper-V enlightenments and timers for Windows guests of hardware version 2.
 
 Windows uses these paravirtual interfaces instead of emulated timers and interrupt controllers. The
 list follows the recommendations in QEMU's "Hyper-V Enlightenments" and the defaults of virt-manager.
 It omits `reenlightenment`, which prevents migration between hosts with different TSC frequencies,
 and `evmcs` and `avic`, which depend on the CPU.
+
+See docs/design/guests.md#hardware-versions.
 """
 
 from collections.abc import Collection

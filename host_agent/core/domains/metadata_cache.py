@@ -1,7 +1,8 @@
 """Divides the memory that the pool has reserved for metadata caches among a domain's images.
 
 An image gets a cache for all its metadata, or keeps QEMU's default. QEMU searches a cache that is
-too small linearly, so a large one would cost more than it saves (ADR 180).
+too small linearly, so a large one would cost more than it saves
+(docs/design/storage.md#qemus-settings).
 
 The guest cannot see the caches. They are removed from the definition when a guest migrates or
 resumes, and the host that receives the guest adds them again.

@@ -1,6 +1,8 @@
-"""Decides which PCI functions go to a guest together, and whether a start may take them (ADR 135).
+"""Decides which PCI functions go to a guest together, and whether a start may take them.
 
 The real and the simulated hypervisor use the same rules.
+
+See docs/design/guests.md#pci-devices.
 """
 
 from collections import defaultdict

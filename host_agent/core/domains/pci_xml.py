@@ -1,8 +1,10 @@
-"""Builds the XML for PCI passthrough of host devices (ADR 135).
+"""Builds the XML for PCI passthrough of host devices.
 
 The functions of an assignment share one slot in the guest, as drivers expect of a card. libvirt
 would give each its own slot. A new definition therefore has only the first function, and the others
 are added once that one has an address.
+
+See docs/design/guests.md#pci-devices.
 """
 
 import re

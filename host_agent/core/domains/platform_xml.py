@@ -104,10 +104,12 @@ def _add_clock(domain: Element, platform: dict[str, str], *, has_viridian: bool)
 
 
 def add_sleep_states(domain: Element, platform: dict[str, str]) -> None:
-    """Offer or hide the ACPI sleep states S3 and S4 in a complete QEMU definition (ADR 109).
+    """Offer or hide the ACPI sleep states S3 and S4 in a complete QEMU definition.
 
     `acpi_s3` and `acpi_s4` decide if they are set, and otherwise an adopted domain's own settings.
     Without either, hardware version 2 hides a state, and version 1 keeps QEMU's default.
+
+    See docs/design/guests.md#clocks-mtu-and-sleep.
     """
     if domain.find("features/acpi") is None:
         return

@@ -1,4 +1,4 @@
-"""Boots a paravirtual guest with a GRUB image instead of Xen's pygrub (ADR 157).
+"""Boots a paravirtual guest with a GRUB image instead of Xen's pygrub.
 
 Problem: such a guest has a GRUB configuration on its disk, but often no boot code. pygrub reads
 that file system on the host, as root.
@@ -7,6 +7,8 @@ Mechanism: QEMU starts GRUB as the guest's kernel, and GRUB reads the configurat
 arguments reach GRUB as a script in the last SMBIOS OEM string, which shell/qemu/pygrub.conf runs.
 
 Safety: the script and the file system are interpreted only inside the guest.
+
+See docs/design/guests.md#foreign-guests.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""The format of an LVM or Ceph volume that holds the TPM state of one VM (ADR 94).
+"""The format of an LVM or Ceph volume that holds the TPM state of one VM.
 
 Problem: a volume has no atomic rename, so a write can be torn by a power failure. During a live
 migration, the source and the destination may also write at the same time.
@@ -8,6 +8,8 @@ two slots, and odd generations use the other two. A write replaces the older rec
 
 Safety: a torn write damages only an older record. The source and the destination of a migration
 have consecutive generations, so they never write to the same slot.
+
+See docs/design/storage.md#luns.
 """
 
 import struct

@@ -1,4 +1,4 @@
-"""Validates and reads the images of the transfer format `qcow2-delta` (ADR 154).
+"""Validates and reads the images of the transfer format `qcow2-delta`.
 
 Such an image is a qcow2 overlay from a client or from another pool, so it is untrusted. QEMU would
 open the backing file and the data file that it names. This module therefore reads the tables
@@ -6,6 +6,8 @@ itself, through a function that can read only the image. The name of the backing
 with the disk's content IDs, and is never used as a path (I29).
 
 `Qcow2Delta` reads any delta from a complete file. `DeltaDecoder` reads a host's export in one pass.
+
+See docs/design/storage.md#qcow2-deltas.
 """
 
 import uuid

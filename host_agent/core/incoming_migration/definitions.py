@@ -233,11 +233,13 @@ def _is_plain_dimm(device: Element) -> bool:
 
 
 def _assert_memory_reserved(domain: Element, memory_max: int) -> None:
-    """Raise NotAllowed if the guest has more memory than its static maximum (ADR 75).
+    """Raise NotAllowed if the guest has more memory than its static maximum.
 
     The guest's memory is the larger of `<memory>` and the sum of its NUMA cells and DIMMs. A size
     that is not a number of KiB is rejected too. `memory_max` is in bytes. An excess of 1 MiB is
     tolerated, for libvirt's rounding.
+
+    See docs/design/placement.md#memory.
     """
     sizes = [_memory_bytes(each, "".join(each.itertext())) for each in domain.iterfind("memory")]
     cells = [

@@ -1,8 +1,8 @@
 """Decides when to report a host's free memory, which clients read in `host_metrics`.
 
-No decision of the pool depends on the value, but each report becomes a permanent event (ADR 122).
-The value follows the arrival or departure of a guest immediately. The time between reports then
-doubles, up to REPORT_INTERVAL_S_MAX.
+No decision of the pool depends on the value, but each report becomes a permanent event
+(docs/design/event-log.md#measurements). The value follows the arrival or departure of a guest
+immediately. The time between reports then doubles, up to REPORT_INTERVAL_S_MAX.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Calculates the memory of a host that the pool must not offer to VMs (ADR 114).
+"""Calculates the memory of a host that the pool must not offer to VMs.
 
 This overhead has two parts. The host reserve is a constant. Half of it covers the idle kernel and
 the pool's services, and the other half is headroom for their peaks. Unmanaged memory is whatever
@@ -7,6 +7,8 @@ the pool does not manage.
 
 Every change of the overhead is an event, and changes the failover plan. The measured usage is
 therefore rounded up to a coarse step, and counts only after it has lasted.
+
+See docs/design/placement.md#memory.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""The thresholds at which a resource is LOW or FULL, and their hysteresis (ADR 114)."""
+"""The thresholds at which a resource is LOW or FULL, and their hysteresis.
+
+See docs/design/placement.md#the-system-disk.
+"""
 
 from typing import Final
 

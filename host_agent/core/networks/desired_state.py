@@ -1,7 +1,9 @@
-"""Derives the host state that guests need from libvirt's status files (ADR 158).
+"""Derives the host state that guests need from libvirt's status files.
 
 libvirt rewrites the status file of a running domain or network after each change, and restores its
 own state from that file. The files are therefore current, and readable while libvirtd hangs.
+
+See docs/design/host-health.md#drift.
 """
 
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""The nftables rules that keep guests from impersonating the pool's machines (ADR 71).
+"""The nftables rules that keep guests from impersonating the pool's machines.
 
 A guest that answers ARP for a master's address cuts its host off from the pool. The bridge table
 therefore drops frames from guests that claim a protected address. It also drops their router
@@ -12,6 +12,8 @@ rules name its bridge, so the filter is in force before the guest's first frame.
 
 Only numbers are written into the rules, never a name from a report. Headers are matched by their
 offsets in bits, so that the same rule matches a frame with and without a VLAN tag.
+
+See docs/design/access-control.md#the-frame-filter.
 """
 
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,4 +1,7 @@
-"""Runs the hypervisor's bulk writes under a claim on the SR's free space (ADR 66)."""
+"""Runs the hypervisor's bulk writes under a claim on the SR's free space.
+
+See docs/design/storage.md#free-space.
+"""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress

@@ -1,4 +1,4 @@
-"""Captures the disks of a running guest that their storage snapshots itself (ADR 130).
+"""Captures the disks of a running guest that their storage snapshots itself.
 
 Problem: Ceph snapshots one image at a time, and outside of QEMU. All disks of a guest must still be
 from the same instant, including those that switch to overlays or are copied by the hypervisor.
@@ -8,6 +8,8 @@ writes are then on the storage, and it starts no others until all disks have bee
 
 Safety: the captures of an interrupted attempt are never combined with later ones. A resumed command
 discards them, unless a complete disk proves that the attempt had captured everything.
+
+See docs/design/storage.md#ceph.
 """
 
 import asyncio

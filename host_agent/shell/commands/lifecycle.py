@@ -305,11 +305,13 @@ async def _kill(host: Host, vm_uuid: str, incarnation: int) -> StopProof:
 async def _shut_down_cleanly(
     host: Host, pending: PendingCommand, incarnation: int, timeout_s: float
 ) -> None:
-    """Ask the guest to power off, and wait until it has done so (ADR 12).
+    """Ask the guest to power off, and wait until it has done so.
 
     The guest agent is asked first, and again every AGENT_RETRY_DELAY_S until it accepts. The power
     button is pressed every POWER_BUTTON_INTERVAL_S, except for a grace period after that
     acceptance. Overtaking commands run during the wait.
+
+    See docs/design/api.md#clean-shutdowns.
 
     Raises:
         TaskCancelled: the command was cancelled. The guest may still power off.

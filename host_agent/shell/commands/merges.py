@@ -1,4 +1,4 @@
-"""The handler of `MergeImages`, which coalesces a disk chain live or offline (ADR 64).
+"""The handler of `MergeImages`, which coalesces a disk chain live or offline.
 
 Problem: a merge rewrites images on which disks depend. It must not damage a disk that the pool does
 not know, and must not write while another host uses the images.
@@ -10,6 +10,8 @@ scans the SR for unknown dependent images, and claims the space that the merge n
 Safety: the merge is refused if an image that the command does not list depends on an affected
 image. An offline merge stops before this host's lease is lost, because the pool may then use the
 images on another host (I17). An interrupted merge leaves all images valid.
+
+See docs/design/storage.md#merges.
 """
 
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Live migration: the hand-over on both hosts, and disk moves within a host (ADR 22).
+"""Live migration: the hand-over on both hosts, and disk moves within a host.
 
 Problem: if the destination's confirmation is lost, libvirt resumes the guest on the source. Had the
 destination resumed its copy too, the guest would run on both hosts (split brain).
@@ -19,6 +19,8 @@ to finish instead of starting another. The rules in handlers.py apply.
 Safety: the source owns the guest as long as any part of it remains there. The destination resumes
 its copy only after the source has reported that nothing remains (I1). After an interrupted
 hand-over, the source can therefore safely resume the guest.
+
+See docs/design/migration.md#the-hand-over.
 """
 
 import math

@@ -1,4 +1,4 @@
-"""Ends stuck commands, and reports dead guests, without the hypervisor (I1, ADR 112).
+"""Ends stuck commands, and reports dead guests, without the hypervisor (I1).
 
 Problem: a command on a domain has no outcome until the hypervisor responds, and its VM can run
 nowhere else until then. Without the hypervisor, the agent does not notice a guest's death either.
@@ -11,6 +11,8 @@ Safety: no outcome is based on a timeout; the delays here only decide when to se
 migration, suspend, dump, disk move or device change is never ended here, because only the
 hypervisor knows how far it has come. Such a command ends when the hypervisor is back, or when the
 host is fenced.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 from collections.abc import Awaitable, Callable, Iterator

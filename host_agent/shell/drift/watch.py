@@ -1,4 +1,4 @@
-"""Keeps the host state of running guests as desired, and reports what it cannot repair (ADR 158).
+"""Keeps the host state of running guests as desired, and reports what it cannot repair.
 
 Problem: other programs delete bridges and flush firewalls. libvirt sets that state up only once, so
 a running guest silently loses its network, its filters or its limits.
@@ -11,6 +11,8 @@ Safety: the second round lets the agent's own commands, and a restarting service
 A guest's repair excludes the commands that change the same state, and checks again, so it never
 undoes one (I57). It does not wait for other commands, such as a suspend, which can take long. A new
 agent reports nothing about unrepaired faults until it has had the time to find them again.
+
+See docs/design/host-health.md#drift.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Merges images that no guest has open (ADR 64).
+"""Merges images that no guest has open.
 
 Problem: a merge rewrites data and headers in several files, and can be interrupted at any point.
 Every disk must still read the same afterwards.
@@ -10,6 +10,8 @@ Safety: the data is copied and flushed before any header changes, and the merged
 unchanged. Therefore both the chain in the event log and the chain in the headers contain every
 write at all times. A merge is always repeated in full, because a header does not prove that an
 earlier attempt flushed its data. The tools are killed when the host's lease expires (deadman.py).
+
+See docs/design/storage.md#merges.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Admission control for bulk writes to a directory (ADR 66).
+"""Admission control for bulk writes to a directory.
 
 Problem: QEMU pauses a guest whose write fails with ENOSPC. A merge, copy, import or backup that
 fills a file system therefore stops every VM that has a thin disk there.
@@ -11,6 +11,8 @@ runs, `SpaceClaim.check` fails as soon as the rest of the job would no longer fi
 Safety: a claim counts only while its owner holds a lock on the file, so a crash leaves no claim in
 force and no clock is involved. A job that cannot see another job's claim (a mount without locks, or
 another directory of the same file system) is still stopped by the check of the actual free space.
+
+See docs/design/storage.md#free-space.
 """
 
 import fcntl

@@ -1,7 +1,9 @@
-"""Estimates how many bytes a merge or a copy of disk images allocates (ADR 66).
+"""Estimates how many bytes a merge or a copy of disk images allocates.
 
 The estimates come from allocation maps, not from virtual sizes. They read only metadata, and work
 on images that a running guest has open.
+
+See docs/design/storage.md#free-space.
 """
 
 import struct

@@ -1,7 +1,9 @@
-"""Runs a bulk write under a space claim, and stops the write when the claim fails (ADR 66).
+"""Runs a bulk write under a space claim, and stops the write when the claim fails.
 
 The writer is another process, such as qemu-img or QEMU. It is stopped by the same cancellation as
 a cancelled command, so its existing cleanup removes incomplete output.
+
+See docs/design/storage.md#free-space.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The migration proxy, which filters other hosts' calls to this host's libvirt (ADR 34).
+"""The migration proxy, which filters other hosts' calls to this host's libvirt.
 
 Problem: a migration needs a connection to the destination's libvirt, but unrestricted access to
 libvirt would give the source full control of this host.
@@ -9,6 +9,8 @@ needs to the local socket. The guest's memory bypasses the proxy and goes from Q
 Safety: a client must present an unrevoked certificate, issued by this pool or by a pool from which
 a guest is expected. A guest is accepted only while the leader confirms that it is migrating to this
 host from that client. The client's certificate must belong to the guest's source pool.
+
+See docs/design/migration.md#the-migration-proxy.
 """
 
 import asyncio
@@ -64,7 +66,8 @@ BIND_RETRY_DELAY_S: Final = 10.0
 # because the two libvirt daemons exchange keepalives.
 PREPARE_TIMEOUT_S: Final = 60.0
 # The time for the local libvirt to answer these calls. It waits for a hung QEMU indefinitely, and
-# the source cannot cancel a call. A disconnection makes the source keep its guest (ADR 22).
+# the source cannot cancel a call. A disconnection makes the source keep its guest
+# (docs/design/migration.md#the-hand-over).
 REPLY_TIMEOUTS_S: Final = {Procedure.PREPARE: 300.0, Procedure.FINISH: 60.0}
 SYSTEM_URI: Final = "qemu:///system"
 LIBVIRT_TLS_PORT: Final = 16_514

@@ -13,7 +13,8 @@ killed:
   through which a peer could report a failover;
 - by the watchdog, when the agent has not responded for `AGENT_TIMEOUT_S`.
 
-A guest with a PCI device is killed instead of frozen, because the device keeps working (ADR 135).
+A guest with a PCI device is killed instead of frozen, because the device keeps working
+(docs/design/guests.md#pci-devices).
 
 Safety (I1): a frozen guest executes nothing, so the leader may treat it as killed without risking
 split brain. Frozen guests that a grant does not cover are killed before the grant takes effect.

@@ -218,7 +218,7 @@ class DirectoryHeartbeatStore(BlockingHeartbeatStore):
 
 
 class VolumeHeartbeatStore(BlockingHeartbeatStore):
-    """Stores each host's heartbeat in a slot of the heartbeat volume of a shared LUN (ADR 94).
+    """Stores each host's heartbeat in a slot of the heartbeat volume of a shared LUN.
 
     `directory` is /dev. The volume is that of the SR `sr_uuid`. Until the pool has chosen an SR,
     all hosts use the active volume whose SR has the lowest UUID.
@@ -226,6 +226,8 @@ class VolumeHeartbeatStore(BlockingHeartbeatStore):
     Each record names its host, so the slots need no allocation. A host writes to the first slot
     with its name, or else to the first free slot. If two hosts take the same slot, one of them
     finds the other's name there in its next exchange, and takes another slot.
+
+    See docs/design/storage.md#luns.
     """
 
     def __init__(self, directory: Path, host: str, sr_uuid: str = "") -> None:

@@ -1,4 +1,7 @@
-"""Defines a domain with the device addresses that the pool has recorded (ADR 77)."""
+"""Defines a domain with the device addresses that the pool has recorded.
+
+See docs/design/guests.md#device-addresses.
+"""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Keeps a guest's AppArmor profile correct while its disks and NICs change (ADR 98).
+"""Keeps a guest's AppArmor profile correct while its disks and NICs change.
 
 Problem: a guest's profile includes a file of rules that libvirt generates. libvirt grants access to
 an image by appending write access to its whole backing chain. It revokes access by regenerating the
@@ -16,6 +16,8 @@ backing images are denied. The state is in the files, so it survives a restart o
 
 The functions do nothing for a domain without such a profile. They raise SrBackendFailure if the
 profile cannot be changed. Calls for one domain must not overlap.
+
+See docs/design/storage.md#apparmor.
 """
 
 import os

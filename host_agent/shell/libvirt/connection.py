@@ -4,7 +4,8 @@ Only the modules of this package import libvirt. The methods block, so they must
 Each method inspects the domain before it acts, so it can be repeated. libvirt's errors are
 translated to XenApiError, or to HypervisorUnavailable if the connection is lost.
 
-libvirt refuses most operations on a sleeping guest, so those methods wake it first (ADR 109).
+libvirt refuses most operations on a sleeping guest, so those methods wake it first
+(docs/design/guests.md#clocks-mtu-and-sleep).
 
 libvirt delivers events on one thread per process, so event callbacks must not block.
 """

@@ -1,4 +1,4 @@
-"""Holds a guest: pauses it for the capture of its disks, without reporting that (ADR 130).
+"""Holds a guest: pauses it for the capture of its disks, without reporting that.
 
 Problem: the agent may die, or libvirt may hang, while the guest is paused. The pool and the next
 agent would take that for a user's pause, and the guest would never continue.
@@ -9,6 +9,8 @@ failed resume is retried as a cleanup.
 
 Safety: only a guest that was running gets the mark, which never leaves this host. Every other pause,
 resume or migration first waits for the hold and ends it, so a retry cannot undo one of them (I1).
+
+See docs/design/storage.md#ceph.
 """
 
 import asyncio

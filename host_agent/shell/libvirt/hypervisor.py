@@ -6,7 +6,8 @@ unless `reconnect_s_max` has passed since it began, which with the default setti
 after a timeout. Every call must be idempotent. Migrations are never retried.
 
 A call for a guest on stalled storage can block for as long as the outage lasts. The thread pools are
-therefore partitioned by the set of SRs that a guest uses (ADR 97).
+therefore partitioned by the set of SRs that a guest uses
+(docs/design/host-health.md#stalled-storage).
 
 Calls and event handling hold the VM's lock, so that an event never reports a change that a call is
 about to return.

@@ -7,7 +7,8 @@ Mechanism: before a start, the state is loaded from the VTPM store (qemu/vtpm_st
 guest runs, changes are copied to the store every second. A final copy is made before the guest's
 stop is reported, and the local state is then deleted. A migration transfers the state together with
 the guest's memory. While the state moves to another SR with the guest's disks, each copy is written
-to both locations, so that the pool can choose either one after a failure (ADR 110).
+to both locations, so that the pool can choose either one after a failure
+(docs/design/guests.md#tpm-state).
 
 Safety: every start and every arrival on a host begins a new generation, and only the copy of the
 highest generation is valid. A host that finds a higher generation in the store discards its own

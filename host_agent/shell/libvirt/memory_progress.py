@@ -1,6 +1,7 @@
 """Measures the progress of saving and restoring a guest's memory, and waits while it grows.
 
-libvirt's calls for that block until the end, which takes hours for a large guest (ADR 179).
+libvirt's calls for that block until the end, which takes hours for a large guest
+(docs/design/api.md#timeouts-and-progress).
 """
 
 import asyncio

@@ -6,9 +6,9 @@ these operations therefore abort merges first. That is safe, because an aborted 
 image valid, and the pool retries it.
 
 QEMU before 10.0.10 crashes on `query-named-block-nodes` between the end of a block pull and
-libvirt's dismissal of that job (ADR 140). libvirt sends this query for its bulk disk statistics,
-for a disk's size, and for snapshots, copies, pivots, migrations and merges of any disk.
-Use `read_disk_stats` for statistics, and abort all merges before the other operations.
+libvirt's dismissal of that job (docs/design/storage.md#merges). libvirt sends this query for its
+bulk disk statistics, for a disk's size, and for snapshots, copies, pivots, migrations and merges of
+any disk. Use `read_disk_stats` for statistics, and abort all merges before the other operations.
 """
 
 import time

@@ -2,8 +2,8 @@
 
 A domain's statistics wait for its storage. There is therefore one thread for each set of SRs.
 
-These calls also reveal a QEMU that hangs (ADR 159). Such a call never returns, so a spare thread
-reads the other guests of those SRs.
+These calls also reveal a QEMU that hangs (docs/design/host-health.md#a-hung-qemu). Such a call
+never returns, so a spare thread reads the other guests of those SRs.
 """
 
 import asyncio

@@ -1,6 +1,7 @@
 """Builds the flags and parameters of a live migration, runs it through libvirt, and measures it.
 
-commands/migration.py describes the hand-over (ADR 22). The conventions of actions.py apply.
+commands/migration.py describes the hand-over (docs/design/migration.md#the-hand-over). The
+conventions of actions.py apply.
 """
 
 import errno

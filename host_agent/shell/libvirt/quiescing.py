@@ -1,4 +1,4 @@
-"""Freezes a guest's file systems for a snapshot, and thaws them until the guest confirms (ADR 99).
+"""Freezes a guest's file systems for a snapshot, and thaws them until the guest confirms.
 
 Problem: a freeze cannot be cancelled. The guest agent may complete it long after the request has
 timed out, and answers nothing before that. By then, the host agent may have restarted, or the guest
@@ -11,6 +11,8 @@ memory image. Domains are checked for it after each connection to libvirt, and w
 Safety: the guest agent executes requests in order, so no earlier freeze follows a confirmed thaw.
 A guest that another program has frozen gets no marker, and is therefore never thawed. Freezes and
 thaws have separate threads and hold no lock of the hypervisor, so slow guests delay no other work.
+
+See docs/design/api.md#cleanups.
 """
 
 import asyncio

@@ -150,7 +150,8 @@ class MigrationTarget:
         disks: the disks that move with the guest, as configured on the destination.
         above: by device, a backing image whose content the destination already has. Only the data
             above that image is then copied.
-        has_proxy: the guest arrives through the destination's migration proxy (ADR 34).
+        has_proxy: the guest arrives through the destination's migration proxy
+            (docs/design/migration.md#the-migration-proxy).
         qemu_version: the version of the destination's QEMU, or () if it is unknown.
     """
 

@@ -1,4 +1,4 @@
-"""Enforces this host's anti-spoofing frame filter and guest-only bridges (ADR 71).
+"""Enforces this host's anti-spoofing frame filter and guest-only bridges.
 
 Two loops share a `FilterState`. `enforce` turns the state and the host's interfaces into nftables
 rules. The kernel wakes it whenever an interface, an address or the ruleset changes, so it also
@@ -7,6 +7,8 @@ the networks, and only then adds new addresses to the state.
 
 The rules stay in the kernel when the agent exits. The state is stored in a file, so that a host
 that boots while no leader is reachable protects the same addresses as before.
+
+See docs/design/access-control.md#the-frame-filter.
 """
 
 import asyncio

@@ -19,7 +19,10 @@ _IFF_UP: Final = 0x1
 
 
 class LinkChecks:
-    """Checks a host's networks. The pool remembers which bridges need an uplink (ADR 159)."""
+    """Checks a host's networks. The pool remembers which bridges need an uplink.
+
+    See docs/design/host-health.md#conditions.
+    """
 
     def __init__(
         self, interfaces: Path = INTERFACES, pid_directory: Path = DNSMASQ_PID_DIRECTORY

@@ -1,4 +1,4 @@
-"""Keeps guests within the MTU of their bridges, and stops guests from lowering it (ADR 79).
+"""Keeps guests within the MTU of their bridges, and stops guests from lowering it.
 
 Problem: a Linux bridge takes the smallest MTU of its ports, and libvirt gives a guest's tap device
 the guest's MTU. That MTU is part of the guest's ABI, so a resume or a migration cannot change it.
@@ -8,6 +8,8 @@ tap device with a smaller MTU joins a bridge, the bridge's MTU is changed and re
 
 Internal bridges are exempt. The host sends nothing on them, and forwarding depends only on the MTUs
 of the ports.
+
+See docs/design/guests.md#clocks-mtu-and-sleep.
 """
 
 import socket

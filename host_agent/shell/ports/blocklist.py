@@ -1,6 +1,8 @@
-"""The port interface through which a host finds and blocklists the clients of RBD images (ADR 133).
+"""The port interface through which a host finds and blocklists the clients of RBD images.
 
 A client is identified by its address, IP:PORT/NONCE, which is new each time an image is opened.
+
+See docs/design/storage-fencing.md#ceph.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -1,4 +1,4 @@
-"""Tracks the steps that must succeed although no task waits for them (ADR 99).
+"""Tracks the steps that must succeed although no task waits for them.
 
 Problem: a cleanup cannot fail its command, which has already succeeded or has an error of its own.
 If the failure is only logged, the host differs from the event log and no operator notices.
@@ -9,6 +9,8 @@ OVERDUE_AFTER_S, because it fails or hangs, the pool raises an alert. Another al
 Safety: `retry` runs a step concurrently with later commands, so it is only for steps that read the
 current state first. Other steps use `give_up`. Open cleanups are stored in memory, so their owners
 must find unfinished work again after a restart of the agent.
+
+See docs/design/api.md#cleanups.
 """
 
 from collections.abc import Awaitable, Callable, Iterator

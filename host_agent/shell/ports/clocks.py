@@ -1,4 +1,7 @@
-"""The port interface for the clocks of a hypervisor's guests (ADR 79)."""
+"""The port interface for the clocks of a hypervisor's guests.
+
+See docs/design/guests.md#clocks-mtu-and-sleep.
+"""
 
 from typing import Protocol
 

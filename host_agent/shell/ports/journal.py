@@ -4,8 +4,9 @@ The journal holds the state that must survive a restart of the agent (I14). A ch
 the in-memory state immediately, and is durable when `write` returns. Changes become durable in
 order, and writers that arrive during a flush share the next one (group commit). On a full or
 read-only disk, a write waits, as it would on a very slow disk. The lease needs no write, so the
-guests keep running (ADR 114), and the pool learns the cause as a host condition. If a write fails
-otherwise, the agent exits, because its state would be ahead of the journal.
+guests keep running (docs/design/placement.md#the-system-disk), and the pool learns the cause as a
+host condition. If a write fails otherwise, the agent exits, because its state would be ahead of the
+journal.
 
 "Durable" means that a change survives a crash of the agent. A write does not wait for the disk, so
 a power failure, which stops the guests anyway, can lose the latest changes. Two kinds of change are

@@ -19,7 +19,7 @@ class Probe:
         subjects: The instances of the dependency that are impaired if `check` fails or hangs.
         interval_rounds: The number of rounds for which the result of an expensive check counts.
         inherit: Receives the failure that was reported before this probe existed. A check whose
-            result depends on its earlier results needs it (ADR 159).
+            result depends on its earlier results needs it (docs/design/host-health.md#conditions).
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""Tracks the requests to create a guest that the hypervisor may still execute (I1, ADR 112).
+"""Tracks the requests to create a guest that the hypervisor may still execute (I1).
 
 Problem: a hung daemon executes a request when it recovers, long after the caller has given up. A
 thread of the agent that was blocked can also send its request late. The absence of a process
@@ -11,6 +11,8 @@ start without an open request can be revoked, after which every announcement of 
 Safety: announcements and revocations exclude each other. A connection ends with its daemon, so a
 later daemon never receives an open request, even with socket activation. No timeout closes a
 request.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 import threading

@@ -1,4 +1,4 @@
-"""Stores the end of each guest's serial output in a directory of this host (ADR 80).
+"""Stores the end of each guest's serial output in a directory of this host.
 
 QEMU or virtlogd appends to `vmpool-UUID.log`, also while the agent is down. Older output is in
 `.log.0` and so on, as virtlogd rotates it. The symlink `.owner` holds the reference of the VM that
@@ -6,6 +6,8 @@ owns the log, and the number of leading bytes that belong to an earlier VM with 
 symlink is replaced atomically and needs no free block.
 
 A log never prevents a start: a guest runs without one if the file cannot be created.
+
+See docs/design/guests.md#consoles.
 """
 
 import os

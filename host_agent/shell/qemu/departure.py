@@ -1,4 +1,4 @@
-"""Detects the hand-over of a migrating guest earlier than libvirt reports it (ADR 22).
+"""Detects the hand-over of a migrating guest earlier than libvirt reports it.
 
 Problem: the guest is paused until the source reports that it has left, but libvirt polls the QEMU
 process only every 0.2 s.
@@ -10,6 +10,8 @@ Safety: the exit alone proves nothing, because the process may have crashed or b
 The status file must show that libvirt had already committed the guest to the destination. A
 restarted libvirtd would kill the process on the same evidence. Any error or unknown content counts
 as "not handed over".
+
+See docs/design/migration.md#the-hand-over.
 """
 
 import asyncio

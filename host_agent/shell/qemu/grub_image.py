@@ -1,7 +1,9 @@
-"""Builds the GRUB image that boots the guests with `PV_bootloader=pygrub` (ADR 157).
+"""Builds the GRUB image that boots the guests with `PV_bootloader=pygrub`.
 
 All guests of a host use one image, which has the same path on every host. A migrated or resumed
 guest therefore finds the image that its definition names, and loads it at its next reset.
+
+See docs/design/guests.md#foreign-guests.
 """
 
 import functools

@@ -1,6 +1,8 @@
-"""Measures the machine's memory, and recognizes guests that the OOM killer has killed (ADR 114).
+"""Measures the machine's memory, and recognizes guests that the OOM killer has killed.
 
 The synchronous functions read /proc or /dev/kmsg, and must run in a thread.
+
+See docs/design/placement.md#memory.
 """
 
 import asyncio

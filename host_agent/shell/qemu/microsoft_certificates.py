@@ -2,7 +2,7 @@
 
 virt-firmware is licensed under the GPL, so it is run as a program and never imported. It runs in
 the sandbox, receives no data of any guest, and writes no file. Certificates are selected from its
-output by their fingerprints (ADR 83).
+output by their fingerprints (docs/design/guests.md#uefi-variables).
 """
 
 import json

@@ -7,9 +7,9 @@ source's QEMU waits forever, and its monitor with it.
 Mechanism: the agent reads the kernel's counters of these sockets through duplicates of QEMU's
 descriptors, which needs neither QEMU nor libvirt. After SILENCE_S_MAX it shuts the sockets down.
 
-Safety: that is a broken connection, after which libvirt resumes the guest on the source (ADR 22).
-Other sockets, such as those to Ceph, have other ports. A slow destination ends no migration while the
-guest runs.
+Safety: that is a broken connection, after which libvirt resumes the guest on the source
+(docs/design/migration.md#the-hand-over). Other sockets, such as those to Ceph, have other ports. A
+slow destination ends no migration while the guest runs.
 """
 
 import asyncio

@@ -1,7 +1,9 @@
-"""Lists this machine's PCI functions, and checks them before a guest takes them (ADR 135).
+"""Lists this machine's PCI functions, and checks them before a guest takes them.
 
 The sources are sysfs and udev's database, from which libvirt also builds its list of node devices.
 Reading them directly gives the current state, and works while libvirt hangs.
+
+See docs/design/guests.md#pci-devices.
 """
 
 import re

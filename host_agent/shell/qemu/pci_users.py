@@ -1,4 +1,4 @@
-"""Finds out whether the host uses a PCI function (ADR 135).
+"""Finds out whether the host uses a PCI function.
 
 Problem: the kernel unbinds a driver on request, even from under the root file system.
 
@@ -8,6 +8,8 @@ all processes. The kernel itself is then asked whether anything has claimed the 
 
 Safety: a function whose use cannot be determined counts as used. Only the last step accesses
 hardware. It runs in one thread for each function, so a disk that hangs delays no other function.
+
+See docs/design/guests.md#pci-devices.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Proves from the process table that a guest has stopped, without libvirt (I1, ADR 112).
+"""Proves from the process table that a guest has stopped, without libvirt (I1).
 
 Problem: while libvirtd hangs or is down, only the kernel knows whether a guest exists. A guest can
 also be in a state in which its command line does not show it. Before `exec`, it is a copy of
@@ -11,6 +11,8 @@ libvirtd that has not called `exec` yet may become the guest, so it prevents the
 Safety: a process counts as exited only when its last thread has ended. Nothing is proven unless the
 agent has seen libvirtd's process in its own PID and network namespaces, because it might otherwise
 be unable to see the guests. All functions block.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 import contextlib

@@ -1,4 +1,4 @@
-"""Keeps guests from using the last space of the system disk (ADR 114).
+"""Keeps guests from using the last space of the system disk.
 
 Problem: by default, thin disks share a file system with the event log and the command journal. A
 guest that fills it would stop the services that an operator needs to free space.
@@ -10,6 +10,8 @@ is resumed until the shortage has ended.
 
 Safety: a guest without a writable image on that file system is never paused. No other file system
 is accessed, so stalled storage cannot delay the guard.
+
+See docs/design/placement.md#the-system-disk.
 """
 
 import asyncio

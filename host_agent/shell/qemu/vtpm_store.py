@@ -12,7 +12,8 @@ requests it, and never in a report. Every start leaves a copy, if only an empty 
 has had state has no copy at all, its state is therefore lost, and is not replaced with a new TPM.
 
 The argument `storage` selects the shared SR that holds a VM's copies, or with None the host's VTPM
-directory (ADR 110). An SR without files has a volume for each VM, with the same generations.
+directory (docs/design/guests.md#tpm-state). An SR without files has a volume for each VM, with the
+same generations.
 """
 
 import errno

@@ -1,4 +1,7 @@
-"""The probes that report memory, system disks and SRs as LOW or FULL (ADR 114)."""
+"""The probes that report memory, system disks and SRs as LOW or FULL.
+
+See docs/design/placement.md#the-system-disk.
+"""
 
 import math
 from collections.abc import Callable

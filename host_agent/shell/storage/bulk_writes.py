@@ -1,4 +1,7 @@
-"""Estimates and claims the space of bulk writes to an SR of any type (ADR 66)."""
+"""Estimates and claims the space of bulk writes to an SR of any type.
+
+See docs/design/storage.md#free-space.
+"""
 
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager

@@ -1,4 +1,4 @@
-"""The copies of TPM state in SRs in Ceph, with one small RBD image for each VM (ADR 110).
+"""The copies of TPM state in SRs in Ceph, with one small RBD image for each VM.
 
 Problem: no host is fenced from these images. A host that has lost the VM may still have one write in
 flight, which then replaces a slot (vtpm_slots.py) that the VM's next host has written since.
@@ -11,6 +11,8 @@ within one object atomically, so an image either reads as zeros or has a valid r
 
 Every QEMU process with a disk in the SR has the key of the Ceph user, and can read these images. The
 state is therefore encrypted and authenticated with `StorageConfig.vtpm_key`, which QEMU never gets.
+
+See docs/design/guests.md#tpm-state.
 """
 
 import hashlib

@@ -1,7 +1,9 @@
-"""Selects the storage on which this host exchanges its storage heartbeats (ADR 163).
+"""Selects the storage on which this host exchanges its storage heartbeats.
 
 A shared `storage_directory` takes precedence. Otherwise the host uses the SR that the leader names.
 That choice is stored, because an agent may restart while no leader is reachable.
+
+See docs/design/storage.md#relocation.
 """
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -1,8 +1,10 @@
-"""Holds space claims for disks that another host fills in a live storage migration (ADR 66).
+"""Holds space claims for disks that another host fills in a live storage migration.
 
 The destination runs no command while the data arrives, and cannot safely abort the migration,
 because the source may be handing over the guest at that moment. It therefore reports a shortage to
 the master, which cancels the migration at the source.
+
+See docs/design/storage.md#free-space.
 """
 
 from collections.abc import Awaitable, Callable

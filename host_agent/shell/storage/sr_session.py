@@ -1,4 +1,4 @@
-"""The exchange between this host and the leader about one SR on a shared LUN (ADR 92).
+"""The exchange between this host and the leader about one SR on a shared LUN.
 
 Problem: the leader must know every volume that this host may write to, although messages get lost,
 the agent restarts, and LVM's processes outlive their callers.
@@ -13,6 +13,8 @@ Safety:
 - A grant becomes part of the state before the next request is built, and a late response is never
   read.
 - The host registers a key only on the leader's command, and only while it has a lease (I43).
+
+See docs/design/storage-fencing.md#shared-luns.
 """
 
 import asyncio

@@ -4,7 +4,8 @@ The `rbd` tool manages the images (ceph/images.py). qemu-img writes their conten
 progress and can be cancelled. Volumes are not files, so these SRs cannot store the memory of guests.
 
 libvirt only stores the key. Its own driver for Ceph pools is not used, because that driver would
-occupy the threads of libvirtd, which all guests need, for as long as a cluster hangs (ADR 132).
+occupy the threads of libvirtd, which all guests need, for as long as a cluster hangs
+(docs/design/storage.md#ceph).
 
 Measuring the pool needs a slow program. Snapshots and deletions therefore report the SR's sizes as of
 the last measurement.

@@ -4,8 +4,8 @@ It runs as `python -m host_agent.shell.streams.packing`. The agent starts one pr
 client, and splices the output to the connection. Packing inside the agent would hold the GIL, and
 delay the event loop and all commands to guests.
 
-During an update, the agent can be older than this process (ADR 76). The names of the pickled classes
-and of their attributes are therefore a transmitted format.
+During an update, the agent can be older than this process (docs/design/installation.md#updates).
+The names of the pickled classes and of their attributes are therefore a transmitted format.
 """
 
 import os

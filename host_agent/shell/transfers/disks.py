@@ -1,4 +1,4 @@
-"""Executes the import and export commands of disks (ADR 28, ADR 33).
+"""Executes the import and export commands of disks.
 
 A command opens a transfer. A client then transfers the data directly over HTTP, or the master
 relays it over NATS. Exports, raw imports and qcow2 deltas for a disposable disk access the disk
@@ -8,6 +8,8 @@ A disk is written only while the command runs and the host has not lost its leas
 not survive a restart of the agent, and fails. A direct client may use the disk as soon as it has
 its complete response. That response is withheld until the master confirms that it has the command's
 result, or for at most 10 s after the command has succeeded.
+
+See docs/design/storage.md#transfers.
 """
 
 import asyncio

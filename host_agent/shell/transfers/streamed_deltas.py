@@ -1,7 +1,9 @@
-"""Writes another host's qcow2 delta to a disk while it arrives, without a staging file (ADR 154).
+"""Writes another host's qcow2 delta to a disk while it arrives, without a staging file.
 
 A transfer that breaks leaves the disk partly written. The pool therefore requests this only for a
 disk that it deletes after a failure (`ImportDisk.is_disposable`).
+
+See docs/design/storage.md#qcow2-deltas.
 """
 
 import asyncio

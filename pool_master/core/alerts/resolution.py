@@ -2,7 +2,8 @@
 
 Each function in `HAS_ENDED` implements the `until` of a catalog entry. It reads only the current
 state, so the result does not depend on which event ended the problem, or under which leader. A
-problem that the state does not show is resolved by the code that raises its alert (ADR 102).
+problem that the state does not show is resolved by the code that raises its alert
+(docs/design/monitoring.md#alerts).
 
 Safety: a function returns True only if the code that raises the alert would not raise it now. A
 problem that returns is reported again, because only an active alert suppresses a repetition.

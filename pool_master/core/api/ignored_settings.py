@@ -1,8 +1,10 @@
-"""The XenAPI settings that vmpool only stores, and the notice for a client that sets one (ADR 115).
+"""The XenAPI settings that vmpool only stores, and the notice for a client that sets one.
 
 Clients such as Xen Orchestra set these values routinely, so the calls must succeed. XenAPI has no
 warnings. The call therefore raises the informational alert SETTING_HAS_NO_EFFECT instead. A house
 rule checks that every field that a client can set is either used or listed here.
+
+See docs/design/guests.md#rate-limits.
 """
 
 import functools

@@ -1,7 +1,9 @@
-"""Checks the failover plan for every API method that has a decision function (I52, ADR 147).
+"""Checks the failover plan for every API method that has a decision function (I52).
 
 Overcommit protection defends only a plan that exists. One unchecked call could therefore end the
 protection of all users, so a method is checked unless `EXEMPTIONS` gives a reason not to.
+
+See docs/design/placement.md#every-api-method-is-checked.
 """
 
 import functools

@@ -1,6 +1,8 @@
-"""Presents stored values as XenServer's clients require them (ADR 171).
+"""Presents stored values as XenServer's clients require them.
 
 A view also applies to objects from older event logs, and to the reports of older agents.
+
+See docs/design/api.md#xenservers-clients.
 """
 
 from typing import Final

@@ -1,8 +1,10 @@
-"""Stores alerts with their status, resolves them, and limits their number (ADR 102).
+"""Stores alerts with their status, resolves them, and limits their number.
 
 The reference of an alert that an event causes is derived from the event, so it is the same on every
 master. Above ALERTS_MAX, alerts about current problems are deleted last, so that many VM starts and
 stops cannot displace the alert about a failed host.
+
+See docs/design/monitoring.md#alerts.
 """
 
 from collections.abc import Iterable

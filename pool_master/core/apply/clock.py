@@ -1,6 +1,6 @@
 """Applies steps of the wall clock to the times that are stored in the pool's state.
 
-Each stored time is of one of four kinds (ADR 65):
+Each stored time is of one of four kinds (docs/design/event-log.md#time):
 
 - A timer measures a duration, such as a backoff. It moves with the clock, so that the remaining
   duration is unchanged.

@@ -1,8 +1,10 @@
-"""Derives the alerts about host conditions from events, under the rules of alerts.py (ADR 111).
+"""Derives the alerts about host conditions from events, under the rules of alerts.py.
 
 A failed array or switch impairs many hosts at once. An SR or a network therefore has one alert,
 whose text lists the hosts. The alerts are rate-limited like those of guests, because a dependency
 can fail repeatedly.
+
+See docs/design/host-health.md#conditions.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,7 @@
-"""Applies the events with which a restored pool verifies its disks (ADR 141)."""
+"""Applies the events with which a restored pool verifies its disks.
+
+See docs/design/event-log.md#disks-after-a-restore.
+"""
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.plugging import touched_by_disk

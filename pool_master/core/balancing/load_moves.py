@@ -1,4 +1,4 @@
-"""Chooses the live migration that relieves an overloaded host (ADR 95).
+"""Chooses the live migration that relieves an overloaded host.
 
 The pool reacts to contention, and does not even out utilization. One VM moves to a host that stays
 DESTINATION_MARGIN below the threshold with it. The best move leaves the busier of the two hosts
@@ -9,6 +9,8 @@ falsified load is contained by time: a VM moves at most once per COOLDOWN_US, an
 report new measurements before either takes part in another move.
 
 No move makes any placement rule less satisfied, so affinity_moves.py has no reason to undo it.
+
+See docs/design/placement.md#load-balancing.
 """
 
 from collections import Counter

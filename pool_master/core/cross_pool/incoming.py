@@ -1,4 +1,4 @@
-"""Cross-pool migration, destination side: receives a VM from another pool (ADR 35).
+"""Cross-pool migration, destination side: receives a VM from another pool.
 
 Two pools share no event log and no coordinator, yet the guest must never run in both (split brain).
 This pool only responds. The source pool repeats each request until it gets a response, and every
@@ -20,6 +20,8 @@ Safety:
   disks.
 - After the commit point this pool owns the VM, even if the destination host fails. The only
   exception is a report from that host that the guest never arrived.
+
+See docs/design/migration.md#between-pools.
 """
 
 from typing import Final
@@ -201,7 +203,7 @@ def decide_revoked(pool: Pool, task: TaskRef) -> list[ev.Event]:
     """Return the events that roll back a migration whose ticket was revoked, if safe.
 
     A rollback is safe only in the PREPARE phase. Once this pool is ready for the guest, the source
-    pool may have passed step 4 of ADR 35, and removing the VM would lose the guest. The source pool
+    pool may have passed its commit point, and removing the VM would lose the guest. The source pool
     must then abandon or commit the migration.
     """
     operation = pool.operations.get(task)

@@ -7,7 +7,7 @@ responds (incoming.py).
 
 Safety: requests are idempotent, and both sides decide from their event logs, so a new leader on
 either side continues the migration. The guest arrives paused, and runs only after the source pool
-has recorded that it has left. ADR 35 has the full argument.
+has recorded that it has left. docs/design/migration.md#between-pools has the full argument.
 """
 
 from collections.abc import Mapping

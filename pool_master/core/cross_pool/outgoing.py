@@ -1,4 +1,4 @@
-"""Cross-pool migration, source side: sends a VM to another pool (ADR 35).
+"""Cross-pool migration, source side: sends a VM to another pool.
 
 The guest must neither run in both pools (split brain) nor be lost needlessly, although either pool
 can be unreachable for a long time. This module builds the requests to the destination pool, and
@@ -18,6 +18,8 @@ pool decides two of them:
 Safety: this pool owns the guest until the event log records that nothing of it remains on the
 source host. From then on, the destination pool decides the outcome. This pool waits for that
 decision without a timeout, and never starts the VM meanwhile.
+
+See docs/design/migration.md#between-pools.
 """
 
 from collections.abc import Mapping

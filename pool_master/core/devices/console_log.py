@@ -1,4 +1,7 @@
-"""The API method that returns a guest's earlier serial output, which its hosts store (ADR 80)."""
+"""The API method that returns a guest's earlier serial output, which its hosts store.
+
+See docs/design/guests.md#consoles.
+"""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

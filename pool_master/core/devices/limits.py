@@ -1,4 +1,4 @@
-"""Gives running guests the changed rate limits of their VIFs and VBDs (ADR 115).
+"""Gives running guests the changed rate limits of their VIFs and VBDs.
 
 Problem: a limit can change at any time, even while the guest boots or migrates, or while its host
 is unreachable. XenAPI's setters return immediately, and clients call several in a row.
@@ -9,6 +9,8 @@ hot-plug need no mark, because their commands contain the current limits.
 
 Safety: only the success of the last attempt removes the mark, and each change of a limit forgets
 that attempt. A change is therefore never lost, whichever values a command in flight has.
+
+See docs/design/guests.md#rate-limits.
 """
 
 import functools

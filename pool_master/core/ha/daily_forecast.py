@@ -1,4 +1,4 @@
-"""The daily failover forecast: when it is due, and which alerts its result causes (ADR 90).
+"""The daily failover forecast: when it is due, and which alerts its result causes.
 
 The forecast is an entry of the job queue, and its result is one `FailoverForecastCompleted` event.
 The leader compares the VMs at risk with those of the previous result, and raises at most one alert
@@ -7,6 +7,8 @@ about the difference. That alert concerns the pool, so scoped roles cannot read 
 Safety: while HA is enabled, only a result can end a risk. A run that fails, skips the VM's case, or
 never starts leaves the known risks as they are. A run that fails or never starts also raises an
 alert.
+
+See docs/design/testing.md#the-forecast.
 """
 
 from collections.abc import Iterator

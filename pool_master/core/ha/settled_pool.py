@@ -5,7 +5,8 @@ calls that each keep the failover plan could also break it together. A migrating
 the plan while it occupies two hosts, and checks that protect only an existing plan would then allow
 anything. The checks therefore also examine the expected events of this module.
 
-Other operations need no expected events (ADR 147 lists them).
+Other operations need no expected events (docs/design/placement.md#every-api-method-is-checked lists
+them).
 """
 
 from collections.abc import Iterable, Mapping

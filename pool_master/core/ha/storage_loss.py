@@ -1,7 +1,8 @@
 """Decides whether a protected VM may be restarted because its live host has lost its storage.
 
 A restart costs the guest's memory, which waiting would preserve. It is therefore allowed only if it
-will succeed and waiting has not helped (ADR 113):
+will succeed and waiting has not helped
+(docs/design/storage-fencing.md#a-live-host-loses-its-storage):
 
 - The old guest's pending writes can be fenced. Each SR to which it writes is on a LUN with
   persistent reservations, and its host reports that it has no path to that LUN (I42).

@@ -1,7 +1,9 @@
-"""API methods that read the findings, package updates and service logs of hosts (ADR 169).
+"""API methods that read the findings, package updates and service logs of hosts.
 
 None has an Async form, because a task's result is stored in the event log. A host may have been
 compromised, so its responses are limited in size, and cleared of control characters.
+
+See docs/design/monitoring.md#reports-of-hosts.
 """
 
 from dataclasses import dataclass

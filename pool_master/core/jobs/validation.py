@@ -1,4 +1,4 @@
-"""API methods that queue a validation of the pool and record its report (ADR 106).
+"""API methods that queue a validation of the pool and record its report.
 
 The machine service on the leader's machine runs the checks (`vmpool/validation`), and removes the
 objects that they have created. Its worker can die at any moment, and a host can keep a disk from
@@ -7,6 +7,8 @@ cleanup job, and repeats it until nothing is left.
 
 One validation runs at a time. None runs during an update or the removal of a machine, which
 restart hosts and masters and would make checks fail without a fault.
+
+See docs/design/installation.md#validation.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,7 @@
-"""Events about a restored pool and its disks (ADR 141). The rules in events.py apply."""
+"""Events about a restored pool and its disks. The rules in events.py apply.
+
+See docs/design/event-log.md#disks-after-a-restore.
+"""
 
 from pool_master.core.schema.event import Event
 from pool_master.core.state.host import GuestImages

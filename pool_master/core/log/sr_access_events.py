@@ -1,7 +1,9 @@
-"""Events about the hosts' access to SRs on shared LUNs (ADR 92) and in Ceph (ADR 133).
+"""Events about the hosts' access to SRs on shared LUNs and in Ceph.
 
 The rules in events.py apply. Each event refers to one boot of a host. The SR is identified by its
 UUID, because a host needs a key before the pool has a record of a new SR.
+
+See docs/design/storage-fencing.md#shared-luns.
 """
 
 from pool_master.core.schema.event import Event

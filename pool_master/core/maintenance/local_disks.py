@@ -1,7 +1,9 @@
-"""Plans the copies with which an evacuation moves disks off its host's local SRs (ADR 153).
+"""Plans the copies with which an evacuation moves disks off its host's local SRs.
 
 Each copy is an ordinary VM.pool_migrate with the option MOVE_DISKS, or a VDI.pool_migrate. This
 module only decides what must move, and to which host.
+
+See docs/design/migration.md#evacuations.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Live migration: the hand-over protocol between source and destination host (ADR 22).
+"""Live migration: the hand-over protocol between source and destination host.
 
 If the destination's final confirmation is lost, libvirt resumes the guest on both hosts (split
 brain). vmpool therefore migrates the guest paused, and commits the hand-over in the event log.
@@ -30,10 +30,13 @@ Safety:
   Until then, the old disks contain all writes.
 - The old disks are deleted only after the new disks have been observed in use.
 - TPM state that moves with the disks is written to both locations during MOVE. The VM switches to
-  the new location together with the disks (ADR 110). Local TPM state stays on the source until the
-  guest has been observed on the destination, or the leader has copied it (stranded_vtpms.py).
+  the new location together with the disks (docs/design/guests.md#tpm-state). Local TPM state stays
+  on the source until the guest has been observed on the destination, or the leader has copied it
+  (stranded_vtpms.py).
 - After a rollback, the new disks are deleted. If no host has access to their SR, the first host
   that regains access deletes them.
+
+See docs/design/migration.md#the-hand-over.
 """
 
 from collections.abc import Mapping
@@ -286,7 +289,8 @@ def empty_destinations(pool: Pool, vm: Vm, disks: tuple[DiskConfig, ...]) -> dic
     """Return `MigrateDomain.above` for new disks without backing images, so that holes are skipped.
 
     An empty qcow2 image reads as zeros, even in a reused logical volume. So does a new raw file,
-    and a raw volume is zeroed at its creation. Network disks get a full mirror (ADR 178).
+    and a raw volume is zeroed at its creation. Network disks get a full mirror
+    (docs/design/storage.md#sparse-disks).
 
     The source host still copies everything if one of its disks has a backing image. Release 0.2.0,
     which also lacks qcow2 deltas, would overlook a backing image that has no file name.

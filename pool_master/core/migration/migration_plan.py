@@ -1,7 +1,8 @@
 """Plans the migration of a VM to a host: which disks move to which SRs, and which CDs are ejected.
 
-Clients never choose destination SRs (ADR 152). They show the plan, and request it with the option
-MOVE_DISKS of VM.pool_migrate. A plan does not mean that the VM can migrate.
+Clients never choose destination SRs (docs/design/migration.md#mirrored-disks). They show the plan,
+and request it with the option MOVE_DISKS of VM.pool_migrate. A plan does not mean that the VM can
+migrate.
 """
 
 from typing import Final, NamedTuple

@@ -1,4 +1,4 @@
-"""The controller that runs the steps of moves and copies of disks between hosts (ADR 151).
+"""The controller that runs the steps of moves and copies of disks between hosts.
 
 Problem: a VM consists of disks, snapshots, memory images and TPM state. No host has both the source
 and the destination SR, and any host or the leader can fail at any time.
@@ -15,6 +15,8 @@ Safety (I56):
 - One log record swaps the images of all originals with those of their copies, which the hosts have
   flushed by then, and ends the task. The temporary disks then have the old images. After a failure
   they have the new ones. In both cases each disk keeps exactly one image.
+
+See docs/design/migration.md#moves-with-snapshots.
 """
 
 from collections import Counter

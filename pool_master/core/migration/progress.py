@@ -1,10 +1,12 @@
-"""Records the progress of migrations, and cancels those that make none (ADR 116).
+"""Records the progress of migrations, and cancels those that make none.
 
 The source host reports about once a second. Only significant changes become events, so a migration
 adds at most one event per percent and per throttling step, and one per REFRESH_INTERVAL_S.
 
 The source host also measures the time without progress, so a change of leader does not affect it.
 A cancellation is only a request: the source's result still decides the hand-over (hand_over.py).
+
+See docs/design/migration.md#network-bandwidth-and-stalls.
 """
 
 from datetime import datetime, timedelta

@@ -1,7 +1,9 @@
-"""Turns a host's reports of drift into alerts, and lists the bridges that it may repair (ADR 158).
+"""Turns a host's reports of drift into alerts, and lists the bridges that it may repair.
 
 One fault usually affects all guests of a host. A host therefore has one alert for each item, which
 names the VMs. The alerts are the only record, so a new leader needs nothing from the old one.
+
+See docs/design/host-health.md#drift.
 """
 
 from collections.abc import Iterable, Mapping

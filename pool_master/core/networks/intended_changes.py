@@ -1,4 +1,7 @@
-"""The API method that ends a host's condition by accepting its cause (ADR 159)."""
+"""The API method that ends a host's condition by accepting its cause.
+
+See docs/design/host-health.md#a-hung-qemu.
+"""
 
 from pool_master.core.log import network_events as nev
 from pool_master.core.log.events import Event

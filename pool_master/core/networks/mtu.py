@@ -1,7 +1,9 @@
-"""Tracks the MTU of hosts' bridges in `network.MTU`, and reports hosts that disagree (ADR 79).
+"""Tracks the MTU of hosts' bridges in `network.MTU`, and reports hosts that disagree.
 
 The MTU of an unmanaged network follows its smallest bridge. The MTU of a managed network is a
 setting, which the pool applies to the bridges that it creates.
+
+See docs/design/guests.md#clocks-mtu-and-sleep.
 """
 
 from typing import Final

@@ -158,7 +158,8 @@ def decide_bridges(
     bridge that has disappeared is marked as unplugged. A bridge that matches no network gets a new,
     unmanaged network. A changed MTU may change the network's MTU, and raise an alert.
 
-    A PIF retains an uplink that has left its bridge, until `host.accept_change` (ADR 159).
+    A PIF retains an uplink that has left its bridge, until `host.accept_change`
+    (docs/design/host-health.md#a-hung-qemu).
     """
     events: list[ev.Event] = []
     by_bridge = {network.config.bridge: network.ref for network in pool.networks.values()}

@@ -1,4 +1,7 @@
-"""Turns hosts' reports about overdue cleanups into alerts (ADR 99)."""
+"""Turns hosts' reports about overdue cleanups into alerts.
+
+See docs/design/api.md#cleanups.
+"""
 
 from datetime import timedelta
 from typing import Final

@@ -1,4 +1,4 @@
-"""Selects the CPU loads in a host's inventory that are worth an event (ADR 122).
+"""Selects the CPU loads in a host's inventory that are worth an event.
 
 Every inventory has the current load of all guests, and events are permanent. Placement and load
 balancing decide on the total of a host, so a load is recorded only in these cases:
@@ -9,6 +9,8 @@ balancing decide on the total of a host, so a load is recorded only in these cas
 - The VM's recorded load has been wrong for long, which matters only to clients.
 
 The selection compares the inventory with the pool state alone, so a new leader continues it.
+
+See docs/design/event-log.md#measurements.
 """
 
 import math

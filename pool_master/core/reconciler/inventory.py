@@ -309,7 +309,10 @@ def _forget_vanished_domains(pool: Pool, host: HostRef, inventory: HostInventory
 
 
 def _release_images(pool: Pool, host: HostRef, inventory: HostInventory) -> list[ev.Event]:
-    """Return an event for each unknown guest of a restored pool that has stopped (ADR 141)."""
+    """Return an event for each unknown guest of a restored pool that has stopped.
+
+    See docs/design/event-log.md#disks-after-a-restore.
+    """
     active = {x.vm_uuid for x in inventory.domains if is_domain_active(x)}
     stopped = (uuid for uuid in pool.hosts[host].guest_images if uuid not in active)
     return [GuestImagesSettled(vm_uuid=uuid) for uuid in stopped if pool.vm_of_uuid(uuid) is None]

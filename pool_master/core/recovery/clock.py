@@ -1,4 +1,4 @@
-"""Detects an unreliable pool clock, and ends the resulting retention hold (ADR 65).
+"""Detects an unreliable pool clock, and ends the resulting retention hold.
 
 A clock that jumps forward could make retention delete data too early. Retention is therefore on
 hold after a step of the leader's clock, and while that clock disagrees with the majority of
@@ -7,6 +7,8 @@ size of the step, or when an operator confirms the time.
 
 Safety: only a confirmation can shorten a retention period. In the other cases, the time that the
 clock has skipped is added to the running periods.
+
+See docs/design/event-log.md#time.
 """
 
 from collections.abc import Iterator, Mapping

@@ -1,4 +1,7 @@
-"""The report of a pool restore: what the pool has adopted, and what needs a person (ADR 141)."""
+"""The report of a pool restore: what the pool has adopted, and what needs a person.
+
+See docs/design/event-log.md#disks-after-a-restore.
+"""
 
 import shlex
 from collections.abc import Iterator

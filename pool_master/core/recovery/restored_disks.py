@@ -1,4 +1,4 @@
-"""Gives each disk of a restored pool its current image, or asks a person to choose one (ADR 141).
+"""Gives each disk of a restored pool its current image, or asks a person to choose one.
 
 Problem: since the pool backup, a disk may have continued in another image. Its guest would start
 from old data, and its backups would store old data, without any error.
@@ -15,6 +15,8 @@ The controller here then verifies the disks:
 Safety: adopting an image swaps it with the disk's old one, so no image is lost (I47). An image that
 a guest has open stays unverified until it belongs to that guest's VM, and so is neither merged nor
 deleted, even if the pool does not know the guest.
+
+See docs/design/event-log.md#disks-after-a-restore.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""Restarts the protected VMs of a live host that has lost all paths to their LUNs (ADR 113).
+"""Restarts the protected VMs of a live host that has lost all paths to their LUNs.
 
 Problem: such a host keeps its lease, so it is never declared dead, and its guests stay paused. Its
 QEMU may be in uninterruptible I/O, and its paths may return at any moment.
@@ -16,6 +16,8 @@ Mechanism:
 Safety: the VM is halted only by the host's confirmation, never by a timeout (I1). If the host dies
 instead, the operation fails, and the rules for dead hosts apply. Writes that the killed process has
 left in the kernel keep its volumes mapped, so they are granted only after fencing (I38, I41).
+
+See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
 """
 
 from collections import Counter

@@ -1,8 +1,10 @@
-"""Cancels the starts that wait for a broken dependency of their host (ADR 112).
+"""Cancels the starts that wait for a broken dependency of their host.
 
 A cancellation is only a request. The host fails the start once it has proof that the guest cannot
 run (I1), and a restart then continues on another host. A start that no healthy host could take over
 is left alone, because it can still succeed where it is.
+
+See docs/design/host-health.md#a-hung-libvirtd.
 """
 
 from pool_master.core.log import events as ev

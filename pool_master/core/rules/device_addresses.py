@@ -1,7 +1,9 @@
-"""The addresses of a VM's devices: the record in `VM.platform`, and those of new devices (ADR 77).
+"""The addresses of a VM's devices: the record in `VM.platform`, and those of new devices.
 
 The pool chooses the address of each new NIC and disk from the record alone. Any host therefore
 gives the device the same address, even if the report of the first host is lost.
+
+See docs/design/guests.md#device-addresses.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,9 @@
-"""The rate limits that follow from the QoS fields of VIFs and VBDs (ADR 115).
+"""The rate limits that follow from the QoS fields of VIFs and VBDs.
 
 A limit is protected unless a user below LIMIT_ROLE has set it. Only that role can change or bypass
 a protected limit (I37).
+
+See docs/design/guests.md#rate-limits.
 """
 
 from collections.abc import Mapping

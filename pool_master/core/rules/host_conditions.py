@@ -1,4 +1,4 @@
-"""The conditions of hosts, and their effect on the choice of a host for new work (ADR 111).
+"""The conditions of hosts, and their effect on the choice of a host for new work.
 
 Agents report most conditions. The pool itself observes two: a host that misses its heartbeats
 (`Host.is_unresponsive`), and a host that is fenced from a shared LUN until it has a new key.
@@ -6,6 +6,8 @@ Agents report most conditions. The pool itself observes two: a host that misses 
 A condition matters only to work that uses the impaired dependency (`Usage`). Hosts are always
 compared with the other candidates for the same work, so a condition that all candidates share
 changes no choice. capacity/impairments.py has the rules for VMs.
+
+See docs/design/host-health.md#conditions.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator

@@ -1,4 +1,7 @@
-"""The state of a VM whose QEMU process does not respond, and its remedy (ADR 159)."""
+"""The state of a VM whose QEMU process does not respond, and its remedy.
+
+See docs/design/host-health.md#a-hung-qemu.
+"""
 
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import PowerState

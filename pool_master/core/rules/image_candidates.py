@@ -1,7 +1,9 @@
-"""Finds the images with which a disk of a restored pool could continue (ADR 141).
+"""Finds the images with which a disk of a restored pool could continue.
 
 The evidence is the images that guests have open, the chains in the storage, and the lineage in the
 names of images. Times are never evidence, because a merge or a copy changes them too.
+
+See docs/design/event-log.md#disks-after-a-restore.
 """
 
 from collections.abc import Iterator, Sequence

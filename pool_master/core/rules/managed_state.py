@@ -1,9 +1,11 @@
-"""Rules for the state that the pool keeps for backups and replicas (I36, ADR 103).
+"""Rules for the state that the pool keeps for backups and replicas (I36).
 
 Jobs act on this state with a pool-admin's privileges. It is therefore in fields that no setter and
 no `create` can write, and that are not among the settings which copies inherit: `job` on VMs, disks
 and networks, and `working_snapshot`, `held_replica`, `resume_points`, `failover_request` and
 `replicates` on VMs.
+
+See docs/design/backups.md#the-engine.
 """
 
 from typing import Final

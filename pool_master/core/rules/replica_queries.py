@@ -295,9 +295,11 @@ def choose_replica_sr(
 
 
 def _replica_reserve(sr: Sr) -> int:
-    """Return the bytes that replicas leave free: the SR's reserve (ADR 66), and at least a tenth.
+    """Return the bytes that replicas leave free: the SR's reserve, and at least a tenth.
 
     Replicas arrive unattended and stay, so they must also leave space for merges and restores.
+
+    See docs/design/storage.md#free-space.
     """
     reserve = reserve_bytes(sr.physical_size, sr.space_reserve)
     return max(reserve, int(FREE_FRACTION_MIN * sr.physical_size))

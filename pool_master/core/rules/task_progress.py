@@ -1,7 +1,9 @@
-"""The rate and the remaining time of long tasks (ADR 179).
+"""The rate and the remaining time of long tasks.
 
 A progress event states how many bytes are done. Applying it updates two moving averages, from the
 times in the event log, so every master and every client shows the same estimate.
+
+See docs/design/api.md#timeouts-and-progress.
 """
 
 from datetime import datetime, timedelta

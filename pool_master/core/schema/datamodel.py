@@ -326,7 +326,8 @@ def derived(name: str, annotation: Any, doc: str, derive: Callable[[Any, Any], A
 def with_views(fields: tuple[Field, ...], **views: Callable[[Any, Any], Any]) -> tuple[Field, ...]:
     """Return stored `fields`, of which clients read the named ones as `view(pool, record)`.
 
-    Decisions, events and host commands use the stored value (ADR 171).
+    Decisions, events and host commands use the stored value
+    (docs/design/api.md#xenservers-clients).
     """
     assert views.keys() <= {field.name for field in fields}
     return tuple(dataclasses.replace(field, derive=views.get(field.name)) for field in fields)

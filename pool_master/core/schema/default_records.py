@@ -35,8 +35,9 @@ PLAIN_VM: Final[dict[str, Any]] = {
 }
 
 BOOT_ORDER_DEFAULT: Final = "cd"
-# The entries that clients read in a VM's maps while the keys are not set (ADR 171). Clients write
-# these maps back, so each value must act like the missing key.
+# The entries that clients read in a VM's maps while the keys are not set
+# (docs/design/api.md#xenservers-clients). Clients write these maps back, so each value must act
+# like the missing key.
 IMPLIED_ENTRIES: Final = {
     "HVM_boot_params": {"firmware": "bios", "order": BOOT_ORDER_DEFAULT},
     "platform": {"secureboot": "false"},

@@ -346,7 +346,8 @@ def constructor_type(request: type, parameter: str) -> Any:
 def without_unset_fields(model: ClassModel, members: dict[str, Any]) -> dict[str, Any]:
     """Return a record for `create` without its runtime fields that have a zero value.
 
-    Go clients send every field, and rely on xapi, which ignores these fields (ADR 171).
+    Go clients send every field, and rely on xapi, which ignores these fields
+    (docs/design/api.md#xenservers-clients).
     """
     runtime = {field.name for field in model.fields if field.qualifier is Qualifier.RUNTIME}
     return {name: value for name, value in members.items() if value or name not in runtime}

@@ -1,7 +1,7 @@
 """Wire values that are computed part by part, so that a large one need not fit into one step.
 
 A part takes a few milliseconds to compute. The shell lets the event loop run between parts, and
-sends each part before it computes the next (ADR 120).
+sends each part before it computes the next (docs/design/event-log.md#large-reads).
 
 An API method returns a plain value if one part suffices, and otherwise a `Streamed` value that has
 done no work yet. The shell then calls the method again with a view of the pool (`Pool.view`).

@@ -3,10 +3,11 @@
 Problem: a decision about one VM must not scan all VMs or disks, and a manual list of the events
 that invalidate each result would become outdated with every new event or rule.
 
-Mechanism (ADR 119): the tables log the keys that are written. A cached function reads the pool
-through a `Reader`, which records its sources: rows, whole tables, keys of indexes, and other cached
-results. A write marks the readers of its row as dirty. The next read recomputes the dirty results
-that it depends on, and marks their readers only if the value has changed.
+Mechanism (docs/design/event-log.md#the-cache): the tables log the keys that are written. A cached
+function reads the pool through a `Reader`, which records its sources: rows, whole tables, keys of
+indexes, and other cached results. A write marks the readers of its row as dirty. The next read
+recomputes the dirty results that it depends on, and marks their readers only if the value has
+changed.
 
 A fork has its own cache on top of its base's. It stores only the results that depend on a source
 that differs in the fork, and adds all others to the base.

@@ -1,7 +1,8 @@
 """Declares indexes and cached functions, so that the work of a decision follows the change.
 
-Neither needs code that invalidates it (`cache.py`, ADR 119). Both work on forks, and return the
-same results as a computation from scratch. Declare them at the top level of a module.
+Neither needs code that invalidates it (`cache.py`, docs/design/event-log.md#the-cache). Both work
+on forks, and return the same results as a computation from scratch. Declare them at the top level
+of a module.
 
 - `Index` and `vms_where` replace the scan of a table for a property of its records.
 - `cached` is for a result that depends on several records, or is expensive.

@@ -1,6 +1,8 @@
-"""The record of a move or copy of disks between hosts, and its steps (ADR 151).
+"""The record of a move or copy of disks between hosts, and its steps.
 
 The steps are part of an event, so their format is permanent too (I20).
+
+See docs/design/migration.md#moves-with-snapshots.
 """
 
 from typing import ClassVar

@@ -50,7 +50,9 @@ from shared.xenapi.refs import (
 
 
 class PendingComparison(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """The scan with which a restored pool compares an SR with its records (ADR 141).
+    """The scan with which a restored pool compares an SR with its records.
+
+    See docs/design/event-log.md#disks-after-a-restore.
 
     Attributes:
         due: when the next attempt starts.

@@ -1,4 +1,4 @@
-"""Decides a host's request for an SR in Ceph: its volumes, its clients and their fencing (ADR 133).
+"""Decides a host's request for an SR in Ceph: its volumes, its clients and their fencing.
 
 Problem: an RBD client of a dead host can write whenever it reaches the OSDs again. It then takes
 the exclusive lock from the restarted guest, which hands it over on request.
@@ -15,6 +15,8 @@ Safety:
 - A result counts only for the order that it repeats, and no host gets a volume while it has an order.
 - The clients of a guest that may run are never blocklisted, because a client cannot recover (I42).
 - An entry stays in the record, and is renewed, until its host has closed the volume or has booted.
+
+See docs/design/storage-fencing.md#ceph.
 """
 
 from collections.abc import Iterator

@@ -2,8 +2,8 @@
 
 No bitmap is maintained while a guest writes. The data written between two snapshots is in the
 images that are in only one of their two disk chains, which remains true after any failure. On
-Ceph, the storage compares the snapshots (ADR 131). If the two have no common image, all allocated
-blocks count as changed.
+Ceph, the storage compares the snapshots (docs/design/storage.md#ceph). If the two have no common
+image, all allocated blocks count as changed.
 
 A snapshot whose data was destroyed retains its images, but can only be used to list changed blocks.
 """

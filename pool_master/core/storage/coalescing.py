@@ -1,4 +1,4 @@
-"""The controller that coalesces disk chains by merging unnecessary images (ADR 64).
+"""The controller that coalesces disk chains by merging unnecessary images.
 
 Every snapshot adds an image to a disk's chain. Unless images are merged after their snapshots are
 deleted, the chain grows without limit and their space is never released.
@@ -14,6 +14,8 @@ Safety: a merge locks every disk that depends on its images, and starts only if 
 locked. An operation that needs such a disk cancels the merge, and waits until the merge's host has
 reported the end or has been declared dead (I17). A live commit gives the guest's QEMU write access
 to backing images, so it does not start if another VM depends on them.
+
+See docs/design/storage.md#merges.
 """
 
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Makes the records of an SR's images match the storage, after the event log was rewound (ADR 141).
+"""Makes the records of an SR's images match the storage, after the event log was rewound.
 
 Problem: snapshots, merges, moves and reverts since the pool backup have added, removed and relinked
 images. A merge or a deletion that follows the old chains would destroy data.
@@ -11,6 +11,8 @@ recovery/restored_disks.py then decides which image each disk continues with.
 Safety: a comparison changes only records. A found disk is a managed VDI, which garbage collection
 never deletes. All images of the SR stay unverified until the comparison is complete, so it can take
 several scans.
+
+See docs/design/event-log.md#disks-after-a-restore.
 """
 
 from collections.abc import Iterator

@@ -1,8 +1,10 @@
-"""Keeps a restored pool from starting a VM that has left for another pool (ADR 35).
+"""Keeps a restored pool from starting a VM that has left for another pool.
 
 Before a VM leaves, the leader stores a mark in one of the pool's SRs, and removes it if the VM
 stays. The scans after a restore find the mark, and block the VM. Its disks are usually gone, but
 not if their deletion has failed, or if it has none of its own.
+
+See docs/design/migration.md#between-pools.
 """
 
 from collections.abc import Iterable, Iterator

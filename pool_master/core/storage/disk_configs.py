@@ -69,7 +69,7 @@ def vtpm_sr_config(pool: Pool, sr_uuid: str, host: HostRef, vtpm_uuid: str) -> S
     at the former location of a relocated SR.
 
     Where guests' processes can read the state, the VTPM's UUID encrypts it. It must therefore never
-    appear in a domain's definition or in an SR (ADR 110).
+    appear in a domain's definition or in an SR (docs/design/guests.md#tpm-state).
     """
     if not sr_uuid and host in hosts_with_outdated_storage(pool):
         return StorageConfig(sr_uuid=relocated_sr_uuid(pool, host), type="")

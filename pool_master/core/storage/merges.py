@@ -1,4 +1,4 @@
-"""The saga of a merge, which removes one image from a disk chain (ADR 17).
+"""The saga of a merge, which removes one image from a disk chain.
 
 A merge changes both the storage and the event log, and a host or the leader can fail in between.
 
@@ -8,6 +8,8 @@ records the new chain, and finally the host deletes the merged image.
 Safety: the merged image stays unchanged until the event log has the new chain, so the recorded
 chain always contains every write. After a failure at any step, the controller finds the same image
 again, and repeats the merge or the deletion.
+
+See docs/design/storage.md#files.
 """
 
 from typing import Final

@@ -1,4 +1,4 @@
-"""Plans the steps that copy disks to another host, and accepts the move or copy (ADR 151).
+"""Plans the steps that copy disks to another host, and accepts the move or copy.
 
 Problem: a disk and its snapshots share most of their data. Separate copies would multiply it.
 
@@ -6,6 +6,8 @@ Mechanism: the destination replays the disk's history. One new disk receives the
 full, and then only the changes up to each later snapshot, and finally up to the disk itself. A
 snapshot of the new disk is taken after each snapshot has arrived. This needs only operations that
 every SR type has. migration/moves.py runs the steps.
+
+See docs/design/migration.md#moves-with-snapshots.
 """
 
 from collections import Counter
@@ -197,8 +199,9 @@ def _parts(pool: Pool, vdi: Vdi, sr: SrRef, size_bytes: int) -> list[tuple[int, 
 def should_send_bases(pool: Pool, disks: Sequence[tuple[Vdi, SrRef]]) -> bool:
     """Return whether these disks of a guest reach their SRs sooner with `MovePlan.add_bases`.
 
-    QEMU sends every hole of a disk whose backing images it must mirror too (ADR 178). A thick SR
-    would need the disk's full size twice, and a host with 0.2.0 cannot send large images.
+    QEMU sends every hole of a disk whose backing images it must mirror too
+    (docs/design/storage.md#sparse-disks). A thick SR would need the disk's full size twice, and a
+    host with 0.2.0 cannot send large images.
     """
     if all(vdi.parent == NULL_VDI for vdi, _ in disks):
         return False

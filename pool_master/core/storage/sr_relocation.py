@@ -1,4 +1,4 @@
-"""SR.relocate, which gives an SR a new server address or path (ADR 163).
+"""SR.relocate, which gives an SR a new server address or path.
 
 Problem: the new location may be a copy. No disk lock or reservation protects a disk whose two
 copies are both in use.
@@ -10,6 +10,8 @@ plugs. After a failure, the old location is plugged again.
 Safety: the call is refused while a guest or an operation could use the SR, and no PBD can be
 plugged until it has ended. Commands name the location, so a host that was down uses the new one.
 rules/storage/relocated.py covers the directories that hosts use without a command.
+
+See docs/design/storage.md#relocation.
 """
 
 import shlex

@@ -1,7 +1,10 @@
-"""Records a VM's machine type and device addresses in `VM.platform` (ADR 46, ADR 77).
+"""Records a VM's machine type and device addresses in `VM.platform`.
 
 The addresses follow the running domain, because they are those that the guest knows. The machine
 type is recorded once, and stays even if a host had to use another one.
+
+See docs/design/migration.md#cpu-features-and-machine-types and
+docs/design/guests.md#device-addresses.
 """
 
 from collections.abc import Mapping, Sequence

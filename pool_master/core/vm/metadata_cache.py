@@ -1,7 +1,9 @@
-"""Reserves host memory for the metadata caches of a VM's large disks (ADR 180).
+"""Reserves host memory for the metadata caches of a VM's large disks.
 
 A start records the amount in `platform:metadata-cache`, which is part of the VM's overhead. The
 caches are optional: they get only memory that the host and the failover plan can spare.
+
+See docs/design/storage.md#qemus-settings.
 """
 
 from collections.abc import Callable

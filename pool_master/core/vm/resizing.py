@@ -8,7 +8,8 @@ operation reserves the memory, and its host plugs in what fits. The part that th
 into the VM's settings. The rest stays pending until a start or a reboot finds room for it.
 
 Safety: the settings change only with the domain, so they always cover what the guest can use. A
-pending size reserves nothing, and restarts after a failure ignore it. See ADR 81.
+pending size reserves nothing, and restarts after a failure ignore it. See
+docs/design/guests.md#sizes.
 """
 
 from collections.abc import Callable

@@ -1,7 +1,7 @@
 """The pool's time zone, and the zones of its schedules.
 
 Every schedule stores its own zone, which is the pool's zone at the time of its creation. Changing
-the pool's zone therefore never moves an existing schedule (ADR 67).
+the pool's zone therefore never moves an existing schedule (docs/design/api.md#time-zones).
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""VM.uninstall, which deletes a VM together with its snapshots and disks (I53, ADR 148).
+"""VM.uninstall, which deletes a VM together with its snapshots and disks (I53).
 
 A client that deletes these objects one by one leaves some behind if it is interrupted, and every
 client needs its own idea of which disks belong to the VM. Here, one commit destroys the VM and its
@@ -9,6 +9,8 @@ Safety:
 - Each object passes the checks of `VM.destroy` or `VDI.destroy`. One refusal refuses the call.
 - The call deletes only objects that its parameters name. `role_in_call` therefore checks the
   caller's role for each snapshot and disk (I32), and the user has seen each of them (I27).
+
+See docs/design/api.md#whole-vms-in-one-call.
 """
 
 from collections.abc import Iterator, Mapping

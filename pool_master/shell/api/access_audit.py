@@ -1,8 +1,10 @@
-"""Records the disclosures and denials of API calls and HTTP requests in the event log (ADR 85).
+"""Records the disclosures and denials of API calls and HTTP requests in the event log.
 
 Each API method and route declares what is recorded for it (`Audit`). Guest data, secrets and host
 logs are handed out only after their event is in the log. Denials and reads of the audit log are
 counted (audit_counts.py), and do not depend on a working log.
+
+See docs/design/audit-log.md#disclosures-and-denials.
 """
 
 from collections.abc import Awaitable, Callable, Sequence

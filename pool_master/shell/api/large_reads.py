@@ -1,4 +1,4 @@
-"""Admits the calls that read a large part of the pool, and gives each a consistent view (ADR 120).
+"""Admits the calls that read a large part of the pool, and gives each a consistent view.
 
 A large read holds a view and some buffers until its client has received the response. Their number
 is therefore limited, in total and per user. Further reads wait for a slot, and hold nothing
@@ -7,6 +7,8 @@ The turns alternate between users.
 
 A session gets one response at a time. Xen Orchestra requests all classes at once, and would
 otherwise take all slots of its user, who may also be using the web UI.
+
+See docs/design/event-log.md#large-reads.
 """
 
 import asyncio

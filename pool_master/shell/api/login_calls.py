@@ -1,7 +1,9 @@
-"""Handlers for the API methods that configure second factors and the LDAP directory (ADR 73).
+"""Handlers for the API methods that configure second factors and the LDAP directory.
 
 A secret is stored before the event that refers to it, and deleted after the event that ends its
 use. A crash in between leaves an unused secret, never an account without its secret.
+
+See docs/design/access-control.md#users.
 """
 
 import asyncio

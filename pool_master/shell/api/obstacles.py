@@ -1,4 +1,7 @@
-"""Removes the obstacles of a client's call: background merges (ADR 64), or too many images."""
+"""Removes the obstacles of a client's call: background merges, or too many images.
+
+See docs/design/storage.md#merges.
+"""
 
 from contextlib import suppress
 from functools import partial

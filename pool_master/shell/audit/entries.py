@@ -5,7 +5,8 @@ tell: the names that objects had at that time, the old value of a setting, and w
 
 `full_entry` is the only public form of an event. The NATS messages, `event.get_log`, `vmpool audit`
 and exports all deliver it. It depends only on the log up to the end of the event's command, and
-never on the pool's state, so it is the same whenever and wherever it is built (ADR 123).
+never on the pool's state, so it is the same whenever and wherever it is built
+(docs/design/audit-log.md#consumers).
 """
 
 import re

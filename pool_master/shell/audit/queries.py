@@ -205,7 +205,10 @@ class AuditLog:
                 await changes.wait(ANY_EVENT, left_s)
 
     async def _resume(self, query: AuditQuery, position: str, writer: Writer) -> AuditQuery:
-        """Check a consumer's position, which may be empty, and return the query after it (ADR 124)."""
+        """Check a consumer's position, which may be empty, and return the query after it.
+
+        See docs/design/audit-log.md#consumers.
+        """
         if not position:
             return query
         sequence = sequence_in(position)

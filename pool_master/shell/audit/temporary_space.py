@@ -12,7 +12,8 @@ from shared.storage.space_reserve import Space
 
 # This much may be written even to a disk that is nearly full.
 ALLOWED_BYTES_MIN: Final = 16 << 20
-# The writing stops well above the system reserve, below which guests are affected (ADR 114).
+# The writing stops well above the system reserve, below which guests are affected
+# (docs/design/placement.md#the-system-disk).
 RESERVES: Final = 2
 
 

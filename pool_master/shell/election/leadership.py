@@ -1,4 +1,4 @@
-"""Leader election through one key in NATS that is changed only by compare-and-set (ADR 6).
+"""Leader election through one key in NATS that is changed only by compare-and-set.
 
 Problem: one master at a time must write the event log and grant leases, and another must take over
 when it fails. A standby cannot distinguish a dead leader from a slow or isolated one.
@@ -26,6 +26,8 @@ its own time.
 The key lists the leader's witnesses, and states how long earlier leaders may still grant leases. A
 successor needs both to calculate when the guests of an unreachable host have certainly stopped. It
 restarts them only after that time, which prevents split brain.
+
+See docs/design/event-log.md#elections.
 """
 
 import asyncio

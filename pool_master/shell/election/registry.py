@@ -6,7 +6,7 @@ cannot read. A leader can also append faster if it knows that no other master re
 Mechanism: each master periodically rewrites its own entry, by compare-and-set on the key. Another
 master counts as live for `LIVENESS_TIMEOUT_S` after its entry last changed, by the reader's clock.
 A master becomes the leader only if every live master can read its log format, so a rolling update
-changes the format last (ADR 16).
+changes the format last (docs/design/event-log.md#updates).
 
 Safety: a master's update is rejected if another master has registered since its last one. A
 successful update with no other entries therefore proves that the master is alone. It relies on that

@@ -1,7 +1,9 @@
-"""Records the changes of the conditions that hosts send with their lease requests (ADR 111).
+"""Records the changes of the conditions that hosts send with their lease requests.
 
 Each request has all conditions of its host, so a change that is not written now is written after a
 later request. Nothing is queued or retried here, and a new leader needs no state from the old one.
+
+See docs/design/host-health.md#conditions.
 """
 
 import asyncio

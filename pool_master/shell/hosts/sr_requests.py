@@ -1,4 +1,4 @@
-"""Answers the hosts' requests for SRs on shared LUNs (ADR 92).
+"""Answers the hosts' requests for SRs on shared LUNs.
 
 Problem: a request states all volumes that its host has mapped. A delayed request would therefore
 release a volume that the host has claimed since.
@@ -9,6 +9,8 @@ other terms and from other runs, so the serial numbers need not be in the event 
 
 Safety: the writer decides requests in their order of arrival, and the response is sent only after
 the events are in the log.
+
+See docs/design/storage-fencing.md#shared-luns.
 """
 
 from collections import defaultdict

@@ -1,4 +1,4 @@
-"""Forwards the connections of clients that can use only one address of the pool (ADR 160).
+"""Forwards the connections of clients that can use only one address of the pool.
 
 Problem: a standby master redirects clients to the leader, and the leader redirects transfers to
 hosts. A client behind a firewall or a port forward cannot follow. Neither can a client that trusts
@@ -11,6 +11,8 @@ single-use URL to the API.
 Safety: the first request to the leader marks the whole connection as forwarded, and names the
 client. The client can neither undo this, nor inherit the trust in a master's address (peers.py). A
 request is sent at most once, and a connection is never forwarded to a second master.
+
+See docs/design/access-control.md#certificates-and-forwarding.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Encodes and sends large responses part by part (ADR 120).
+"""Encodes and sends large responses part by part.
 
 Problem: the records of a large pool take a gigabyte as XML, and many seconds to encode. The leader
 can afford neither the memory nor the pause.
@@ -9,6 +9,8 @@ computed only as fast as the client reads it, and is sent with chunked encoding.
 
 Safety: a client that reads too slowly, or whose view is outdated, is disconnected. A response that
 fails after its beginning has been sent lacks its last chunk, so it cannot seem complete.
+
+See docs/design/event-log.md#large-reads.
 """
 
 import asyncio

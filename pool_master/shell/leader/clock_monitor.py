@@ -1,9 +1,11 @@
-"""Compares the leader's wall clock with those of the other machines (ADR 65).
+"""Compares the leader's wall clock with those of the other machines.
 
 Hosts send their time with each lease request, and standby masters with each update of the registry.
 A result is recorded only after two consecutive rounds agree, because a reading can be delayed.
 Readings from before a step of the leader's clock are ignored, because the other clocks may have
 made the same step.
+
+See docs/design/event-log.md#time.
 """
 
 import math

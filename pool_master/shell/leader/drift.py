@@ -1,4 +1,7 @@
-"""Records the drift that hosts report in their responses to the frame filter poll (ADR 158)."""
+"""Records the drift that hosts report in their responses to the frame filter poll.
+
+See docs/design/host-health.md#drift.
+"""
 
 from typing import Final
 

@@ -1,4 +1,7 @@
-"""Collects the addresses of all hosts, and distributes the frame filter policy (ADR 71)."""
+"""Collects the addresses of all hosts, and distributes the frame filter policy.
+
+See docs/design/access-control.md#the-frame-filter.
+"""
 
 import asyncio
 import hashlib

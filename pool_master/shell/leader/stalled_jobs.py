@@ -1,4 +1,4 @@
-"""Raises an alert for queued jobs that do not start (ADR 161).
+"""Raises an alert for queued jobs that do not start.
 
 The machine service starts the jobs, but cannot report that it is dead or unable to log in. The
 leader therefore looks only at the result: a job's worker logs in, and the dispatcher then sends
@@ -7,6 +7,8 @@ waits for other jobs is reported if these neither report progress nor move data.
 
 The observations are only in memory. A new leader resolves an alert only when all the jobs that it
 found stalled at its first check have advanced.
+
+See docs/design/api.md#the-http-proxy.
 """
 
 from collections import defaultdict

@@ -2,7 +2,7 @@
 
 The state unlocks the guest's encrypted disks, so it passes only through the leader's memory, and
 never enters the event log. A new leader repeats a copy whose end is not recorded. A late copy is
-harmless, because a host refuses it once the VM has started there (ADR 110).
+harmless, because a host refuses it once the VM has started there (docs/design/guests.md#tpm-state).
 """
 
 import asyncio

@@ -5,7 +5,7 @@ time before the state has been adjusted to it, and expire a month of replicas.
 
 Mechanism: each reading is checked against the monotonic clock. After a clock step, the pool's time
 continues from its old value until the writer adopts the new time and records the step in the event
-log (ADR 65).
+log (docs/design/event-log.md#time).
 """
 
 from collections.abc import Callable

@@ -1,7 +1,8 @@
 """The TLS contexts and certificates of the API server.
 
 A master always has a default certificate, which is normally from the pool's CA. An administrator's
-certificate is served in addition, so the pool's own services never depend on it (ADR 160).
+certificate is served in addition, so the pool's own services never depend on it
+(docs/design/access-control.md#certificates-and-forwarding).
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Keeps a burst of TLS handshakes from stalling the leader's event loop (ADR 121).
+"""Keeps a burst of TLS handshakes from stalling the leader's event loop.
 
 Problem: a handshake takes milliseconds of CPU time on the event loop, and needs no login. A few
 hundred that arrive together would delay the renewals of the leader key and of the leases.
@@ -9,6 +9,8 @@ begins in each iteration of the loop.
 Safety: a silent client holds no turn, so it cannot lock out others (I30). Clients can still hold
 back the rest of their handshakes, and send them all at once. Handshakes therefore fail once they
 have used CPU_S_MAX in one iteration.
+
+See docs/design/event-log.md#short-steps.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Records logins, logouts, denials and reads of the audit log, and counts their repeats (ADR 85).
+"""Records logins, logouts, denials and reads of the audit log, and counts their repeats.
 
 Problem: a client can repeat these actions at will, and the event log is retained forever.
 
@@ -14,6 +14,8 @@ logins share one limit, because anybody can claim a name. Recording never blocks
 
 Counts that the event log has not received go to the service log. Those of failures are also written
 when this master leads again, so that an outage of the event log does not hide an attack.
+
+See docs/design/audit-log.md#disclosures-and-denials.
 """
 
 import asyncio

@@ -83,7 +83,8 @@ def consumer_token(subject_uuid: str, consumer_secret: str) -> str:
     """Return the API token of an event consumer, which is also its NATS password.
 
     The token is derived from the masters' consumer secret. Each master's machine can therefore write
-    it into nats.conf, although the event log has only its hash (ADR 123).
+    it into nats.conf, although the event log has only its hash
+    (docs/design/audit-log.md#consumers).
     """
     message = subject_uuid.encode()
     return _token(subject_uuid, hmac.digest(consumer_secret.encode(), message, "sha256"))

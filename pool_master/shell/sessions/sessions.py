@@ -6,7 +6,8 @@ when its password, roles, scope or second factor change.
 
 While the pool requires a second factor, a user without one gets a session that `Sessions.use`
 rejects for everything except enrolment. Every call and HTTP request obtains its session from that
-method. That includes root, unless it uses the Unix socket or sends the machine secret (ADR 126).
+method. That includes root, unless it uses the Unix socket or sends the machine secret
+(docs/design/access-control.md#users).
 """
 
 import asyncio

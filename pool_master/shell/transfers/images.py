@@ -1,10 +1,12 @@
-"""Executes VM.download_image, which turns a catalog image into a template (ADR 165).
+"""Executes VM.download_image, which turns a catalog image into a template.
 
 The download is an installation (installation.py), so a failure or a leader change leaves nothing.
 The commit that creates the template also marks it, and follows the verification of the checksum.
 
 The user's scope does not apply. The disk is thus in no scope while it is written, and a scoped user
 cannot change an image that other users will boot.
+
+See docs/design/guests.md#cloud-init-and-images.
 """
 
 import re

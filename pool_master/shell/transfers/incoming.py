@@ -6,7 +6,7 @@ point, the partially received VM is removed after IDLE_TIMEOUT_S.
 
 If the ticket is revoked during a migration, further requests are rejected. A request to commit
 (`Stage.COMMIT`) or to abandon the migration is still accepted, because the guest may already have
-left its host (ADR 35).
+left its host (docs/design/migration.md#between-pools).
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""Executes VM.install, which leaves either a complete VM or nothing (I55, ADR 150).
+"""Executes VM.install, which leaves either a complete VM or nothing (I55).
 
 Problem: a new VM takes a dozen calls, and the client or the leader can die after any of them.
 
@@ -15,6 +15,8 @@ Safety:
 
 The parameters may contain passwords, so they exist only in this leader's memory. The next leader
 therefore fails the task instead of continuing it.
+
+See docs/design/api.md#whole-vms-in-one-call.
 """
 
 import asyncio

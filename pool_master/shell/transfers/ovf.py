@@ -3,7 +3,7 @@
 Only the properties that vmpool uses are written: CPUs, memory, disks in their order, networks by
 name, the firmware, the presence of a TPM, the disk and NIC types, and the hardware version. Only
 vmpool and XenServer's tools read the last two. A section that only vmpool reads has the hardware
-identity (ADR 77). ovf_reader.py reads OVF files.
+identity (docs/design/guests.md#device-addresses). ovf_reader.py reads OVF files.
 """
 
 from collections.abc import Mapping

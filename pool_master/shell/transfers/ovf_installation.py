@@ -1,4 +1,7 @@
-"""Derives the parameters of VM.install from the description of a VM, for all importers (ADR 175)."""
+"""Derives the parameters of VM.install from the description of a VM, for all importers.
+
+See docs/design/storage.md#imports-from-other-hypervisors.
+"""
 
 from collections.abc import Iterator
 from itertools import zip_longest

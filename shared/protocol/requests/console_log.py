@@ -1,6 +1,8 @@
-"""The masters' requests for the serial console logs that hosts keep (ADR 80).
+"""The masters' requests for the serial console logs that hosts keep.
 
 A log belongs to a VM's reference, its `owner`, because another VM can reuse the UUID later.
+
+See docs/design/guests.md#consoles.
 """
 
 import re

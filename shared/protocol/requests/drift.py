@@ -1,6 +1,8 @@
-"""Drift: host state on which running guests depend, and that is no longer as desired (ADR 158).
+"""Drift: host state on which running guests depend, and that is no longer as desired.
 
 These structures travel with the leader's poll of the frame filter.
+
+See docs/design/host-health.md#drift.
 """
 
 from enum import StrEnum

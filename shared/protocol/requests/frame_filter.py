@@ -1,8 +1,10 @@
-"""Messages by which the leader and the hosts keep the frame filter current (ADR 71).
+"""Messages by which the leader and the hosts keep the frame filter current.
 
 The leader polls each host with `SyncFrameFilter`. The response lists the host's addresses, and the
 leader distributes the addresses of all hosts in a `FilterPolicy`. None of this is in the log.
-The same poll collects the host's drift (ADR 158).
+The same poll collects the host's drift (docs/design/host-health.md#drift).
+
+See docs/design/access-control.md#the-frame-filter.
 """
 
 from typing import Final

@@ -1,4 +1,7 @@
-"""A guest finds its devices at the same addresses, whatever happens to the other devices (ADR 77)."""
+"""A guest finds its devices at the same addresses, whatever happens to the other devices.
+
+See docs/design/guests.md#device-addresses.
+"""
 
 import re
 from itertools import product

@@ -1,6 +1,8 @@
-"""The definitions, starts and self-fencing of guests with PCI devices (ADR 135).
+"""The definitions, starts and self-fencing of guests with PCI devices.
 
 No test touches a device of this machine. tests/servers/test_pci.py passes one through.
+
+See docs/design/guests.md#pci-devices.
 """
 
 from typing import Any, Final

@@ -1,4 +1,7 @@
-"""A guest whose QEMU waits for its storage does not delay guests on other SRs (ADR 97)."""
+"""A guest whose QEMU waits for its storage does not delay guests on other SRs.
+
+See docs/design/host-health.md#stalled-storage.
+"""
 
 import asyncio
 import os

@@ -1,4 +1,7 @@
-"""A guest survives the time between the end of a block pull and its dismissal (ADR 140)."""
+"""A guest survives the time between the end of a block pull and its dismissal.
+
+See docs/design/storage.md#merges.
+"""
 
 from pathlib import Path
 from typing import Any

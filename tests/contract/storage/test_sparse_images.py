@@ -1,4 +1,7 @@
-"""Exports and imports that skip the holes of a disk preserve its content (ADR 178)."""
+"""Exports and imports that skip the holes of a disk preserve its content.
+
+See docs/design/storage.md#sparse-disks.
+"""
 
 import os
 from pathlib import Path

@@ -1,7 +1,9 @@
-"""A pool of a build before 0.2.0 is refused untouched, and its VMs move to a new pool (ADR 101).
+"""A pool of a build before 0.2.0 is refused untouched, and its VMs move to a new pool.
 
 The earlier pool is real, and only its own CLI can operate it. The tests share three machines, and
 run in order. The last one follows docs/how-to/runbook/upgrade.md.
+
+See docs/design/installation.md#compatibility.
 """
 
 import json

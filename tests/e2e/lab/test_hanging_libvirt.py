@@ -1,4 +1,7 @@
-"""A protected guest survives a restart of its agent while the host's libvirtd hangs (ADR 97)."""
+"""A protected guest survives a restart of its agent while the host's libvirtd hangs.
+
+See docs/design/host-health.md#stalled-storage.
+"""
 
 import signal
 from typing import Final

@@ -1,4 +1,7 @@
-"""Real guests exhaust neither the memory nor the system disk of their host (ADR 114)."""
+"""Real guests exhaust neither the memory nor the system disk of their host.
+
+See docs/design/placement.md#the-system-disk.
+"""
 
 import contextlib
 import os
@@ -229,7 +232,8 @@ def test_a_host_with_a_full_disk_keeps_its_lease_and_its_guests(
         wait_for_ticks(guest, OUTAGE_TICKS)
 
         until(lambda: "HOST_DEGRADED" in active_alerts(api), what="alert", timeout_s=60)
-        # The pool cancels a start that a healthy host could take over (ADR 112).
+        # The pool cancels a start that a healthy host could take over
+        # (docs/design/host-health.md#a-hung-libvirtd).
         until(lambda: api.task.get_status(task) != "pending", what="the start is cancelled")
         assert api.task.get_status(task) == "cancelling", "the host responded without its journal"
         assert qemus_of(new) == [], "a command ran without a journal entry"

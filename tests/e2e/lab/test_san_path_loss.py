@@ -1,7 +1,9 @@
-"""A protected guest fails over from a live host that has lost all paths to its SAN (ADR 113).
+"""A protected guest fails over from a live host that has lost all paths to its SAN.
 
 The hosts are User Mode Linux machines with real iSCSI, multipath, LVM, libvirt and QEMU. Each guest
 verifies its disk every second.
+
+See docs/design/storage-fencing.md#a-live-host-loses-its-storage.
 """
 
 from collections.abc import Iterator

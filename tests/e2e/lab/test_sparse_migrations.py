@@ -1,4 +1,7 @@
-"""A live migration skips the holes of a disk, from and to the QEMU of each release (ADR 178)."""
+"""A live migration skips the holes of a disk, from and to the QEMU of each release.
+
+See docs/design/storage.md#sparse-disks.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,7 @@
-"""Protected VMs recover although a live host's libvirtd hangs or is down (ADR 112)."""
+"""Protected VMs recover although a live host's libvirtd hangs or is down.
+
+See docs/design/host-health.md#a-hung-libvirtd.
+"""
 
 import os
 import signal

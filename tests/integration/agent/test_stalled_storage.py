@@ -1,6 +1,8 @@
-"""A stalled SR delays only the work on that SR (ADR 97).
+"""A stalled SR delays only the work on that SR.
 
 The SR is a FUSE mount whose server is stopped, so every access blocks as on a hard NFS mount.
+
+See docs/design/host-health.md#stalled-storage.
 """
 
 import asyncio

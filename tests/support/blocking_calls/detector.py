@@ -1,4 +1,4 @@
-"""Detects calls with which a stalled dependency could block a whole service (ADR 97).
+"""Detects calls with which a stalled dependency could block a whole service.
 
 These calls are reported:
 
@@ -10,6 +10,8 @@ These calls are reported:
 The detector examines calls and never measures time. Audit hooks report most calls, and the
 functions without an audit event are wrapped. The call itself proceeds. Its stack is appended to the
 file that REPORT_VARIABLE names, and tests/conftest.py then fails the current test.
+
+See docs/design/host-health.md#stalled-storage.
 """
 
 import asyncio

@@ -1,4 +1,5 @@
-// Performance charts of a VM or host (ADR 168). The chart library is loaded on demand.
+// Performance charts of a VM or host (docs/design/monitoring.md#metrics). The chart library is
+// loaded on demand.
 
 import { useSignal } from "@preact/signals";
 import { useEffect, useMemo, useRef } from "preact/hooks";

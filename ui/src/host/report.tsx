@@ -1,4 +1,5 @@
-// A section with something that a host's machine reports on request (ADR 169).
+// A section with something that a host's machine reports on request
+// (docs/design/monitoring.md#reports-of-hosts).
 
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";

@@ -1,4 +1,5 @@
-// Deletes VMs, templates and snapshots. The pool selects the snapshots and disks that go with them (ADR 148).
+// Deletes VMs, templates and snapshots. The pool selects the snapshots and disks that go with them
+// (docs/design/api.md#whole-vms-in-one-call).
 
 import { decodeRecords, type Result } from "../api/tables";
 import type { ComponentChildren } from "preact";

@@ -1,4 +1,5 @@
-// Migrates VMs and templates to another host. The pool decides which disks move, and where (ADR 152).
+// Migrates VMs and templates to another host. The pool decides which disks move, and where
+// (docs/design/migration.md#mirrored-disks).
 
 import { signal, type Signal } from "@preact/signals";
 import { errorFormatters, errorMessage } from "../api/errors";

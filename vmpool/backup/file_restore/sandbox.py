@@ -1,4 +1,4 @@
-"""Builds the sandbox for the helper VMs of file restores (ADR 51) and conversions (ADR 176).
+"""Builds the sandbox for the helper VMs of file restores and conversions.
 
 A guest controls the file systems in its backup, and may exploit first the helper VM's kernel and
 then QEMU. The machine that restores files holds the key of the pool's CA. bubblewrap therefore
@@ -8,6 +8,8 @@ runs as an unprivileged user.
 
 The helper VM's root file system (the libguestfs appliance) is built outside the sandbox, from the
 distribution's packages only, and is read-only inside. One restore thus cannot affect a later one.
+
+See docs/design/backups.md#single-files.
 """
 
 import os

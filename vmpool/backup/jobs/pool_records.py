@@ -4,9 +4,10 @@ Several processes update the records concurrently, each from its own listing. An
 repeated, up to UPDATES_MAX times, until the records match a listing that was read after them. An
 outdated listing thus cannot hide a new backup.
 
-A backup that disappears raises an alert, unless the pool has deleted it (ADR 143). A job therefore
-marks a backup in the record before it deletes the backup. Other jobs see that mark, and so does the
-next leader. A pin likewise stays in the record until the pool unpins the backup.
+A backup that disappears raises an alert, unless the pool has deleted it
+(docs/design/backups.md#s3). A job therefore marks a backup in the record before it deletes the
+backup. Other jobs see that mark, and so does the next leader. A pin likewise stays in the record
+until the pool unpins the backup.
 
 On S3, each listing reads the whole repository. A run therefore only adds each new backup to its
 record, and updates all records at its end.

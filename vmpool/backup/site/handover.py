@@ -4,7 +4,8 @@ In a switchover, the other pool needs the VM's final state, and must be sure tha
 runs here. After an unplanned failover, the other pool already runs the VM, and this pool's diverged
 VM must become a replica before a failback is possible.
 
-The other pool only requests the hand-over (`VM.switch_over`), and this pool executes it (ADR 52):
+The other pool only requests the hand-over (`VM.switch_over`), and this pool executes it
+(docs/design/backups.md#a-recovery-site):
 
 1. Block all starts of the VM.
 2. For a switchover, replicate once while the VM is still running, shut it down, and send the

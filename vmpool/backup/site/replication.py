@@ -1,4 +1,4 @@
-"""Site replication: writes the replicas of a VM to a pool at a recovery site (ADR 43).
+"""Site replication: writes the replicas of a VM to a pool at a recovery site.
 
 The recovery site needs a recent, consistent state of the VM, but the link to it is slow and may
 fail at any time. The age of the latest complete replica is the data that a failover loses, so the
@@ -20,6 +20,8 @@ Safety:
   (pool_master/core/rules/access/replicator.py). It cannot change or delete complete replicas (I31).
 - A remote VM that is not a replica is never overwritten. The remote pool is asked to convert it,
   and only if it is halted (I28).
+
+See docs/design/backups.md#a-recovery-site.
 """
 
 import time

@@ -7,7 +7,8 @@ tables are therefore written unchanged, and the data clusters are compressed and
 locations and reference counts are collected in temporary files, so memory does not grow with the
 disk. `write_tables` then updates the tables in place.
 
-The file is not a valid image before that. It is a draft, which no backup depends on yet (ADR 129).
+The file is not a valid image before that. It is a draft, which no backup depends on yet
+(docs/design/backups.md#compression).
 """
 
 import os

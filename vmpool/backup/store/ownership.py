@@ -1,4 +1,4 @@
-"""The owners of the backups in a store, which several pools and schedules may share (ADR 142).
+"""The owners of the backups in a store, which several pools and schedules may share.
 
 Retention deletes backups without asking. It must not delete or count the backups of another pool
 or schedule, although the names of schedules and even the UUIDs of VMs can be equal in two pools.
@@ -14,6 +14,8 @@ Safety:
 - A takeover is in the store, so the former owner sees it too. A backup that the former owner writes
   afterwards is its own.
 - Retention does not delete a backup whose owner is unknown.
+
+See docs/design/backups.md#owners.
 """
 
 from collections.abc import Iterable

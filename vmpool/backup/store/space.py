@@ -1,6 +1,8 @@
-"""Space claims for writes to a backup store or to an S3 staging directory (ADR 66).
+"""Space claims for writes to a backup store or to an S3 staging directory.
 
 Such a directory may share its file system with an SR or with the pool's event log.
+
+See docs/design/storage.md#free-space.
 """
 
 from collections.abc import Callable, Iterator

@@ -1,4 +1,4 @@
-"""The chains of disk images in a restic repository (ADR 128).
+"""The chains of disk images in a restic repository.
 
 Each image is one restic snapshot with one qcow2 file. A backup's tags refer to the top image of
 each disk, and the tags of an incremental image refer to its base. One listing of the repository
@@ -11,6 +11,8 @@ Safety:
   its end, all earlier images of the VM are retained.
 - An image without a backup may belong to a backup that is being written. It is retained until its
   writer has completed a later backup of the VM, or until it is abandoned (observations.py).
+
+See docs/design/backups.md#s3.
 """
 
 import zlib

@@ -1,4 +1,4 @@
-"""Decides whether a lock in a restic repository may be removed (ADR 142).
+"""Decides whether a lock in a restic repository may be removed.
 
 `restic unlock` removes a lock that is 30 minutes old, and a lock with this machine's host name
 whose PID does not exist here. Host names are not unique, so that can be the lock of a running
@@ -12,6 +12,8 @@ Safety:
   holder is gone. Every other lock must expire.
 - `restic unlock` has the unique name too, so it spares a lock that a machine with the same host
   name has created since the check. Without root, the name cannot be set, and only the check applies.
+
+See docs/design/backups.md#owners.
 """
 
 import os

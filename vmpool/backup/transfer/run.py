@@ -1,4 +1,4 @@
-"""The transfer engine that backups and site replication share (ADR 55).
+"""The transfer engine that backups and site replication share.
 
 A transfer must capture a consistent state of a running VM, send as little data as possible, and
 tolerate an interruption at any point.
@@ -17,6 +17,8 @@ Safety:
   if the base is no longer in a working snapshot or a replica, because it may then have changed.
 - Working snapshots are found by their target, so a later transfer also deletes the snapshots of a
   killed process.
+
+See docs/design/backups.md#the-engine.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,7 @@
-"""`vmpool backup restore`: restores one VM, or all VMs of a backup store (ADR 144)."""
+"""`vmpool backup restore`: restores one VM, or all VMs of a backup store.
+
+See docs/design/backups.md#after-a-total-loss.
+"""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

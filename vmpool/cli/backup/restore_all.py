@@ -1,4 +1,7 @@
-"""`vmpool backup restore --all`: restores the VMs of a store, and accounts for each one (ADR 144)."""
+"""`vmpool backup restore --all`: restores the VMs of a store, and accounts for each one.
+
+See docs/design/backups.md#after-a-total-loss.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,4 +1,7 @@
-"""`vmpool backup take-over`: makes this pool the owner of the backups in a store (ADR 142)."""
+"""`vmpool backup take-over`: makes this pool the owner of the backups in a store.
+
+See docs/design/backups.md#owners.
+"""
 
 from collections import Counter
 

@@ -1,7 +1,9 @@
-"""`vmpool inventory`: prints the VMs in the format of an Ansible inventory script (ADR 174).
+"""`vmpool inventory`: prints the VMs in the format of an Ansible inventory script.
 
 Ansible evaluates templates in an inventory on the administrator's computer. Of a guest's reports,
 only valid IP addresses are therefore used, and the texts that users choose are marked as unsafe.
+
+See docs/design/api.md#the-provider-and-the-inventory.
 """
 
 import json

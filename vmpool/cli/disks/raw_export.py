@@ -1,7 +1,9 @@
-"""Downloads the raw content of a disk without transferring its holes (ADR 178).
+"""Downloads the raw content of a disk without transferring its holes.
 
 A raw export contains every zero of the disk. The disk is therefore requested as qcow2, and decoded
 while it arrives.
+
+See docs/design/storage.md#sparse-disks.
 """
 
 import os

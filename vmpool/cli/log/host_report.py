@@ -1,8 +1,10 @@
-"""The program that answers one of a master's questions about a host's machine (ADR 169).
+"""The program that answers one of a master's questions about a host's machine.
 
 The agent runs it with its data directory and the request as arguments. It prints the response as
 JSON, without secrets. Agents start it by the name of this module, also after an update has replaced
 the package, so the name and the arguments must not change.
+
+See docs/design/monitoring.md#reports-of-hosts.
 """
 
 import os

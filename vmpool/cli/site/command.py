@@ -283,7 +283,8 @@ def select_replicas(
     A replica of another pool's VM is selected if it is in `names`, has one of `tags`, or
     `select_all` is set. A name is invalid if it does not identify such a replica. If there are
     several selectors, an invalid name is only printed and recorded as a failure in `attempts`.
-    Nested tags only cause a warning, because a failover shuts VMs down (ADR 145).
+    Nested tags only cause a warning, because a failover shuts VMs down
+    (docs/design/backups.md#schedules).
 
     Raises:
         UsageError: No selector was given.

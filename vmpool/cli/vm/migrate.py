@@ -1,4 +1,7 @@
-"""`vmpool vm migrate`: moves a VM to another host. The pool decides what that needs (ADR 152)."""
+"""`vmpool vm migrate`: moves a VM to another host. The pool decides what that needs.
+
+See docs/design/migration.md#mirrored-disks.
+"""
 
 from dataclasses import replace
 from pathlib import Path

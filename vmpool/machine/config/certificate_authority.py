@@ -4,8 +4,9 @@ Each service of a machine has its own certificate (service_keys.py). Service key
 machine.
 
 Each master renews the CA certificate, with the same key, when half of its lifetime has passed. All
-machines use the renewal that expires last (ADR 25). The validity of a renewed CA certificate and of
-the certificate revocation list (CRL) starts at a time that does not depend on the current clock.
+machines use the renewal that expires last (docs/design/access-control.md#machines-and-keys). The
+validity of a renewed CA certificate and of the certificate revocation list (CRL) starts at a time
+that does not depend on the current clock.
 """
 
 import secrets

@@ -6,7 +6,7 @@ because a cross-pool migration exchanges one CA certificate, for both libvirt an
 Instead of serverAuth and clientAuth, the certificate has a private extended key usage, so OpenSSL,
 Go (nats-server) and browsers reject it in both roles. QEMU ignores an extended key usage that is
 not critical. So does libvirt, which therefore gets a revocation list that contains QEMU's
-certificates. See ADR 72.
+certificates. See docs/design/access-control.md#machines-and-keys.
 """
 
 from collections.abc import Mapping

@@ -1,6 +1,8 @@
-"""`vmpool doctor`: checks the file systems of SRs and backup stores (ADR 162).
+"""`vmpool doctor`: checks the file systems of SRs and backup stores.
 
 Only child processes access the directories, because a share blocks while its server is down.
+
+See docs/design/installation.md#one-configuration.
 """
 
 import json

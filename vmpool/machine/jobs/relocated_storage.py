@@ -1,4 +1,7 @@
-"""Updates the plan's shared storage after SR.relocate, so that all agents follow (ADR 163)."""
+"""Updates the plan's shared storage after SR.relocate, so that all agents follow.
+
+See docs/design/storage.md#relocation.
+"""
 
 import asyncio
 from typing import Final

@@ -1,4 +1,4 @@
-"""Keeps the pool's services able to write when the system disk is full (ADR 114).
+"""Keeps the pool's services able to write when the system disk is full.
 
 Problem: the agent stops guests before they fill the system disk, but any other program can fill it.
 The master and nats-server then exit, and nothing can be deleted through the API.
@@ -9,6 +9,8 @@ still writing does not get all of them within seconds. The ballast is restored b
 use the disk again.
 
 The machine service also raises the alert for a master without an agent, which has no conditions.
+
+See docs/design/placement.md#the-system-disk.
 """
 
 import asyncio

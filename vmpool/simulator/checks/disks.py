@@ -126,7 +126,8 @@ class DiskChecks:
         Missing suspend images, missing base images and overdue merges are also reported.
         """
         pool, stored = self._checks.pool, self._keys_in_known_srs()
-        # The capture of a host that has died stays until its disk's next snapshot (ADR 130).
+        # The capture of a host that has died stays until its disk's next snapshot
+        # (docs/design/storage.md#ceph).
         present = {key.partition("|")[2] for key in stored if not key.endswith(CAPTURED)} - {MARKER}
         known = {vdi.location for vdi in pool.vdis.values() if not vdi.missing}
         partial = {key.partition("|")[2] for key in stored if self._is_partial(key)}

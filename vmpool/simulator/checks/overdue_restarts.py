@@ -3,8 +3,10 @@
 Whether a guest runs and whether a host is healthy is read from the simulated machines, and not from
 the conditions that the pool has recorded. A VM may wait while fencing is impossible:
 
-- Its old guest's writes may still reach storage that cannot refuse them (ADR 113).
-- A live host has an operation on it, and cannot prove that the operation has ended (ADR 112).
+- Its old guest's writes may still reach storage that cannot refuse them
+  (docs/design/storage-fencing.md#a-live-host-loses-its-storage).
+- A live host has an operation on it, and cannot prove that the operation has ended
+  (docs/design/host-health.md#a-hung-libvirtd).
 """
 
 from typing import Final

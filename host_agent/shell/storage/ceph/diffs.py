@@ -1,4 +1,4 @@
-"""Finds the blocks of an RBD image that hold data, or differ from another image (ADR 131).
+"""Finds the blocks of an RBD image that hold data, or differ from another image.
 
 Problem: an incremental export must read only the blocks that changed between two disks. RBD
 compares only two snapshots of one image, but every VDI is an image of its own (images.py).
@@ -12,6 +12,8 @@ Safety: a list may contain unchanged blocks, because their content is read from 
 - Changes come from the OSDs' records of each object. Fast-diff would report 4 MiB for each write.
 - Every extent counts, whether Ceph calls it data or a hole. Ceph 16 confuses the two after a discard.
 - No diff crosses the creation of a clone. It would omit the discards that hide data of the parent.
+
+See docs/design/storage.md#ceph.
 """
 
 import asyncio

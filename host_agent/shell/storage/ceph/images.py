@@ -1,4 +1,4 @@
-"""Creates, snapshots, clones and deletes the RBD images of an SR (ADR 130).
+"""Creates, snapshots, clones and deletes the RBD images of an SR.
 
 Problem: Ceph cannot delete an image whose snapshots have clones, but users delete disks in any
 order. No `rbd` command is atomic, not even a rename, and the agent may be killed during any of them.
@@ -16,6 +16,8 @@ Safety: Ceph itself refuses to remove an image that has clones, and retains a re
 its clones. No race between hosts can therefore destroy data. A marker is created before the steps
 that it covers, and is removed after them, so a repeated call finds the unfinished work. Only images
 and snapshots with the names above are ever changed.
+
+See docs/design/storage.md#ceph.
 """
 
 import errno

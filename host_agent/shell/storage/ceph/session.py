@@ -1,4 +1,4 @@
-"""The exchange between this host and the leader about one SR in Ceph (ADR 133).
+"""The exchange between this host and the leader about one SR in Ceph.
 
 Problem: the pool can blocklist only clients that it knows. Ceph forgets a silent watcher after 30 s,
 and a client that has not written lately does not own the image's lock.
@@ -13,6 +13,8 @@ Safety:
 - `record` succeeds only through a request that has both the clients and a granted claim. A host
   that is declared dead before that request gets no grant, and one declared dead later is blocklisted.
 - Nothing here runs in the lease's loop, and a hanging order delays no other claim.
+
+See docs/design/storage-fencing.md#ceph.
 """
 
 import asyncio

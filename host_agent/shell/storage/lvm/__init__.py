@@ -1,1 +1,4 @@
-"""Disks in LVM volume groups, on local disks or on a shared LUN (ADR 93)."""
+"""Disks in LVM volume groups, on local disks or on a shared LUN.
+
+See docs/design/storage.md#lvm.
+"""

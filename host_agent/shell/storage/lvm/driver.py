@@ -1,4 +1,4 @@
-"""The storage driver for LVM volume groups, on local disks or on a shared LUN (ADR 93).
+"""The storage driver for LVM volume groups, on local disks or on a shared LUN.
 
 Each logical volume holds one qcow2 or raw image, and snapshots are qcow2 overlays. A writable image
 has a volume of its full size. The volume of a read-only image shrinks to the image's content, and
@@ -6,6 +6,8 @@ is extended again before the image is written.
 
 No disk shows the previous content of its extents: a raw volume is zeroed, and a qcow2 image never
 reads a cluster that it has not written. volume_groups.py describes the protocol between hosts.
+
+See docs/design/storage.md#lvm.
 """
 
 import asyncio

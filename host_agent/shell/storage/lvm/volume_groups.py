@@ -1,4 +1,4 @@
-"""Allocates, activates, resizes and removes the logical volumes of SRs (ADR 93).
+"""Allocates, activates, resizes and removes the logical volumes of SRs.
 
 Problem: LVM does not know that several hosts share a volume group. Concurrent changes destroy its
 metadata, and a mapping that outlives its volume writes into another disk. New extents also contain
@@ -12,6 +12,8 @@ Safety: a claim is released only after the kernel has removed the mapping, which
 any I/O is in flight. Every decision about a change is made under the lock, from metadata that was
 read under the lock. A draft is claimed from before its creation until it is complete, so a draft
 that no host has claimed is abandoned.
+
+See docs/design/storage.md#lvm.
 """
 
 import asyncio

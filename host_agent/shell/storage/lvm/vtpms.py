@@ -1,8 +1,10 @@
-"""The copies of TPM state in SRs on shared LUNs, with one small volume for each VM (ADR 94).
+"""The copies of TPM state in SRs on shared LUNs, with one small volume for each VM.
 
 A volume is claimed and activated like a disk, so storage fencing covers it too. The volume of a
 running guest stays active, so that its copies need no leader. A volume becomes complete only after
 it has a valid record. A volume without one is therefore damaged, and never counts as an empty TPM.
+
+See docs/design/storage.md#luns.
 """
 
 from collections.abc import Awaitable, Callable

@@ -1,4 +1,7 @@
-"""API methods that configure the pool's LDAP directory or Active Directory (ADR 73)."""
+"""API methods that configure the pool's LDAP directory or Active Directory.
+
+See docs/design/access-control.md#users.
+"""
 
 import re
 from collections.abc import Mapping

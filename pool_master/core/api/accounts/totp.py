@@ -1,7 +1,9 @@
-"""API methods for two-factor authentication (TOTP) of local accounts (ADRs 73 and 126).
+"""API methods for two-factor authentication (TOTP) of local accounts.
 
 The shell answers most of them, because they need the masters' secret store or the registry of
 masters.
+
+See docs/design/access-control.md#users.
 """
 
 from dataclasses import dataclass, field

@@ -1,7 +1,9 @@
-"""Builds the events that record disclosures and denials, with the object and its VM (ADR 85).
+"""Builds the events that record disclosures and denials, with the object and its VM.
 
 A client's text never reaches an event. An object is recorded only if it exists, and then by its own
 reference.
+
+See docs/design/audit-log.md#disclosures-and-denials.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Checks the effect of every call against the roles of protected settings (I37, ADR 70).
+"""Checks the effect of every call against the roles of protected settings (I37).
 
 A role check in a setter does not cover `create`, an import, or an API method that is added later.
 This module therefore applies a call's events to a fork of the pool, and compares each changed
@@ -7,6 +7,8 @@ record with its previous state. The check does not depend on the method, so no m
 Methods that copy or import a VM remove forbidden settings themselves and report that
 (rules/copying/adjustments.py, rules/copying/inheritance.py). If such a method misses a setting, the
 call fails here.
+
+See docs/design/access-control.md#authorization-by-effect.
 """
 
 from collections.abc import Iterator, Sequence

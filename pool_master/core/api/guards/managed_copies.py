@@ -1,4 +1,4 @@
-"""Keeps users below pool-operator from changing replicas and working snapshots (I51, ADR 146).
+"""Keeps users below pool-operator from changing replicas and working snapshots (I51).
 
 authorization.py applies this check to the effect of every call, so it also covers methods that are
 added later. Users can read, clone and label any managed copy.
@@ -7,6 +7,8 @@ added later. Users can read, clone and label any managed copy.
 - The other managed copies are snapshots of this pool's VMs. Users cannot change their disks and
   drives. They can delete them, because they could otherwise not delete their own VMs.
 - A VM that is being handed over to another pool becomes a replica. Users cannot unblock its start.
+
+See docs/design/backups.md#copies-and-networks.
 """
 
 from collections.abc import Iterator

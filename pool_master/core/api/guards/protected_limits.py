@@ -1,8 +1,10 @@
-"""Keeps users below pool-operator from lifting or bypassing a protected rate limit (I37, ADR 115).
+"""Keeps users below pool-operator from lifting or bypassing a protected rate limit (I37).
 
 A limit on one device is useless if the VM can use another device instead. A VM with a protected
 limit on a VIF therefore keeps all its VIFs, and one with such a limit on a VBD keeps all its disks.
 authorization.py applies these checks to the effect of every call.
+
+See docs/design/guests.md#rate-limits.
 """
 
 from collections.abc import Sequence

@@ -1,8 +1,8 @@
 """Backup schedules: the API method that edits them, and their due times.
 
 No two schedules share a target location. Each schedule has its own working snapshot of a VM, and
-deletes only the backups that it owns (ADR 142). A schedule can therefore neither delete nor depend
-on the data of another schedule or pool.
+deletes only the backups that it owns (docs/design/backups.md#owners). A schedule can therefore
+neither delete nor depend on the data of another schedule or pool.
 """
 
 import re

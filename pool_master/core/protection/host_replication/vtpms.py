@@ -1,4 +1,4 @@
-"""Replicates and fails over TPM state that is stored only on the VM's host (ADR 110).
+"""Replicates and fails over TPM state that is stored only on the VM's host.
 
 Problem: a replica's encrypted disks are useless without the TPM state of the same instant. A host
 stores that state under the UUID of its VM or snapshot, and it must never enter the event log. A
@@ -19,6 +19,8 @@ Safety:
 - No host gets a command for an heir before its state has arrived (reconciler/commands.py).
 - State is never copied to a UUID under which the host has yet to hand over or delete other state.
 - Every copy has a VTPM or an entry from before its first write, so that a host finally deletes it.
+
+See docs/design/guests.md#tpm-state.
 """
 
 from collections.abc import Iterator

@@ -1,7 +1,9 @@
-"""Chooses the SR of the storage heartbeat, if the hosts' configuration has none (ADR 163).
+"""Chooses the SR of the storage heartbeat, if the hosts' configuration has none.
 
 The choice cannot cause split brain. A host relies on the heartbeat only if every peer has
 acknowledged one of its own requests there, so hosts that use different SRs merely get no promises.
+
+See docs/design/storage.md#relocation.
 """
 
 from pool_master.core.log import events as ev

@@ -1,4 +1,4 @@
-"""Updates the space usage of disks and SRs from the periodic reports of hosts (ADR 122).
+"""Updates the space usage of disks and SRs from the periodic reports of hosts.
 
 Guests write to their disks between storage operations. A host is trusted only about the images of
 its own guests and their SR.
@@ -6,6 +6,8 @@ its own guests and their SR.
 Decisions compare sizes with free space, so a change is recorded immediately only if it is large, or
 if the SR has little free space. Smaller changes wait for a report with `is_refresh`, and the
 smallest are never recorded.
+
+See docs/design/event-log.md#measurements.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Who may change replicas and working snapshots, the copies that jobs manage (I51, ADR 146).
+"""Who may change replicas and working snapshots, the copies that jobs manage (I51).
 
 An incremental backup or replica contains only the differences from a snapshot. If that snapshot
 changes, all later restore points are wrong, and no checksum shows it. A replica that a user has
@@ -6,6 +6,8 @@ changed fails over with the wrong data, or runs at both sites.
 
 This module has the checks for writes, which reach the hosts without changing a record.
 api/guards/managed_copies.py checks the changes of records.
+
+See docs/design/backups.md#copies-and-networks.
 """
 
 from typing import Final

@@ -3,7 +3,8 @@
 A vm-admin may create a VM, but may not protect it by high availability or lift a VIF lock. A field
 declares such a role in its annotation (`constructor(doc, role=...)`), and a key of `other_config`
 in `KEY_ROLES`. This module finds these settings in a record, compares them and resets them.
-api/guards/authorization.py applies the comparison to the effect of every call (I37, ADR 70).
+api/guards/authorization.py applies the comparison to the effect of every call (I37,
+docs/design/access-control.md#authorization-by-effect).
 """
 
 import functools

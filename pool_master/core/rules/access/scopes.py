@@ -1,9 +1,9 @@
 """Scopes, which limit a subject's role to some VMs.
 
 A scope is a list of selectors: `tag:web`, `folder:/shop` or `group:UUID`. A folder includes its
-subfolders, but a tag does not include nested tags (ADR 145). Only a pool-admin may move a VM into
-or out of a selector that is in some subject's scope (I32), and a revert does neither. A disk
-without a VM matches the selector in its `other_config:scope`.
+subfolders, but a tag does not include nested tags (docs/design/backups.md#schedules). Only a
+pool-admin may move a VM into or out of a selector that is in some subject's scope (I32), and a
+revert does neither. A disk without a VM matches the selector in its `other_config:scope`.
 """
 
 from collections.abc import Collection, Iterable, Mapping

@@ -1,10 +1,12 @@
-"""Which conditions of a host affect a VM, and which of them exclude the host (ADR 111).
+"""Which conditions of a host affect a VM, and which of them exclude the host.
 
 placement.py applies these rules to every start and migration:
 
 - A host is excluded if the VM cannot work there (`Effect.BLOCKED`).
 - A VM that has no host starts on a degraded host only if no better host can take it now.
 - A running VM never migrates into a degradation that its own host does not have.
+
+See docs/design/host-health.md#conditions.
 """
 
 import shlex

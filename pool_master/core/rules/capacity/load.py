@@ -1,4 +1,4 @@
-"""The measured CPU load of hosts, and the definition of an overloaded host (ADR 95).
+"""The measured CPU load of hosts, and the definition of an overloaded host.
 
 Placement counts a VM without a measurement with all its VCPUs. Overload is decided only on
 measurements, so that a mass restart does not make a host overloaded. A measurement counts only on
@@ -6,6 +6,8 @@ the host that made it, and only while that host is reachable.
 
 Loads of hosts are fractions of their CPUs. Loads of VMs are in percent of one CPU, as in
 placement.py.
+
+See docs/design/placement.md#load-balancing.
 """
 
 from collections.abc import Iterable

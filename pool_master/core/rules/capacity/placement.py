@@ -2,7 +2,7 @@
 
 Placement never uses measured free memory (XenAPI reference 1.6), only the memory committed
 (promised) to VMs, out of the host's `allocatable_memory`. That amount can shrink below the
-committed memory, which only prevents further commitments (ADR 114).
+committed memory, which only prevents further commitments (docs/design/placement.md#memory).
 
 A VM counts on every host on which it resides or holds a reservation. A migrating VM therefore
 counts twice, and a starting VM counts from the acceptance of its operation (I8). Memory that is
@@ -105,7 +105,7 @@ from shared.xenapi.virtual_hardware import HARDWARE_3_CAPABILITY
 
 MIB: Final = 1024 * 1024
 # QEMU's own memory: a fixed minimum for its heap, threads, firmware and video memory, plus a
-# fraction of the guest's maximum for page tables and caches (ADR 114).
+# fraction of the guest's maximum for page tables and caches (docs/design/placement.md#memory).
 OVERHEAD_FLOOR: Final = 64 * MIB
 OVERHEAD_SHARE: Final = 128
 # With less memory, QEMU's firmware cannot fit its tables, and no guest reaches its boot loader.
@@ -141,10 +141,11 @@ def memory_needed(vm: Vm) -> int:
 def guaranteed_memory(vm: Vm) -> int:
     """Return the guest memory that the pool reserves for the VM (bytes).
 
-    QEMU does not enforce a balloon target, so a guest can always use its static maximum (ADR 75).
-    An operator's `memory_overcommit` lowers the reservation, but not below the dynamic minimum.
-    While that minimum or the VM's size is being changed, the higher value counts. A guest with a
-    PCI device cannot be overcommitted, because its host locks all its memory for DMA.
+    QEMU does not enforce a balloon target, so a guest can always use its static maximum
+    (docs/design/placement.md#memory). An operator's `memory_overcommit` lowers the reservation, but
+    not below the dynamic minimum. While that minimum or the VM's size is being changed, the higher
+    value counts. A guest with a PCI device cannot be overcommitted, because its host locks all its
+    memory for DMA.
     """
     config, limit = vm.config, vm.config.memory_static_max
     if vm.memory_overcommit and not (vm.attached_PCIs or requests_devices(config)):

@@ -6,10 +6,10 @@ VM.platform. A VM keeps it for as long as it is the same VM, and a clone or copy
 
 systemd-networkd derives its DHCP client ID from /etc/machine-id, which a clone shares with the
 original, so both would get the same lease. The seed's vendor data therefore makes networkd identify
-by MAC address (ADR 84).
+by MAC address (docs/design/guests.md#cloud-init-and-images).
 
 The user, the password and the installation of the guest agent are vendor data too. The user data
-thus reaches the guest unchanged, and overrides them (ADR 166).
+thus reaches the guest unchanged, and overrides them (docs/design/guests.md#cloud-init-and-images).
 """
 
 import json

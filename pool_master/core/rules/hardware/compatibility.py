@@ -2,7 +2,8 @@
 
 A new guest gets only the features that all hosts offer, so that it can migrate to any of them, as
 in a XenServer pool. A guest that was booted with more features can run or resume only on hosts that
-have them, until it is shut down. A VM keeps the machine type of its first boot (ADR 46).
+have them, until it is shut down. A VM keeps the machine type of its first boot
+(docs/design/migration.md#cpu-features-and-machine-types).
 """
 
 import re
@@ -93,7 +94,10 @@ class BootPreferences(NamedTuple):
 
 
 def boot_preferences(config: VmConfig) -> BootPreferences:
-    """Return the VM's pinned machine type, and whether the GRUB image should boot it (ADR 157)."""
+    """Return the VM's pinned machine type, and whether the GRUB image should boot it.
+
+    See docs/design/guests.md#foreign-guests.
+    """
     has_other_loader = config.HVM_boot_policy or config.PV_kernel or has_uefi(config)
     wants_grub = not has_other_loader and is_pygrub(config.PV_bootloader)
     return BootPreferences(pinned_machine_type(config), wants_grub)

@@ -1,8 +1,9 @@
 """The hardware version of a VM: which VMs get the current one, and when it may change.
 
 `platform:hardware-version` selects a VM's default devices, so that an update of vmpool never changes
-the hardware of an existing VM (ADR 78). A VM without the key has version 1. No VM gets
-version 3 until all hosts support it (ADR 181).
+the hardware of an existing VM (docs/design/guests.md#hardware-versions). A VM without the key has
+version 1. No VM gets version 3 until all hosts support it
+(docs/design/guests.md#hardware-versions).
 """
 
 from collections.abc import Mapping

@@ -1,4 +1,4 @@
-"""PCI passthrough: the devices that a VM requests, and those that a host can give it (ADR 134).
+"""PCI passthrough: the devices that a VM requests, and those that a host can give it.
 
 Problem: a device can serve only one guest, and a guest must never get hardware that was not meant
 for it.
@@ -10,6 +10,8 @@ Mechanism: the unit of assignment is a `Card`. A VM's settings request cards by 
 Safety: the choice is in the event log before any host sees it, so concurrent starts and later
 leaders find the card taken (I45). A release applies to one piece of hardware. A requested address
 stays bound to the hardware of the VM's first start with it.
+
+See docs/design/guests.md#pci-devices.
 """
 
 from collections import Counter

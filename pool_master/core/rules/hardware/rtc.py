@@ -2,7 +2,8 @@
 
 The RTC behaves like a battery-backed one: once the guest has set it, only the guest changes it. The
 pool must not shift it for daylight saving time. Windows does that itself, also at its first boot
-after the change, so the clock would move twice (Microsoft KB 899855, ADR 79).
+after the change, so the clock would move twice (Microsoft KB 899855,
+docs/design/guests.md#clocks-mtu-and-sleep).
 """
 
 from datetime import datetime

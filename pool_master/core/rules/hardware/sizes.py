@@ -1,8 +1,10 @@
-"""The size of a VM: the settings that it consists of, and the headroom of a new domain (ADR 81).
+"""The size of a VM: the settings that it consists of, and the headroom of a new domain.
 
 `memory_static_max` and `VCPUs_max` always describe what the guest can use. Headroom exists only in
 the domain's definition, and a pending size only in `Vm.pending_size`. Placement and the failover
 plan therefore count neither.
+
+See docs/design/guests.md#sizes.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,8 @@
 """Decides which hosts can run VMs with a VTPM, and which hosts can access its state.
 
-A VTPM stores its state in a shared SR, or in the hosts' VTPM directory (ADR 110). Only hosts that
-have plugged that SR can use the VTPM. The state moves to another shared SR with the VM's disks.
+A VTPM stores its state in a shared SR, or in the hosts' VTPM directory
+(docs/design/guests.md#tpm-state). Only hosts that have plugged that SR can use the VTPM. The state
+moves to another shared SR with the VM's disks.
 
 If the VTPM directory is local to each host, a VM with its state there must have a disk on a
 non-shared SR. Otherwise the VM could start on a host that lacks the state, and fail.

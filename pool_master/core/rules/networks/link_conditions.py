@@ -1,4 +1,7 @@
-"""The rules for host conditions whose cause a PIF records, such as a lost uplink (ADR 159)."""
+"""The rules for host conditions whose cause a PIF records, such as a lost uplink.
+
+See docs/design/host-health.md#conditions.
+"""
 
 import shlex
 

@@ -1,6 +1,8 @@
-"""Selects the network that carries migrations and replication between two hosts (ADR 116).
+"""Selects the network that carries migrations and replication between two hosts.
 
 A chosen network is either used or refused. Its traffic never falls back to another network.
+
+See docs/design/migration.md#network-bandwidth-and-stalls.
 """
 
 from ipaddress import IPv4Address

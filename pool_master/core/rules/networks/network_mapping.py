@@ -1,7 +1,8 @@
 """Maps a network that a VM used in another pool, or in the past, to a network of this pool.
 
 A wrong match connects a guest to a network that the user did not select, whereas a missing match
-only isolates the guest or fails with an error. A match must therefore be unambiguous (ADR 146).
+only isolates the guest or fails with an error. A match must therefore be unambiguous
+(docs/design/backups.md#copies-and-networks).
 
 A bridge name alone is no evidence: `br0` can be the DMZ in one pool and the hosts' network in
 another. It counts only between networks that no user has named.

@@ -1,4 +1,4 @@
-"""Extends a VM's deletion protection to its disks and its TPM (I54, ADR 149).
+"""Extends a VM's deletion protection to its disks and its TPM (I54).
 
 A VM, template or snapshot has deletion protection if `destroy` is in its `blocked_operations`. Its
 disks can then be neither deleted nor forgotten. They cannot be detached either, because a detached
@@ -6,6 +6,8 @@ disk would have no protection.
 
 The predicates in rules/allowed call these functions. Merges, moves and failovers replace a disk's
 images without asking them, and therefore work as for any other VM.
+
+See docs/design/access-control.md#authorization-by-effect.
 """
 
 from collections.abc import Iterable

@@ -1,7 +1,9 @@
-"""Chooses the format in which one host sends a disk, or its changes, to another (ADR 154).
+"""Chooses the format in which one host sends a disk, or its changes, to another.
 
 The agent of release 0.2.0 knows only VHD. It would answer a request for a qcow2 delta with an
 ordinary qcow2 image, so such a request must go only to a host with the capability.
+
+See docs/design/storage.md#qcow2-deltas.
 """
 
 from pool_master.core.rules.storage.disks import hosts_with_access

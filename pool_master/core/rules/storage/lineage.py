@@ -1,10 +1,12 @@
-"""The lineage of images: the part of an image's name that identifies its disk (ADR 141).
+"""The lineage of images: the part of an image's name that identifies its disk.
 
 A live snapshot, a move, a revert and a replica each give a disk's data a new image. Only the event
 log says which image that is, so a restored pool would not find it. The new image's name therefore
 ends with the same 12 digits as the name of the image that it succeeds. Snapshots and clones are
 other disks, and get a lineage of their own. The name of a replica also has a mark, because a
 replica is older than its disk unless the VM has failed over.
+
+See docs/design/event-log.md#disks-after-a-restore.
 """
 
 from typing import Final

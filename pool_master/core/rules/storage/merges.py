@@ -1,4 +1,4 @@
-"""Decides which images of a disk chain to merge (coalesce), how, and when to retry (ADR 64).
+"""Decides which images of a disk chain to merge (coalesce), how, and when to retry.
 
 Deleting a snapshot leaves its base image in the chain, where it costs space and slows down access.
 An unmanaged image with exactly one child is unnecessary, because no disk reads it except through
@@ -6,6 +6,8 @@ that child. Either the child is committed into the image, or the image is pulled
 
 Safety: neither kind of merge changes the data that any disk reads, or which images lie between two
 snapshots. An image is not merged while it may have a child that the log does not know.
+
+See docs/design/storage.md#merges.
 """
 
 from collections.abc import Iterator
@@ -88,7 +90,8 @@ def plan_merge(pool: Pool, lower: Vdi, *, is_live: bool) -> MergePlan | None:
     is never committed, and libvirt can pull only into the active image. Between two backing images,
     the plan is a commit, unless the chain is at rest and a pull copies less than half as much and
     has not failed repeatedly. A live merge of backing images is a pull only to complete an earlier
-    one (`_may_be_pulled`). The setting LIVE_PULL can forbid a live pull into a disk (ADR 140).
+    one (`_may_be_pulled`). The setting LIVE_PULL can forbid a live pull into a disk
+    (docs/design/storage.md#merges).
     """
     upper = only_child(pool, lower)
     if upper is None or (lower.format, upper.format) != (QCOW2, QCOW2):

@@ -1,6 +1,8 @@
-"""Recognizes and avoids the live pulls that a bug in QEMU can affect (ADR 140).
+"""Recognizes and avoids the live pulls that a bug in QEMU can affect.
 
 QEMU crashes if another tool reads disk statistics from libvirt at the end of a pull.
+
+See docs/design/storage.md#merges.
 """
 
 import re

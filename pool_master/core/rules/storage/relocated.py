@@ -1,7 +1,9 @@
-"""Keeps hosts away from the former location of the storage in their configuration (ADR 163).
+"""Keeps hosts away from the former location of the storage in their configuration.
 
 An agent's `storage_directory` also holds TPM state, which it finds without a PBD. After SR.relocate,
 that directory may be an outdated copy until the agent has restarted with a new configuration.
+
+See docs/design/storage.md#relocation.
 """
 
 from collections.abc import Iterable

@@ -1,4 +1,7 @@
-"""The pool's estimates of disk data, for hosts that cannot read the disk themselves (ADR 66)."""
+"""The pool's estimates of disk data, for hosts that cannot read the disk themselves.
+
+See docs/design/storage.md#free-space.
+"""
 
 from pool_master.core.rules.storage.disks import layers_of
 from pool_master.core.rules.storage.sr_types import type_of

@@ -1,4 +1,4 @@
-"""The rule of storage fencing: which other hosts keep a host from using a volume now (ADR 92).
+"""The rule of storage fencing: which other hosts keep a host from using a volume now.
 
 Problem: the end of a guest or of a lease does not end a host's writes. A write that the kernel has
 queued reaches the LUN whenever a path returns, and a stale mapping writes into whichever volume has
@@ -7,10 +7,13 @@ its extents by then.
 Mechanism: the event log records the volumes that each host may have mapped, and the holder of each
 SR's metadata lock. The functions here list the records that conflict with a request. Starts,
 restarts, imports, merges and deletions all depend on them, because a host maps, resizes or removes
-a volume only with the leader's grant. The same holds for the RBD images that a host opens (ADR 133).
+a volume only with the leader's grant. The same holds for the RBD images that a host opens
+(docs/design/storage-fencing.md#ceph).
 
 Safety: a conflict ends only when its holder reports that it has let go, or has been fenced. No
 function here reads a clock.
+
+See docs/design/storage-fencing.md#shared-luns.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
@@ -91,8 +94,10 @@ def is_dead(pool: Pool, access: SrAccess) -> bool:
 def may_fence(pool: Pool, conflict: Conflict) -> bool:
     """Return whether the holder's key may be revoked to end this conflict (I42).
 
-    The holder must be dead, with one exception (ADR 113): it reports that it has no path to the LUN,
-    and the volume belongs to a VM whose guest was confirmed as stopped after a storage loss.
+    The holder must be dead, with one exception
+    (docs/design/storage-fencing.md#a-live-host-loses-its-storage): it reports that it has no path
+    to the LUN, and the volume belongs to a VM whose guest was confirmed as stopped after a storage
+    loss.
 
     In Ceph, only the conflict's volume is revoked. The exception there is a host whose hypervisor
     is impaired, because it cannot find out that it has closed a volume that no guest needs.
@@ -224,7 +229,8 @@ def is_needed(pool: Pool, holder: SrAccess, name: str) -> bool:
 def _may_write_together(pool: Pool, own: SrAccess, holder: SrAccess, name: str) -> bool:
     """Return whether both hosts may map a volume for writing that a guest of the holder uses.
 
-    During a live migration, QEMU lets only one of the two hosts write (ADR 22).
+    During a live migration, QEMU lets only one of the two hosts write
+    (docs/design/migration.md#the-hand-over).
     """
     for vm in _guests_of(pool, holder.host):
         disks = (pool.vdis.get(vbd.config.VDI) for vbd in vbds_of_vm(pool, vm.ref))

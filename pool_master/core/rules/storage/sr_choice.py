@@ -1,4 +1,7 @@
-"""Chooses the SRs that receive disks on a host, for migrations and installations (ADR 152)."""
+"""Chooses the SRs that receive disks on a host, for migrations and installations.
+
+See docs/design/migration.md#mirrored-disks.
+"""
 
 from collections import Counter
 from collections.abc import Sequence

@@ -2,8 +2,8 @@
 
 A `Replication` is in one of four states, and each state has only the data that is valid in it. A
 transition is a method of the states that permit it. The decisions in protection/host_replication
-choose the transition, and an event stores its result, so that a new leader can continue. ADR 40
-has the state table.
+choose the transition, and an event stores its result, so that a new leader can continue. The state
+table is in docs/design/backups.md#replicas-on-another-host.
 
 No transition forgets a snapshot or disk of an incomplete replica: such objects move to `unused`.
 The exception is `rewound`.

@@ -1,7 +1,9 @@
-"""The image catalog, and the templates that the pool has downloaded from it (ADR 165).
+"""The image catalog, and the templates that the pool has downloaded from it.
 
 A catalog name resolves to the template whose `catalog_image` has that name. No API method sets this
 field, and no clone or import inherits it. A user therefore cannot substitute another template.
+
+See docs/design/guests.md#cloud-init-and-images.
 """
 
 import re

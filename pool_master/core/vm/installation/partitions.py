@@ -1,7 +1,9 @@
-"""Chooses the firmware and the devices for a disk image from its partition table (ADR 175).
+"""Chooses the firmware and the devices for a disk image from its partition table.
 
 The table is untrusted. Only the disk's first HEAD_BYTES are examined, by slicing, so no content can
 cause an error or much work. A table that is not understood leaves the defaults unchanged.
+
+See docs/design/storage.md#imports-from-other-hypervisors.
 """
 
 import struct

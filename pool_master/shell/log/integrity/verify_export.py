@@ -11,7 +11,7 @@ Safety:
 - The signature of an export is marked as such, so a periodic checkpoint cannot be attached to a
   truncated export in its place.
 - A forger with a master's key chooses every number and time in the export. None of them excuses a
-  checkpoint: each given checkpoint must match a record (ADR 125).
+  checkpoint: each given checkpoint must match a record (docs/design/audit-log.md#evidence).
 - The lines are read once. A caller that needs the records gets them from that pass.
 """
 

@@ -1,4 +1,7 @@
-"""Commands reach the pool only through `PoolClient`, which needs only one address (ADR 160)."""
+"""Commands reach the pool only through `PoolClient`, which needs only one address.
+
+See docs/design/access-control.md#certificates-and-forwarding.
+"""
 
 import re
 

@@ -1,4 +1,7 @@
-"""`abort_merges` returns only when the domain has no merge left (ADR 140)."""
+"""`abort_merges` returns only when the domain has no merge left.
+
+See docs/design/storage.md#merges.
+"""
 
 from dataclasses import dataclass
 

@@ -1,4 +1,7 @@
-"""Waking a guest never continues one that was stopped on purpose (I1, ADR 109)."""
+"""Waking a guest never continues one that was stopped on purpose (I1).
+
+See docs/design/guests.md#clocks-mtu-and-sleep.
+"""
 
 import json
 from collections.abc import AsyncIterator, Callable

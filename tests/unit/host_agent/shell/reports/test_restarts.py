@@ -1,4 +1,7 @@
-"""A new agent continues each condition whose probe depends on earlier results (ADR 159)."""
+"""A new agent continues each condition whose probe depends on earlier results.
+
+See docs/design/host-health.md#conditions.
+"""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,7 @@
-"""The pool expects a bridge's uplink until an operator accepts its removal (ADR 159)."""
+"""The pool expects a bridge's uplink until an operator accepts its removal.
+
+See docs/design/host-health.md#a-hung-qemu.
+"""
 
 from typing import Final
 

@@ -1,4 +1,8 @@
-"""A VM keeps its machine type, and the pool records the hardware of existing VMs (ADR 46, 77)."""
+"""A VM keeps its machine type, and the pool records the hardware of existing VMs.
+
+See docs/design/migration.md#cpu-features-and-machine-types and
+docs/design/guests.md#device-addresses.
+"""
 
 from typing import Any, Final
 

@@ -1,4 +1,7 @@
-"""Hosts reserve all the memory that a guest can use, unless an operator allows less (ADR 75)."""
+"""Hosts reserve all the memory that a guest can use, unless an operator allows less.
+
+See docs/design/placement.md#memory.
+"""
 
 from typing import Any, Final
 

@@ -1,4 +1,7 @@
-"""A catalog name leads only to an image that the pool has downloaded and verified (ADR 165)."""
+"""A catalog name leads only to an image that the pool has downloaded and verified.
+
+See docs/design/guests.md#cloud-init-and-images.
+"""
 
 import asyncio
 import hashlib
