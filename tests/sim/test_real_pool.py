@@ -19,6 +19,7 @@ from pool_master.core.log.live_events import VmBecameReady
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
+from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from tests.sim.installed_pool import extended, installed, write_export
 from tests.support.facts import vm_created
 from vmpool.simulator.clients import replication_client
@@ -150,8 +151,10 @@ def test_a_host_reports_the_hardware_of_the_real_host() -> None:
     with SteppedWorld(log=POOL) as world:
         for real in POOL.hosts:
             simulated = world.checks.pool.hosts[real.ref]
-            for name in ("cpu_info", "capabilities", "hypervisor", "usb_devices"):
+            for name in ("cpu_info", "hypervisor", "usb_devices"):
                 assert getattr(simulated, name) == getattr(real, name)
+            # The simulated agent adds its own capability.
+            assert {*simulated.capabilities} == {*real.capabilities, GENERATIONS_CAPABILITY}
         assert list(world.checks.pool.pifs.items()) == list(POOL.pool.pifs.items())
 
 

@@ -186,6 +186,9 @@ def _simulated_state(cluster: Cluster, real: Pool) -> Pool:
     """Return a copy of the state in which the hosts and masters have their simulated identities."""
     pool = decode_pool(encode_pool(real))
     pool.sr_access.update(simulated_access(cluster, real))
+    # The simulated SRs begin without a generation, which would make them older copies.
+    for uuid in real.sr_generations.keys() - {x.uuid for x in real.srs.values() if x.rollback}:
+        del pool.sr_generations[uuid]
     for simulated, host in zip(cluster.hosts, real.hosts.values(), strict=True):
         assert simulated.description is not None
         changed = with_changes(
