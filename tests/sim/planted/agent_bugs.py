@@ -253,10 +253,10 @@ def forgets_what_it_has_replaced(patch: Patch) -> None:
 
 
 def shows_a_new_leader_nothing(patch: Patch) -> None:
-    heard = Agent._on_lease_reply
+    heard, first_terms = Agent._on_lease_reply, dict[Agent, int]()
 
     def uncurious(self: Agent, reply: LeaseReply) -> None:
-        if self._inventory_term:
+        if reply.term > first_terms.setdefault(self, reply.term):
             self._inventory_term = max(self._inventory_term, reply.term)
             if isinstance(reply, LeaseGranted):
                 reply = structs.replace(reply, wants_inventory=False)
