@@ -34,8 +34,8 @@ DRAWS: Final = 30
 DRAWS_MAX: Final = 300  # For an operation, until one call is valid.
 # These classes concern only the caller's session, which their methods could end or block.
 SESSION_CLASSES: Final = ("session", "event")
-# These calls make a host fail. `is_excused` has the other intended exceptions.
-FAILURES: Final = ("host.fence", "host.declare_dead")
+# These calls make hosts count as failed. `is_excused` has the other intended exceptions.
+FAILURES: Final = ("host.fence", "host.declare_dead", "pool.declare_rewound")
 # No valid call of these operations is drawn.
 UNREACHED: Final = (
     # They take no host from a running VM.
