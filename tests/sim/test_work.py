@@ -120,7 +120,9 @@ def removal(pool: Pool, vm: Vm) -> list[ev.Event]:
 
 
 def work_in(pool: Pool) -> Work:
-    with suppress_logging():
+    with suppress_logging(), pytest.MonkeyPatch.context() as patch:
+        # Like the inventory, the poll for the generations of SRs covers a host's own guests.
+        patch.setattr("host_agent.shell.storage.generations.POLL_INTERVAL_S", 3_600.0)
         return run_world(lambda loop: run_operations(loop, pool))
 
 

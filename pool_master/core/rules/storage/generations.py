@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from pool_master.core.log.authentication import is_authentic, sign
 from pool_master.core.schema.units import describe_duration
+from pool_master.core.state.derived import cached
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.sr_generation import SrGeneration
 from pool_master.core.state.storage import Vdi
@@ -12,6 +13,7 @@ from shared.protocol.codec import EPOCH, datetime_from_us, datetime_to_us
 from shared.protocol.sr_generations import NUMBER_DIGITS, is_stamp
 from shared.schedules.time_zones import format_time
 from shared.xenapi.errors import SrRolledBack
+from shared.xenapi.refs import SrRef
 
 # Key of stored data: do not reword.
 _PURPOSE: Final = "SR generation"
@@ -74,8 +76,14 @@ def is_own(pool: Pool, sr_uuid: str, stamp: Stamp) -> bool:
 
 def rollback_error(pool: Pool, vdi: Vdi) -> SrRolledBack | None:
     """Return an error if the disk's SR was replaced by an older copy, or else None."""
-    sr = pool.srs.get(vdi.config.SR)
-    return SrRolledBack(sr.ref) if sr is not None and sr.rollback is not None else None
+    return SrRolledBack(vdi.config.SR) if _is_rolled_back(pool, vdi.config.SR) else None
+
+
+@cached
+def _is_rolled_back(pool: Pool, ref: SrRef) -> bool:
+    """Keep other changes of an SR from invalidating the cached placements of all its VMs."""
+    sr = pool.srs.get(ref)
+    return sr is not None and sr.rollback is not None
 
 
 def describe_loss(pool: Pool, sr_uuid: str, copied_at: datetime) -> str:
