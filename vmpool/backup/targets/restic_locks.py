@@ -13,7 +13,7 @@ Safety:
 - `restic unlock` has the unique name too, so it spares a lock that a machine with the same host
   name has created since the check. Without root, the name cannot be set, and only the check applies.
 
-See docs/design/backups.md#owners.
+See docs/design/backups.md#s3.
 """
 
 import os
