@@ -38,7 +38,7 @@ FROZEN: Final = {
         # The directory of the storage heartbeat in an SR, and its object in Ceph.
         *(".vmpool-hosts", "vmpool-hosts"),
         # The generation and the marks in an SR, and the block that a mark causes.
-        *(".vmpool-generation", ".vmpool-mark.", "vmpool.generation.", "vmpool.mark."),
+        *("vmpool-generation", ".vmpool-mark.", "vmpool.generation.", "vmpool.mark."),
         *("SR generation", "import", "conversion", "departure", "DEPARTED:"),
         # The assumptions of a stored failover forecast.
         *("masters", "degraded-masters", "degraded-hosts", "unresponsive-hosts", "fence-devices"),

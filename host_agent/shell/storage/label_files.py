@@ -21,11 +21,14 @@ from shared.process.files import fsync_directory, remove_durably, rename_durably
 from shared.protocol.sr_generations import is_stamp
 from shared.protocol.sr_marks import is_mark
 
+# Not hidden, so that a restore with `cp SNAPSHOT/*` includes it.
 # Key of stored data: do not reword.
-GENERATION_SUBDIRECTORY: Final = ".vmpool-generation"
+GENERATION_SUBDIRECTORY: Final = "vmpool-generation"
 # Key of stored data: do not reword.
 _MARK_PREFIX: Final = ".vmpool-mark."
 _LISTINGS_MAX: Final = 10
+# Files that have changed within this time were changed by one command, such as `chmod -R`.
+SAME_CHANGE_NS: Final = 200_000_000
 
 
 def read_stamp(directory: Path) -> str:
@@ -35,11 +38,23 @@ def read_stamp(directory: Path) -> str:
 
 
 def replace_stamp(directory: Path, old: str, new: str) -> str:
-    """Durably replace the stamp `old` if the SR still has it, and return the SR's stamp."""
+    """Durably replace the stamp `old` if the SR still has it, and return the SR's stamp.
+
+    Replacing a stamp with itself only flushes it, which a read-only SR does not need.
+    """
+    try:
+        _replace(directory, old, new)
+    except OSError as error:
+        if error.errno != errno.EROFS or old != new:
+            raise
+    return read_stamp(directory)
+
+
+def _replace(directory: Path, old: str, new: str) -> None:
     with _opened(directory) as descriptor:
         current, names = ("", []) if descriptor is None else _list(descriptor)
         if current != old:
-            return current
+            return
         for name in (x for x in names if x != old):
             with suppress(FileNotFoundError):
                 os.unlink(name, dir_fd=descriptor)
@@ -49,7 +64,6 @@ def replace_stamp(directory: Path, old: str, new: str) -> str:
             fsync_directory(directory / GENERATION_SUBDIRECTORY)
         else:
             _create(directory, new)
-    return read_stamp(directory)
 
 
 def read_marks(directory: Path) -> list[str]:
@@ -96,7 +110,8 @@ def _list(descriptor: int) -> tuple[str, list[str]]:
     """Return the current stamp and the names of all files.
 
     There are several stamps if one copy of the SR was copied over another. The stamp that was
-    written last then belongs to the images, even if it is the older one.
+    written last then belongs to the images, even if it is the older one. If their order is unknown,
+    the oldest counts.
     """
 
     def written_at(name: str) -> int:
@@ -104,9 +119,12 @@ def _list(descriptor: int) -> tuple[str, list[str]]:
 
     for _ in range(_LISTINGS_MAX):
         names = os.listdir(descriptor)
-        stamps = sorted(filter(is_stamp, names))
+        stamps = list(filter(is_stamp, names))
+        if len(stamps) < 2:
+            return "".join(stamps), names
         with suppress(FileNotFoundError):  # The listing has overlapped a rename.
-            return max(stamps, key=written_at) if stamps[1:] else "".join(stamps), names
+            times = {x: written_at(x) for x in stamps}
+            return min(x for x in stamps if times[x] > max(times.values()) - SAME_CHANGE_NS), names
     raise OSError(errno.EAGAIN, f"{GENERATION_SUBDIRECTORY} keeps changing")
 
 

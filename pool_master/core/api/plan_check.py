@@ -72,6 +72,7 @@ EXEMPTIONS: Final[dict[str, Exemption]] = {
     "VM.set_is_a_template": Exemption(_UNPROTECTS, lambda _, x: x.value),
     "VM.power_state_reset": Exemption(_RECOVERS),
     "VM.fail_over": Exemption(_RECOVERS),
+    "SR.accept_rollback": Exemption(_RECOVERS),
     "host.fence": Exemption(_RECOVERS),
     "pool.declare_rewound": Exemption("No host counts as live until it has reported again."),
     "host.destroy": Exemption(_RECOVERS),

@@ -9,6 +9,7 @@ ADVANCE_INTERVAL_S while guests can write. The host then reports the stamp, and 
 number. A host reads the stamp before each command that uses the SR, and periodically.
 
 - A lower number than in the log is a rollback. The SR is blocked (storage/sr_rollback.py).
+- So is a number that a user has given up, because the log describes the accepted copy by then.
 - A stamp of this pool that this log cannot have issued shows that the log was rewound.
 - Any other higher number is recorded. Its report was lost, or another pool has used the SR.
 
@@ -76,6 +77,8 @@ def decide_reading(
     known, stamp = generation_of(pool, sr.uuid), parse_stamp(reading.stamp)
     if reading.revision != known.revision:
         return []
+    if known.number < stamp.number <= known.abandoned:
+        return _detect_rollback(pool, asker.host, sr, stamp)
     # If the log was rewound together with the SR, only the host knows of the later generation.
     earlier = parse_stamp(reading.earlier_stamp)
     is_lost = earlier.number > max(stamp.number, known.number, known.abandoned)

@@ -59,8 +59,8 @@ def decide_log_rewound(
     text = (
         f"The event log has lost its latest changes: {evidence}. A master was probably started "
         "from an older image of its disk. The pool verifies its guests and disks, as after a "
-        "restore, and running guests are not affected. `vmpool pool restore-report` shows the "
-        "result. See docs/how-to/runbook/older-image.md."
+        "restore. Guests keep running, except on hosts that have joined since. "
+        "`vmpool pool restore-report` shows the result. See docs/how-to/runbook/older-image.md."
     )
     alert_type = catalog.POOL_LOG_REWOUND
     alert = new_alert_event(

@@ -291,8 +291,8 @@ def _copy_error(
         return None  # The plug blocks the SR, and its acceptance compares the images.
     return OperationNotAllowed(
         f"the new location has an older copy of {sr_name(pool, sr)}. "
-        f"{describe_loss(pool, sr.uuid, stamp.issued_at)} Copy the SR again, including its hidden "
-        "files, or accept this loss (`vmpool sr relocate --allow-older`)"
+        f"{describe_loss(pool, sr.uuid, stamp.issued_at)} Copy the SR again, for example with "
+        "`rsync -aHS --delete`, or accept this loss (`vmpool sr relocate --allow-older`)"
     )
 
 

@@ -1,6 +1,7 @@
 """The alert about an SR that was replaced by an older copy, and SR.accept_rollback (I62)."""
 
 import shlex
+from collections.abc import Iterator
 from typing import Final
 
 from pool_master.core.log import events as ev
@@ -9,14 +10,15 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.names import has_text, sr_name
 from pool_master.core.rules.storage.disks import srs_of_vm, vms_of_vdi
-from pool_master.core.rules.storage.generations import describe_loss
+from pool_master.core.rules.storage.generations import describe_loss, generation_of
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.derived import Index, vms_where
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.host_replication import ActiveReplication
+from pool_master.core.state.protection.host_replication import ActiveReplication, StoppedReplication
 from pool_master.core.state.storage import Sr
 from pool_master.core.state.vm import Vm
 from shared.alerts import catalog
@@ -49,15 +51,25 @@ def accept_rollback(pool: Pool, sr: Sr) -> list[ev.Event]:
             "memory expects, which destroys file systems; stop these VMs, if necessary with "
             "`vmpool vm stop VM --force`"
         )
-    # The base of the next replica may have changed, on either side.
+    return [*_reset_replications(pool, sr, vms), gev.SrRollbackAccepted(sr=sr.ref)]
+
+
+def _reset_replications(pool: Pool, sr: Sr, vms: list[Vm]) -> Iterator[ev.Event]:
+    """Yield the events that end all trust in the replicas and bases among the SR's `vms`.
+
+    The copy may have been made while a replica was being written, so each becomes an ordinary
+    snapshot. The base of the next replica may have changed, on either side.
+    """
     affected = {vm.ref for vm in vms}
-    resets = [
-        ev.VmReplicationAdvanced(vm=vm.ref, replication=vm.replication.rewound())
-        for vm in vms_where(pool, _is_replicated)
-        if isinstance(vm.replication, ActiveReplication)
-        if vm.ref in affected or vm.replication.sr == sr.ref
-    ]
-    return [*resets, gev.SrRollbackAccepted(sr=sr.ref)]
+    yield from (set_state(vm.ref, "replicates", "") for vm in vms if vm.replicates)
+    for vm in vms_where(pool, _is_replicated):
+        new = vm.replication
+        if isinstance(new, ActiveReplication) and (vm.ref in affected or new.sr == sr.ref):
+            new = new.rewound()
+        if isinstance(new, ActiveReplication | StoppedReplication) and new.replica in affected:
+            new = new.without_replica()
+        if new != vm.replication:
+            yield ev.VmReplicationAdvanced(vm=vm.ref, replication=new)
 
 
 def _is_active(pool: Pool, vm: Vm, sr: Sr) -> bool:
@@ -67,12 +79,16 @@ def _is_active(pool: Pool, vm: Vm, sr: Sr) -> bool:
 
 
 def _is_replicated(vm: Vm) -> bool:
-    return isinstance(vm.replication, ActiveReplication)
+    return vm.replication is not None
 
 
 def data_loss(pool: Pool, sr: Sr) -> str:
     """Return a text on the changes that the SR has lost in a rollback, or "" if there is none."""
-    return describe_loss(pool, sr.uuid, sr.rollback.issued_at) if sr.rollback else ""
+    if sr.rollback is None:
+        return ""
+    if sr.rollback.number > generation_of(pool, sr.uuid).number:
+        return "The copy is more recent than the one that was accepted, and lacks no change."
+    return describe_loss(pool, sr.uuid, sr.rollback.issued_at)
 
 
 def decide_rollback_alerts(pool: Pool, context: Context) -> list[ev.Event]:
@@ -92,8 +108,9 @@ def decide_rollback_alerts(pool: Pool, context: Context) -> list[ev.Event]:
 def _alert_text(pool: Pool, sr: Sr) -> str:
     host, name = pool.hosts.get(sr.rollback.host) if sr.rollback else None, sr_name(pool, sr)
     return (
-        f"{host.name_label if host else 'A host'} has found an older copy in the place of the SR "
+        f"{host.name_label if host else 'A host'} has found another copy in the place of the SR "
         f"{name}. {data_loss(pool, sr)} Its disks cannot be started, backed up or merged. Bring the "
-        "current storage back, or continue with the copy: "
+        "current storage back, or correct that host's mount if no other host sees the copy. To "
+        "continue with the copy, run "
         f"`vmpool sr accept-rollback {shlex.quote(name)}`."
     )

@@ -35,16 +35,18 @@ log = structlog.get_logger(__name__)
 AGENT: Final = "agent"
 # This key is not passed to the agent. Changing it gives a rewired device a new fingerprint.
 REVISION: Final = "revision"
+# This key is not passed either. It declares that the agent reports a suspended machine as off.
+MAY_SUSPEND: Final = "may_suspend"
 OUTPUT_CHARACTERS_SHOWN: Final = 400
 EXIT_CODE_OFF: Final = 2
 OUTPUT_OFF: Final = "Status: OFF"
 OUTPUT_SWITCHED_OFF: Final = "Success: Powered OFF"
-# The agents of hypervisors and clouds. Their "off" can be a suspended or hibernated machine, whose
-# guests continue when it is resumed. Their action "off" then succeeds without doing anything.
-_HYPERVISOR_AGENTS: Final = re.compile(
-    r"fence_(vmware\w*|virsh|virt|xvm|vbox|xenapi|pve|rhevm|skalar|kubevirt|openstack|compute"
-    r"|nutanix_ahv|aws|azure_arm|gce|aliyun|ecloud|ibm_vpc|ibm_powervs|docker|ldom|lpar|zvm\w*)"
-    r"(\.py)?"
+# The agents of hypervisors, clouds and Intel AMT, also as the beginning of a wrapper's name. Their
+# "off" can be a suspended or hibernated machine, whose guests continue when it is resumed. Their
+# action "off" then succeeds without doing anything.
+_SUSPENDING_AGENTS: Final = re.compile(
+    r"fence_(amt|vmware|virsh|virt|xvm|vbox|xenapi|pve|rhevm|skalar|kubevirt|openstack|compute"
+    r"|nutanix_ahv|aws|azure_arm|gce|aliyun|ecloud|ibm_vpc|ibm_powervs|docker|ldom|lpar|zvm)"
 )
 # The entry in the masters' key-value bucket that holds the key for fingerprints.
 FINGERPRINT_KEY: Final = "fencing"
@@ -93,6 +95,7 @@ class FenceAgent:
     path: str
     parameters: Mapping[str, str]
     revision: str = ""
+    may_suspend: bool = False
 
     @property
     def name(self) -> str:
@@ -203,7 +206,9 @@ class Fencing:
         return PowerStatus.UNKNOWN
 
     def _may_suspend(self, host_uuid: str) -> bool:
-        return _HYPERVISOR_AGENTS.fullmatch(self.agent_name(host_uuid)) is not None
+        device = self._devices[host_uuid]
+        is_declared = isinstance(device, FenceAgent) and device.may_suspend
+        return is_declared or _SUSPENDING_AGENTS.match(device.name) is not None
 
     async def power_off(self, host_uuid: str) -> str:
         """Switch a host off; return a text for the event log as evidence, or "" on failure."""
@@ -281,4 +286,9 @@ def _parse_device(path: Path, host: str, table: object) -> FenceAgent:
     if any("\n" in text for pair in parameters.items() for text in pair):
         raise ConfigError(f"{path}: {host}: a parameter must not contain a line break")
     revision = parameters.pop(REVISION, "")
-    return FenceAgent(path=executable, parameters=parameters, revision=revision)
+    parameters.pop(MAY_SUSPEND, None)
+    if not isinstance(may_suspend := table.get(MAY_SUSPEND, False), bool):
+        raise ConfigError(f"{path}: {host}: {MAY_SUSPEND} must be true or false")
+    return FenceAgent(
+        path=executable, parameters=parameters, revision=revision, may_suspend=may_suspend
+    )

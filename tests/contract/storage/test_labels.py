@@ -1,5 +1,6 @@
 """Generations and marks in directories. test_lvm.py and test_pool_storage.py check the others."""
 
+import errno
 import os
 import shutil
 from contextlib import suppress
@@ -8,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from host_agent.shell.commands.marks import marking_import
-from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY, SAME_CHANGE_NS
 from host_agent.shell.transfers.disks import DiskUntouched
 from shared.protocol.storage import ImportDisk
 from shared.xenapi.errors import SrBackendFailure
@@ -27,6 +28,11 @@ async def test_an_sr_keeps_its_generation_and_its_marks(kind: str, tmp_path: Pat
             await storage.read_generation(sr)
 
 
+def touch_until(path: Path, ctime_ns: int) -> None:
+    while path.stat().st_ctime_ns <= ctime_ns:
+        os.utime(path, (0, 0))
+
+
 @pytest.mark.parametrize("is_copy_older", [True, False])
 async def test_the_copy_that_was_copied_over_another_one_counts(
     tmp_path: Path, *, is_copy_older: bool
@@ -36,11 +42,35 @@ async def test_the_copy_that_was_copied_over_another_one_counts(
         await storage.replace_generation(sr, "", first)
         directory = tmp_path / "sr" / GENERATION_SUBDIRECTORY
         shutil.copy2(directory / first, directory / last)
-        while (directory / last).stat().st_ctime_ns == (directory / first).stat().st_ctime_ns:
-            os.utime(directory / last, (0, 0))  # The kernel's clock has coarse ticks.
+        touch_until(directory / last, (directory / first).stat().st_ctime_ns + SAME_CHANGE_NS)
         assert await storage.read_generation(sr) == last
         await storage.replace_generation(sr, last, a_stamp(3))
         assert [x.name for x in directory.iterdir()] == [a_stamp(3)]
+
+
+async def test_a_change_of_all_modes_hides_no_older_copy(tmp_path: Path) -> None:
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        await storage.replace_generation(sr, "", a_stamp(2))
+        newer, older = (tmp_path / "sr" / GENERATION_SUBDIRECTORY / a_stamp(x) for x in (2, 1))
+        older.touch()
+        while not 0 < newer.stat().st_ctime_ns - older.stat().st_ctime_ns < SAME_CHANGE_NS:
+            older.chmod(0o644)
+            touch_until(newer, older.stat().st_ctime_ns)
+        assert await storage.read_generation(sr) == a_stamp(1)
+
+
+async def test_the_stamp_of_a_read_only_sr_needs_no_flush(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_args: object, **_options: object) -> None:
+        raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+
+    async with an_sr(FILES, tmp_path) as (storage, sr):
+        await storage.replace_generation(sr, "", a_stamp(1))
+        monkeypatch.setattr(os, "rename", refuse)
+        assert await storage.replace_generation(sr, a_stamp(1), a_stamp(1)) == a_stamp(1)
+        with pytest.raises((OSError, SrBackendFailure), match="Read-only"):
+            await storage.replace_generation(sr, a_stamp(1), a_stamp(2))
 
 
 async def test_a_full_sr_advances(small: Path) -> None:

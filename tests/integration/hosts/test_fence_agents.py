@@ -194,7 +194,9 @@ async def test_the_service_log_has_the_end_of_a_failed_agents_output(tmp_path: P
     ]
 
 
-@pytest.mark.parametrize("name", ["fence_vmware_rest", "fence_virsh", "fence_ipmilan"])
+@pytest.mark.parametrize(
+    "name", ["fence_vmware_rest", "fence_virsh.sh", "fence_amt", "fence_ipmilan"]
+)
 async def test_the_off_of_a_machine_that_may_be_suspended_is_no_proof(
     name: str, tmp_path: Path
 ) -> None:
@@ -204,3 +206,16 @@ async def test_the_off_of_a_machine_that_may_be_suspended_is_no_proof(
     evidence = await fencing(tmp_path, "echo 'Success: Already OFF'", name=name).power_off(HOST)
     assert bool(evidence) == is_proof
     assert await fencing(tmp_path, "echo 'Success: Powered OFF'", name=name).power_off(HOST)
+
+
+@pytest.mark.parametrize("may_suspend", [True, False])
+async def test_a_custom_agent_can_declare_that_its_off_is_no_proof(
+    tmp_path: Path, *, may_suspend: bool
+) -> None:
+    agent, config = tmp_path / "hyperv", tmp_path / "fence.toml"
+    agent.write_text("#!/bin/sh\ngrep -q may_suspend || exit 2\n")
+    agent.chmod(0o700)
+    config.write_text(f'["{HOST}"]\nagent = "{agent}"\nmay_suspend = {str(may_suspend).lower()}\n')
+    config.chmod(0o600)
+    status = await Fencing(read_devices(config), None, wait_s_max=10.0).status(HOST)
+    assert status is (PowerStatus.STOPPED if may_suspend else PowerStatus.OFF)

@@ -106,6 +106,17 @@ def test_the_disks_of_an_older_copy_cannot_be_used(call: tuple[Any, ...]) -> Non
     site.example.when_called(*call).then_refused("SR_ROLLED_BACK", SR)
 
 
+@pytest.mark.parametrize(
+    "call",
+    [("VM.clean_reboot", VM), ("VM.hard_reboot", VM), ("VM.pool_migrate", VM, HOST_2, {})],
+    ids=lambda call: call[0],
+)
+def test_a_guest_opens_no_disk_of_an_older_copy(call: tuple[Any, ...]) -> None:
+    site = Site().start()
+    site.roll_back()
+    site.example.when_called(*call).then_refused("SR_ROLLED_BACK", SR)
+
+
 def test_an_older_copy_is_not_merged() -> None:
     site = Site().start()
     disk = site.disk(snapshot := site.snapshot())
@@ -257,6 +268,21 @@ def test_an_accepted_copy_continues_with_the_images_that_it_has() -> None:
     site.advance()
     site.read(current)
     assert site.is_blocked
+
+
+def test_storage_that_returns_after_an_acceptance_is_compared_again() -> None:
+    site = Site().start()
+    site.lost = site.copy_of_log()
+    site.snapshot()
+    name, original = site.disk().location, site.copy_of_log()
+    _, current = site.roll_back()
+    site.call("VM.hard_shutdown", VM).call("SR.accept_rollback", SR)
+    site.lost = original
+    site.read(current)
+    site.example.when_called("VM.start", VM, False, False).then_refused("SR_ROLLED_BACK", SR)
+    assert "lacks no change" in site.example.answer("SR.get_data_loss", SR)
+    site.call("SR.accept_rollback", SR).read(current)
+    assert site.start().disk().location == name
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.log.generation_events import SrRollbackDetected
 from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.image_candidates import is_found
 from pool_master.core.rules.replica_queries import replicas_of
@@ -20,6 +21,7 @@ from pool_master.core.rules.storage import lineage
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_sr
 from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.host_replication import IdleReplication
+from pool_master.core.state.sr_generation import SrRollback
 from pool_master.core.state.storage import NewDisk, StorageTask
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
@@ -504,6 +506,16 @@ def replicated(sr: SrRef = LOCAL_SR) -> tuple[RewoundPool, VmRef]:
     replication = IdleReplication(sr=sr, replica=replica.ref, base=snapshot)
     pool.example.and_given(ev.VmReplicationConfigured(vm=VM, replication=replication))
     return pool, replica.ref
+
+
+def test_a_replica_in_an_accepted_copy_may_be_incomplete_and_is_not_used() -> None:
+    pool, replica = replicated()
+    pool.example.and_given(SrRollbackDetected(sr=LOCAL_SR, rollback=SrRollback(host=HOST_2)))
+    pool.call("SR.accept_rollback", LOCAL_SR)
+    vm = pool.example.vm()
+    assert replicas_of(pool.example.pool, vm) == []
+    assert isinstance(vm.replication, IdleReplication)
+    assert replica not in (vm.replication.replica, *vm.replication.unused)
 
 
 @pytest.mark.parametrize("is_running", [True, False])
