@@ -25,7 +25,7 @@ async def marking_import(storage: Storage, action: ImportDisk) -> AsyncIterator[
         DiskUntouched: the mark could not be stored, so the block has not run.
     """
     sr, incomplete = action.storage, image_mark(MarkKind.IMPORT, action.location)
-    if action.is_disposable or sr.kind.has_isos or not is_mark(incomplete):
+    if sr.kind.has_isos or not is_mark(incomplete):
         yield
         return
     conversion = image_mark(MarkKind.CONVERSION, action.location, action.conversion_id)

@@ -81,15 +81,21 @@ async def test_a_full_sr_advances(small: Path) -> None:
         assert await storage.replace_generation(sr, a_stamp(1), a_stamp(2)) == a_stamp(2)
 
 
+@pytest.mark.parametrize("is_disposable", [False, True])
 async def test_an_image_is_marked_from_the_start_of_an_import_until_a_success(
-    tmp_path: Path,
+    tmp_path: Path, *, is_disposable: bool
 ) -> None:
     async with an_sr(MEMORY, tmp_path) as (storage, sr):
         name = new_name()
 
         async def kinds_after(error: Exception | None, conversion_id: str = "") -> list[str]:
             action = ImportDisk(
-                storage=sr, location=name, format="qcow2", size=1, conversion_id=conversion_id
+                storage=sr,
+                location=name,
+                format="qcow2",
+                size=1,
+                conversion_id=conversion_id,
+                is_disposable=is_disposable,
             )
             with suppress(DiskUntouched, OSError):
                 async with marking_import(storage, action):

@@ -33,7 +33,7 @@ async def test_an_agent_stops_only_when_its_files_are_flushed() -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.skipif(os.geteuid() or not shutil.which("bindfs"), reason="needs root and bindfs")
+@pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("bindfs"), reason="needs root and bindfs")
 async def test_the_flush_waits_for_a_stalled_share_with_a_written_file(tmp_path: Path) -> None:
     for name in ("export", "mount"):
         (tmp_path / name).mkdir()

@@ -25,6 +25,8 @@ from vmpool.simulator.world.port import ConnectionDropped
 
 POLL_INTERVAL_S: Final = 0.25
 RETRY_DELAY_S: Final = 1.0
+# If the log was rewound too, the next poll of a host can reveal the copy again.
+WATCH_S: Final = 45.0
 
 
 async def run_sr_rollback(cluster: Cluster, checks: Checks, fault: SrRollback) -> None:
@@ -103,8 +105,12 @@ class _Copy:
                 await self._call(session, "SR.scan", sr.ref)
                 await asyncio.sleep(RETRY_DELAY_S)
             return
-        while (sr := self._sr()) is not None and self._is_outdated() and self._is_in_place():
-            await self._accept(session, sr)
+        loop = self._cluster.loop
+        watches_until = loop.time() + WATCH_S
+        while (sr := self._sr()) is not None and loop.time() < watches_until:
+            if sr.rollback or (self._is_outdated() and self._is_in_place()):
+                await self._accept(session, sr)
+                watches_until = loop.time() + WATCH_S
             await asyncio.sleep(RETRY_DELAY_S)
 
     def _is_in_place(self) -> bool:
