@@ -3,7 +3,6 @@
 The machine service does the work (vmpool/machine/log_store/recovery.py).
 """
 
-import asyncio
 import time
 from typing import TYPE_CHECKING, Final
 
@@ -80,6 +79,8 @@ def _assert_recoverable(plan: "Plan", me: "Machine") -> None:
 
 def _check_and_describe(plan: "Plan", me: "Machine") -> str:
     """Run all checks, and return the warning that the user must confirm."""
+    import asyncio
+
     from vmpool.client.log_location import locate_log
     from vmpool.machine.config.machine_files import MASTER, ROOT
     from vmpool.machine.log_store.recovery_checks import preview_recovery

@@ -14,7 +14,7 @@ CONNECTING = re.compile(
 MACHINE_COMMANDS = {
     *(f"cli/log/{name}" for name in ("export", "keys", "restore", "savepoint", "trust", "verify")),
     *("cli/commands/forecast", "cli/commands/ha_report", "cli/pool/backup", "client/log_location"),
-    *("cli/pool/recovery_key", "cli/up/pool"),
+    *("cli/pool/recovery", "cli/pool/recovery_key", "cli/up/pool"),
 }
 OTHER_SERVERS = {
     "importing/vmware/https",

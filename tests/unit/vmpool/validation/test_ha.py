@@ -76,7 +76,7 @@ def test_a_storage_heartbeat_must_change_as_another_host_reads_it(
 
 @pytest.mark.parametrize(
     ("types", "advice"),
-    [(("iso",), "connect them to an SR"), (("rbd", "iso"), "a bond"), (("rbd", "nfs"), "plug nfs")],
+    [(("iso",), "connect them to an SR"), (("rbd", "iso"), "plug rbd"), (("nfs",), "plug nfs")],
 )
 def test_only_a_pool_without_shared_storage_is_advised_to_add_some(
     types: tuple[str, ...], advice: str

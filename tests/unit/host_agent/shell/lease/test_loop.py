@@ -163,6 +163,7 @@ async def test_a_request_describes_the_host_and_only_its_durable_knowledge() -> 
             time_us=7,
             protocol=PROTOCOL_VERSION,
             conditions=(),
+            log_mark_age_s=math.inf,
         )
         assert host.requests[1] == replace(
             known,
