@@ -14,6 +14,7 @@ import libvirt
 import pytest
 
 from deploy.lab.hosts import LabHost
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.support.lab.guests import LabPool
 from tests.support.pool import processes_naming, until
@@ -81,11 +82,16 @@ def interrupt(stage: LabPool, fault: str) -> list[Path]:
 def observe(stage: LabPool, vm: str) -> dict[str, object]:
     """Return the pool's objects, alerts about VMs, domains and files, and the other VM's record."""
     alerts = stage.api.message.get_all_records()
+    files = (*stage.disks.rglob("*"), *(stage.lab.shared / "storage").rglob("*"))
     return {
         **inventory(stage.api),
         "alerts": {(x["name"], x["obj_uuid"]) for x in alerts.values() if x["cls"] == "VM"},
         "domains": {name for host in stage.lab.hosts for name in domain_names(host)},
-        "files": {*stage.disks.rglob("*"), *(stage.lab.shared / "storage").rglob("*")},
+        "files": {x for x in files if GENERATION_SUBDIRECTORY not in x.parts},
+            x
+            for x in (*stage.disks.rglob("*"), *(stage.lab.shared / "storage").rglob("*"))
+            if GENERATION_SUBDIRECTORY not in x.parts
+        },
         "other VM": stage.api.VM.get_record(vm),
     }
 

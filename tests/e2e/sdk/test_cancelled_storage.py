@@ -12,6 +12,7 @@ from typing import Any, Final
 import pytest
 import XenAPI
 
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from tests.e2e.sdk.devices import MIB, NULL, a_disk, an_sr, plugged
 from tests.e2e.sdk.devices import disks as listed
 from tests.e2e.sdk.tasks import ended
@@ -68,7 +69,7 @@ class Scene:
             sorted(api.VM.get_all()),
             sorted(api.VBD.get_all()),
             sorted(ref for ref, vdi in vdis.items() if vdi["managed"]),
-            sorted(files - known - {".vmpool-sr"}),
+            sorted(files - known - {".vmpool-sr", GENERATION_SUBDIRECTORY}),
         )
 
     def actions(self) -> dict[str, Callable[[], str]]:

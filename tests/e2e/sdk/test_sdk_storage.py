@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from shared.storage.disk_names import boot_image
 from tests.e2e.sdk.devices import MIB, NULL, a_disk, an_sr, device_of, does, plugged
 from tests.e2e.sdk.tasks import ended
@@ -289,7 +290,7 @@ def test_an_sr_is_forgotten_and_comes_back_with_all_its_disks(
         for disk in own:
             xenapi.VDI.destroy(disk)
         assert_empty(xenapi, back)
-    assert [path.name for path in folder.iterdir()] == [".vmpool-sr"]
+    assert {path.name for path in folder.iterdir()} - {GENERATION_SUBDIRECTORY} == {".vmpool-sr"}
 
 
 def test_each_boot_of_a_classroom_vm_begins_with_the_same_disk(

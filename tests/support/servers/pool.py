@@ -20,6 +20,7 @@ from typing import Any, Final
 
 from deploy.lab.preflight import LabFailed
 from deploy.package.rootfs import run
+from host_agent.shell.storage.label_files import GENERATION_SUBDIRECTORY
 from shared.storage.drivers.directory import mount_point_of
 from tests.support.pool import until
 from tests.support.servers.images import (
@@ -156,7 +157,8 @@ class ServerPool:
             server.restore()
 
     def _shared_files(self) -> set[str]:
-        return {str(path) for path in self.share.rglob("*") if not path.is_dir()}
+        files = (path for path in self.share.rglob("*") if not path.is_dir())
+        return {str(path) for path in files if path.parent.name != GENERATION_SUBDIRECTORY}
 
     def _update(self) -> bool:
         """Run all machines with the checkout's code. Return whether a host's services restarted."""
