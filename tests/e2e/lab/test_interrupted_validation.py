@@ -88,10 +88,6 @@ def observe(stage: LabPool, vm: str) -> dict[str, object]:
         "alerts": {(x["name"], x["obj_uuid"]) for x in alerts.values() if x["cls"] == "VM"},
         "domains": {name for host in stage.lab.hosts for name in domain_names(host)},
         "files": {x for x in files if GENERATION_SUBDIRECTORY not in x.parts},
-            x
-            for x in (*stage.disks.rglob("*"), *(stage.lab.shared / "storage").rglob("*"))
-            if GENERATION_SUBDIRECTORY not in x.parts
-        },
         "other VM": stage.api.VM.get_record(vm),
     }
 
