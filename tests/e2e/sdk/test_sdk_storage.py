@@ -17,10 +17,12 @@ from tests.support.vms import vm_record
 
 
 def assert_empty(xenapi: Any, sr: str) -> None:
-    """Assert that no image remains, except one that a running merge is about to delete."""
+    """Assert that no disk remains, and wait for the base images of running or cancelled merges."""
     assert not any(x["managed"] for x in xenapi.VDI.get_all_records().values() if x["SR"] == sr)
-    until(lambda: not xenapi.SR.get_current_operations(sr), what="the SR's merges have ended")
-    assert xenapi.SR.get_VDIs(sr) == []
+    until(
+        lambda: not (xenapi.SR.get_VDIs(sr) or xenapi.SR.get_current_operations(sr)),
+        what="the SR's base images are deleted",
+    )
 
 
 def the_life_of_disks(xenapi: Any, sr: str) -> None:
