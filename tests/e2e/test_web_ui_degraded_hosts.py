@@ -5,7 +5,7 @@ from typing import Any, Final
 
 import pytest
 
-from host_agent.shell.simulated.storage import MARKER
+from host_agent.shell.simulated.storage import MARKER, marker_uuid
 from tests.e2e.conftest import MakeVm
 from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.browser import (
@@ -54,7 +54,9 @@ def test_a_host_that_loses_an_sr_is_degraded_for_the_vms_that_use_it(
         page.get_by_role("link", name="struck").click()
 
         uuid = xenapi.SR.get_uuid(sr)
-        (marker,) = (x for x in pool.data.rglob(f"*|{MARKER}") if x.read_text() == uuid)
+        (marker,) = (
+            x for x in pool.data.rglob(f"*|{MARKER}") if marker_uuid(x.read_bytes()) == uuid
+        )
         marker.unlink()
 
         reason = page.locator(".explanation > summary").filter(has_text=text)

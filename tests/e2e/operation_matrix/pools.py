@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
 from host_agent.shell.simulated.machine_wide import images_directory, open_disks
-from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, read_content
+from host_agent.shell.simulated.storage import MARKER, SimulatedDisk, marker_uuid, read_content
 from shared.protocol.codec import decode, encode
 from shared.protocol.messages import DomainState
 from shared.protocol.requests.found_domains import FoundDisk, FoundDomain
@@ -191,8 +191,10 @@ class MatrixPool(PoolWithSan):
         """Return the key of a disk's image in the simulated storage."""
         record = self.api.VDI.get_record(vdi)
         if (sr := record["SR"]) not in self._key_prefixes:
-            uuid, stored = self.api.SR.get_uuid(sr).encode(), open_disks(self._fabric).items()
-            (marker,) = (key for key, value in stored if value == uuid)
+            uuid, stored = self.api.SR.get_uuid(sr), open_disks(self._fabric).items()
+            (marker,) = (
+                key for key, x in stored if key.endswith(MARKER) and marker_uuid(x) == uuid
+            )
             self._key_prefixes[sr] = marker.removesuffix(MARKER)
         return f"{self._key_prefixes[sr]}{record['location']}"
 

@@ -16,6 +16,7 @@ from docs.event_schemas import event_schema
 from pool_master.core.cross_pool.migrate_send import TICKET
 from pool_master.core.log import events as ev
 from pool_master.core.log import subject_events as sev
+from pool_master.core.log.restore_events import LogKeyCreated
 from pool_master.core.state.arguments import Incoming, Outgoing
 from pool_master.shell.audit.index import AuditIndex, AuditIndexError
 from pool_master.shell.audit.publisher import RESYNC_INTERVAL_S
@@ -144,7 +145,12 @@ def test_the_schema_is_valid_and_all_fields_that_sound_secret_are_reviewed() -> 
         for field in definition.get("properties", ())
         if re.search("passw|secret|credential|ticket|seed|(?<!is_)token|_key$", field)
     }
-    removed = {"SubjectCreated.credential", "SubjectPasswordSet.credential", "Outgoing.ticket"}
+    removed = {
+        "SubjectCreated.credential",
+        "SubjectPasswordSet.credential",
+        "Outgoing.ticket",
+        "LogKeyCreated.credential",
+    }
     # These are the IDs of a stored secret, of a libvirt secret and of a VTPM.
     public = {"DirectoryConfig.bind_password_id", "NetworkAccess.secret", "StorageConfig.vtpm_key"}
     assert found == removed | public
@@ -156,7 +162,7 @@ async def test_no_secret_is_published() -> None:
 
     def with_secret(event: ev.Event) -> ev.Event | None:
         match event:
-            case sev.SubjectCreated() | sev.SubjectPasswordSet():
+            case sev.SubjectCreated() | sev.SubjectPasswordSet() | LogKeyCreated():
                 return replace(event, credential=secret)
             case ev.OperationAccepted(arguments=Outgoing() as outgoing):
                 return replace(event, arguments=replace(outgoing, ticket=secret))
