@@ -54,9 +54,8 @@ def test_a_host_that_loses_an_sr_is_degraded_for_the_vms_that_use_it(
         page.get_by_role("link", name="struck").click()
 
         uuid = xenapi.SR.get_uuid(sr)
-        (marker,) = (
-            x for x in pool.data.rglob(f"*|{MARKER}") if marker_uuid(x.read_bytes()) == uuid
-        )
+        markers = pool.data.rglob(f"*|{MARKER}")
+        (marker,) = (x for x in markers if marker_uuid(x.read_bytes()) == uuid)
         marker.unlink()
 
         reason = page.locator(".explanation > summary").filter(has_text=text)
