@@ -26,6 +26,7 @@ readonly REAL=(
 # The groups that share a pool mostly wait, so tests that only compute run beside them. The property
 # tests are last, because they keep the CPUs busy even when some workers have finished.
 readonly SYSTEM=(
+    tests/e2e/operation_matrix
     tests/e2e/test_*.py tests/e2e/sdk tests/e2e/cluster tests/fuzz tests/sim tests/e2e/lab
     tests/linters/test_!(linters).py tests/contract tests/integration tests/property
 )
