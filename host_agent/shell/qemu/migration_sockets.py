@@ -65,7 +65,7 @@ class Silence:
             if now_s - self._since_s < SILENCE_S_MAX:
                 return False
             for each in sockets:
-                with suppress(OSError):  # It has just failed by itself.
+                with suppress(OSError):  # The connection has just failed.
                     each.shutdown(socket.SHUT_RDWR)
             self._counters = None
             return True
@@ -98,8 +98,11 @@ class MigrationSockets:
             pid, status = int(pid_file.read_text()), pid_file.with_suffix(".xml").read_bytes()
             if _MIGRATING.search(status):
                 is_paused = bool(_PAUSED.search(status))
-                if silence.check(pid, is_paused=is_paused, now_s=time.monotonic()):
-                    log.warning("migration.connections_ended", vm=vm_uuid, is_paused=is_paused)
+                try:
+                    if silence.check(pid, is_paused=is_paused, now_s=time.monotonic()):
+                        log.warning("migration.connections_ended", vm=vm_uuid, is_paused=is_paused)
+                except PermissionError as error:
+                    log.warning("migration.connections_not_watched", vm=vm_uuid, why=str(error))
                 return True
         return False
 
@@ -110,7 +113,7 @@ def _migration_sockets(pid: int) -> Iterator[list[socket.socket]]:
     with ExitStack() as duplicates:
         listening, peers = set[int](), dict[socket.socket, tuple[int, int]]()
         for link in sorted(Path(f"/proc/{pid}/fd").iterdir()):
-            with suppress(OSError):  # It was closed meanwhile, or is not connected.
+            with _unless_closed():
                 if os.readlink(link).startswith("socket:"):
                     duplicates.callback(
                         os.close, number := duplicate_descriptor(pid, int(link.name))
@@ -125,6 +128,17 @@ def _migration_sockets(pid: int) -> Iterator[list[socket.socket]]:
         # A console's client may have such a port by chance.
         outgoing = {each: port for each, (own, port) in peers.items() if own not in listening}
         yield [each for each, port in outgoing.items() if _FIRST_PORT <= port <= _LAST_PORT]
+
+
+@contextmanager
+def _unless_closed() -> Iterator[None]:
+    """Suppress the errors of a socket that is closed or not connected, but not a denied access."""
+    try:
+        yield
+    except PermissionError:
+        raise
+    except OSError:
+        return
 
 
 def _bytes_moved(connection: socket.socket) -> tuple[int, int]:

@@ -63,3 +63,14 @@ def test_a_destination_that_never_greets_is_disconnected(connect: Connect) -> No
         True,
     ]
     assert not is_open(source)
+
+
+def test_a_denied_access_is_not_mistaken_for_a_guest_without_connections(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def deny(_pid: int, _number: int) -> int:
+        raise PermissionError
+
+    monkeypatch.setattr("host_agent.shell.qemu.migration_sockets.duplicate_descriptor", deny)
+    with socket.socket(), pytest.raises(PermissionError):
+        Silence().check(os.getpid(), is_paused=True, now_s=0.0)
