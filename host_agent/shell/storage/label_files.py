@@ -95,7 +95,7 @@ def _create(directory: Path, stamp: str) -> None:
     target = directory / GENERATION_SUBDIRECTORY
     draft = Path(tempfile.mkdtemp(prefix=f"{GENERATION_SUBDIRECTORY}.", dir=directory))
     try:
-        draft.chmod(0o755)  # Whoever copies the SR must be able to list it.
+        draft.chmod(0o755)  # Any user who copies the SR must be able to list it.
         (draft / stamp).touch()
         with suppress(OSError):  # SMB does not replace an empty directory.
             target.rmdir()

@@ -59,7 +59,7 @@ class SrCompared(Event, frozen=True, kw_only=True):
 
 
 class SrWaitEnded(Event, frozen=True, kw_only=True):
-    """A user has given up an SR that cannot be scanned. The disks in other SRs stop waiting for it."""
+    """A user has skipped an SR that cannot be scanned. The disks in other SRs stop waiting for it."""
 
     sr: SrRef
 

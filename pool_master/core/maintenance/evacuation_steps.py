@@ -245,7 +245,7 @@ def _is_late(draft: Draft, evacuation: Evacuation) -> bool:
 
 
 def _cancel_disk_moves(pool: Pool, evacuation: Evacuation) -> Iterator[ev.Event]:
-    """Yield the events that cancel the moves of the guests' disks, whoever has started them."""
+    """Yield the events that cancel the moves of the guests' disks, including those of users."""
     for ref in pool.residents_of(evacuation.host):
         for task in pool.vms[ref].current_operations:
             running = pool.operations.get(task)

@@ -9,7 +9,7 @@ ADVANCE_INTERVAL_S while guests can write. The host then reports the stamp, and 
 number. A host reads the stamp before each command that uses the SR, and periodically.
 
 - A lower number than in the log is a rollback. The SR is blocked (storage/sr_rollback.py).
-- So is a number that a user has given up, because the log describes the accepted copy by then.
+- So is the number of a copy that a user has abandoned for an older one.
 - A stamp of this pool that this log cannot have issued shows that the log was rewound.
 - Any other higher number is recorded. Its report was lost, or another pool has used the SR.
 

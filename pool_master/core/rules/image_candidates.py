@@ -84,7 +84,7 @@ def awaited_srs(pool: Pool) -> list[Sr]:
 
 @cached
 def unscanned_srs(pool: Pool) -> tuple[SrRef, ...]:
-    """Return the SRs that may have a later image of any disk, and that no user has given up."""
+    """Return the SRs that may have a later image of any disk, and that no user has skipped."""
     return tuple(
         x.ref for x in UNCOMPARED_SRS.find(pool) if x.comparison and x.comparison.is_awaited
     )

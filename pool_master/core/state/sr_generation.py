@@ -12,7 +12,7 @@ class SrGeneration(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fal
     """The latest generation that a host has seen in an SR; `number` is 0 if there is none.
 
     Attributes:
-        abandoned: the highest number that a copy can have which a user has given up for an older one.
+        abandoned: the highest possible number of the storage that an accepted copy has replaced.
         revision: counts the SR's rollbacks and their ends.
     """
 

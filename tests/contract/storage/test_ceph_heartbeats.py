@@ -62,7 +62,7 @@ async def test_heartbeats_are_exchanged_after_a_restart_and_an_outage(
 
     assert isinstance(b._store, CephHeartbeatStore)
     with stopped(ceph):
-        while not b._store.needs_key:  # It has given up its process.
+        while not b._store.needs_key:  # The store has ended its process.
             assert await b.exchange(b"b", ("a",)) == {}
             await asyncio.sleep(0.2)
     await exchange_until_read(a, b, b"after the outage")
