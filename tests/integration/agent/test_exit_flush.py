@@ -13,12 +13,16 @@ import pytest
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.storage.exit_flush import flush_shared_files
 from tests.support.agents import LEASE_S, agent_test_bed
+from tests.support.inline_threads import run_inline
 from tests.support.pool import until
 from vmpool.simulator.world.virtual_time import virtual
 
 
 @virtual
-async def test_an_agent_stops_only_when_its_files_are_flushed() -> None:
+async def test_an_agent_stops_only_when_its_files_are_flushed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(anyio.to_thread, "run_sync", run_inline)  # Virtual time has no threads.
     flushed = anyio.Event()
     async with agent_test_bed() as pool:
         pool.guest_files = GuestFiles(dict, list, list, flushed.wait)

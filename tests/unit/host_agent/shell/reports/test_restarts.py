@@ -24,6 +24,7 @@ from shared.protocol.messages import HostDependencies
 from shared.protocol.storage import StorageConfig
 from shared.storage.space_reserve import Space
 from tests.support.facts import GIB, VM_UUID
+from tests.support.inline_threads import run_inline
 
 MIB: Final = 1 << 20
 SR: Final = StorageConfig(sr_uuid="sr", type="file")
@@ -85,10 +86,6 @@ async def test_a_shortage_lasts_until_there_is_clearly_enough(
                 await anyio.sleep(0.001)
             assert [x.failure for x in watch.own_conditions()] == expected
         tasks.cancel_scope.cancel()
-
-
-async def run_inline(function: Callable[[], object], **_: object) -> object:
-    return function()
 
 
 async def test_the_frame_filter_has_failed_until_its_rules_are_loaded(tmp_path: Path) -> None:
