@@ -101,10 +101,17 @@ class BootedMachine(InstalledMachine):
 
     def clone_disk_from(self, other: "BootedMachine") -> None:
         """Replace this machine's disk by a copy of another's. This machine must be powered off."""
+        self.restore_image(other.layers()[0])
+
+    def save_image(self, image: Path) -> None:
+        """Copy this machine's disk. The machine must be powered off."""
+        subprocess.run(["cp", "--archive", str(self.layers()[0]), str(image)], check=True)
+
+    def restore_image(self, image: Path) -> None:
+        """Replace this machine's disk by a copy of an image. The machine must be powered off."""
         subprocess.run(["umount", "--recursive", "--lazy", str(self.directory)], check=True)
-        theirs, own = other.layers()[0], self.layers()[0]
-        shutil.rmtree(own)
-        subprocess.run(["cp", "--archive", str(theirs), str(own)], check=True)
+        shutil.rmtree(own := self.layers()[0])
+        subprocess.run(["cp", "--archive", str(image), str(own)], check=True)
         self.mount_root()
 
     def reinstall(self) -> None:

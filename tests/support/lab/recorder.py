@@ -108,13 +108,14 @@ class Recorder:
 
 
 def new_recorder(
-    machine: BootedMachine, name: str, *, disks: int = 1, kernels: str = f"/{KERNELS}"
+    machine: BootedMachine, name: str, *options: str, disks: int = 1, kernels: str = f"/{KERNELS}"
 ) -> Recorder:
     """Create a halted recorder VM whose disks also contain FILLED bytes of random data.
 
-    `kernels` is the directory on the hosts that contains the guest's kernel.
+    `kernels` is the directory on the hosts that contains the guest's kernel. `options` are for
+    `vmpool vm create`.
     """
-    words = ("--args", f"vmpool.tick_ms=200 vmpool.mark={name}", "--memory", "96MiB")
+    words = ("--args", f"vmpool.tick_ms=200 vmpool.mark={name}", "--memory", "96MiB", *options)
     output = machine.vmpool("vm", "create", name, "--kernel", f"{kernels}/recorder", *words)
     uuid = output.split()[-1]
     (machine.shared / "filled.raw").write_bytes(bytes(MIB) + os.urandom(FILLED))
