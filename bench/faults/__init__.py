@@ -1,1 +1,1 @@
-"""Fault injection with real processes (docs/reference/faults.md)."""
+"""Fault injection with real processes (docs/how-to/inject-faults.md)."""

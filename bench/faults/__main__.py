@@ -2,8 +2,8 @@
 
 Run it with `python -m bench.faults`. The pool has three machines, each with a nats-server, a master
 and an agent, in its own network namespace and with its own small disk. Clients call the API
-continuously, and protected VMs are restarted when their host fails. docs/reference/faults.md
-describes the checks and the results.
+continuously, and protected VMs are restarted when their host fails. The checks are in
+docs/how-to/inject-faults.md.
 
 Exit codes: 0 no errors; 1 errors found; 2 this machine cannot run the sandbox; 130 interrupted.
 """
@@ -25,7 +25,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from bench.faults import sandbox
 from bench.faults.draw import draw_damage_spec, draw_spec, parse_spec
-from bench.faults.page import split_at_markers, write_page
+from bench.faults.page import write_page
 from bench.faults.pool import PoolUnderTest
 from bench.faults.results import Results
 from bench.faults.run import InjectionRunner
@@ -45,8 +45,6 @@ def main() -> int:
     if arguments.results:
         show_results(Results.read(arguments.results), arguments.page)
         return 0
-    if arguments.page is not None:
-        split_at_markers(arguments.page)  # fail now instead of after the run
     if not sandbox.is_inside():
         if reason := sandbox.unavailable_reason():
             print(f"faults: {reason}", file=sys.stderr)
@@ -72,7 +70,7 @@ def main() -> int:
 
 
 def show_results(results: Results, page: Path | None) -> None:
-    """Print the summary table and all errors, and update the Markdown `page` if given."""
+    """Print the summary table and all errors, and write the Markdown `page` if given."""
     TERMINAL.print(summary_table(results.rows))
     for row in results.rows:
         for text in row.wrong:
@@ -223,7 +221,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--json", type=Path, help="save the results to this file after each injection"
     )
-    parser.add_argument("--page", type=Path, help="write the results into this Markdown page")
+    parser.add_argument("--page", type=Path, help="write the results to this Markdown file")
     parser.add_argument(
         "--results",
         type=Path,

@@ -1,8 +1,4 @@
-"""Writes the results of a run into a Markdown page such as docs/reference/faults.md.
-
-The results replace the text between two markers. Runs that only damage log stores have their own
-begin marker and table.
-"""
+"""Writes the results of a run as Markdown. Runs that only damage log stores have their own table."""
 
 import time
 from collections.abc import Callable, Sequence
@@ -21,9 +17,6 @@ from bench.faults.results import Results
 from bench.faults.run import DAMAGE_PREFIX, InjectionResult
 from bench.faults.table import HEADER, format_median_and_max, summary_rows
 
-BEGIN: Final = "<!-- written by `python -m bench.faults --page` -->\n"
-BEGIN_STORES: Final = "<!-- written by `python -m bench.faults --stores --page` -->\n"
-END: Final = "<!-- until here -->\n"
 # These faults must neither fail a call nor cause a host to be declared dead.
 HARMLESS_FAULTS: Final = frozenset(
     f"server-{what} log-{whom}" for what in ("kill", "pause") for whom in ("leader", "follower")
@@ -31,25 +24,9 @@ HARMLESS_FAULTS: Final = frozenset(
 
 
 def write_page(page: Path, results: Results) -> None:
-    """Replace the text between the markers in `page` with tables of the results."""
+    """Write the tables of the results to the file `page`."""
     is_store_run = all(row.name.startswith(DAMAGE_PREFIX) for row in results.rows)
-    begin, render = (
-        (BEGIN_STORES, _render_store_results) if is_store_run else (BEGIN, _render_results)
-    )
-    before, after = split_at_markers(page, begin)
-    page.write_text(f"{before}{begin}\n{render(results)}\n{END}{after}")
-
-
-def split_at_markers(page: Path, begin: str = BEGIN) -> tuple[str, str]:
-    """Return the text of `page` before the marker `begin` and after the next END.
-
-    Raises:
-        AssertionError: a marker is missing.
-    """
-    before, _, rest = page.read_text().partition(begin)
-    _, mark, after = rest.partition(END)
-    assert mark, f"{page} lacks the markers for the results: {begin}{END}"
-    return before, after
+    page.write_text((_render_store_results if is_store_run else _render_results)(results))
 
 
 def _render_store_results(results: Results) -> str:

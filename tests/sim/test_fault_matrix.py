@@ -3,7 +3,6 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -18,7 +17,6 @@ from vmpool.simulator.world.processes import run_world
 
 STUCK_START: Final = "processes hangs: one host, early death"
 IN_CI: Final = (STUCK_START, "path-loss: one host, late death", "storage hangs: all hosts")
-PAGE: Final = Path(__file__).parents[2] / "docs/reference/faults.md"
 
 
 @pytest.mark.parametrize(
@@ -30,10 +28,9 @@ def test_cell_passes(name: str) -> None:
     assert not problems, "\n".join(problems)
 
 
-def test_the_matrix_and_its_table_have_every_simulated_fault() -> None:
+def test_the_matrix_has_every_simulated_fault() -> None:
     names = {fault.name for fault in FAULTS}
     assert names >= {f"{x} {y}" for x, failures in dependencies.FAILURES.items() for y in failures}
-    assert [name for name in names if f"| `{name}` | `" not in PAGE.read_text()] == []
 
 
 @pytest.mark.nightly

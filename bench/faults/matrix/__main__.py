@@ -1,17 +1,13 @@
-"""Runs the fault matrix in the simulator, and optionally writes its table into a page."""
+"""Runs the fault matrix in the simulator, and optionally writes its table to a file."""
 
 import argparse
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from bench.faults.matrix.cells import CELLS, FAULTS, Cell, Variant
 from bench.faults.matrix.procedure import CellResult
 from bench.faults.matrix.simulated import simulate_cell
-from bench.faults.page import END, split_at_markers
-
-BEGIN: Final = "<!-- written by `python -m bench.faults.matrix --page` -->\n"
 
 
 def main() -> int:
@@ -19,7 +15,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.faults.matrix", description=__doc__)
     selection = parser.add_mutually_exclusive_group()
     selection.add_argument("--only", default="", help="run the cells whose name contains this text")
-    selection.add_argument("--page", type=Path, help="write the table into this Markdown file")
+    selection.add_argument("--page", type=Path, help="write the table to this Markdown file")
     options = parser.parse_args()
     cells = [cell for name, cell in CELLS.items() if options.only in name]
     if not cells:
@@ -29,8 +25,7 @@ def main() -> int:
         result = results[cell] = simulate_cell(cell)
         print(f"{cell}: {result}", *result.problems, sep="\n  ", flush=True)
     if options.page:
-        before, after = split_at_markers(options.page, BEGIN)
-        options.page.write_text(f"{before}{BEGIN}\n{format_table(results)}\n{END}{after}")
+        options.page.write_text(format_table(results))
     return int(any(result.problems for result in results.values()))
 
 

@@ -1,4 +1,4 @@
-"""Runs the fault matrix on installed machines, and optionally writes its table into a page.
+"""Runs the fault matrix on installed machines, and optionally writes its table to a file.
 
 The result and the logs of each cell are stored in a directory. A run skips the cells that have
 passed, so it can be interrupted and resumed. Requires root, systemd-nspawn and bindfs.
@@ -20,11 +20,9 @@ import msgspec
 from bench.faults.matrix.installed import InstalledPool, installed_pool
 from bench.faults.matrix.procedure import CellResult
 from bench.faults.matrix.real_faults import REAL_CELLS
-from bench.faults.page import END, split_at_markers
 from deploy.package.rootfs import run
 from vmpool.client.errors import ClientError
 
-BEGIN: Final = "<!-- written by `python -m bench.faults.matrix.real_runs --page` -->\n"
 PRINTED_LINES_MAX: Final = 60
 
 
@@ -48,7 +46,7 @@ def main() -> int:
     )
     parser.add_argument("--pools", type=int, default=1, help="the number of concurrent pools")
     parser.add_argument("--minutes", type=float, default=120, help="begin no cell after this time")
-    parser.add_argument("--page", type=Path, help="write the table into this Markdown file")
+    parser.add_argument("--page", type=Path, help="write the table to this Markdown file")
     options = parser.parse_args()
     names = [x for x in REAL_CELLS if any(text in x for text in options.only or [""])]
     if not names:
@@ -60,8 +58,7 @@ def main() -> int:
     table = format_table(options.results)
     print(table)
     if options.page:
-        before, after = split_at_markers(options.page, BEGIN)
-        options.page.write_text(f"{before}{BEGIN}\n{table}\n{END}{after}")
+        options.page.write_text(table)
     return int(not all(has_passed(options.results, x) for x in names))
 
 

@@ -1,6 +1,6 @@
 """A short run of `make faults`: the pool recovers from each fault in the documented time.
 
-The times are in docs/reference/faults.md.
+The times are in docs/reference/performance.md#failures.
 """
 
 import json

@@ -193,7 +193,7 @@ def _moment(order: dict[str, str]) -> float:
 def test_a_guest_on_local_disks_fails_over_to_its_replica_whenever_its_host_loses_power(
     package: Path, tmp_path: Path
 ) -> None:
-    """The results of each run are printed, for docs/reference/faults-on-real-hosts.md."""
+    """The results of each run are printed, for docs/reference/performance.md#failures."""
     with copied_guest(package, tmp_path) as trial:
         for kind in KINDS:
             print(found := trial.cut(kind))  # noqa: T201 - see above

@@ -2,9 +2,7 @@
 
 from pathlib import Path
 
-import pytest
-
-from bench.faults.page import BEGIN, BEGIN_STORES, END, write_page
+from bench.faults.page import write_page
 from bench.faults.results import Results
 from bench.faults.run import InjectionResult
 
@@ -33,20 +31,13 @@ def test_results_are_read_as_they_were_written(tmp_path: Path) -> None:
     assert Results.read([tmp_path / "found.json"]) == FOUND
 
 
-def test_results_replace_the_text_between_the_markers(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text(f"before\n{BEGIN}old\n{END}after\n")
-    write_page(page, FOUND)
-    once = page.read_text()
-    write_page(page, FOUND)
-    assert page.read_text() == once
-    assert once.startswith("before\n")
-    assert once.endswith("after\n")
+def test_the_page_has_the_times_and_the_guarantees(tmp_path: Path) -> None:
+    write_page(tmp_path / "page.md", FOUND)
+    once = (tmp_path / "page.md").read_text()
     assert "| New leader within 5 s after the leader is killed | 3.5 / 4.5 s, 2 times |" in once
     assert "| 0 of 1; calls were delayed by up to 12 s |" in once
     assert "| during a migration: source | 1 | 9.0 / 9.0 |" in once
     assert "No errors were found." in once
-    assert "old" not in once
 
 
 def test_damaged_stores_have_a_table_of_their_own_from_several_runs(tmp_path: Path) -> None:
@@ -54,17 +45,6 @@ def test_damaged_stores_have_a_table_of_their_own_from_several_runs(tmp_path: Pa
         damaged = row("damage-store log-leader bit", masters=masters, whole_s=10.0 * masters)
         Results("seed", "simulated", rows=[damaged]).write(tmp_path / f"{masters}.json")
     page = tmp_path / "page.md"
-    page.write_text(f"{BEGIN}figures\n{END}{BEGIN_STORES}old\n{END}after\n")
     write_page(page, Results.read([tmp_path / "1.json", tmp_path / "3.json"]))
     written = page.read_text()
     assert "| `bit` | 1 | 30.0 / 30.0 | 0.0 / 0.0 | 1 | 10.0 / 10.0 | 0.0 / 0.0 |" in written
-    assert written.startswith(f"{BEGIN}figures\n")
-    assert "old" not in written
-
-
-def test_a_page_without_markers_is_not_changed(tmp_path: Path) -> None:
-    page = tmp_path / "page.md"
-    page.write_text("before")
-    with pytest.raises(AssertionError, match="lacks the markers"):
-        write_page(page, FOUND)
-    assert page.read_text() == "before"
