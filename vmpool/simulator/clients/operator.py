@@ -122,6 +122,8 @@ class Operator:
                     image = _select_image(pool, disk, is_current, decided - {disk.ref})
                     try:
                         if image is None:
+                            for vm in (x for x in owners_of(pool, disk) if x.incarnation):
+                                await session.call("VM.hard_shutdown", vm.ref)
                             await session.call("VDI.destroy", disk.ref)
                         else:
                             await session.call("VDI.choose_image", disk.ref, image)

@@ -39,7 +39,7 @@ async def run_sr_rollback(cluster: Cluster, checks: Checks, fault: SrRollback) -
         if cluster.loop.time() > deadline:
             return
         await asyncio.sleep(POLL_INTERVAL_S)
-    await rng.choice(ready).replace_sr(fault, Session(cluster, rng))
+    await rng.choice(ready).replace_sr(fault, Session(cluster, rng), until=deadline)
 
 
 class _Copy:
@@ -84,11 +84,14 @@ class _Copy:
         if sr is None or sr.comparison or sr.current_operations or not self._is_outdated():
             return False
         disks = (x for x in pool.vdis.values() if sr.ref == x.config.SR)
-        is_busy = any(x.current_operations for x in disks)
+        is_busy = any(x.current_operations or x.is_unverified for x in disks)
         return not (is_busy or any(x.current_operations for x in self._vms(sr)))
 
-    async def replace_sr(self, fault: SrRollback, session: Session) -> None:
-        """Replace the SR, try to start its VMs, and then bring it back or accept the copy."""
+    async def replace_sr(self, fault: SrRollback, session: Session, *, until: float) -> None:
+        """Replace the SR, try to start its VMs, and then bring it back or accept the copy.
+
+        A rewind of the log before the time `until` can undo the acceptance, which is then repeated.
+        """
         checks, sr, current, had_guests = self._checks, self._sr(), self._read(), self._has_guests()
         assert sr is not None
         checks.log(f"the SR {self._uuid} is replaced by a copy with generation {self._number}")
@@ -106,11 +109,13 @@ class _Copy:
                 await asyncio.sleep(RETRY_DELAY_S)
             return
         loop = self._cluster.loop
-        watches_until = loop.time() + WATCH_S
-        while (sr := self._sr()) is not None and loop.time() < watches_until:
+        busy_at = loop.time()
+        while (sr := self._sr()) is not None and loop.time() < max(until, busy_at + WATCH_S):
             if sr.rollback or (self._is_outdated() and self._is_in_place()):
                 await self._accept(session, sr)
-                watches_until = loop.time() + WATCH_S
+                busy_at = loop.time()
+            elif sr.comparison:
+                busy_at = loop.time()
             await asyncio.sleep(RETRY_DELAY_S)
 
     def _is_in_place(self) -> bool:
