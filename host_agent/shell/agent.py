@@ -139,6 +139,7 @@ class Agent:
     has_old_journal = _has_opened_hypervisor = False
     _is_inventory_due, _is_first_inventory = True, True
     _inventory_term, _last_reply_at = 0, -1.0
+    _suspended_vms: tuple[str, ...] = ()
     _vm_queues: VmQueues | None = None
     heartbeat_location: HeartbeatLocation | None = None
 
@@ -742,8 +743,10 @@ class Agent:
                 if location := self.heartbeat_location:
                     location.follow(reply.dependencies)
                     self.lease.fencing.heartbeat_directory = location.directory
-        if isinstance(reply, LeaseGranted) and reply.is_restored and self._vm_queues is not None:
-            self._vm_queues.abandon_before(reply.term)
+        if isinstance(reply, LeaseGranted):
+            self._suspended_vms = reply.suspended_vms
+            if reply.is_restored and self._vm_queues is not None:
+                self._vm_queues.abandon_before(reply.term)
         now = loop_time()
         was_unreachable = now - self._last_reply_at > self.lease.guard.lease_s
         is_requested = isinstance(reply, LeaseGranted) and reply.wants_inventory
@@ -815,6 +818,7 @@ class Agent:
             "monitor_waits_s": self._guests.monitor_waits_s(inventory.domains),
             "guest_loads": self._guests.guest_loads(),
             "kernel_watchdog": self.lease.kernel_watchdog().to_map(),
+            "incarnations": self._journal.state.incarnations_of(self._suspended_vms),
         }
         await self._reporter.report(structs.replace(inventory, **facts, **identity))
         self._generations.note_inventory(inventory.domains)

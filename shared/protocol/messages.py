@@ -502,6 +502,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
         iscsi_iqn: The machine's iSCSI initiator name, or "".
         lun_paths: The paths of each connected LUN, by the UUID of its SR.
         virtualization, kernel_watchdog: See `shared.hardware.host_facts`.
+        incarnations: By UUID, the newest that the host has seen of the lease's `suspended_vms`.
     """
 
     hostname: str
@@ -539,6 +540,7 @@ class HostInventory(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=T
     lun_paths: dict[str, tuple[LunPath, ...]] = field(default_factory=dict)
     virtualization: dict[str, str] = field(default_factory=dict)
     kernel_watchdog: dict[str, str] = field(default_factory=dict)
+    incarnations: dict[str, int] = field(default_factory=dict)
 
 
 ReportBody = (
@@ -697,6 +699,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
             `host_epoch` is unchanged.
         is_restored: The pool was restored, and has not confirmed this host yet. It knows none of
             the commands of earlier terms.
+        suspended_vms: While `is_restored`, the first group of digits of each suspended VM's UUID.
         is_failover_postponed: The leader has restarted the other hosts' timeouts. This lease must
             therefore not make a peer conclude that its guests are being restarted.
         protocol: The leader's PROTOCOL_VERSION.
@@ -717,6 +720,7 @@ class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     dead_hosts: dict[str, int] = field(default_factory=dict)
     may_thaw: bool = False
     is_restored: bool = False
+    suspended_vms: tuple[str, ...] = ()
     is_failover_postponed: bool = False
     protocol: int = 0
     dependencies: HostDependencies | None = None

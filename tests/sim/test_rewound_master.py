@@ -117,6 +117,23 @@ def test_a_rewound_pool_adopts_its_guests_and_starts_new_incarnations(world: Ste
     assert len(rewinds(world)) == 1
 
 
+def test_memory_is_discarded_only_if_its_guest_has_run_in_the_lost_records(
+    world: SteppedWorld,
+) -> None:
+    for vm in (0, 1):
+        start_on(world, vm, 1)
+        world.call("VM.suspend", vm)
+    world.wait(5.0)
+    images = take_images(world)
+    for method, *values in (("VM.resume", False, False), ("VM.hard_shutdown",)):
+        world.call(method, 0, *values)
+        world.wait(5.0)
+    rewind(world, images)
+    world.wait(40.0)
+    states = [world.checks.pool.vms[VmRef(ref)].power_state for ref in world.vms]
+    assert states == [PowerState.HALTED, PowerState.SUSPENDED]
+
+
 def test_a_machine_from_an_old_image_starts_nothing_before_the_other_host_has_spoken(
     world: SteppedWorld,
 ) -> None:

@@ -6,7 +6,7 @@
 - A report is retained until the events that follow from it are in the event log.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, cast
 
 from msgspec import Struct
@@ -183,6 +183,12 @@ class JournalState:
         # Reports are stored in sequence order, so the delivered ones come first.
         while self.undelivered and next(iter(self.undelivered)) <= sequence:
             del self.undelivered[next(iter(self.undelivered))]
+
+    def incarnations_of(self, prefixes: Iterable[str]) -> dict[str, int]:
+        """Return the newest incarnations of the VMs whose UUIDs have one of these first groups."""
+        wanted = frozenset(prefixes)
+        known = self.incarnations.items() if wanted else ()
+        return {uuid: number for uuid, number in known if uuid.partition("-")[0] in wanted}
 
     def _record_incarnation(self, vm_uuid: str, incarnation: int) -> None:
         self.incarnations[vm_uuid] = max(self.incarnations.get(vm_uuid, 0), incarnation)

@@ -40,6 +40,7 @@ from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fencing_exemptions import ALL_VMS
 from shared.settings.ha_timeout import TIMEOUT_KEY, timeout_of
+from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import PoolRef, derive
 
 # Up to this many failures, a host retries the removal of a stale domain with every inventory, which
@@ -293,6 +294,7 @@ def _(
     Every VM also skips INCARNATIONS_SKIPPED incarnation numbers.
     """
     hosts = [pool.hosts[ref] for ref in event.hosts if ref in pool.hosts]
+    _skip_incarnations(pool, event, is_repeated=bool(record.unconfirmed_hosts))
     record = with_changes(record, restore_id=max(event.incarnation_min, record.restore_id + 1))
     record = with_changes(record, restore_term=max(event.term_min, recorded.term))
     touched: Touched = []
@@ -306,9 +308,6 @@ def _(
     touched += pool.put(with_changes(record, unconfirmed_hosts=tuple(host.ref for host in hosts)))
     pool.stale_domains.clear()
     pool.sr_access.clear()
-    for vm in list(pool.vms.values()):
-        last = max(vm.last_incarnation + INCARNATIONS_SKIPPED, event.incarnation_min)
-        pool.put(with_changes(vm, last_incarnation=last))
     for host in hosts:
         # A host that is dead in the backup may have returned since, and may have been allowed to
         # keep any guest running without a lease.
@@ -355,3 +354,14 @@ def removal_backoff_s(tries: int) -> int:
     if tries <= REMOVAL_ATTEMPTS_BEFORE_BACKOFF:
         return 0
     return int(backoff_delay_s(tries - REMOVAL_ATTEMPTS_BEFORE_BACKOFF, initial_s=60, max_s=86_400))
+
+
+def _skip_incarnations(pool: Pool, event: ev.PoolRestored, *, is_repeated: bool) -> None:
+    """Raise the VMs' incarnations. `is_repeated` means that an earlier restore has just done so."""
+    for vm in list(pool.vms.values()):
+        restored = vm.restored_incarnation
+        if vm.power_state is PowerState.SUSPENDED and not is_repeated:
+            resumes = (x.incarnation - 1 for x in pool.operations_of(vm) if x.incarnation)
+            restored = min(resumes, default=vm.last_incarnation)
+        last = max(vm.last_incarnation + INCARNATIONS_SKIPPED, event.incarnation_min)
+        pool.put(with_changes(vm, last_incarnation=last, restored_incarnation=restored))

@@ -26,6 +26,7 @@ from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.pci import claims_of
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.state.alert import new_alert_event
+from pool_master.core.state.derived import vms_where
 from pool_master.core.state.host import GuestImages
 from pool_master.core.state.move import Move
 from pool_master.core.state.pool import Pool
@@ -123,11 +124,34 @@ def decide_host_confirmation(
         vm = pool.vm_of_uuid(observed.vm_uuid)
         if vm is not None and is_domain_active(observed) and _is_newer(pool, host, vm, observed):
             draft.add(*_adopt_domain(draft.pool, vm, host, observed))
+    draft.add(*_discard_used_memory(draft.pool, report))
     if guests := _guest_images(draft.pool, host, report):
         draft.add(GuestImagesReported(host=host, guests=guests))
     events = reconcile_inventory(draft.pool, host, report, context)
     draft.add(*(event for event in events if not _removes_migration_peer(pool, event)))
     return draft.events
+
+
+def suspended_vms(pool: Pool, host: HostRef) -> tuple[str, ...]:
+    """Return `LeaseGranted.suspended_vms`: the VMs whose incarnations the host must report."""
+    vms = vms_where(pool, _has_saved_memory) if host in pool.unconfirmed_hosts else ()
+    return tuple(vm.uuid.partition("-")[0] for vm in vms)
+
+
+def _has_saved_memory(vm: Vm) -> bool:
+    return vm.power_state is PowerState.SUSPENDED and not vm.is_a_snapshot
+
+
+def _discard_used_memory(pool: Pool, inventory: HostInventory) -> list[ev.Event]:
+    """Return the events that halt the suspended VMs that the host has run in the lost records.
+
+    A second resume would give the guest an outdated view of its disks, and destroy its file systems.
+    """
+    return [
+        ev.VmHalted(vm=vm.ref, reason="it has run since its memory was saved")
+        for vm in vms_where(pool, _has_saved_memory)
+        if inventory.incarnations.get(vm.uuid, 0) > vm.restored_incarnation
+    ]
 
 
 def _guest_images(pool: Pool, host: HostRef, inventory: HostInventory) -> GuestImages:

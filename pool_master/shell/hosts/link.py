@@ -38,6 +38,7 @@ from pool_master.core.maintenance.ejection import has_revoked_keys
 from pool_master.core.migration.hand_over import incoming_permits
 from pool_master.core.reconciler.inventory import decide_watchdog_seen
 from pool_master.core.reconciler.reports import UnknownHost, decide_report
+from pool_master.core.reconciler.restored import suspended_vms
 from pool_master.core.rules.internal_errors import operation_label
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import HostOperationRecord, Pool
@@ -496,6 +497,7 @@ class HostLink:
             may_thaw=not self._pool.is_lost(host.ref)
             and host.ref not in self._pool.unconfirmed_hosts,
             is_restored=host.ref in self._pool.unconfirmed_hosts,
+            suspended_vms=suspended_vms(self._pool, host.ref),
         )
 
     def _postpone_futile_failover(self, host: Host, now: float) -> bool:

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from pool_master.core.apply.ha import INCARNATIONS_SKIPPED
 from pool_master.core.log import events as ev
 from pool_master.core.log.network_events import NetworkCreated, VifCreated
@@ -18,6 +20,7 @@ from tests.support.facts import (
     HOST_2,
     HOST_3,
     VM,
+    VM_UUID,
     a_pool,
     domain_changed,
     domain_observation,
@@ -150,3 +153,15 @@ def test_a_host_that_is_declared_dead_gets_an_epoch_that_it_cannot_have_had_sinc
     example = restored(*running())
     example.record(decide_host_dead(example.pool, HOST, "an operator says so"))
     assert example.pool.hosts[HOST].lost_count > 1_000
+
+
+@pytest.mark.parametrize("restores", [1, 2])
+@pytest.mark.parametrize(("seen", "state"), [(1, PowerState.SUSPENDED), (2, PowerState.HALTED)])
+def test_a_resume_at_the_time_of_the_backup_counts_if_a_host_has_received_it(
+    restores: int, seen: int, state: PowerState
+) -> None:
+    suspended = (vm_created(), *running(), ev.VmSuspended(vm=VM, image="memory"))
+    example = restored(*suspended, operation_accepted(VmOperation.RESUME, incarnation=2))
+    for _ in range(1, restores):
+        example = example.and_given(*decide_pool_restore(example.pool))
+    assert reports(example, 1, incarnations={VM_UUID: seen}).vm().power_state is state
