@@ -9,6 +9,8 @@ def test_a_guest_with_a_tpm_migrates_on_nfs(pool: ServerPool) -> None:
         guest.start("s2")
         assert "lab guest: TPM 2" in guest.output()
         guest.migrate("s1")
+        # AppArmor must let the agent reach the sockets of a confined QEMU.
+        assert "connections_not_watched" not in pool.servers[1].run("journalctl -u vmpool-agent")
 
 
 def test_a_large_disk_keeps_its_caches_after_a_snapshot_and_a_migration(pool: ServerPool) -> None:
