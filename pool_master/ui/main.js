@@ -1,1 +1,1 @@
-import"./chunk-GGXAPBUU.js";
+import"./chunk-MUD2N7BM.js";

@@ -189,6 +189,14 @@ HOST_WITHOUT_KVM: Final = _HOSTS.condition(
     until="the host has KVM",
     link=Link.HOST_SYSTEM,
 )
+HOST_OUTDATED: Final = _HOSTS.condition(
+    "HOST_OUTDATED",
+    WARNING,
+    "A host runs vmpool 0.2.0. Its guests keep running, but it gets no new work.",
+    remedy="[Install vmpool 0.3.0 on it](../how-to/runbook/upgrade.md#update-from-020).",
+    until="the host is updated",
+    link=Link.HOST_SYSTEM,
+)
 HOST_CLONE_DETECTED: Final = _HOSTS.notice(
     "HOST_CLONE_DETECTED",
     CRITICAL,

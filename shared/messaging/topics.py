@@ -2,10 +2,6 @@
 
 Outside this package, a NATS subject is called a topic, because in XenAPI a subject is a user or
 group.
-
-Builds before 0.2.0 use other subjects for commands, reports and requests, so their agents and
-masters never receive those of this version. They share the subject for leases, on which they are
-refused with a message (docs/design/installation.md#compatibility).
 """
 
 from dataclasses import dataclass

@@ -761,8 +761,7 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
       must be killed.
     - report_only: The request has not asked for a lease. The machine may act as the host.
 
-    An agent of a build before 0.2.0 gets an error message as the reason, which it logs. `protocol`
-    is the leader's PROTOCOL_VERSION.
+    `protocol` is the leader's PROTOCOL_VERSION.
     """
 
     term: int

@@ -29,7 +29,7 @@ class MigrateDomain(Action, frozen=True, kw_only=True):
 
     Attributes:
         disks: The disks that move with the domain, as configured on the destination. The source
-            images are not modified afterwards. Read-only disks need READ_ONLY_MIGRATION.
+            images are not modified afterwards.
         nics: The NICs as configured on the destination, if that is in another pool.
         above: An image for each device, if the destination disks have backing files with the same
             content. Only the data above these images is then copied. All data is copied if the

@@ -37,8 +37,8 @@ def wants_pool_certificate(connection: socket.socket) -> bool:
 def api_client_context(*, file: str = "", text: str = "") -> ssl.SSLContext:
     """Return a TLS client context that trusts the system's CAs and the given CA certificates.
 
-    `file` is the path of a PEM file, and `text` is PEM data. The system's CAs are included because
-    a master of 0.2.0 serves an administrator's certificate to all clients.
+    `file` is the path of a PEM file, and `text` is PEM data. The system's CAs are included for a
+    server that presents an administrator's certificate.
 
     Raises:
         OSError: The file is unreadable, or either source is not a valid certificate.

@@ -64,7 +64,6 @@ class RejectionReason(StrEnum):
 
     UNKNOWN_HOST = "unknown host"
     OTHER_HOST = "another host's name"
-    EARLIER_BUILD = "earlier build"
     UNDECODABLE = "undecodable"
     UNDECODABLE_LEASE_REQUEST = "undecodable lease request"
     TOO_MANY_REPORTS = "too many reports"

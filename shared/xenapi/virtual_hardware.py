@@ -96,7 +96,7 @@ CERTIFICATE_UPDATE_WARNING: Final = (
 HARDWARE_VERSION: Final = "hardware-version"
 KNOWN_HARDWARE_VERSIONS: Final = ("1", "2", "3")
 CURRENT_HARDWARE_VERSION: Final = KNOWN_HARDWARE_VERSIONS[-1]
-# The latest version that every host supports. Release 0.2.0 treats a later one as version 1.
+# The version of the default templates, and the latest one in an OVF's platform section.
 BASELINE_HARDWARE_VERSION: Final = "2"
 HARDWARE_3_CAPABILITY: Final = "hardware-version-3"
 _VERSION_2_CHANGES: Final = (

@@ -241,10 +241,7 @@ def test_obstacles_are_reported_before_the_snapshot(
     monkeypatch.setattr(overlays, "_PACKAGES", {"absent": "virt-v2v"})
     with pytest.raises(OperationError, match="apt install virt-v2v"):
         convert()
-    call = client.call  # A leader of 0.2.0 lacks this method.
-    monkeypatch.setattr(client, "call", lambda x, *more: call(x.replace("delta_format", ""), *more))
-    with pytest.raises(OperationError, match="finish the update"):
-        convert()
+    call = client.call
     call("VM.start", vm, False, False)
     call("VM.suspend", vm)
     with pytest.raises(OperationError, match="is suspended"):

@@ -27,14 +27,14 @@ from tests.support.vsphere import imports
 from tests.support.vsphere.imports import DISK_SIZES, Importer
 from tests.support.vsphere.server import DATASTORE, PASSWORD, needs_vsphere, running_vsphere
 from vmpool.client.disks import destroy_with_disks, disks_of
-from vmpool.client.errors import ApiError, OperationError
-from vmpool.client.pool_client import PoolClient, open_client
+from vmpool.client.errors import OperationError
+from vmpool.client.pool_client import open_client
 from vmpool.client.progress import BackgroundProgress
 from vmpool.client.transfers import IMPORT_PATH, upload
 from vmpool.client.vm_record import vm_record
 from vmpool.importing import overlays
 from vmpool.importing.vmware import session
-from vmpool.importing.vmware.cutover import CutoverOptions, copy_vm, cut_over
+from vmpool.importing.vmware.cutover import CutoverOptions, cut_over
 from vmpool.importing.vmware.plan import StateFile, lock_plan, read_plan
 from vmpool.importing.vmware.vm_import import VmImport
 
@@ -481,31 +481,6 @@ def test_an_idle_session_is_kept_alive(user: Importer, monkeypatch: pytest.Monke
     with in_this_process(user):
         before = user.server.send()["Calls"]
         until(lambda: user.server.send()["Calls"] != before, what="the session is used")
-
-
-@nightly
-@pytest.mark.parametrize("old", ["leader", "SR's host"])
-def test_release_0_2_0_is_refused_before_the_first_snapshot(
-    user: Importer, monkeypatch: pytest.MonkeyPatch, old: str
-) -> None:
-    def call(method: str, *parameters: Any) -> Any:
-        if (old, method) == ("leader", "VDI.get_delta_format"):
-            raise ApiError(["MESSAGE_METHOD_UNKNOWN", method])
-        return (
-            []
-            if method == "host.get_capabilities"
-            else PoolClient.call(user.client, method, *parameters)
-        )
-
-    user.plan()
-    monkeypatch.setattr(user.client, "call", call)
-    with in_this_process(user) as vm:
-        with pytest.raises(OperationError, match=f"{old} runs vmpool 0.2.0"):
-            copy_vm(vm, print, verifies=False, mbit=0)
-        assert_nothing_changed(user)
-        if old != "leader":
-            cut_over(vm, print, OPTIONS)
-            user.assert_arrived()
 
 
 @nightly

@@ -35,7 +35,10 @@ ARCHIVE_SUFFIX: Final = ".json.gz"
 # The entries of a release's golden files that the code may change or remove, each with the reason
 # why pools and scripts of that release still work. Events cannot be retired. For example:
 #     "0.2.0": {"shapes.json: Row": "only savepoints contain it, and SAVEPOINT_SCHEMA was raised"}
-RETIRED: Final[dict[str, dict[str, str]]] = {}
+RETIRED: Final[dict[str, dict[str, str]]] = {
+    version: {"shapes.json: _RequestHeader": "it only read one field of a MigrationRequest"}
+    for version in ("0.2.0", "0.3.0")
+}
 
 # The text of each golden file, by its path below GOLDEN.
 Files = dict[str, str]

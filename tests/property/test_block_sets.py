@@ -41,9 +41,3 @@ def test_every_query_agrees_with_a_set(own: list[range], other: list[range], win
     assert blocks.run_at(first * BLOCK_BYTES + 1, end * BLOCK_BYTES) == (run_end, first in model)
     blocks.restrict_to(first * BLOCK_BYTES, end * BLOCK_BYTES)
     assert list(blocks.runs()) == within
-
-
-def test_the_pickled_state_of_the_previous_release_is_understood() -> None:
-    blocks = Blocks.__new__(Blocks)
-    blocks.__setstate__({"size": SIZE, "count": COUNT, "_has": flags_of({1, PAGE - 1, PAGE})})
-    assert list(blocks.runs()) == [(1, 2), (PAGE - 1, PAGE + 1)]

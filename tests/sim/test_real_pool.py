@@ -195,7 +195,7 @@ def test_a_simulation_contacts_nothing_that_the_state_names(
     other_pool = {
         MASTERS: "https://other.example.org",
         TICKET: "t",
-        "protocol": "1",
+        "hardware-version": "3",
         "host": "OpaqueRef:x",
     }
     with SteppedWorld(log=incident) as world:

@@ -13,6 +13,7 @@ from pool_master.core.state.vm import VmConfig
 from shared.hardware.host_conditions import Dependency, Failure
 from shared.protocol import messages
 from shared.protocol.messages import DomainObservation, DomainState, HostInventory
+from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, VmOperation, VmTrigger
 from shared.xenapi.refs import NULL_HOST, HostRef, PoolRef, TaskRef, VmRef, derive, derive_ref
 
@@ -134,7 +135,7 @@ def host_described(
         cpu_count=cpu_count,
         cpu_info={"vendor": vendor},
         software_version={"product_version": "1.0.0"},
-        capabilities=capabilities,
+        capabilities=(*capabilities, QCOW2_DELTA_CAPABILITY),
     )
 
 
@@ -305,8 +306,8 @@ def inventory(
         "cpu_count": 8,
         "cpu_info": {"vendor": "GenuineIntel"},
         "software_version": {"product_version": "1.0.0"},
-        "capabilities": ("hvm",),
     }
+    more["capabilities"] = (*more.get("capabilities", ("hvm",)), QCOW2_DELTA_CAPABILITY)
     return HostInventory(domains=domains, unknown_domains=unknown_domains, **{**values, **more})
 
 

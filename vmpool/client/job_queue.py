@@ -57,7 +57,6 @@ def sending_heartbeats(target: Target, job_id: str) -> Iterator[None]:
     has_ended, meter = Event(), ActivityMeter(os.getpid())
 
     def send() -> None:
-        # A master with 0.2.0 refuses the parameters.
         with (
             suppress(ClientError),
             open_client(target, response_timeout_s=WORKER_HEARTBEAT_INTERVAL_S) as client,

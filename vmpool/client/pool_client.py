@@ -17,13 +17,11 @@ from threading import RLock
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import urlsplit
 
-from shared.protocol.version import PROTOCOL_VERSION_METHOD, earlier_build_error
 from shared.xenapi.paths import HOST_TRANSFER_PATH
 from vmpool.client.errors import (
     ApiError,
     ClientError,
     NoResponse,
-    OperationError,
     Unreachable,
     is_leader_unavailable,
 )
@@ -89,7 +87,6 @@ class PoolClient:
 
         Raises:
             ApiError: The login was rejected, or the pool has no leader yet.
-            OperationError: The pool runs a build before 0.2.0.
             Unreachable: No server responds.
         """
         failures: list[Unreachable] = []
@@ -343,7 +340,6 @@ class PoolClient:
         session = open_session(self._route, server, self._response_timeout_s)
         try:
             with _translate_errors(server):
-                _assert_supported_build(session, server)
                 self._authenticate(session, server)
                 if self._target.at:
                     # Switch to a session that shows the pool's state at that time.
@@ -378,18 +374,6 @@ class PoolClient:
         if self._with_password(log_in)[1] and factor:
             factor.sessions[server, user] = session.handle
             factor.logouts.append(partial(_log_out, self._route, server, session.handle))
-
-
-def _assert_supported_build(session: "Session", server: str) -> None:
-    """Raise OperationError if the server does not know the method that returns its protocol.
-
-    Other errors are ignored. They come from a machine without a master, which redirects the login.
-    """
-    try:
-        session.call(PROTOCOL_VERSION_METHOD, ())
-    except ApiError as error:
-        if error.code == "MESSAGE_METHOD_UNKNOWN":
-            raise OperationError(earlier_build_error(f"the server {server}")) from None
 
 
 def _log_out(target: Target, server: str, handle: str) -> None:

@@ -21,10 +21,8 @@ from urllib.parse import urlencode, urlsplit
 
 from shared.process.files import open_private, rename_durably
 from shared.protocol.requests.transfer import UNKNOWN_BYTES, USER_AGENT
-from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.compression import Compressor, create_compressor
 from shared.xenapi.paths import HOST_TRANSFER_PATH
-from vmpool.client.api import api
 from vmpool.client.connections import TRANSFER_TIMEOUT_S
 from vmpool.client.errors import ApiError, ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.pool_client import PoolClient
@@ -123,16 +121,6 @@ def compressing_sink(file: SupportsWrite, compression: str) -> Iterator[StreamSi
     compressor = create_compressor(compression)
     yield StreamSink(_CompressingWriter(file, compressor))
     file.write(compressor.flush())
-
-
-def has_qcow2_deltas(client: PoolClient, vdi: str) -> bool:
-    """Return whether the pool can export and import this disk as a qcow2 delta."""
-    try:
-        return api(client).VDI.get_delta_format(vdi) == QCOW2_DELTA
-    except ApiError as api_error:
-        if api_error.code != "MESSAGE_METHOD_UNKNOWN":  # The response of release 0.2.0.
-            raise
-        return False
 
 
 def upload(

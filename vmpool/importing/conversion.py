@@ -37,7 +37,7 @@ from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Notice, Progress, transfer_progress
 from vmpool.client.retry import retry_on_leader_change
 from vmpool.client.tasks import run_task
-from vmpool.client.transfers import IMPORT_PATH, has_qcow2_deltas, upload
+from vmpool.client.transfers import IMPORT_PATH, upload
 from vmpool.importing.options import ConversionOptions, converter_request
 from vmpool.importing.overlays import ConvertedGuest, SourceDisk, check_tools, converted_overlays
 from vmpool.importing.snapshot_reader import export_snapshot
@@ -136,11 +136,6 @@ class _Conversion:
                 raise OperationError(
                     f"{self.name} shares {disk['name_label']} with another VM: detach that disk "
                     "until the conversion has ended"
-                )
-            if not has_qcow2_deltas(self._client, ref):
-                raise OperationError(
-                    f"{self.name} cannot be converted, because the leader or its disks' host runs "
-                    "vmpool 0.2.0: first finish the update with `vmpool pool update`"
                 )
 
     def convert(self, request: dict[str, Any], options: ConversionOptions, snapshot: str) -> str:

@@ -25,7 +25,6 @@ from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from vmpool.client.api import Fields, api
 from vmpool.client.disks import provisional_disk
 from vmpool.client.errors import OperationError, ignore_deleted
-from vmpool.client.hardware_version import latest_hardware_version
 from vmpool.client.lookup import TEXT_CONSOLE, consoles_of
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.transfers import IMPORT_PATH, upload
@@ -143,7 +142,7 @@ def create_guest(
         image = guest_disk()
     except GuestUnavailable as error:
         raise OperationError(f"the validation guest cannot be built: {error}") from error
-    platform = {HARDWARE_VERSION: latest_hardware_version(client)}
+    platform = {HARDWARE_VERSION: client.call("VM.get_latest_hardware_version")}
     base = PLAIN_VM | {"affinity": host, "platform": platform}
     record = vm_record(name=name, memory=MEMORY_BYTES, boot_order="c", base=base)
     vifs = [vif_record(NULL, network, device) for device, network in enumerate(networks)]

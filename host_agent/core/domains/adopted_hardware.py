@@ -302,8 +302,8 @@ def _match_drives(
 ) -> dict[Element, Element]:
     """Return the adopted drive for each of the pool's drives that has one.
 
-    Removing a disk renames the later ones, so drives are matched by their numbers. A 0.2.0 leader
-    sends none. The recorded PCI address decides then, and after it the order.
+    Removing a disk renames the later ones, so drives are matched by their numbers. A command in a
+    journal of 0.2.0 has none. The recorded PCI address decides then, and then the order.
     """
     slots = {slot: drive for drive in adopted if (slot := _own_pci_slot(drive))}
     numbered = dict(enumerate(adopted))

@@ -1,7 +1,7 @@
 """Sets of disk blocks, and the extents from `qemu-img map` that fill them."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Final
 
 from msgspec import Struct
 
@@ -52,13 +52,6 @@ class Blocks:
         self.size = size
         self.count = -(-size // BLOCK_BYTES)
         self._pages = [0] * -(-self.count // _PAGE_BLOCKS)
-
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Restore a pickled set. An agent of release 0.2.0 sends one byte per block (packing.py)."""
-        flags = state.pop("_has", b"")
-        vars(self).update(vars(Blocks(state["size"])) | state)
-        for first, end in runs_of(flags):
-            self.add(first * BLOCK_BYTES, (end - first) * BLOCK_BYTES)
 
     def add(self, start: int, length: int) -> None:
         """Add all blocks that overlap the byte range of `length` bytes from `start`."""

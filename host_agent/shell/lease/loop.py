@@ -72,7 +72,7 @@ from shared.protocol.messages import (
     LeaseRequest,
 )
 from shared.protocol.peers import addresses_digest, peers_digest
-from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 
 # Long enough for a failed leader to be replaced. A limit on the number of attempts would not do,
@@ -440,10 +440,9 @@ class LeaseKeeper:
         """Send one lease request, and apply and return the response. None if there is none.
 
         `arriving` is a VM whose incoming migration is queried. `returns` announces a planned
-        restart. A response that is undecodable, or from a build before 0.2.0, is logged and also
-        yields None. Applying the response moves the watchdog's deadline, and may first kill guests
-        that the pool may have restarted elsewhere. A grant also ends this host's promises to the
-        peers that it lists as dead.
+        restart. An undecodable response is logged and also yields None. Applying the response moves
+        the watchdog's deadline, and may first kill guests that the pool may have restarted
+        elsewhere. A grant also ends this host's promises to the peers that it lists as dead.
         """
         if self._watchdog.has_failed():
             await self._update_watchdog()
@@ -472,9 +471,6 @@ class LeaseKeeper:
         except DecodeError as error:
             self._metrics.undecodable.inc()
             log.warning("lease.undecodable", why=str(error))
-            return None
-        if not reply.protocol:
-            log.error("lease.ignored", why=earlier_build_error("the pool's leader"))
             return None
         await self._handle_reply(reply, sent_at, known)
         if isinstance(reply, LeaseGranted) and reply.dead_hosts:

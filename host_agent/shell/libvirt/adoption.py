@@ -49,8 +49,6 @@ from shared.protocol.requests.found_domains import (
     DomainsFound,
     FindDomains,
     FoundDomain,
-    has_exact_hardware,
-    is_halted_with_uefi,
 )
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import OperationNotAllowed, VmBadPowerState
@@ -172,9 +170,6 @@ def _assert_adoptable(found: FoundDomain, config: DomainConfig) -> None:
         for disk in config.disks
         if not disk.is_cdrom
     ]
-    is_plain = not found.has_tpm and all(x.device.startswith("vd") for x in found.disks)
-    if (not is_plain or is_halted_with_uefi(found)) and not has_exact_hardware(config.platform):
-        raise OperationNotAllowed("the leader cannot adopt this hardware; update vmpool on it")
     macs = [nic.mac for nic in found.nics]
     is_same = found.hardware == config.platform.get(HARDWARE) and actual == expected
     if not is_same or found.has_tpm != config.has_vtpm or macs != [nic.mac for nic in config.nics]:

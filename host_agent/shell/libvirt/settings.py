@@ -357,6 +357,7 @@ def build_host_description(
         capabilities=(
             "pause",
             QCOW2_DELTA_CAPABILITY,
+            # A leader with 0.3.0 takes a host without these three for 0.2.0. Remove after 0.4.0.
             RELOCATION_CAPABILITY,
             HARDWARE_3_CAPABILITY,
             METADATA_CACHE_CAPABILITY,

@@ -279,6 +279,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.SR_SPACE_LOW: _is_condition_over,
     catalog.SR_SPACE_EXHAUSTED: _is_condition_over,
     catalog.NETWORK_DEGRADED: _is_condition_over,
+    catalog.HOST_OUTDATED: _of_host(lambda _pool, host, _about: not host.is_outdated),
     catalog.HOST_WITHOUT_KVM: _of_host(_has_kvm),
     catalog.STALE_DOMAIN_REMOVAL_FAILED: _of_host(_is_domain_removed),
     catalog.POOL_RESTORED: _of_pool(lambda pool: not pool.unconfirmed_hosts),

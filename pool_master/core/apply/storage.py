@@ -23,6 +23,7 @@ from pool_master.core.rules.storage.deletion_protection import touched_if_protec
 from pool_master.core.rules.storage.disks import (
     children_of,
     device_names,
+    is_image_held,
     is_in_saved_guest,
     layers_of,
     vbds_of_vdi,
@@ -41,7 +42,7 @@ from shared.protocol.fields import struct_from
 from shared.settings.definitions import DISK_SCOPE
 from shared.storage.luns import SCSI_ID
 from shared.xenapi.enums import VbdType
-from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VbdRef, VdiRef, VmRef
+from shared.xenapi.refs import NULL_SR, NULL_VDI, NULL_VM, SrRef, VbdRef, VdiRef, VmRef
 
 PLUG_RETRY_DELAY_MIN_S: Final = 10.0
 # No event reports that the SAN is back, and the host's VMs cannot start until the next attempt.
@@ -333,8 +334,17 @@ def _(pool: Pool, event: ev.VbdCreated, _recorded: RecordedEvent) -> Touched:
 
     The disk now follows the VM's scope. Its former owner must not regain access to data that the
     VM writes.
+
+    Release 0.2.0 let users attach the former copy of a migrated disk. It becomes an ordinary disk,
+    which the pool does not delete. The disks of an arriving VM are still incomplete.
     """
     vdi = pool.vdis.get(event.config.VDI)
+    if (
+        vdi is not None
+        and vdi.image_of != NULL_VM
+        and not (vdi.is_incomplete or is_image_held(pool, vdi))
+    ):
+        pool.put(vdi := with_changes(vdi, image_of=NULL_VM))
     if vdi is not None and DISK_SCOPE.key in vdi.config.other_config:
         rest = {key: text for key, text in vdi.config.other_config.items() if key != DISK_SCOPE.key}
         pool.put(with_changes(vdi, config=with_changes(vdi.config, other_config=rest)))

@@ -59,7 +59,7 @@ def healthy_hosts(pool: Pool, since_us: int) -> list[HostRef]:
     return [
         host.ref
         for host in pool.hosts.values()
-        if host.enabled and pool.is_reachable(host.ref) and host.healthy_since_us <= since_us
+        if host.takes_work and pool.is_reachable(host.ref) and host.healthy_since_us <= since_us
         if not host.is_unresponsive
     ]
 

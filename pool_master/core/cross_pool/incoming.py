@@ -64,7 +64,6 @@ from pool_master.core.rules.copying.adjustments import (
 from pool_master.core.rules.copying.derivation import Derivation, describe_changes, import_alert
 from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.compatibility import compatibility_error
-from pool_master.core.rules.hardware.hardware_version import unsupported_version_reason
 from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr
 from pool_master.core.rules.lookup import network_of, sr_of
 from pool_master.core.rules.networks.vifs import new_vif, nics_on
@@ -395,9 +394,8 @@ def _host_error(pool: Pool, vm: Vm, sent: SentVm, ref: HostRef) -> XenApiError |
     if error := host_error(pool, requirements_of(pool, arriving), ref):
         return error
     host = pool.hosts[ref]
-    reason = "" if host.can_migrate else "its hypervisor does not support migration"
-    if reason := reason or unsupported_version_reason(pool, sent.config.platform):
-        return VmIncompatibleWithThisHost(vm.ref, ref, reason)
+    if not host.can_migrate:
+        return VmIncompatibleWithThisHost(vm.ref, ref, "its hypervisor does not support migration")
     if sent.cpu_vendor not in {"", host.cpu_info.get("vendor", "")}:
         return VmIncompatibleWithThisHost(vm.ref, ref, "CPUs of different vendors")
     if (

@@ -26,7 +26,6 @@ from pool_master.core.migration.disk_migration import (
     Relocation,
     accept_migrate_send,
     check_can_mirror,
-    check_can_send_read_only,
     validate_migrate_send,
 )
 from pool_master.core.rules.allowed.vm_operations import operation_error
@@ -53,7 +52,7 @@ from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.operations import accept
 from shared.protocol.certificate import HostCa
 from shared.protocol.migration import MigrateDomain
-from shared.protocol.version import earlier_build_error
+from shared.protocol.version import outdated_pool_error
 from shared.xenapi.enums import PowerState, Role, VbdType, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     OperationNotAllowed,
@@ -207,7 +206,8 @@ class MigrationResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         progress: the progress of the destination pool's preparation, from 0 to 1.
         migrate_command: in the state READY, the action with which the source host sends the guest.
-        copied_disks: in the state READY, the number of disks whose `content` has been read.
+        copied_disks: in the state READY, the number of disks whose `content` has been read. A
+            source pool with 0.3.0 checks it.
         error: the XenAPI error description if the VM was refused or the migration failed.
     """
 
@@ -337,16 +337,14 @@ def _leaving_vm(pool: Pool, request: Relocation) -> Vm:
     return vm
 
 
-def _assert_can_leave_running(pool: Pool, vm: Vm, dest: Mapping[str, str]) -> None:
-    """Refuse a live migration that the VM's host or the destination pool does not support."""
-    if CROSS_POOL_CAPABILITY not in pool.hosts[vm.resident_on].capabilities:
+def _assert_pools_support(pool: Pool, vm: Vm, dest: Mapping[str, str]) -> None:
+    """Refuse a migration that the VM's host or the destination pool does not support."""
+    # `dest` names the pool's latest hardware version, which is 3 unless a machine runs 0.2.0.
+    if not has_version_3_devices(dest):
+        raise OperationNotAllowed(outdated_pool_error("the destination pool"))
+    is_running = vm.power_state is not PowerState.HALTED
+    if is_running and CROSS_POOL_CAPABILITY not in pool.hosts[vm.resident_on].capabilities:
         raise OperationNotAllowed(f"host {vm.resident_on} does not support cross-pool migration")
-    # `dest` names the pool's latest hardware version with the same key as `platform`.
-    if has_version_3_devices(vm.config.platform) and not has_version_3_devices(dest):
-        raise OperationNotAllowed(
-            f"{vm.config.name_label} has hardware version 3, which the destination pool does not "
-            "support: update all hosts of that pool, or shut the VM down and migrate it again"
-        )
 
 
 def _validate_outgoing(
@@ -360,11 +358,8 @@ def _validate_outgoing(
         XenApiError: the VM cannot leave the pool.
     """
     vm = _leaving_vm(pool, request)
-    if PROTOCOL not in request.dest:
-        raise OperationNotAllowed(earlier_build_error("the destination pool"))
+    _assert_pools_support(pool, vm, request.dest)
     is_halted = vm.power_state is PowerState.HALTED
-    if not is_halted:
-        _assert_can_leave_running(pool, vm, request.dest)
     disks = []
     for vbd in vbds_of_vm(pool, vm.ref):
         if has_no_disk(vbd):
@@ -382,7 +377,6 @@ def _validate_outgoing(
         disks.append(vbd)
     if not is_halted:
         check_can_mirror(pool, disks, vm.resident_on)
-        check_can_send_read_only(pool, vm, disks)
     for vif in vifs_of(pool, vm.ref):
         if vif.ref not in request.vif_map:
             raise VifNotInMap(vif.ref)

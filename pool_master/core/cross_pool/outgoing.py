@@ -231,14 +231,7 @@ def decide_response(
         return []
     if stage is Stage.CHECK:
         return [_end_task(operation, response)]
-    vm = pool.vms[operation.vm]
-    if _lacks_read_only_disks(pool, operation, response):
-        error = OperationNotAllowed(
-            "the destination pool's version of vmpool cannot receive the read-only disks of a running "
-            f"VM; update that pool, or shut down {vm.config.name_label} and migrate it then"
-        )
-        response = refusal_response(error)
-    return _handle_response(pool, operation, vm, response)
+    return _handle_response(pool, operation, pool.vms[operation.vm], response)
 
 
 def _handle_response(
@@ -268,7 +261,7 @@ def _handle_response(
                 options=pool.record.migration_defaults | operation.arguments.options,
                 rate_mib=MIGRATION_RATE.value_in(pool.record.other_config),
                 drives=(),
-                above=empty_destinations(pool, vm, response.migrate_command.disks),
+                above=empty_destinations(response.migrate_command.disks),
             )
             # For a halted VM, the destination pool now has all data, and there is no guest to send.
             step = Phase.COMMIT if operation.arguments.is_halted else Phase.MOVE
@@ -286,13 +279,6 @@ def _handle_response(
             return _handle_commit_response(pool, operation, vm, response)
         case _:
             return []
-
-
-def _lacks_read_only_disks(pool: Pool, operation: Operation, response: MigrationResponse) -> bool:
-    """Return whether the destination pool is ready, but has left read-only disks empty, as 0.2.0 does."""
-    if response.migrate_command is None or is_copying_halted_disks(operation):
-        return False
-    return response.copied_disks < len(disks_to_export(pool, operation))
 
 
 def refusal_response(error: XenApiError) -> MigrationResponse:

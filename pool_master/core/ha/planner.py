@@ -317,7 +317,7 @@ def _restart_candidate(pool: Pool, vm: Vm, needed: int) -> Guest:
         return guest_to_place(pool, vm, needed, (), ignores_conditions=True)
     srs = srs_needed_for_failover(pool, vm)
     with_disks, with_replica = eligible_hosts(pool, vm, srs=srs), failover_hosts(pool, vm)
-    hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].enabled]
+    hosts = [host for host in (*with_disks, *with_replica) if pool.hosts[host].takes_work]
     for replica in protecting_replicas(pool, vm) if with_replica else ():
         srs += srs_of_vm(pool, replica.ref)
     hosts = without_blocked_hosts(pool, hosts, usage_of(pool, vm, srs))
@@ -439,7 +439,7 @@ def _host_sizes(pool: Pool) -> dict[HostRef, _HostSize | None]:
     """Return the hosts that can still fail, with their size if they accept VMs."""
     return {
         x.ref: _HostSize(allocatable_memory(pool, x.ref), pool.host_metrics[x.metrics].cpu_count)
-        if x.enabled and pool.is_reachable(x.ref)
+        if x.takes_work and pool.is_reachable(x.ref)
         else None
         for x in pool.hosts.values()
         if not pool.is_lost(x.ref)

@@ -137,7 +137,7 @@ def _traits(pool: Pool) -> dict[HostRef, _HostTraits]:
     return {
         x.ref: _HostTraits(
             x.uuid,
-            x.enabled and pool.is_reachable(x.ref),
+            x.takes_work and pool.is_reachable(x.ref),
             pool.host_metrics[x.metrics].cpu_count,
             frozenset(x.capabilities),
         )

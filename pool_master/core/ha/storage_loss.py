@@ -132,7 +132,7 @@ class StorageLosses:
         A condition that all hosts share does not count, because no host would do better.
         """
         pool = self._pool
-        if not (all(host in self._working_hosts(sr) for sr in srs) and pool.hosts[host].enabled):
+        if not (all(host in self._working_hosts(sr) for sr in srs) and pool.hosts[host].takes_work):
             return False
         conditions = (
             x for x in conditions_affecting(pool, vm, host) if x.failure is not Failure.LOW

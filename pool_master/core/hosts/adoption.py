@@ -48,6 +48,7 @@ from pool_master.core.state.storage import Sr, VbdConfig, Vdi, VdiConfig
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import PLAIN_CONFIG, Vm, VmConfig
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from pool_master.core.vm.boot import start_action
 from pool_master.core.vm.cloning import new_vbd
 from pool_master.core.vm.creation import created_vm, new_vm
@@ -62,8 +63,8 @@ from shared.protocol.requests.found_domains import (
     FoundDisk,
     FoundDomain,
     FoundNic,
-    is_halted_with_uefi,
 )
+from shared.protocol.version import outdated_host_error
 from shared.protocol.vtpm import LOCAL_VTPM, VTPM
 from shared.xenapi.enums import (
     OnCrashBehaviour,
@@ -272,8 +273,8 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
             obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
     if found.has_tpm and not {VTPM, LOCAL_VTPM}.intersection(pool.hosts[host].capabilities):
         obstacles.append("it has a TPM: install swtpm-tools on the host, and restart vmpool-agent")
-    if is_halted_with_uefi(found) and EXACT_HARDWARE not in pool.hosts[host].capabilities:
-        obstacles.append("it would lose its UEFI variables: start it, or update vmpool on the host")
+    if pool.hosts[host].is_outdated:
+        obstacles.append(outdated_host_error(pool.hosts[host].name_label))
     if len(found.nics) > len(DEVICES):
         obstacles.append(f"it has more than {len(DEVICES)} interfaces")
     obstacles += [
@@ -335,9 +336,10 @@ def _vm_config(pool: Pool, found: FoundDomain, host: Host, context: Context) -> 
 def _platform(pool: Pool, found: FoundDomain, host: Host) -> dict[str, str]:
     # libvirt starts a domain with more vCPUs than its host has CPUs, so the pool must do so too.
     is_oversized = found.vcpus_max > pool.host_metrics[host.metrics].cpu_count
+    is_qemu = LIVE_SNAPSHOT_CAPABILITY in host.capabilities
     return {
         HARDWARE: found.hardware,
-        **({EXACT_HARDWARE: "true"} if EXACT_HARDWARE in host.capabilities else {}),
+        **({EXACT_HARDWARE: "true"} if is_qemu else {}),
         **({CLOUD_INIT: found.cloud_identity} if found.cloud_identity else {}),
         # The guest may lack virtio drivers, so disks that are added later use SATA too.
         **({"disk_type": "sata"} if found.has_sata_disks else {}),

@@ -25,7 +25,6 @@ from pool_master.core.state.host import Host
 from shared.process.control_characters import sanitize_line, sanitize_text
 from shared.protocol.codec import EPOCH
 from shared.protocol.requests.diagnostics import (
-    HOST_REPORTS,
     LOG_CHARACTERS_MAX,
     LOG_LINES_MAX,
     DiagnosticsResult,
@@ -120,15 +119,6 @@ class GetServiceLog:
 
     host: HostRef
     service: str
-
-
-def assert_can_report(host: Host) -> None:
-    """Raise OperationNotAllowed if a host would ignore a request for its updates or logs."""
-    if HOST_REPORTS not in host.capabilities:
-        raise OperationNotAllowed(
-            f"{host.name_label} cannot report its updates and logs, because it runs an earlier "
-            "release of vmpool; update the pool"
-        )
 
 
 def findings_of(result: DiagnosticsResult) -> list[dict[str, str]]:

@@ -202,6 +202,5 @@ def set_machines(self: PoolRecord, value: dict[str, dict[str, str]]) -> list[ev.
     Each entry has the machine's `name`. The key `needed` gives the reason why the machine cannot be
     removed now, if there is one. The key `nats_servers` is 1 for a master, 2 for a master that also
     runs the arbiter, and otherwise 0. The key `warning` describes the effect of removing a master.
-    The key `runs_0_2_0` is "true" for a master of that release.
     """
     return [ev.FieldSet(object_class="pool", ref=self.ref, field="machines", value=value)]

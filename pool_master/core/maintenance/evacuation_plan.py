@@ -239,7 +239,7 @@ def _other_hosts(pool: Pool, host: HostRef) -> list[HostRef]:
     return [
         x.ref
         for x in pool.hosts.values()
-        if x.ref != host and x.enabled and pool.is_reachable(x.ref)
+        if x.ref != host and x.takes_work and pool.is_reachable(x.ref)
     ]
 
 

@@ -91,7 +91,7 @@ def accepts_returns(pool: Pool, host: Host) -> bool:
 
     It is ready if it is enabled and reachable, and is not being evacuated.
     """
-    is_in_service = bool(host.evacuated) and host.enabled and pool.is_reachable(host.ref)
+    is_in_service = bool(host.evacuated) and host.takes_work and pool.is_reachable(host.ref)
     return is_in_service and pool.evacuation_of(host.ref) is None
 
 

@@ -84,7 +84,6 @@ from pool_master.core.storage.vdi import created_vdi, guard_vdi, validate_disk_s
 from pool_master.core.vm.operations import accept
 from pool_master.core.vm.suspend import cpu_error
 from shared.protocol.codec import EPOCH
-from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.xenapi.enums import (
     PowerState,
     Role,
@@ -305,19 +304,7 @@ def _check_live_move(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> Non
     """Raise OperationNotAllowed unless these disks can move while the guest runs."""
     mirrored = [vbd for vbd, _ in moves if _is_mirrored(vm, vbd, host)]
     check_can_mirror(pool, mirrored, vm.resident_on, host)
-    if vm.resident_on != host:
-        check_can_send_read_only(pool, vm, [vbd for vbd, _ in moves])
-
-
-def check_can_send_read_only(pool: Pool, vm: Vm, vbds: list[Vbd]) -> None:
-    """Raise OperationNotAllowed if the VM's host cannot send it with the read-only disks in `vbds`."""
-    has_read_only = any(x.currently_attached and x.config.mode is VbdMode.RO for x in vbds)
-    source = pool.hosts[vm.resident_on]
-    if has_read_only and READ_ONLY_MIGRATION not in source.capabilities:
-        raise OperationNotAllowed(
-            f"the version of vmpool on host {source.name_label} cannot migrate read-only disks; "
-            f"update that host, or shut down {vm.config.name_label} and migrate it then"
-        )
+    check_can_mirror(pool, [vbd for vbd, _ in moves if vbd.currently_attached], vm.resident_on)
 
 
 def _is_mirrored(vm: Vm, vbd: Vbd, host: HostRef) -> bool:

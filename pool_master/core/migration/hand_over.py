@@ -58,7 +58,6 @@ from pool_master.core.rules.domains import (
     translate_error,
 )
 from pool_master.core.rules.hardware.compatibility import qemu_version
-from pool_master.core.rules.storage.delta_formats import has_qcow2_deltas
 from pool_master.core.rules.storage.disks import (
     backing_locations,
     destination_vdis,
@@ -272,7 +271,7 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     action = migrate_action_to(pool.hosts[operation.destination], operation.arguments.route)
     above = _shared_base_locations(pool, operation, vm)
     if isinstance(operation.arguments, args.DiskMigration) and not operation.arguments.above:
-        above = empty_destinations(pool, vm, disks)
+        above = empty_destinations(disks)
     drives = drives_to_eject(pool, vm, operation.destination)
     return replace(
         action,
@@ -285,18 +284,15 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     )
 
 
-def empty_destinations(pool: Pool, vm: Vm, disks: tuple[DiskConfig, ...]) -> dict[str, str]:
+def empty_destinations(disks: tuple[DiskConfig, ...]) -> dict[str, str]:
     """Return `MigrateDomain.above` for new disks without backing images, so that holes are skipped.
 
     An empty qcow2 image reads as zeros, even in a reused logical volume. So does a new raw file,
     and a raw volume is zeroed at its creation. Network disks get a full mirror
     (docs/design/storage.md#sparse-disks).
 
-    The source host still copies everything if one of its disks has a backing image. Release 0.2.0,
-    which also lacks qcow2 deltas, would overlook a backing image that has no file name.
+    The source host still copies everything if one of its disks has a backing image.
     """
-    if vm.resident_on not in pool.hosts or not has_qcow2_deltas(pool, vm.resident_on):
-        return {}
     mirrored = mirrored_disks(disks)
     return {} if any(x.network_access for x in mirrored) else {x.device: "" for x in mirrored}
 

@@ -10,7 +10,8 @@ Safety:
 - The host detects a repeated command by its ID, so resending is harmless (I6).
 - If an internal error prevents deriving a command, or the command's object no longer exists, the
   host gets a `FailCommand` with the same ID. An earlier leader may have sent the real command, and
-  only the host knows its outcome. In either case the task ends.
+  only the host knows its outcome. In either case the task ends. New work for a host with release
+  0.2.0 is replaced in the same way (rules/outdated_hosts.py).
 """
 
 from collections.abc import Iterable
@@ -23,6 +24,7 @@ from pool_master.core.reconciler.kinds import KINDS
 from pool_master.core.reconciler.reports import decide_unsendable_command, stale_command_id
 from pool_master.core.rules.hardware.vtpms import awaited_vtpm_state
 from pool_master.core.rules.internal_errors import describe_exception
+from pool_master.core.rules.outdated_hosts import is_new_work
 from pool_master.core.rules.storage.relocated import hosts_with_outdated_storage
 from pool_master.core.state.pool import HostOperationRecord, Pool, StaleDomain
 from pool_master.core.state.subject import ActorKind
@@ -41,6 +43,7 @@ from shared.protocol.messages import (
     HostCommand,
     image_name,
 )
+from shared.protocol.version import outdated_host_error
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import HostRef, TaskRef, derive
 
@@ -101,6 +104,8 @@ def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
     action = FailCommand(reason=TARGET_GONE) if target is None else _action(pool, operation)
     if action is None:
         return None
+    if (host := pool.hosts[operation.host]).is_outdated and is_new_work(action):
+        action = FailCommand(reason=outdated_host_error(host.name_label))
     uuid, incarnation = target or (derive(operation.task, "gone"), 0)
     return HostCommand(
         command_id=operation.command_id,
@@ -108,7 +113,7 @@ def _command(pool: Pool, operation: HostOperationRecord) -> HostCommand | None:
         term=pool.term,
         vm_uuid=uuid,
         incarnation=incarnation,
-        host_epoch=pool.hosts[operation.host].lost_count,
+        host_epoch=host.lost_count,
         action=action,
         owner=_owner(pool, operation),
         generations=expected_generations(pool, operation, action),

@@ -48,6 +48,7 @@ from pool_master.core.recovery.returned_hosts import restarts_of_lost_guests
 from pool_master.core.rules.capacity.observed_size import record_growth
 from pool_master.core.rules.domains import ALIVE, HALT_CAUSES, halt_cause, is_domain_active
 from pool_master.core.rules.internal_errors import Subject, contain_errors, step_of_vm
+from pool_master.core.rules.outdated_hosts import outdated_alert
 from pool_master.core.rules.vm_traits import Trait, operations_with
 from pool_master.core.state.evacuation import Evacuation
 from pool_master.core.state.host import Host
@@ -413,7 +414,8 @@ def decide_host_report(
     if isinstance(report, HostInventory):
         # The loads come first, because the other events may halt their VMs.
         loads = decide_loads(pool, host, report.guest_loads, context.now)
-        return [*loads, *reconcile_inventory(pool, host, report, context)]
+        events = reconcile_inventory(pool, host, report, context)
+        return [*loads, *events, *outdated_alert(pool, host, report, context)]
     known = pool.host_metrics[pool.hosts[host].metrics]
     has_changed = known.memory_free != report.memory_free
     return (

@@ -24,7 +24,6 @@ from pool_master.core.rules.host_conditions import (
 )
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.names import sr_name
-from pool_master.core.rules.storage.delta_formats import disk_send_error
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     can_access_sr,
@@ -231,8 +230,6 @@ def replica_error(  # noqa: PLR0911 - one return per case
         return error
     if not (hosts := hosts_with_access(pool, [sr.ref])):
         return SrHasNoPbds(sr.ref)
-    if error := next(filter(None, (disk_send_error(pool, x, sr.ref) for x in disks)), None):
-        return error
     needs = replace(
         requirements_of(pool, vm), srs=(sr.ref,), is_alone=True, ignores_conditions=True
     )

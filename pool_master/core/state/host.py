@@ -19,6 +19,7 @@ from shared.hardware.host_conditions import HostCondition
 from shared.protocol.codec import EPOCH
 from shared.protocol.machine import MachineIdentity
 from shared.protocol.usb import UsbDevice
+from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.xenapi.enums import HostOperation
 from shared.xenapi.refs import (
     NULL,
@@ -203,6 +204,16 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     def has_planned_stop(self) -> bool:
         """Whether the host is disabled and was ordered to stop, so its silence is no failure."""
         return self.pending_power_action is not None and not self.enabled
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the host has reported the capabilities of release 0.2.0."""
+        return QCOW2_DELTA_CAPABILITY not in self.capabilities and self.hypervisor != ""
+
+    @property
+    def takes_work(self) -> bool:
+        """Whether the pool may choose the host for new guests."""
+        return self.enabled and not self.is_outdated
 
     @property
     def can_migrate(self) -> bool:

@@ -395,7 +395,7 @@ def _offline_host(pool: Pool, merge: _MergeCandidate) -> tuple[HostRef | None, f
         if not (host.pending_power_action or _is_being_evacuated(pool, host.ref))
         if not is_stalled(pool, host.ref, storage_usage(pool, [merge.plan.lower.config.SR]))
     ]
-    best = min(hosts, key=lambda host: (not host.enabled, load[host.ref]), default=None)
+    best = min(hosts, key=lambda host: (not host.takes_work, load[host.ref]), default=None)
     non_replica_disks = [disk for disk in merge.disks if not is_disk_of_replica(pool, disk)]
     can_start = any(not vm.is_a_snapshot for vm in vms_with(pool, non_replica_disks))
     return best.ref if best else None, OFFLINE_DELAY_S if can_start and not is_urgent else 0.0

@@ -19,7 +19,6 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.managed_state import inherited_job
 from pool_master.core.rules.networks.migration_network import migration_route
 from pool_master.core.rules.sr_contents import is_working_snapshot, local_srs_of
-from pool_master.core.rules.storage.delta_formats import disk_send_error, has_qcow2_deltas
 from pool_master.core.rules.storage.disks import (
     can_access_sr,
     common_layer,
@@ -53,8 +52,6 @@ from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, SrFull
 from shared.xenapi.refs import NULL_VDI, NULL_VM, HostRef, PbdRef, SrRef, VdiRef, VmRef
 
-PART_BYTES_MIN: Final = 4 << 30
-PARTS_MAX: Final = 128
 # A mirror sends this many bytes of holes in about five seconds.
 HOLE_BYTES_TOLERATED: Final = 32 << 30
 # It sends holes about this many times faster than data, unless a bandwidth limit slows down both.
@@ -180,38 +177,19 @@ def _transfer_bytes(pool: Pool, vdi: Vdi, base: Vdi | None) -> int:
     return min(whole, sum(layer.physical_utilisation for layer in above))
 
 
-def _parts(pool: Pool, vdi: Vdi, sr: SrRef, size_bytes: int) -> list[tuple[int, int]]:
-    """Return the ranges in which a disk with this much data is sent; (0, 0) is the whole disk.
-
-    If a host runs 0.2.0, the format is VHD. The destination stages a VHD in a file, which is on its
-    system disk if `sr` has no files. Parts limit the size of that file.
-    """
-    hosts = (host for each in (vdi.config.SR, sr) for host in hosts_with_access(pool, [each]))
-    if all(has_qcow2_deltas(pool, host) for host in hosts):
-        return [(0, 0)]
-    size = vdi.config.virtual_size
-    if (size if type_of(pool.srs[vdi.config.SR]).is_thick else size_bytes) <= PART_BYTES_MIN:
-        return [(0, 0)]
-    length = -(-size // (PARTS_MAX * PART_BYTES_MIN)) * PART_BYTES_MIN
-    return [(start, min(start + length, size)) for start in range(0, size, length)]
-
-
 def should_send_bases(pool: Pool, disks: Sequence[tuple[Vdi, SrRef]]) -> bool:
     """Return whether these disks of a guest reach their SRs sooner with `MovePlan.add_bases`.
 
     QEMU sends every hole of a disk whose backing images it must mirror too
-    (docs/design/storage.md#sparse-disks). A thick SR would need the disk's full size twice, and a
-    host with 0.2.0 cannot send large images.
+    (docs/design/storage.md#sparse-disks). A thick SR would need the disk's full size twice.
     """
     if all(vdi.parent == NULL_VDI for vdi, _ in disks):
         return False
     data = sum(x.physical_utilisation for vdi, _ in disks for x in layers_of(pool, vdi)[1:])
     holes = sum(vdi.config.virtual_size for vdi, _ in disks) - data
     speedup = 1 if MIGRATION_RATE.value_in(pool.record.other_config) else HOLE_SPEEDUP
-    return (
-        holes > HOLE_BYTES_TOLERATED + speedup * data
-        and all(x.format == QCOW2 and type_of(pool.srs[sr]).has_files for x, sr in disks)
-        and all(has_qcow2_deltas(pool, host) for host in pool.hosts)
+    return holes > HOLE_BYTES_TOLERATED + speedup * data and all(
+        x.format == QCOW2 and type_of(pool.srs[sr]).has_files for x, sr in disks
     )
 
 
@@ -390,17 +368,10 @@ class MovePlan:
         return with_changes(disk, config=with_changes(disk.config, virtual_size=size))
 
     def _send(self, source: Vdi, disk: NewDisk, base: Vdi | None) -> None:
-        if error := disk_send_error(self._pool, source, disk.config.SR):
-            raise error
         size, base_ref = _transfer_bytes(self._pool, source, base), base.ref if base else NULL_VDI
         self._needed_bytes[disk.config.SR] += size
-        step, parts = (
-            SendStep(source=source.ref, disk=disk.vdi, base=base_ref),
-            _parts(self._pool, source, disk.config.SR, size),
-        )
-        self.steps += (
-            with_changes(step, start=start, end=end, size_bytes=size // len(parts))
-            for start, end in parts
+        self.steps.append(
+            SendStep(source=source.ref, disk=disk.vdi, base=base_ref, size_bytes=size)
         )
 
     def _snapshot(self, vdi: Vdi, image: Vdi, receiver: NewDisk) -> VdiRef:

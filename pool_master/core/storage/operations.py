@@ -103,6 +103,7 @@ def pick_host(pool: Pool, hosts: list[HostRef], srs: list[SrRef], context: Conte
     The least impaired hosts are preferred. Among them, enabled hosts are preferred, because a host
     in maintenance mode may reboot.
     """
+    hosts = [host for host in hosts if not pool.hosts[host].is_outdated] or hosts
     hosts = prefer_healthy(pool, hosts, storage_usage(pool, srs))
     hosts = [host for host in hosts if pool.hosts[host].enabled] or hosts
     return hosts[int(len(hosts) * context.chance)]

@@ -59,7 +59,6 @@ from shared.protocol.codec import EPOCH
 from shared.protocol.messages import HostAction
 from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from shared.protocol.storage import (
-    RELOCATION_CAPABILITY,
     InspectStorage,
     ReleaseStorage,
     StorageConfig,
@@ -158,10 +157,6 @@ def _live_hosts(pool: Pool, sr: Sr) -> tuple[HostRef, ...]:
         raise HostOffline(pbds[0].host)
     for pbd in live:
         host = pool.hosts[pbd.host]
-        if RELOCATION_CAPABILITY not in host.capabilities:
-            raise OperationNotAllowed(
-                f"the agent of {host.name_label} cannot relocate SRs; run `vmpool pool update`"
-            )
         if host.is_unresponsive:
             raise HostOffline(host.ref)
         if reason := outdated_configuration(pool, pbd):

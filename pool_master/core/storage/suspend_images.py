@@ -178,8 +178,7 @@ def delete_unused_memory_images(
 
     These remain if no host could delete them earlier. The IDs of the deletions are derived from
     `identity`. `returned_host` may be used although the state does not show it as live yet. Images
-    that are in use by a task or inaccessible are skipped. So are the former disks of a migration
-    that a user has attached to a VM, which 0.2.0 allowed.
+    that are in use by a task or inaccessible are skipped. So are images that have a VBD.
     """
     images = (vdi for vdi in _MEMORY_IMAGES.find(pool) if not is_image_held(pool, vdi))
     unused = [vdi.ref for vdi in images if not vbds_of_vdi(pool, vdi.ref)]

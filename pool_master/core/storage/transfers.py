@@ -16,12 +16,6 @@ from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
-from pool_master.core.rules.storage.delta_formats import (
-    delta_format,
-    delta_format_error,
-    has_qcow2_deltas,
-    prefer_qcow2_deltas,
-)
 from pool_master.core.rules.storage.disks import (
     assert_available,
     backing_locations,
@@ -42,7 +36,7 @@ from pool_master.core.storage.disk_configs import storage_config
 from pool_master.core.storage.operations import (
     StorageSaga,
     accept_storage,
-    pick_host,
+    host_for_srs,
     task_succeeded,
     validated_host,
 )
@@ -148,13 +142,12 @@ def decide_disk_send(
     The two disks may be on different hosts. With `base`, only the changes since that snapshot are
     sent, and the destination must have its content. `holds` is the UUID of a snapshot whose content
     the caller knows the destination to have; by default, the recorded content IDs are used. The
-    call's task is that of the import. The format is that of `delta_format`. `is_disposable` is as
-    in `DiskTransfer`.
+    call's task is that of the import. `is_disposable` is as in `DiskTransfer`.
 
     Raises:
         XenApiError: the export or the import is refused.
     """
-    sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
+    sending, sent, received = _paired_transfers(vdi, destination, base, context, holds=holds)
     received = replace(received, is_disposable=is_disposable)
     return [*decide_export(pool, sent, sending), *decide_import(pool, received, context)]
 
@@ -170,16 +163,10 @@ def accept_disk_send(
     vdi, destination, base = pool.vdis[step.source], pool.vdis[step.disk], pool.vdis.get(step.base)
     size = vdi.config.virtual_size
     holds = partial_content_id(vdi.uuid, size, step.start, base.uuid if base else "")
-    sending, sent, received = _paired_transfers(pool, vdi, destination, base, context, holds=holds)
+    sending, sent, received = _paired_transfers(vdi, destination, base, context, holds=holds)
     if _choose_host(pool, sent, sending) is None:
         return []
-    export = args.Transfer(
-        content=sent.content,
-        base=sent.base,
-        start=step.start,
-        end=step.end,
-        is_compact=sent.is_compact,
-    )
+    export = args.Transfer(content=sent.content, base=sent.base, start=step.start, end=step.end)
     arguments = args.Transfer(
         content=received.content, holds=holds, sender=sending.task, is_disposable=True
     )
@@ -190,22 +177,15 @@ def accept_disk_send(
 
 
 def _paired_transfers(
-    pool: Pool, vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context, *, holds: str
+    vdi: Vdi, destination: Vdi, base: Vdi | None, context: Context, *, holds: str
 ) -> tuple[Context, DiskTransfer, DiskTransfer]:
-    """Return the export's context, and the export and import in a format that both hosts know."""
+    """Return the export's context, and the export and the import."""
     sending = replace(context, command_id=f"{context.command_id}/sending")
     base_ref = NULL_VDI if base is None else base.ref
     sent = DiskTransfer(vdi=vdi.ref, content=QCOW2_DELTA, base=base_ref)
     received = DiskTransfer(
         vdi=destination.ref, content=QCOW2_DELTA, sender=sending.task, holds=holds
     )
-    source, target = _choose_host(pool, sent, sending), _choose_host(pool, received, context)
-    if source is not None and target is not None:  # Otherwise the checks below refuse.
-        if error := delta_format_error(pool, vdi, source, target):
-            raise error
-        if delta_format(pool, vdi, source, target) == VHD:
-            sent = replace(sent, content=VHD, is_compact=base is not None)
-            received = replace(received, content=VHD)
     return sending, sent, received
 
 
@@ -279,10 +259,6 @@ def _accept(
     """Return the event that starts a transfer, under the client's task if it has named one."""
     sr, host = pool.vdis[request.vdi].config.SR, _choose_host(pool, request, context)
     assert host is not None, "the caller has checked that a host can access the SRs"
-    if request.content == QCOW2_DELTA and not has_qcow2_deltas(pool, host):
-        # A master of release 0.2.0 refuses the format with the same code and parameter.
-        reason = f"the version of vmpool on host {pool.hosts[host].name_label} lacks this format"
-        raise ValueNotSupported("format", QCOW2_DELTA, f"{reason}; update that host")
     accepted = accept_storage(context, kind, host=host, sr=sr, vdi=request.vdi, arguments=arguments)
     if request.task == NULL_TASK:
         return accepted
@@ -293,14 +269,9 @@ def _accept(
 def _choose_host(pool: Pool, request: DiskTransfer, context: Context) -> HostRef | None:
     """Return the host for a transfer, or None if no live host can access the disk and its base."""
     vdi, base = pool.vdis[request.vdi], pool.vdis.get(request.base)
-    srs = list(dict.fromkeys(x.config.SR for x in (vdi, base) if x is not None))
-    hosts = hosts_with_access(pool, srs)
+    srs = [x.config.SR for x in (vdi, base) if x is not None]
     first = validated_host(pool, vdi.job) if request.host == NULL_HOST else request.host
-    if first in hosts or not hosts:
-        return first if hosts else None
-    if request.content == QCOW2_DELTA:
-        hosts = prefer_qcow2_deltas(pool, hosts)
-    return pick_host(pool, hosts, srs, context)
+    return host_for_srs(pool, srs, context, first=first)
 
 
 def decide_under_task(

@@ -6,8 +6,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import disk_snapshot_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import sr_of, vdi_of
-from pool_master.core.rules.storage.delta_formats import has_qcow2_deltas
-from pool_master.core.rules.storage.disks import hosts_with_access, users_of, writers_of
+from pool_master.core.rules.storage.disks import users_of, writers_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation, query
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -18,7 +17,7 @@ from pool_master.core.storage.operations import accept_storage, choose_storage_h
 from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.transfers import content_ids, decide_disk_send
 from pool_master.core.storage.vdi import can_link, cloned_disk, copied_disk, created_vdi, guard_vdi
-from shared.storage.disk_images import QCOW2_DELTA, VHD
+from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.enums import Role, VdiOperation
 from shared.xenapi.errors import (
     RevertOnlyAllowedOnSnapshot,
@@ -139,13 +138,9 @@ def copy(
 
 
 @call(query)
-def get_delta_format(pool: Pool, vdi: Vdi) -> str:
-    """vmpool extension: return the best `format` in which to export or import the disk's changes.
-
-    The result is qcow2-delta, or vhd if all live hosts with access to the disk run release 0.2.0.
-    """
-    hosts = hosts_with_access(pool, [vdi.config.SR])
-    return VHD if hosts and not any(has_qcow2_deltas(pool, x) for x in hosts) else QCOW2_DELTA
+def get_delta_format(vdi: Vdi) -> str:
+    """vmpool extension: return qcow2-delta, the best `format` for a transfer of the disk's changes."""
+    return QCOW2_DELTA
 
 
 def _copy_into(

@@ -14,8 +14,7 @@ from pool_master.core.rules.allowed.vm_operations import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import is_memory_too_small
-from pool_master.core.rules.copying.adjustments import report_adjustments
-from pool_master.core.rules.hardware.hardware_version import new_vm_platform, with_supported_version
+from pool_master.core.rules.hardware.hardware_version import new_vm_platform
 from pool_master.core.rules.hardware.pci import validate_requests
 from pool_master.core.rules.hardware.sizes import withdraw_pending
 from pool_master.core.rules.replica_queries import replica_cleanup_events
@@ -109,13 +108,11 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
         ha_always_run=False,
     )
     if not _describes_existing_vm(args):
-        config = with_changes(config, platform=new_vm_platform(pool, config.platform))
-    config, lowered = with_supported_version(pool, config)
+        config = with_changes(config, platform=new_vm_platform(config.platform))
     config = with_changes(config, generation_id=new_generation_id(config, context.command_id))
     created = new_vm(context.command_id, config)
     was_suspended = args.power_state is PowerState.SUSPENDED
-    alerts = report_adjustments(created.uuid, config.name_label, lowered, context.command_id)
-    return [created, *alerts, *([memory_lost_alert(created)] if was_suspended else [])]
+    return [created, *([memory_lost_alert(created)] if was_suspended else [])]
 
 
 def memory_lost_alert(created: ev.VmCreated) -> AlertRaised:

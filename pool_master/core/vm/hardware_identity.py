@@ -20,7 +20,6 @@ from pool_master.core.rules.device_addresses import (
     set_platform_key,
 )
 from pool_master.core.rules.hardware.compatibility import pinned_machine_type
-from pool_master.core.rules.hardware.hardware_version import unsupported_version_reason
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import NO_GENERATION_ID, Vm
@@ -30,13 +29,11 @@ from shared.hardware.machine_types import parse_machine_type
 from shared.protocol.messages import DomainObservation
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.xenapi.enums import MessageClass
-from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import HostRef
 from shared.xenapi.virtual_hardware import (
     DEVICE_ADDRESSES,
     MACHINE,
     MACHINE_TYPE,
-    hardware_version,
     has_version_2_devices,
 )
 
@@ -99,9 +96,6 @@ def complete_upgrade(
 
     The result records the VM's old addresses, because the new devices of a Q35 machine would
     otherwise move its NICs, and gives the VM a generation ID if it has none.
-
-    Raises:
-        OperationNotAllowed: a host does not support the new version.
     """
     platform = vm.config.platform
     for event in events:
@@ -109,11 +103,6 @@ def complete_upgrade(
             platform = event.value
         elif isinstance(event, ev.MapKeySet) and event.field == "platform":
             platform = {**platform, event.key: event.value}
-    is_raised = hardware_version(platform) > hardware_version(vm.config.platform)
-    if is_raised and (reason := unsupported_version_reason(pool, platform)):
-        raise OperationNotAllowed(
-            f"the hardware of {vm.config.name_label} cannot be upgraded: {reason}"
-        )
     if has_version_2_devices(vm.config.platform) or not has_version_2_devices(platform):
         return []
     added = [] if DEVICE_ADDRESSES in platform else record_existing_vm(pool, vm, {})

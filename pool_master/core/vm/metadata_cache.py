@@ -15,13 +15,11 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.placement import memory_available, memory_needed
 from pool_master.core.rules.device_addresses import set_platform_key
-from pool_master.core.rules.hardware.hardware_version import outdated_machines
 from pool_master.core.rules.storage.disks import backing_locations, disks_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from shared.storage.metadata_cache import (
     METADATA_CACHE,
-    METADATA_CACHE_CAPABILITY,
     MIB,
     full_cache_bytes,
 )
@@ -73,8 +71,6 @@ def _wanted_bytes(pool: Pool, vm: Vm) -> int:
 
 def _can_spare(pool: Pool, context: Context, vm: Vm, size: int) -> bool:
     """Return whether a VM whose start is accepted can get `size` further bytes."""
-    if outdated_machines(pool, METADATA_CACHE_CAPABILITY):
-        return False
     # A cache is not worth the plan, even in a pool that allows overcommitment.
     strict, field = Draft(pool, context), "ha_allow_overcommit"
     strict.add(ev.FieldSet(object_class="pool", ref=pool.record.ref, field=field, value=False))

@@ -14,7 +14,6 @@ from pool_master.core.rules.capacity.placement import (
     memory_overhead,
     possible_hosts,
 )
-from pool_master.core.rules.hardware.hardware_version import pool_hardware_version
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
 from pool_master.core.rules.storage.own_disks import own_disks
 from pool_master.core.schema.datamodel import (
@@ -34,7 +33,7 @@ from pool_master.core.state.vm import Vm, platform_has
 from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import Role, VmOperation
 from shared.xenapi.refs import HostRef, VdiRef
-from shared.xenapi.virtual_hardware import EFI_VARIABLES
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, EFI_VARIABLES
 
 
 @call(query, operation=VmOperation.ASSERT_OPERATION_VALID)
@@ -115,6 +114,6 @@ def get_own_disks(pool: Pool, self: Vm) -> tuple[VdiRef, ...]:
 
 
 @call(query, returns=STRING, role=Role.READ_ONLY)
-def get_latest_hardware_version(pool: Pool) -> str:
+def get_latest_hardware_version() -> str:
     """vmpool extension: return the latest `platform:hardware-version` that all machines support."""
-    return pool_hardware_version(pool)
+    return CURRENT_HARDWARE_VERSION

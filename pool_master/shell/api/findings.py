@@ -8,7 +8,6 @@ from pool_master.core.hosts.doctor import (
     GetHostFindings,
     GetPackageStatus,
     GetServiceLog,
-    assert_can_report,
     findings_of,
     log_text,
     package_status_record,
@@ -83,10 +82,9 @@ async def fetch_package_status(
     Raises:
         HandleInvalid: the host does not exist.
         CannotContactHost: the host does not respond.
-        OperationNotAllowed: the host runs an earlier release, or has failed to find out.
+        OperationNotAllowed: the host has failed to find out.
     """
     host = host_of(pool, request.host)
-    assert_can_report(host)
     status = await hosts.query(host, ReadPackageStatus(), PackageStatus, DIAGNOSTICS_TIMEOUT_S)
     return package_status_record(host, status)
 
@@ -98,12 +96,11 @@ async def fetch_service_log(hosts: HostQueries, pool: Pool, request: GetServiceL
         HandleInvalid: the host does not exist.
         InvalidValue: the service is unknown.
         CannotContactHost: the host does not respond.
-        OperationNotAllowed: the host runs an earlier release, or cannot read the log.
+        OperationNotAllowed: the host cannot read the log.
     """
     host = host_of(pool, request.host)
     if request.service not in SERVICES:
         raise InvalidValue("service", f"use one of {', '.join(SERVICES)}")
-    assert_can_report(host)
     query = ReadServiceLog(service=request.service)
     return log_text(host, await hosts.query(host, query, ServiceLog, DIAGNOSTICS_TIMEOUT_S))
 

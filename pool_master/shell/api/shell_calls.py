@@ -105,7 +105,6 @@ from pool_master.shell.http.peers import Peer
 from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.event_loop import loop_time
-from shared.protocol.version import EARLIER_BUILD_ORIGINATOR, earlier_build_error
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     HandleInvalid,
@@ -176,8 +175,6 @@ class ShellCalls:
     async def login(self, values: list[Any], peer: Peer, services: LeaderServices) -> str:
         """Execute `session.login_with_password`, and return the new session's reference."""
         request: LoginWithPassword = parse_request("session.login_with_password", LOGIN, values)
-        if request.originator == EARLIER_BUILD_ORIGINATOR:
-            raise OperationNotAllowed(earlier_build_error("the client"))
         ref = await self._sessions.login(
             request.uname,
             request.pwd,

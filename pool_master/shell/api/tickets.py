@@ -24,7 +24,6 @@ from pool_master.core.cross_pool.migrate_send import (
 )
 from pool_master.core.migration.disk_migration import HOST
 from pool_master.core.rules.access.revocation import subject_digests
-from pool_master.core.rules.hardware.hardware_version import pool_hardware_version
 from pool_master.core.rules.lookup import host_of, network_of
 from pool_master.core.rules.networks.migration_network import NETWORK
 from pool_master.core.rules.networks.pifs import pifs_of
@@ -34,7 +33,7 @@ from pool_master.shell.process.sources import REAL_SOURCES
 from shared.limits.quotas import TICKETS
 from shared.protocol.version import PROTOCOL_VERSION
 from shared.xenapi.refs import NULL, HostRef, SubjectRef
-from shared.xenapi.virtual_hardware import HARDWARE_VERSION
+from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, HARDWARE_VERSION
 
 TICKET_LIFETIME_S: Final = 3_600.0
 
@@ -104,7 +103,7 @@ class Tickets:
             PROTOCOL: str(PROTOCOL_VERSION),
             MASTERS: masters,
             AUTHORITY: self.authority(),
-            HARDWARE_VERSION: pool_hardware_version(pool),
+            HARDWARE_VERSION: CURRENT_HARDWARE_VERSION,
         }
 
     def find(self, ticket: str) -> Ticket | None:

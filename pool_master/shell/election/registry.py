@@ -23,7 +23,6 @@ import structlog
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from pool_master.core.log.hash_chain import FIRST_FORMAT
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.protocol.codec import DecodeError, decode, encode
 
@@ -81,7 +80,7 @@ class MasterEntry(Struct, frozen=True, kw_only=True, omit_defaults=True):
         time_us: its wall clock at the update (UTC, microseconds); 0 if it has not sent one.
         log_damage: the damage that its latest verification of the event log has found, if any.
         is_log_intact: whether that verification has found none. False before the first one.
-        certificate: None without TLS, in 0.2.0, and until the master has read its certificate.
+        certificate: None without TLS, and until the master has read its certificate.
         password_file_problem: `PasswordFile.problem` at the master's start; None before 0.4.0.
     """
 
@@ -117,18 +116,12 @@ class MasterRegistry:
         self._announced_at = self._alone_since = math.inf
 
     def live_masters(self) -> list[MasterEntry]:
-        """Return the entries of the other masters that have changed within `LIVENESS_TIMEOUT_S`.
-
-        Masters of builds before 0.2.0 are left out. They exit when they read the log, but may
-        register at each restart, which would otherwise prevent every election.
-        """
+        """Return the entries of the other masters that have changed within `LIVENESS_TIMEOUT_S`."""
         now = asyncio.get_running_loop().time()
         return [
             entry
             for name, entry in self.entries.items()
-            if name != self.me.name
-            and entry.reads >= FIRST_FORMAT
-            and now - self._changed_at[name] < LIVENESS_TIMEOUT_S
+            if name != self.me.name and now - self._changed_at[name] < LIVENESS_TIMEOUT_S
         ]
 
     def clock_readings(self) -> dict[str, tuple[int, float]]:

@@ -81,7 +81,7 @@ from shared.protocol.messages import (
     ReportBatch,
     ReportBody,
 )
-from shared.protocol.version import PROTOCOL_VERSION, earlier_build_error
+from shared.protocol.version import PROTOCOL_VERSION
 from shared.settings.ha_timeout import PLANNED_RESTART_S
 from shared.xenapi.errors import InternalError, XenApiError
 from shared.xenapi.host_status import RejectionReason
@@ -398,11 +398,6 @@ class HostLink:
         if request.host != host_of(topic):
             self._record_rejection(host_of(topic), RejectionReason.OTHER_HOST)
             return None
-        if not request.protocol:
-            why = earlier_build_error("the agent")
-            self._record_rejection(request.host, RejectionReason.EARLIER_BUILD, why=why)
-            # The agent stores the highest term, and would then ignore its own pool's leader.
-            return encode(LeaseRefused(term=0, reason=why))
         reply: LeaseReply | None = None
         with self._internal_errors.isolate(f"lease renewal of {self._name_of(request.host)}"):
             reply = self._decide_lease(request)

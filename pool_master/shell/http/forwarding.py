@@ -150,9 +150,9 @@ class Forwarder:
         while not (self.is_leader() or client.has_ended) and (address := await self.leader()):
             try:
                 leader = await self._connect_to_leader(scope, address)
-            except (OSError, _Unsupported) as error:
+            except OSError as error:
                 log.debug("forward.no_response", at=address, why=repr(error))
-                is_permanent = isinstance(error, ssl.SSLCertVerificationError | _Unsupported)
+                is_permanent = isinstance(error, ssl.SSLCertVerificationError)
                 if is_permanent or loop_time() >= deadline:
                     return Outcome.SERVE if isinstance(error, _NotLeader) else Outcome.REDIRECT
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -186,17 +186,13 @@ class Forwarder:
                 try:
                     with suppress(_NotLeader):
                         (await self._connect_to_leader(scope, address)).close()
-                except (OSError, _Unsupported):
+                except OSError:
                     return
                 await asyncio.sleep(FORMER_LEADER_POLL_INTERVAL_S)
 
 
 class _NotLeader(ConnectionError):
     """The master responds, but does not lead."""
-
-
-class _Unsupported(Exception):
-    """The leader runs 0.2.0, and would take a forwarded client for this machine."""
 
 
 async def _announce(leader: Upstream, client: str, proofs: ClientProofs) -> None:
@@ -213,7 +209,7 @@ async def _announce(leader: Upstream, client: str, proofs: ClientProofs) -> None
     if not head.startswith(b"HTTP/1.1 200 "):
         raise _NotLeader
     if FORWARDED_CONNECTION.encode() not in head:
-        raise _Unsupported
+        raise ConnectionError("the leader has not confirmed the forwarding")
 
 
 async def _close(_client: Tunnel) -> Outcome:

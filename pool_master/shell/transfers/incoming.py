@@ -17,7 +17,6 @@ from typing import Final
 
 import msgpack
 import structlog
-from msgspec import Struct
 from msgspec.structs import replace
 from starlette.requests import Request
 from starlette.responses import Response
@@ -66,7 +65,6 @@ from shared.protocol.authorities import validate_authority
 from shared.protocol.certificate import HostCa
 from shared.protocol.codec import DecodeError, decode, encode
 from shared.protocol.foreign_addresses import pin_disk_url
-from shared.protocol.version import earlier_build_error
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.xenapi.errors import HostStillBooting, OperationNotAllowed, XenApiError
 from shared.xenapi.refs import NULL_HOST, SrRef, TaskRef, derive_ref
@@ -84,12 +82,6 @@ REVOKED_MESSAGE: Final = (
     " destination pool was changed or removed: call host.migrate_receive again"
 )
 IN_PROGRESS_STATES: Final = (MigrationState.PREPARING, MigrationState.READY)
-
-
-class _RequestHeader(Struct):
-    """The part of a `MigrationRequest` that can be decoded whichever build has sent it."""
-
-    protocol: int = 0
 
 
 class IncomingVms:
@@ -154,8 +146,6 @@ class IncomingVms:
         self, body: bytes, request: Request, services: LeaderServices
     ) -> MigrationResponse:
         """Decode and process the body of `request`. Raises DecodeError if it is malformed."""
-        if not decode(body, _RequestHeader).protocol:
-            return refused(OperationNotAllowed(earlier_build_error("the source pool")))
         migration_request = _validate_request(decode(body, MigrationRequest))
         if migration_request.sent is not None and not self._has_credentials(
             migration_request, services.writer.pool

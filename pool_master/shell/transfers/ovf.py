@@ -42,7 +42,7 @@ _IDENTITY_RULES: Final = {
 _IDENTITY_CHOICES: Final = {
     "device-model": (Q35,),
     LOCAL_TIME: ("true", "1"),
-    # The platform section names at most the baseline version, which release 0.2.0 then imports.
+    # The platform section names at most the baseline version.
     HARDWARE_VERSION: (CURRENT_HARDWARE_VERSION,),
 }
 _SIZE_DIGITS: Final = 20

@@ -13,8 +13,8 @@ from shared.protocol.messages import DomainState
 
 # The key of VM.platform with the hardware of an adopted domain, as libvirt's XML.
 HARDWARE: Final = "hardware-xml"
-# The key of VM.platform that, if "true", keeps hosts from adding devices to that hardware. Only hosts
-# with the capability of the same name know this key, and keep the buses of adopted disks.
+# The key of VM.platform that, if "true", keeps hosts from adding devices to that hardware. It is
+# also a capability, which only a leader with 0.3.0 checks.
 EXACT_HARDWARE: Final = "exact-hardware"
 # Far below the message size limit of the bus.
 RESPONSE_BYTES_MAX: Final = 400_000
@@ -95,11 +95,6 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     bootloader: str = ""
     bootloader_args: str = ""
     cloud_identity: str = ""
-
-
-def is_halted_with_uefi(found: FoundDomain) -> bool:
-    """Return whether a leader or a host of release 0.2.0 would lose the domain's UEFI variables."""
-    return found.has_uefi and found.state is DomainState.SHUTOFF
 
 
 class FindDomains(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

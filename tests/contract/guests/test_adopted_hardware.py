@@ -176,8 +176,6 @@ async def test_a_renamed_domain_keeps_its_uefi_variables_and_takes_a_read_only_d
         variables = change_nvram(xml)
         (found,) = (await host.find_domains(FindDomains())).domains
         wanted = adoption(found)
-        with pytest.raises(OperationNotAllowed, match="the leader cannot"):  # Release 0.2.0.
-            await host.start(replace(wanted, platform={HARDWARE: found.hardware}), paused=True)
 
         await host.start(wanted, paused=True)
 

@@ -1,13 +1,13 @@
 """A pool of a build before 0.2.0 is refused untouched, and its VMs move to a new pool.
 
-The earlier pool is real, and only its own CLI can operate it. The tests share three machines, and
+The earlier pool is real, and only its own CLI can operate it. The tests share one machine, and
 run in order. The last one follows docs/how-to/runbook/upgrade.md.
 
 See docs/design/installation.md#compatibility.
 """
 
-import json
 import os
+import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -18,7 +18,6 @@ import pytest
 from tests.e2e.lab.updates import build_commit, has_commit
 from tests.support.lab.booted import BOOTED, BootedMachine
 from tests.support.lab.machines import clean_machines
-from tests.support.lab.sites import add_site
 from tests.support.pool import until
 
 pytestmark = BOOTED
@@ -46,14 +45,13 @@ def earlier_package(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def machines(
     earlier_package: Path, package: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Machines]:
-    """An earlier pool with the guest `web`, a current pool, and a machine that is in no pool."""
-    with clean_machines(tmp_path_factory.mktemp("earlier"), "earlier", 3, BootedMachine) as created:
-        earlier, current, _ = created
-        for machine in created:
-            machine.boot()
-        for machine, file in ((earlier, earlier_package), (current, package)):
-            machine.install(file)
-            create_pool(machine)
+    """The machine of an earlier pool with the guest `web`."""
+    with clean_machines(tmp_path_factory.mktemp("earlier"), "earlier", 1, BootedMachine) as created:
+        (earlier,) = created
+        earlier.boot()
+        earlier.install(earlier_package)
+        shutil.copy(package, earlier.shared)
+        create_pool(earlier)
         (earlier.shared / "disk.raw").write_bytes(os.urandom(DISK_BYTES))
         uuid = earlier.vmpool("vm", "create", "web", "--memory", "64MiB").split()[-1]
         disk = earlier.vmpool("vdi", "import", "/srv/disk.raw").split()[-1]
@@ -68,26 +66,6 @@ def test_the_package_is_refused_before_any_service_stops(machines: Machines, pac
     assert REFUSAL in failure_of(earlier, "dpkg", "--install", f"/srv/{package.name}")
     assert (read_processes(earlier), earlier.command("dpkg", "--audit")) == (before, "")
     assert earlier.vmpool("--version").split() == ["vmpool", "0.1.0"]
-
-
-def test_machines_do_not_join_a_pool_of_the_other_build(
-    machines: Machines, earlier_package: Path, package: Path
-) -> None:
-    earlier, current, spare = machines
-    for master, file in ((current, earlier_package), (earlier, package)):
-        spare.install(file)
-        token = master.vmpool("pool", "token").split()[-1]
-        assert REFUSAL in failure_of(spare, spare.program, "pool", "join", token)
-        plan = json.loads((master.directory / "etc/vmpool/plan.json").read_text())
-        assert [machine["name"] for machine in plan["machines"]] == [master.name]
-
-
-def test_neither_pool_becomes_a_site_of_the_other(machines: Machines) -> None:
-    earlier, current, _ = machines
-    for source, target in ((earlier, current), (current, earlier)):
-        with pytest.raises(AssertionError) as failure:
-            add_site(source, target)
-        assert REFUSAL in " ".join(str(failure.value).split())
 
 
 def test_the_services_refuse_the_earlier_pool_and_its_data(

@@ -1,7 +1,7 @@
 """An installed pool that uses every feature with stored state, and the checks of that state.
 
 The pool has three machines. A fourth is its recovery site, and runs its event consumer. Only
-commands of release 0.2.0 are used.
+commands of release 0.3.0 are used.
 """
 
 import os

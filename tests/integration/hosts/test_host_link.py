@@ -42,7 +42,6 @@ from pool_master.shell.log.replica import LogReplica
 from pool_master.shell.log.writer import Proposal, Writer
 from pool_master.shell.process.metrics import Metrics
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
-from shared.messaging.bus import BusUnavailable
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import datetime_from_us, decode, encode
@@ -548,21 +547,6 @@ async def test_a_rejected_host_is_remembered_and_reported_until_it_is_admitted()
             assert [line["host"] for line in lines] == [host_uuid(1), host_uuid(2)]
         await pool.happens(host_joined(2))
         assert list(pool.link.rejected_hosts.recent(pool.writer.pool)) == [host_uuid(1)]
-
-
-@virtual
-async def test_an_agent_of_an_earlier_build_gets_no_lease_and_changes_nothing() -> None:
-    async with stage(*a_pool(1)) as pool:
-        host, tail = host_uuid(1), pool.writer.tail
-        request = encode({"host": host, "has_watchdog": False, "keeps_s_min": 20.0})
-        data = await pool.bus.request(pool.topics.lease(host), request, timeout_s=1.0)
-        reply = decode(data, LeaseRefused)
-        assert (reply.term, "runbook/upgrade.md" in reply.reason) == (0, True)
-        subject = f"vmpool.{pool.topics.pool}.host.{host}.reports"
-        with pytest.raises(BusUnavailable):  # The agent keeps its reports for its own leader.
-            await pool.bus.request(subject, encode(ReportBatch(reports=())), timeout_s=1.0)
-        assert pool.link.rejected_hosts.recent(pool.writer.pool)[host]["why"] == reply.reason
-        assert pool.writer.tail == tail
 
 
 @virtual

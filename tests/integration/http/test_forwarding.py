@@ -219,13 +219,13 @@ async def test_idle_forwarded_connections_do_not_lock_out_their_address(tmp_path
         assert len(masters.leader.calls) == 1
 
 
-@pytest.mark.parametrize("fault", ["0.2.0", "untrusted", "dead", "unknown"])
+@pytest.mark.parametrize("fault", ["unconfirmed", "untrusted", "dead", "unknown"])
 async def test_the_standby_responds_itself_if_it_cannot_forward(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     monkeypatch.setattr(forwarding, "LEADER_TIMEOUT_S", 0.0)
     async with two_masters(tmp_path) as masters:
-        if fault == "0.2.0":
+        if fault == "unconfirmed":
             monkeypatch.setattr(protocol, "_FORWARDED_CONNECTION", b"")
         elif fault == "untrusted":
             masters.trusted = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

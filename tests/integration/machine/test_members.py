@@ -43,7 +43,7 @@ from vmpool.machine.jobs.installation import install
 from vmpool.machine.joining import client, membership
 from vmpool.machine.joining import server as joining_server
 from vmpool.machine.joining.client import ConnectionCache, fetch_plan, is_removed
-from vmpool.machine.joining.messages import JOIN_PATH, JoinToken
+from vmpool.machine.joining.messages import JoinToken
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import make_app
 
@@ -113,26 +113,6 @@ async def test_a_machine_that_was_off_when_it_was_removed_learns_it_from_a_maste
         store.change(lambda plan: revoke(plan, second))
         assert await asyncio.to_thread(is_removed, known, identity)
     assert not await asyncio.to_thread(is_removed, known, identity), "nobody says so"
-
-
-@pytest.mark.parametrize("earlier", ["the joining machine", "the master"])
-async def test_machines_of_an_earlier_build_and_of_this_one_do_not_form_a_pool(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, earlier: str
-) -> None:
-    _, _, plan, tls = a_master(tmp_path)
-    store = PlanStore(tmp_path)
-    app = make_app(store, tmp_path)
-    token = JoinToken(LOOPBACK, plan.authority.fingerprint, store.new_token(""))
-    if earlier == "the master":
-        app.routes[:] = [x for x in app.routes if getattr(x, "path", "") != JOIN_PATH]
-    else:
-        monkeypatch.setattr(client, "JOIN_PATH", "/v1/join")
-    join = partial(client.join, token, "n2", "10.0.0.2", Identity.new(), is_host=True)
-    async with serve_http(app, [TcpListener(host=LOOPBACK, tls=tls)], HttpLimits()) as server:
-        monkeypatch.setattr(client, "PORT", server.port)
-        with pytest.raises(DeployError, match=rf"{earlier} .*before vmpool 0\.2\.0"):
-            await asyncio.to_thread(join, service_keys={})
-    assert store.read().machines == plan.machines
 
 
 async def test_a_machine_installs_only_what_is_signed_and_has_the_digest_that_it_was_told(

@@ -26,6 +26,7 @@ export const HOST_OVERLOADED = "HOST_OVERLOADED";
 export const HOST_DEGRADED = "HOST_DEGRADED";
 export const HOST_RESOURCE_LOW = "HOST_RESOURCE_LOW";
 export const HOST_WITHOUT_KVM = "HOST_WITHOUT_KVM";
+export const HOST_OUTDATED = "HOST_OUTDATED";
 export const HOST_CLONE_DETECTED = "HOST_CLONE_DETECTED";
 export const STALE_DOMAIN_REMOVAL_FAILED = "STALE_DOMAIN_REMOVAL_FAILED";
 export const POOL_MASTER_TRANSITION = "POOL_MASTER_TRANSITION";
@@ -171,6 +172,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   HOST_DEGRADED: "host-system",
   HOST_RESOURCE_LOW: "host-system",
   HOST_WITHOUT_KVM: "host-system",
+  HOST_OUTDATED: "host-system",
   STALE_DOMAIN_REMOVAL_FAILED: "host-console",
   MASTER_DEGRADED: "host-system",
   POOL_BACKUP_MISSING: "backups",

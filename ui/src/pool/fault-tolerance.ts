@@ -8,7 +8,7 @@ import { useQuery } from "../use-query";
 
 const POLL_INTERVAL_MS = 10_000;
 
-/** Return the current statements. Undefined until they are loaded, in the history, and if the leader runs 0.2.0. */
+/** Return the current statements. Undefined until they are loaded, and in the history. */
 export function useFaultTolerance(): FaultTolerance | undefined {
   const record = pool.value;
   const found = useQuery(

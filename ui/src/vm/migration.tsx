@@ -45,12 +45,8 @@ const stepsOf = (plan: Step[], action: Step["action"]) => plan.filter((x) => x.a
 export const runMigration = (vm: Vm, { host, sr }: Choice) =>
   runTask("VM.pool_migrate", vm.ref, host, optionsFor(sr));
 
-/** A leader that runs 0.2.0 has no plans, and moves no disks. It would ignore a chosen SR. */
 const fetchPlan = (vm: Vm, { host, sr }: Choice): Promise<Step[]> =>
-  call<Step[]>("VM.get_migration_plan", vm.ref, host, optionsFor(sr)).catch((error) => {
-    if (!sr && error instanceof ApiError && error.code === "MESSAGE_METHOD_UNKNOWN") return [];
-    throw error;
-  });
+  call<Step[]>("VM.get_migration_plan", vm.ref, host, optionsFor(sr));
 
 /** Migrate a VM that was dropped on a host. The dialog opens only if disks would be copied or ejected. */
 export async function migrateTo(vm: Vm, host: Ref): Promise<void> {

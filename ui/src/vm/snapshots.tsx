@@ -16,11 +16,11 @@ import { isPermitted } from "../api/role";
 import { lookUp } from "../untrusted";
 import { clone } from "./clone";
 
-/** Take a snapshot. Only USB devices need the last two parameters of VM.snapshot, which 0.2.0 lacks. */
+/** Take a snapshot. No disk is ignored, and USB devices are no obstacle. */
 export const runSnapshot = (vm: Vm, name: string, hasMemory = false) =>
   hasMemory
     ? runTask("VM.checkpoint", vm.ref, name)
-    : runTask("VM.snapshot", vm.ref, name, ...(vm.VUSBs?.length ? [[], true] : []));
+    : runTask("VM.snapshot", vm.ref, name, [], true);
 
 /** Take a snapshot that is named after the current time. Errors are shown in a banner. */
 export const takeSnapshot = (vm: Vm) =>

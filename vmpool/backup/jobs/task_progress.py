@@ -5,7 +5,6 @@ from collections.abc import Callable
 from typing import Final
 
 from vmpool.client.api import api
-from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
 
@@ -41,9 +40,4 @@ class TaskProgress(StepProgress):
     def _report(self, fraction: float, done_bytes: int) -> None:
         if time.monotonic() - self._reported_at >= REPORT_INTERVAL_S:
             self._reported_at = time.monotonic()
-            try:
-                api(self._client).task.set_progress(self._task, fraction, done_bytes)
-            except ApiError as error:
-                if error.code != "MESSAGE_PARAMETER_COUNT_MISMATCH":  # The leader runs 0.2.0.
-                    raise
-                api(self._client).task.set_progress(self._task, fraction)
+            api(self._client).task.set_progress(self._task, fraction, done_bytes)

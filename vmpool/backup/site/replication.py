@@ -35,8 +35,9 @@ from msgspec.structs import replace
 
 from shared.backup.managed_state import HeldReplica, WorkingSnapshot, decode_state
 from shared.backup.resume_point import NO_RESUME_POINT, PART_BYTES_MIN, ResumePoint
+from shared.protocol.version import outdated_pool_error
 from shared.settings.definitions import SITE_REPLICATION_RATE
-from shared.storage.disk_images import QCOW2_DELTA, VHD, VHD_BYTES_MAX
+from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.enums import SnapshotPurpose
 from vmpool.backup.errors import SiteError, SiteObjectNotFound
 from vmpool.backup.site.clocks import ClockSkew, format_iso
@@ -59,7 +60,7 @@ from vmpool.client.lookup import find_by_uuid
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress, TransferCallback
-from vmpool.client.transfers import EXPORT_PATH, IMPORT_PATH, has_qcow2_deltas, relay
+from vmpool.client.transfers import EXPORT_PATH, IMPORT_PATH, relay
 
 # The approximate transfer time of one part of a disk. A link failure loses only the current part.
 PART_DURATION_S: Final = 30.0
@@ -219,7 +220,6 @@ class SiteReplicator:
     _replica: str = ""
     _disks: dict[str, AttachedDisk] = field(default_factory=dict)
     _resume_points: dict[str, ResumePoint] = field(default_factory=dict)
-    _formats: dict[str, str] = field(default_factory=dict)
 
     def run(self) -> str:
         """Create one replica, or complete an interrupted one, and return its timestamp.
@@ -283,6 +283,8 @@ class SiteReplicator:
         self._disks = disks_by_device(self.remote, replica)
         for disk in snapshot.disks:
             vbd = self._disks[disk.device]
+            if "exclude_from_backups" not in vbd:  # It came with the format qcow2-delta.
+                raise SiteError(outdated_pool_error(f"the pool {self.remote_name}"))
             if vbd["mode"] != disk.vbd["mode"]:
                 api(self.remote).VBD.set_mode(vbd["ref"], disk.vbd["mode"])
             if vbd["other_config"] != disk.vbd["other_config"]:
@@ -291,8 +293,7 @@ class SiteReplicator:
                 api(self.remote).VBD.set_qos_algorithm_type(vbd["ref"], algorithm)
             if vbd["qos_algorithm_params"] != (parameters := disk.vbd["qos_algorithm_params"]):
                 api(self.remote).VBD.set_qos_algorithm_params(vbd["ref"], parameters)
-            is_excluded = disk.vbd.get("exclude_from_backups", False)
-            if vbd.get("exclude_from_backups", is_excluded) != is_excluded:  # 0.2.0 lacks it.
+            if vbd["exclude_from_backups"] != (is_excluded := disk.vbd["exclude_from_backups"]):
                 api(self.remote).VBD.set_exclude_from_backups(vbd["ref"], is_excluded)
 
     def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
@@ -305,7 +306,6 @@ class SiteReplicator:
         A full disk is always sent in resumable parts. A delta is sent in one piece, unless
         `in_parts` is set or an earlier transfer of it was interrupted.
         """
-        self._formats[disk.device] = self._choose_format(disk)
         if self.in_parts or point.partial_disk or not point.base:
             self._send_parts(disk, point, new_monitor)
         else:
@@ -355,26 +355,6 @@ class SiteReplicator:
                 }
         return {}
 
-    def _choose_format(self, disk: SnapshotDisk) -> str:
-        """Return qcow2-delta if both pools support it for this disk, and otherwise VHD.
-
-        Raises:
-            SiteError: One of the pools supports only VHD, and the disk is too large for that.
-        """
-        if not has_qcow2_deltas(self.remote, self._disks[disk.device]["VDI"]):
-            outdated = f"pool {self.remote_name}"
-        elif not has_qcow2_deltas(self.local, disk.vbd["VDI"]):
-            outdated = "this pool"
-        else:
-            return QCOW2_DELTA
-        if disk.size > VHD_BYTES_MAX:
-            raise SiteError(
-                f"disk {disk.vdi['name_label'] or disk.uuid} is larger than {VHD_BYTES_MAX >> 30} "
-                f"GiB, which the version of vmpool in {outdated} cannot transfer; update all of "
-                "its hosts"
-            )
-        return VHD
-
     def _save_resume_point(self, disk: SnapshotDisk, point: ResumePoint) -> None:
         """Store a disk's resume point with the remote VM, and increment `saved_resume_points`."""
         members = point.base, point.base_name, point.partial_disk, point.offset
@@ -416,14 +396,10 @@ class SiteReplicator:
         `query` has the export's URL parameters, which can select a base for a delta and a byte
         range.
         """
-        target, content = self._disks[disk.device]["VDI"], self._formats[disk.device]
+        target = self._disks[disk.device]["VDI"]
         sent = relay(
-            (
-                self.local,
-                EXPORT_PATH,
-                {"vdi": disk.uuid, "format": content, "compact": "true", **query},
-            ),
-            (self.remote, IMPORT_PATH, {"vdi": target, "format": content}),
+            (self.local, EXPORT_PATH, {"vdi": disk.uuid, "format": QCOW2_DELTA, **query}),
+            (self.remote, IMPORT_PATH, {"vdi": target, "format": QCOW2_DELTA}),
             self._add_progress_reports(new_monitor(), disk, query.get("part", "")),
         )
         self.sent_bytes += sent

@@ -118,8 +118,7 @@ def take_snapshot(
     while True:
         try:
             create = task_api(client, progress, progress_label).VM.create_working_snapshot
-            # A leader of version 0.2.0 lacks the last parameter, but excludes no disk either.
-            return create(vm, *arguments, ignored) if ignored else create(vm, *arguments)
+            return create(vm, *arguments, ignored)
         except ApiError as api_error:
             if api_error.code == HOST_OFFLINE and not was_offline:
                 was_offline = True

@@ -215,8 +215,6 @@ def _edit_schedule(
             " Name an existing schedule, or create one with --to"
         )
     changes = _add_implied_settings(changes, old)
-    if changes.get("excluded_VMs") == "" and "excluded_VMs" not in old:
-        del changes["excluded_VMs"]  # --all-vms must work with a leader that runs 0.2.0.
     counts = confirm_edit(client, SET_SCHEDULE, pool, changes, name, is_confirmed=is_confirmed)
     is_s3 = changes.get("target", "").startswith("s3:")
     secrets = _secrets_in_environment(terminal) if is_s3 else {}

@@ -90,13 +90,8 @@ def query_leader_state(client: PoolClient, method: str, *arguments: Any) -> dict
 
 
 def read_fault_tolerance(client: PoolClient) -> dict[str, str]:
-    """Return `pool.get_fault_tolerance`. It is empty with --at, or if the leader runs 0.2.0."""
-    try:
-        return query_leader_state(client, "pool.get_fault_tolerance")
-    except ApiError as error:
-        if error.code != "MESSAGE_METHOD_UNKNOWN":
-            raise
-        return {}
+    """Return `pool.get_fault_tolerance`. It is empty with --at."""
+    return query_leader_state(client, "pool.get_fault_tolerance")
 
 
 def rejected_host_lines(rejected_hosts: Mapping[str, Mapping[str, str]]) -> list[Text]:

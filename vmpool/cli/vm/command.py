@@ -30,7 +30,7 @@ from vmpool.cli.vm.replicas import (
 from vmpool.client.addresses import known_addresses
 from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import ApiError, ClientError, UsageError
+from vmpool.client.errors import ClientError, UsageError
 from vmpool.client.lookup import active_alerts, find
 from vmpool.client.options import (
     JsonFlag,
@@ -588,12 +588,7 @@ def _confirmation_lines(client: PoolClient, uuid: str, objects: DisksByVm) -> li
 
 def _kept_objects_note(client: PoolClient, vm: str) -> str:
     """Return the sentences that name what --disks would have deleted, or ""."""
-    try:
-        objects = uninstalled_objects(client, vm)
-    except ApiError as error:
-        if error.code != "MESSAGE_METHOD_UNKNOWN":
-            raise
-        return ""  # The leader still runs 0.2.0, which can destroy the VM all the same.
+    objects = uninstalled_objects(client, vm)
     disks = (x for x in list_objects(client, {vm: objects[vm]}) if x.class_name == "VDI")
     names = ", ".join(disk.name or disk.uuid for disk in disks)
     note = f" These disks were kept, because --disks was not given: {names}." if names else ""

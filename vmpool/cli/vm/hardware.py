@@ -13,7 +13,6 @@ from shared.xenapi.virtual_hardware import (
 )
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
-from vmpool.client.hardware_version import latest_hardware_version
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
@@ -42,7 +41,7 @@ def upgrade_hardware(
         ref = find(client, "VM", vm)
         record = client.call("VM.get_record", ref)
         name, version = record["name_label"], hardware_version(record["platform"])
-        latest = max(version, int(latest_hardware_version(client)))
+        latest = max(version, int(client.call("VM.get_latest_hardware_version")))
         changes = [x for each in range(version, latest) for x in HARDWARE_CHANGES.get(each + 1, ())]
         if changes:
             _assert_upgradable(record)

@@ -13,7 +13,6 @@ from rich.text import Text
 from vmpool.cli.vm.actions import run_vm_task, show_state
 from vmpool.client.confirmation import confirm
 from vmpool.client.disks import default_sr, disks_of
-from vmpool.client.errors import ApiError
 from vmpool.client.interfaces import matching_network
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, YesFlag, options_of, pool_session
@@ -98,7 +97,7 @@ def migrate(
         host = find(client, "host", to)
         options |= {"network": find(client, "network", network)} if network else {}
         options |= {"sr": find(client, "SR", storage)} if storage else {"move_disks": "true"}
-        plan = _fetch_plan(client, ref, host, options, is_required=check or bool(storage))
+        plan = client.call("VM.get_migration_plan", ref, host, options)
         if check:
             _print_plan(terminal, plan)
             return
@@ -107,22 +106,6 @@ def migrate(
         label = f"Migrating {name_of(client, ref)} to {name}"
         request = ("VM.pool_migrate", ref, host, options)
         run_vm_task(client, request, label, is_waiting=not no_wait, as_json=as_json)
-
-
-def _fetch_plan(
-    client: PoolClient, vm: str, host: str, options: dict[str, str], *, is_required: bool
-) -> list[dict[str, str]]:
-    """Return the result of `VM.get_migration_plan`.
-
-    A leader that runs 0.2.0 has no plans, and ignores the options that move disks. The result is then
-    empty, unless the plan `is_required`.
-    """
-    try:
-        return list(client.call("VM.get_migration_plan", vm, host, options))
-    except ApiError as error:
-        if is_required or error.code != "MESSAGE_METHOD_UNKNOWN":
-            raise
-        return []
 
 
 def _print_plan(terminal: Terminal, plan: list[dict[str, str]]) -> None:

@@ -7,13 +7,12 @@ import typer
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.vm.actions import show_state
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import ApiError
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
-from vmpool.client.pool_client import NULL, PoolClient, name_of
+from vmpool.client.pool_client import NULL, name_of
 
 NewName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the new VM.")]
 
@@ -45,13 +44,7 @@ def clone(context: typer.Context, vm: VmName, name: NewName, *, as_json: JsonFla
     The disks share their unchanged blocks. The clone is halted. It gets new MAC addresses, and an
     empty TPM if the original has a TPM.
     """
-    try:
-        _create_from(context, vm, "clone_live", name, label="Cloning", as_json=as_json)
-    except ApiError as error:
-        if error.code != "MESSAGE_METHOD_UNKNOWN":
-            raise
-        # A leader of version 0.2.0 clones only halted VMs.
-        _create_from(context, vm, "clone", name, label="Cloning", as_json=as_json)
+    _create_from(context, vm, "clone_live", name, label="Cloning", as_json=as_json)
 
 
 def copy(
@@ -97,12 +90,6 @@ def revert(
         show_state(client, vm, terminal, seconds=result.seconds)
 
 
-def _snapshot_call(client: PoolClient, vm: str, name: str) -> tuple[Any, ...]:
-    """Return the call that snapshots a VM. Only USB devices need a parameter that 0.2.0 lacks."""
-    has_usb = bool(client.call("VM.get_VUSBs", vm))
-    return ("VM.snapshot", vm, name, [], *[True] * has_usb)
-
-
 def _create_from(
     context: typer.Context,
     vm: str,
@@ -122,7 +109,7 @@ def _create_from(
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         sr = find(client, "SR", storage) if storage else ""
-        if method in {"clone", "clone_live", "copy"} and client.call("VM.get_is_a_snapshot", ref):
+        if method in {"clone_live", "copy"} and client.call("VM.get_is_a_snapshot", ref):
             # In XenAPI, a clone of a snapshot is a template, which cannot be started.
             options: dict[str, str | bool] = {"SR": sr, "full_copy": method == "copy"}
             new = Installation(template=ref, record={"name_label": name}, options=options)
@@ -131,7 +118,7 @@ def _create_from(
         sr_argument = () if storage is None else (sr or NULL,)
         call: tuple[Any, ...] = (f"VM.{method}", ref, name, *sr_argument)
         if method == "snapshot":
-            call = _snapshot_call(client, ref, name)
+            call += ([], True)  # No disk is ignored, and USB devices are no obstacle.
         result = run_command_task(client, terminal, *call, label=f"{label} {name_of(client, ref)}")
         assert result is not None, "the task was awaited"
         show_new_vm(client, terminal, result.value)

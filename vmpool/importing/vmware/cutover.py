@@ -40,7 +40,6 @@ from vmpool.importing.options import converter_request
 from vmpool.importing.overlays import check_tools
 from vmpool.importing.vmware.boot_test import remove_clone
 from vmpool.importing.vmware.obstacles import (
-    FINISH_UPDATE,
     find_obstacles,
     find_warnings,
     warm_obstacle,
@@ -178,8 +177,6 @@ def _check_cutover(vm: VmImport, options: CutoverOptions) -> Status:
             "VMware Tools are not running: shut it down yourself, or use --force to power it off"
         )
     if vm.planned.convert:
-        if not vm.has_deltas:
-            raise OperationError(f"it cannot be converted, because the SR's host {FINISH_UPDATE}")
         if vm.describe(status).is_windows and not vm.planned.drivers:
             raise OperationError(
                 "Windows needs virtio-win.iso: set drivers, or convert = false, in the plan"

@@ -24,7 +24,6 @@ from vmpool.importing.vmware.vm_import import VmImport
 # A snapshot grows with the guest's writes, and a full datastore stops the guest.
 SNAPSHOT_BYTES_MIN: Final = 1 << 30
 SNAPSHOT_FRACTION: Final = 0.1
-FINISH_UPDATE: Final = "runs vmpool 0.2.0: first finish the update with `vmpool pool update`"
 _VM_PRIVILEGES: Final = (
     *("State.CreateSnapshot", "State.RemoveSnapshot", "Config.ChangeTracking", "Config.EditDevice"),
     *(
@@ -41,8 +40,6 @@ _CURL_PRIVILEGES: Final = ["Datastore.Browse", "Datastore.FileManagement"]
 def find_obstacles(vm: VmImport, status: Status, index: PoolIndex) -> list[str]:
     """Return a text with advice for each obstacle to any import of the VM."""
     found = [f"{x.label} {x.obstacle}" for x in status.disks if x.obstacle]
-    if not vm.is_leader_current():
-        found.append(f"the leader {FINISH_UPDATE}")
     if status.runtime.powerState == "suspended":
         found.append("it is suspended: resume it")
     if status.runtime.consolidationNeeded:
@@ -67,8 +64,6 @@ def warm_obstacle(vm: VmImport, status: Status) -> str:
     """Return the reason why the VM cannot be copied while it runs, whatever the reader; or ""."""
     if vm.plan.read_only:
         return "VMware's license allows no changes through the API: shut the VM down yourself"
-    if not vm.has_deltas:
-        return f"the SR's host {FINISH_UPDATE}"
     if status.foreign_snapshots and not status.config.changeTrackingEnabled:
         return "change tracking cannot be enabled while it has snapshots: delete them"
     return ""

@@ -83,7 +83,7 @@ class _Pass:
         self._content_ids = (
             dict.fromkeys(vm.copy.bases(), "") if is_reverted else vm.copy.content_ids()
         )
-        is_tracked = status.config.changeTrackingEnabled and vm.has_deltas and not vm.plan.read_only
+        is_tracked = status.config.changeTrackingEnabled and not vm.plan.read_only
         if not is_tracked and off_since is None:
             off_since = vm.original.last_power_on()
         if off_since is not None:

@@ -5,11 +5,9 @@ from functools import cached_property
 
 from pool_master.shell.transfers.import_choices import ImportChoices
 from pool_master.shell.transfers.ovf import OvfVm
-from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
-from vmpool.client.errors import ApiError, NotFound
+from vmpool.client.errors import NotFound
 from vmpool.client.lookup import find
-from vmpool.client.pool_client import NULL, PoolClient
-from vmpool.client.transfers import has_qcow2_deltas
+from vmpool.client.pool_client import PoolClient
 from vmpool.importing.vmware.hardware import PortGroup, describe_vm, port_group_of
 from vmpool.importing.vmware.original import Original, Status
 from vmpool.importing.vmware.plan import StateFile
@@ -59,23 +57,7 @@ class VmImport:
             raise NotFound(f"the port group {unmapped[0]} has no network: map it in the plan")
         self.copy.prepare(description, choices)
 
-    def is_leader_current(self) -> bool:
-        """Return whether the leader is newer than release 0.2.0, which lacks this method."""
-        try:
-            return has_qcow2_deltas(self.client, NULL)
-        except ApiError as error:
-            if error.code != "HANDLE_INVALID":
-                raise
-            return True
-
-    @cached_property
-    def has_deltas(self) -> bool:
-        """Whether a host of the SR can apply the changes of a pass, which 0.2.0 cannot."""
-        call = self.client.call
-        hosts = (call("PBD.get_host", pbd) for pbd in call("SR.get_PBDs", self.sr))
-        return any(QCOW2_DELTA_CAPABILITY in call("host.get_capabilities", x) for x in hosts)
-
     def can_enable_tracking(self, status: Status) -> bool:
         """Return whether changed block tracking is off, and could be used."""
-        is_possible = self.has_deltas and not (self.plan.read_only or status.foreign_snapshots)
+        is_possible = not (self.plan.read_only or status.foreign_snapshots)
         return is_possible and not status.config.changeTrackingEnabled

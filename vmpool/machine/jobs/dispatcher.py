@@ -159,7 +159,7 @@ class JobDispatcher:
         if self._heartbeats:
             due, self._heartbeats = self._heartbeats, {}
             busy = [job_id for job_id, was_busy in due.items() if was_busy]
-            with suppress(ClientError):  # A master with 0.2.0 refuses the parameter.
+            with suppress(ClientError):  # The next heartbeat follows soon.
                 await asyncio.to_thread(client.call, "task.get_jobs", [*due], busy)
         is_any_waiting = any(job.status is JobStatus.WAITING for job in self._queued.values())
         return BUSY_POLL_INTERVAL_S if is_any_waiting else None

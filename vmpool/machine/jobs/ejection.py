@@ -22,7 +22,6 @@ from typing import Any, Final
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from shared.process.periodic_jobs import periodic
-from shared.protocol.version import OUTDATED_KEY
 from shared.xenapi.jobs import RemovalJob
 from vmpool.client.errors import (
     ApiError,
@@ -55,7 +54,6 @@ MASTERS_READY_TIMEOUT_S: Final = 300.0
 REPLICATION_TIMEOUT_S: Final = 1_800.0
 # The task's progress after the evacuation, after the host's deletion, and during replication.
 EVACUATED, HOST_DELETED, REPLICATING = 0.5, 0.7, 0.8
-_Entries = dict[str, dict[str, str]]
 
 
 @periodic("machines and consumers", every_s=REPORT_INTERVAL_S)
@@ -78,24 +76,8 @@ def report_machines(client: PoolClient, store: PlanStore) -> None:
     """Update the pool's `machines` field from the plan, if it differs."""
     (pool,) = client.call("pool.get_all")
     machines, recorded = removable_machines(store.read()), client.call("pool.get_machines", pool)
-    mark_outdated_masters(machines, recorded, lambda: client.call("pool.get_masters"))
     if recorded != machines:
         client.call("pool.set_machines", pool, machines)
-
-
-def mark_outdated_masters(
-    machines: _Entries, recorded: _Entries, read_masters: Callable[[], _Entries]
-) -> None:
-    """Add OUTDATED_KEY to the masters in `machines`, because one without a host has no capabilities.
-
-    `read_masters` queries the log store, so it is called only until all are `recorded` as updated.
-    """
-    masters = {uuid: x for uuid, x in machines.items() if x[NATS_SERVERS_KEY] != "0"}
-    is_settled = all(recorded.get(uuid, {}).get(OUTDATED_KEY) == "false" for uuid in masters)
-    versions = {} if is_settled else {name: x["version"] for name, x in read_masters().items()}
-    for entry in masters.values():
-        if is_settled or versions.get(entry["name"]):
-            entry[OUTDATED_KEY] = str(versions.get(entry["name"]) == "0.2.0").lower()
 
 
 def removable_machines(plan: Plan) -> dict[str, dict[str, str]]:

@@ -153,7 +153,7 @@ class _Installer:
         The request stays active if this machine's master is no longer the leader. It also stays
         active if this job was stopped during an installation, and the pool still has an update to
         run. A withdrawn request is removed when a job has awaited it for INSTALL_TIMEOUT_S, because
-        a machine with version 0.2.0 does not respond to it.
+        a machine may never respond to it.
         """
         with suppress(ClientError), open_client(self._target) as client:
             (pool,) = client.call("pool.get_all")

@@ -14,7 +14,6 @@ import msgspec
 
 from pool_master.shell.http.join_tokens import PORT, SIGNATURE_HEADER
 from shared.protocol.machine_login import MachineLogin
-from shared.protocol.version import earlier_build_error
 from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import explain_verification_error
 from shared.xenapi.paths import AUTHORITY_PATH
@@ -262,8 +261,6 @@ def _send_request(
             f"no connection to {address}:{PORT} ({error.strerror or error}): check that the "
             "master is running and the port is open"
         ) from error
-    if status == http.client.NOT_FOUND and path == JOIN_PATH:
-        raise DeployError(earlier_build_error(f"the master {address}"))
     if status != OK:
         refusal = Revoked if status == STATUS_REVOKED else DeployError
         raise refusal(f"{address}: {response.decode(errors='replace')}")

@@ -12,8 +12,6 @@ from msgspec import Struct
 from vmpool.machine.config.plan import DeployError, Installation, Plan
 
 JOIN_PATH: Final = "/v2/join"
-# Builds before 0.2.0 use these paths. They differ, so that their masters admit no newer machine.
-EARLIER_BUILD_JOIN_PATHS: Final = ("/join", "/v1/join")
 MEMBER_PATH: Final = "/member"
 STORAGE_PATH: Final = "/storage"
 PACKAGE_PATH: Final = "/package"

@@ -31,7 +31,6 @@ from starlette.routing import Route
 
 from pool_master.shell.http.join_tokens import JOINING_PATH, SIGNATURE_HEADER
 from shared.messaging.nkeys import is_signed
-from shared.protocol.version import earlier_build_error
 from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.errors import ClientError
 from vmpool.client.http_proxy import fetch_proxy
@@ -56,7 +55,6 @@ from vmpool.machine.config.service_keys import (
 from vmpool.machine.joining.client import api_target
 from vmpool.machine.joining.membership import new_token
 from vmpool.machine.joining.messages import (
-    EARLIER_BUILD_JOIN_PATHS,
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
@@ -140,7 +138,6 @@ def make_app(store: PlanStore, packages: Path, leave: Leave | None = None) -> St
             Route(f"{PACKAGE_PATH}/{{digest}}", package),
             Route(STORAGE_PATH, storage, methods=["POST"]),
             Route(JOIN_PATH, join, methods=["POST"]),
-            *(Route(x, _refuse_earlier_build, methods=["POST"]) for x in EARLIER_BUILD_JOIN_PATHS),
             Route(MEMBER_PATH, member, methods=["POST"]),
             Route(JOINING_PATH, token, methods=["POST"]),
         ]
@@ -172,10 +169,6 @@ async def _exchange_crls(store: PlanStore, leave: Leave | None, request: Request
     except DeployError as error:
         return PlainTextResponse(str(error), STATUS_REJECTED)
     return Response()
-
-
-async def _refuse_earlier_build(_: Request) -> Response:
-    return PlainTextResponse(earlier_build_error("the joining machine"), STATUS_REJECTED)
 
 
 async def _read_body(request: Request) -> bytes:

@@ -18,6 +18,7 @@ from typing import Any
 
 from pool_master.core.api.accessors import NO_RECORDS
 from pool_master.core.api.guards.managed_copies import guard_managed_copies
+from pool_master.core.api.guards.outdated_hosts import assert_no_work_for_outdated_hosts
 from pool_master.core.api.guards.protected_limits import assert_limits_intact, assert_limits_outlast
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
@@ -70,6 +71,7 @@ def decide_authorized(
         request, adjustments = _without_copied_settings(pool, role, api_method, request, values[0])
     draft = Draft(pool, context)
     draft.add(*api_method.decide(pool, request, context))
+    assert_no_work_for_outdated_hosts(pool, draft.pool)
     source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
     touched = dict.fromkeys(chain.from_iterable(draft.touched))
     releases: list[Event] = []

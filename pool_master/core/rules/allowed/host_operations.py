@@ -58,7 +58,7 @@ def host_operation_error(pool: Pool, host: Host, operation: HostOperation) -> Xe
     if not pool.is_reachable(host.ref):
         return HostOffline(host.ref)
     if operation in _TAKING_GUESTS:
-        return None if host.enabled else HostDisabled(host.ref)
+        return None if host.takes_work else HostDisabled(host.ref)
     if error := evacuation_error(pool, host):
         return error
     if operation in STOPPING:

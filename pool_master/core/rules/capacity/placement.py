@@ -27,7 +27,6 @@ from pool_master.core.rules.hardware.compatibility import (
     avoided_hosts,
     boot_preferences,
 )
-from pool_master.core.rules.hardware.hardware_version import unsupported_version_reason
 from pool_master.core.rules.hardware.pci import pci_error, requested_addresses, requests_devices
 from pool_master.core.rules.hardware.usb import usb_error
 from pool_master.core.rules.hardware.video_memory import extra_video_memory
@@ -71,6 +70,7 @@ from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from pool_master.core.state.with_changes import with_changes
+from shared.protocol.version import outdated_host_error
 from shared.settings.definitions import ALLOWED_HOSTS
 from shared.storage.metadata_cache import reserved_cache_bytes
 from shared.xenapi.enums import OnCrashBehaviour, PowerState
@@ -87,6 +87,7 @@ from shared.xenapi.errors import (
     InvalidValue,
     MemoryConstraintViolation,
     NoHostsAvailable,
+    OperationNotAllowed,
     PciDeviceInUse,
     PciDeviceMissing,
     PciDeviceUnavailable,
@@ -101,7 +102,6 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, VifRef, VmGroupRef
-from shared.xenapi.virtual_hardware import HARDWARE_3_CAPABILITY
 
 MIB: Final = 1024 * 1024
 # QEMU's own memory: a fixed minimum for its heap, threads, firmware and video memory, plus a
@@ -255,10 +255,6 @@ def requirements_of(
     ties = tuple(x for x in group_rules_of(pool, vm) if x.is_apart or not is_running)
     is_common = config.hardware_platform_version in HARDWARE_VERSIONS
     special = required_capabilities(config)
-    if special == (HARDWARE_3_CAPABILITY,) and not unsupported_version_reason(
-        pool, config.platform
-    ):
-        special = ()
     has_devices = vm.VTPMs or vm.VUSBs or requests_devices(config) or special
     return HostRequirements(
         vm=vm,
@@ -410,6 +406,8 @@ def _host_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
     if not pool.hosts[host].enabled and vm.resident_on != host:
         is_evacuating = pool.evacuation_of(host) is not None
         return HostEvacuateInProgress(host) if is_evacuating else HostDisabled(host)
+    if pool.hosts[host].is_outdated and vm.resident_on != host:
+        return OperationNotAllowed(outdated_host_error(pool.hosts[host].name_label))
     return None
 
 

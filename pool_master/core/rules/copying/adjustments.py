@@ -12,7 +12,6 @@ from typing import Final
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.protected_settings import drop_forbidden, role_of_actor
 from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
-from pool_master.core.rules.hardware.hardware_version import with_supported_version
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.ranges import Record, clamp_record
 from pool_master.core.state.alert import AlertRaised, new_alert_event
@@ -48,13 +47,11 @@ def adjust_vm(
 ) -> tuple[VmConfig, list[Adjustment]]:
     """Return the settings of a VM that is derived from `config`, and the adjustments to report.
 
-    The rules for `derivation` (derivation.py) are applied first, and are not reported. Then follow
-    `adjust_record` and the limit on the hardware version.
+    The rules for `derivation` (derivation.py) are applied first, and are not reported. Then
+    `adjust_record` follows.
     """
     settings = apply_part_policies(derivation, config, pool=pool, identity=context.command_id)
-    settings, adjustments = adjust_record(pool, context, "VM", settings, old=old)
-    settings, lowered = with_supported_version(pool, settings)
-    return settings, [*adjustments, *lowered]
+    return adjust_record(pool, context, "VM", settings, old=old)
 
 
 def label_with_device(label: str, adjustments: Sequence[Adjustment]) -> list[Adjustment]:

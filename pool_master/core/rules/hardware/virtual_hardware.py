@@ -11,7 +11,6 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.vm import Vm, VmConfig, platform_has
 from shared.hardware.device_addresses import I440FX
 from shared.protocol.messages import UefiConfig
-from shared.protocol.requests.found_domains import EXACT_HARDWARE, has_exact_hardware
 from shared.xenapi.enums import SecurebootCertificatesState
 from shared.xenapi.errors import (
     InvalidValue,
@@ -26,7 +25,6 @@ from shared.xenapi.virtual_hardware import (
     DISK_TYPES,
     EFI_VARIABLES,
     FIRMWARES,
-    HARDWARE_3_CAPABILITY,
     NIC_TYPES,
     PC,
     Q35,
@@ -34,7 +32,6 @@ from shared.xenapi.virtual_hardware import (
     UPDATE_CERTIFICATES,
     VGA_TYPES,
     VIDEORAM_MIB,
-    has_version_3_devices,
 )
 
 # Capabilities that hosts report.
@@ -43,8 +40,6 @@ SECURE_BOOT_CAPABILITY: Final = "secure-boot"
 _MISSING_CAPABILITIES: Final = {
     UEFI: "the host has no UEFI firmware (package ovmf)",
     SECURE_BOOT_CAPABILITY: "the host's UEFI firmware does not support Secure Boot",
-    EXACT_HARDWARE: "the host's agent would change the adopted hardware; update vmpool on the host",
-    HARDWARE_3_CAPABILITY: "the host does not support hardware version 3; update vmpool on the host",
 }
 
 CORES: Final = "cores-per-socket"
@@ -85,16 +80,13 @@ def _sockets_error(config: VmConfig) -> XenApiError | None:
 
 
 def required_capabilities(config: VmConfig) -> tuple[str, ...]:
-    """Return the capabilities that a host needs for the VM's firmware and devices.
+    """Return the capabilities that a host needs for the VM's firmware.
 
     `platform:secureboot` set to "auto" does not require Secure Boot support.
     """
-    adopted = (EXACT_HARDWARE,) if has_exact_hardware(config.platform) else ()
-    version = (HARDWARE_3_CAPABILITY,) if has_version_3_devices(config.platform) else ()
     if not has_uefi(config):
-        return (*adopted, *version)
-    secure_boot = (SECURE_BOOT_CAPABILITY,) if platform_has(config, "secureboot") else ()
-    return (UEFI, *secure_boot, *adopted, *version)
+        return ()
+    return (UEFI, SECURE_BOOT_CAPABILITY) if platform_has(config, "secureboot") else (UEFI,)
 
 
 def firmware_error(vm: Vm, host: Host) -> XenApiError | None:

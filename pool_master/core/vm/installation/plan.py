@@ -253,7 +253,7 @@ def copies_on_other_hosts(pool: Pool, plan: Plan) -> Iterator[dict[str, str]]:
         return
     disks = [vdi_in(pool, vbd) for vbd in disks_of(pool, template)]
     own = hosts_with_access(pool, [disk.config.SR for disk in disks])
-    others = [x for x in hosts_with_access(pool, []) if x not in own and pool.hosts[x].enabled]
+    others = [x for x in hosts_with_access(pool, []) if x not in own and pool.hosts[x].takes_work]
     for host in nlargest(OTHER_HOSTS_MAX, others, key=lambda x: memory_available(pool, x)):
         with suppress(XenApiError):
             yield {"SR": choose_srs(pool, disks, host)[disks[0].ref], "full_copy": "true"}

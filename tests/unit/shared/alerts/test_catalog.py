@@ -436,6 +436,13 @@ def an_overload_ends() -> Steps:
         load.run_controller(example.after(minutes * 60))
 
 
+@scenario(catalog.HOST_OUTDATED)
+def an_outdated_host() -> Steps:
+    example = given(*a_pool(1))
+    yield example.when_host_reports(with_changes(inventory(1), capabilities=("hvm",))).then_apply()
+    example.when_host_reports(inventory(1)).then_apply()
+
+
 @scenario(catalog.HOST_WITHOUT_KVM)
 def a_host_gets_kvm() -> Steps:
     example = report(given(*a_pool(1)), inventory(software_version={"accelerator": "tcg"}))

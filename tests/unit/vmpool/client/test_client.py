@@ -16,7 +16,6 @@ from typing import Any, cast
 
 import pytest
 
-from shared.protocol.version import PROTOCOL_VERSION_METHOD
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
 from vmpool.client import pool_client
@@ -49,8 +48,7 @@ class _Server(ThreadingHTTPServer):
         return f"127.0.0.1:{self.server_address[1]}"
 
     def answer(self, call: dict[str, Any]) -> dict[str, Any]:
-        if call["method"] != PROTOCOL_VERSION_METHOD:
-            self.asked.append(call["method"])
+        self.asked.append(call["method"])
         try:
             result = self._answer(call["method"], tuple(call["params"]))
         except ApiError as refusal:
@@ -112,15 +110,6 @@ def test_a_standby_leads_to_the_master_at_login() -> None:
         assert client.call("VM.get_name_label", "x") == "web"
         assert client.server == f"http://{leader.address}"
     assert leader.asked == ["session.login_with_password", "VM.get_name_label", "session.logout"]
-
-
-def test_a_server_of_an_earlier_build_is_refused_before_the_login() -> None:
-    with (
-        serving(lambda method, _: refuse("MESSAGE_METHOD_UNKNOWN", method)) as earlier,
-        pytest.raises(OperationError, match=r"before vmpool 0\.2\.0"),
-    ):
-        PoolClient(target(earlier.address)).login()
-    assert earlier.asked == []
 
 
 def test_integers_are_texts_on_their_way_as_maps_take_only_these() -> None:

@@ -537,11 +537,12 @@ def one_pool_has_the_vm(pools: TwoPools, steps: list[str]) -> None:
     assert (VM in pools.here.pool.vms) is not (VM_THERE in pools.there.pool.vms)
 
 
-def test_a_vm_does_not_migrate_to_a_pool_of_an_earlier_build() -> None:
-    ticket = {key: value for key, value in TICKET.items() if key != "protocol"}
-    refusal = resting().when_called(*SEND[:2], ticket, *SEND[3:]).refusal
-    assert refusal is not None
-    assert "before vmpool 0.2.0" in refusal.parameters[0]
+@pytest.mark.parametrize("version", ["", "2"], ids=["leader", "host"])
+def test_a_vm_does_not_migrate_to_a_pool_with_release_0_2_0(version: str) -> None:
+    ticket = {key: x for key, x in (TICKET | {"hardware-version": version}).items() if x}
+    for source in (resting(), leaving()):
+        refusal = source.when_called(*SEND[:2], ticket, *SEND[3:]).refusal
+        assert "the destination pool runs vmpool 0.2.0" in str(refusal)
 
 
 @pytest.mark.parametrize("has_schedule_there", [True, False])

@@ -51,6 +51,7 @@ THERE: Final = SrRef(derive_ref("there", "SR"))
 TICKET: Final[dict[str, str]] = {
     "host": HOST_3,
     "ticket": "secret",
+    "hardware-version": "3",
     "masters": "https://there",
     "protocol": "1",
 }

@@ -9,7 +9,6 @@ from pool_master.core.hosts.adoption import describe_unknown_domain
 from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.reconciler.commands import plan_commands, plan_stale_removals
-from pool_master.core.rules.hardware.virtual_hardware import firmware_error
 from pool_master.core.state.network import NetworkConfig
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.boot import domain_config
@@ -267,7 +266,7 @@ WINDOWS: Final = found(
     has_sata_disks=True,
     has_tpm=True,
 )
-UPDATED: Final = host_described(1, capabilities=("local-vtpm", "exact-hardware"))
+UPDATED: Final = host_described(1, capabilities=("local-vtpm", "live-snapshots"))
 
 
 def test_a_running_guest_keeps_its_device_names_until_its_next_start() -> None:
@@ -276,7 +275,7 @@ def test_a_running_guest_keeps_its_device_names_until_its_next_start() -> None:
     assert isinstance(command.action, StartDomain)
     config = command.action.config
     assert ([x.device for x in config.disks], config.has_vtpm) == (["sda", "sdb"], True)
-    assert config.platform["disk_type"] == "sata"
+    assert (config.platform["disk_type"], config.platform["exact-hardware"]) == ("sata", "true")
 
     example.when_done(1, domain_observation(incarnation=config.incarnation)).then_apply()
     assert [vbd.device for vbd in example.pool.vbds.values()] == ["sda", "sdb"]
@@ -292,11 +291,8 @@ def test_a_failed_adoption_does_not_make_the_host_delete_the_tpm_state() -> None
     assert (example.pool.vtpms, plan_stale_removals(example.pool)) == ({}, [])
 
 
-def test_a_tpm_needs_swtpm_and_adopted_hardware_needs_an_updated_host() -> None:
+def test_a_tpm_needs_swtpm() -> None:
     assert "swtpm-tools" in str(asked(a_host(), WINDOWS).refusal)
-    example = adopting(WINDOWS, UPDATED)
-    outdated = with_changes(example.host(HOST), capabilities=("local-vtpm",))
-    assert "update vmpool" in str(firmware_error(example.vm(ADOPTED), outdated))
 
 
 @pytest.mark.parametrize("name", ["vda", "sd<"])
@@ -322,12 +318,6 @@ def test_a_forgotten_guest_of_the_pool_boots_as_before() -> None:
     assert config.platform["cloud-init"] == "i=1"
 
 
-def test_an_outdated_host_may_not_adopt_a_halted_domain_whose_uefi_variables_it_would_lose() -> (
-    None
-):
-    halted = found(state=DomainState.SHUTOFF, has_uefi=True)
-    outdated = host_described(1, capabilities=("uefi",))
-    assert "update vmpool on the host" in str(asked(a_host(outdated), halted).refusal)
-    assert asked(a_host(outdated), found(has_uefi=True)).refusal is None
-    updated = host_described(1, capabilities=("uefi", "exact-hardware"))
-    assert asked(a_host(updated), halted).refusal is None
+def test_a_host_with_release_0_2_0_adopts_nothing() -> None:
+    outdated = with_changes(host_described(1), capabilities=("hvm",))
+    assert "install vmpool 0.3.0" in str(asked(a_host(outdated), found()).refusal)

@@ -31,11 +31,6 @@ def test_a_report_needs_a_pool_admin_and_is_never_the_result_of_a_task(name: str
     assert (method.role, method.has_async) == (Role.POOL_ADMIN, False)
 
 
-def test_a_host_of_an_earlier_release_is_not_asked() -> None:
-    with pytest.raises(OperationNotAllowed, match="update the pool"):
-        doctor.assert_can_report(A_HOST)
-
-
 def test_findings_are_limited_and_passed_checks_do_not_displace_problems() -> None:
     passed = ({"level": "ok", "text": "fine"},) * 1_000
     (found,) = doctor.findings_of(DiagnosticsResult(findings=(*passed, {"x": "", "text": HOSTILE})))

@@ -264,12 +264,6 @@ def test_a_disk_without_data_is_named_as_lost_and_does_not_stall_the_evacuation(
     assert example.pool.tasks[task(1)].status is TaskStatus.SUCCESS
 
 
-def test_an_unattached_disk_that_cannot_be_sent_refuses_the_evacuation() -> None:
-    example = local_pool(vdi_created(sr=LOCAL[1], virtual_size=4096 * GIB))
-    refusal = example.when_called("host.evacuate", HOST, NULL, 0, False, "all").refusal
-    assert "update that host" in str(refusal)
-
-
 @pytest.mark.parametrize("is_full", [False, True])
 def test_a_plan_does_not_try_each_object_on_each_host(
     monkeypatch: pytest.MonkeyPatch, *, is_full: bool

@@ -13,7 +13,6 @@ from pool_master.core.migration.pool_migration import get_migration_plan
 from pool_master.core.rules.storage.disks import moves_of
 from pool_master.core.state.move import Move
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
-from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.xenapi.enums import VbdMode
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.refs import NULL, SrRef, derive_ref
@@ -160,7 +159,7 @@ def test_a_snapshot_is_in_the_plan_and_follows_even_if_its_vm_needs_no_copy() ->
 
 
 def test_a_replicated_vm_with_a_raw_seed_disk_sends_only_its_changes() -> None:
-    capabilities = (LIVE_SNAPSHOT_CAPABILITY, STORAGE_MIGRATION_CAPABILITY, READ_ONLY_MIGRATION)
+    capabilities = (LIVE_SNAPSHOT_CAPABILITY, STORAGE_MIGRATION_CAPABILITY)
     example = apart(
         *(host_described(number, capabilities=capabilities) for number in (1, 2)),
         *an_sr(2, sr=SECOND),

@@ -27,10 +27,8 @@ from pool_master.core.state.storage import StorageOperationRecord, StorageTask, 
 from pool_master.core.state.task import Operation
 from pool_master.core.storage.live_disks import LIVE_SNAPSHOT_CAPABILITY
 from shared.protocol.messages import CommandSucceeded, HostAction, MigrateDomain, MoveDisk
-from shared.protocol.migration import READ_ONLY_MIGRATION
 from shared.protocol.storage import ExportDisk, ImportDisk
 from shared.protocol.vtpm import LOCAL_VTPM
-from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol
 from shared.xenapi.enums import TaskStatus, VbdMode, VmOperation
 from shared.xenapi.errors import CannotContactHost, OtherOperationInProgress
@@ -45,7 +43,6 @@ from tests.support.facts import (
     VM,
     a_pool,
     domain_observation,
-    host_described,
     host_uuid,
     live_host,
     vm_created,
@@ -65,7 +62,7 @@ from tests.support.storage import (
 from tests.unit.pool_master.core.migration.local_storage import CD, LIBRARY, THERE
 from tests.unit.pool_master.core.protection.host_replication.steps import EVERY, THIRD, go_on, work
 
-OLD_CAPABILITIES: Final = (STORAGE_MIGRATION_CAPABILITY, LIVE_SNAPSHOT_CAPABILITY, LOCAL_VTPM)
+CAPABILITIES: Final = (STORAGE_MIGRATION_CAPABILITY, LIVE_SNAPSHOT_CAPABILITY, LOCAL_VTPM)
 SEED_DISK: Final = (
     vdi_created(OTHER_VDI, name_label="seed"),
     vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1", mode=VbdMode.RO),
@@ -75,16 +72,10 @@ UNREACHABLE: Final = HostBecameUnreachable(host=HOST_2, evidence="test")
 ROUNDS_MAX: Final = 60
 
 
-def halted_vm(
-    *more: ev.Event, snapshots: int = 0, size: int = GIB, is_old: bool = False
-) -> Example:
-    """Return a VM in the local SR of host 1, whose guest has written before and after each snapshot.
-
-    With `is_old`, the hosts have only the capabilities of release 0.2.0.
-    """
-    capabilities = OLD_CAPABILITIES if is_old else (*OLD_CAPABILITIES, READ_ONLY_MIGRATION)
+def halted_vm(*more: ev.Event, snapshots: int = 0, size: int = GIB) -> Example:
+    """Return a VM in the local SR of host 1, whose guest has written before and after each snapshot."""
     example = given(
-        *a_pool(2, capabilities=capabilities),
+        *a_pool(2, capabilities=CAPABILITIES),
         *an_sr(1),
         *an_sr(2, sr=THERE, device_config={"location": "/srv/there"}),
         *(vm_created(), vdi_created(virtual_size=size), vbd_created(), *more),
@@ -236,14 +227,12 @@ def test_a_running_guest_sends_only_its_top_image_and_keeps_its_read_only_disk()
     assert images(example, SR) == {}
 
 
-def running_clone(size: int, data: int, *, is_old: bool = False) -> Example:
+def running_clone(size: int, data: int) -> Example:
     """Return a running VM without snapshots, whose backing image has this many bytes of data."""
     example = halted_vm(size=size)
     work(example.when_called("VM.clone", VM, "twin").then_apply())
     base = example.pool.vdis[VDI].parent
-    capabilities = (*OLD_CAPABILITIES, *(() if is_old else (QCOW2_DELTA_CAPABILITY,)))
     return example.and_given(
-        *(host_described(number, capabilities=capabilities) for number in (1, 2)),
         VdiMeasured(vdi=base, virtual_size=size, physical_utilisation=data),
         vm_started(),
     )
@@ -260,27 +249,20 @@ def test_the_backing_image_of_a_sparse_disk_is_sent_before_the_mirror() -> None:
     assert not any(vdi.is_temporary for vdi in example.pool.vdis.values())
 
 
-@pytest.mark.parametrize(
-    ("size_gib", "data_gib", "is_old"), [(30, 0, False), (100, 10, False), (4_096, 1, True)]
-)
-def test_one_mirror_sends_a_small_or_full_disk_and_that_of_an_old_host(
-    size_gib: int, data_gib: int, is_old: bool
-) -> None:
-    example = running_clone(size_gib * GIB, data_gib * GIB, is_old=is_old)
+@pytest.mark.parametrize(("size_gib", "data_gib"), [(30, 0), (100, 10)])
+def test_one_mirror_sends_a_small_or_full_disk(size_gib: int, data_gib: int) -> None:
+    example = running_clone(size_gib * GIB, data_gib * GIB)
     assert not migrate(example).then_apply().pool.in_flight(Move)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_only_a_current_host_may_skip_holes_and_only_in_files_and_volumes(is_old: bool) -> None:
-    example = migrate(running_clone(GIB, 0, is_old=is_old)).then_apply()
+def test_holes_are_skipped_only_in_files_and_volumes() -> None:
+    example = migrate(running_clone(GIB, 0)).then_apply()
     (migration,) = (x for x in run_steps(example) if isinstance(x, MigrateDomain))
-    assert migration.above == ({} if is_old else {"vda": ""})
+    assert migration.above == {"vda": ""}
     raw = replace(migration.disks[0], device="vdb", format="raw")
     rbd = replace(raw, network_access=NetworkAccess(protocol=NetworkProtocol.RBD, hosts=("ceph",)))
-    assert empty_destinations(example.pool, example.vm(), (*migration.disks, rbd)) == {}
-    if not is_old:
-        above = empty_destinations(example.pool, example.vm(), (*migration.disks, raw))
-        assert above == {"vda": "", "vdb": ""}
+    assert empty_destinations((*migration.disks, rbd)) == {}
+    assert empty_destinations((*migration.disks, raw)) == {"vda": "", "vdb": ""}
 
 
 def test_a_guest_that_stops_ends_the_move_that_would_delay_its_restart() -> None:
@@ -289,13 +271,6 @@ def test_a_guest_that_stops_ends_the_move_that_would_delay_its_restart() -> None
     run_steps(example, 2)
     run_steps(example.and_given(ev.VmHalted(vm=VM, reason="crashed")), 1)
     assert example.pool.tasks[task].error_info[0] == "VM_BAD_POWER_STATE"
-
-
-def test_a_move_that_an_old_host_cannot_do_is_refused() -> None:
-    running = halted_vm(*SEED_DISK, is_old=True).and_given(vm_started())
-    for example in (running, halted_vm(size=4096 * GIB, is_old=True)):
-        assert "update that host" in str(migrate(example).refusal)
-    begin(migrate(running.and_given(ev.VmHalted(vm=VM, reason="as advised"))))
 
 
 def test_the_memory_image_of_a_suspended_vm_moves_with_it() -> None:
@@ -377,20 +352,21 @@ def test_the_disks_of_a_guest_that_stays_on_its_host_move_one_after_another() ->
     assert images(example, SR) == {}
 
 
-def test_a_large_vhd_is_sent_in_parts_that_build_on_each_other() -> None:
-    example = halted_vm(replace(vdi_created(virtual_size=10 * GIB), physical_utilisation=9 * GIB))
-    begin(migrate(example))
-    actions = run_steps(example)
+def test_a_stored_move_sends_its_parts_so_that_they_build_on_each_other() -> None:
+    example = halted_vm(size=10 * GIB)
+    (accepted,) = (x for x in migrate(example).events if isinstance(x, ev.MoveAccepted))
+    create, send, *rest = accepted.steps
+    parts = (replace(send, start=x * GIB, end=min(x + 4, 10) * GIB) for x in (0, 4, 8))
+    actions = run_steps(example.and_given(replace(accepted, steps=(create, *parts, *rest))))
     exports = [x for x in actions if isinstance(x, ExportDisk)]
     assert [(x.start // GIB, x.end // GIB) for x in exports] == [(0, 4), (4, 8), (8, 10)]
     held = ["".join(x.holds) for x in actions if isinstance(x, ImportDisk)]
     assert held == [x.parent for x in exports] == ["", *(x.uuid for x in exports[:-1])]
 
 
-def test_updated_hosts_write_a_large_disk_while_it_arrives_in_one_transfer() -> None:
+def test_a_large_disk_is_written_while_it_arrives_in_one_transfer() -> None:
     disk = replace(vdi_created(virtual_size=10 * GIB), physical_utilisation=9 * GIB)
-    capabilities = (*OLD_CAPABILITIES, QCOW2_DELTA_CAPABILITY)
-    example = halted_vm(disk, *(host_described(x, capabilities=capabilities) for x in (1, 2)))
+    example = halted_vm(disk)
     begin(migrate(example))
     assert [x.is_disposable for x in run_steps(example) if isinstance(x, ImportDisk)] == [True]
 
@@ -420,7 +396,7 @@ def test_the_error_of_a_transfer_is_its_cause_and_not_the_interruption_of_the_ot
 
 
 def test_replication_continues_after_a_move_and_its_snapshots_do_not_move() -> None:
-    example = halted_vm(*live_host(3, capabilities=OLD_CAPABILITIES), *an_sr(3, sr=THIRD))
+    example = halted_vm(*live_host(3, capabilities=CAPABILITIES), *an_sr(3, sr=THIRD))
     go_on(example.when_called("VM.replicate", VM, NULL, THIRD, EVERY, 0).then_apply())
     begin(migrate(example))
     assert sum(isinstance(x, ExportDisk) for x in run_steps(example)) == 1

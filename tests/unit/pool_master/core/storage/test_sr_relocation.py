@@ -12,7 +12,7 @@ from pool_master.core.reconciler.storage.luns import decide_plugs
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.storage.disk_configs import vtpm_storage
-from shared.protocol.storage import RELOCATION_CAPABILITY, ConfiguredStorage, DiskObservation
+from shared.protocol.storage import ConfiguredStorage, DiskObservation
 from shared.protocol.vtpm import VTPM
 from shared.storage.drivers.directory import mount_point_of, share_config
 from shared.xenapi.enums import BackupState
@@ -25,7 +25,6 @@ from tests.support.facts import (
     VM,
     VM_UUID,
     a_pool,
-    host_described,
     inventory,
     task,
     vm_created,
@@ -44,7 +43,7 @@ from tests.support.storage import (
 
 OLD, NEW = "nas1:/vms", "nas2:/export"
 ISOS: Final = SrRef(derive_ref("isos", "SR"))
-CAPABILITIES: Final = ("hvm", VTPM, RELOCATION_CAPABILITY)
+CAPABILITIES: Final = ("hvm", VTPM)
 TPM: Final = VtpmCreated(vtpm=VtpmRef(derive_ref("tpm", "VTPM")), uuid=derive("tpm", "VTPM"), vm=VM)
 IMAGE: Final = disk_observation(vdi_created().location)
 
@@ -120,10 +119,6 @@ def test_a_guest_that_could_use_the_sr_prevents_the_call(
     if not is_reachable:
         example.and_given(HostBecameUnreachable(host=HOST, evidence="no lease"))
     assert "could still use" in str(relocate(example).refusal)
-
-
-def test_an_old_agent_prevents_the_call() -> None:
-    assert "pool update" in str(relocate(installed(host_described(2))).refusal)
 
 
 def test_nothing_uses_the_storage_during_the_operation() -> None:

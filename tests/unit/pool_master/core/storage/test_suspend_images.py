@@ -6,6 +6,7 @@ import pytest
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
+from pool_master.core.log.storage_events import VbdDestroyed
 from pool_master.core.reconciler.commands import plan_all_commands
 from pool_master.core.state.storage import StorageOperationRecord, StorageTask, VdiConfig
 from pool_master.core.state.task import Operation
@@ -333,7 +334,9 @@ def test_a_disk_that_awaits_its_deletion_gets_no_new_data(mark: dict[str, Any]) 
         assert "the pool deletes it" in refusal.parameters[0]
 
 
-def test_a_leftover_that_an_earlier_version_let_a_user_attach_is_not_deleted() -> None:
+def test_a_leftover_that_release_0_2_0_let_a_user_attach_outlasts_its_vbd() -> None:
     example = a_guest().and_given(with_changes(vdi_created(), image_of=VM))
     assert delete_unused_memory_images(example.pool, "cleanup")
-    assert not delete_unused_memory_images(example.and_given(vbd_created()).pool, "cleanup")
+    example.and_given(attached := vbd_created(), VbdDestroyed(vbd=attached.vbd))
+    assert not delete_unused_memory_images(example.pool, "cleanup")
+    assert example.when_called("VBD.create", vbd_record(vdi=VDI)).refusal is None

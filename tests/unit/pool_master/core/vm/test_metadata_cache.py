@@ -7,7 +7,7 @@ import pytest
 from pool_master.core.log import events as ev
 from pool_master.core.rules.capacity.placement import committed_memory, memory_needed
 from pool_master.core.vm.boot import domain_config
-from shared.storage.metadata_cache import METADATA_CACHE, METADATA_CACHE_CAPABILITY, MIB
+from shared.storage.metadata_cache import METADATA_CACHE, MIB
 from tests.support.facts import (
     GIB,
     HOST,
@@ -24,18 +24,17 @@ from tests.support.storage import an_sr, vbd_created, vdi_created
 from tests.unit.pool_master.core.ha.reservations import tolerating
 from tests.unit.pool_master.core.ha.restarts import BEST_EFFORT, ENABLED, begun, look, memory
 
-CAPABLE: Final = (METADATA_CACHE_CAPABILITY,)
 RESERVED: Final = {METADATA_CACHE: "771"}
 
 
 def with_disk(*facts: ev.Event, disk_gib: int = 2048, **settings: Any) -> Example:
     disk = (*an_sr(1, 2), vdi_created(virtual_size=disk_gib * GIB))
     vm = vm_created(**memory(1), **settings)
-    return given(*a_pool(2, capabilities=CAPABLE), *disk, vm, vbd_created(), *facts)
+    return given(*a_pool(2), *disk, vm, vbd_created(), *facts)
 
 
 def small_host(number: int) -> ev.Event:
-    return host_described(number, memory_total=3 * GIB // 2, capabilities=CAPABLE)
+    return host_described(number, memory_total=3 * GIB // 2)
 
 
 def start(example: Example) -> int:
@@ -59,9 +58,8 @@ def test_each_start_renews_the_reservation(platform: dict[str, str]) -> None:
     assert example.vm().config.platform == RESERVED
 
 
-@pytest.mark.parametrize("host", [small_host(1), host_described(2)], ids=["full", "outdated"])
-def test_a_vm_starts_without_the_cache_if_a_host_cannot_provide_it(host: ev.Event) -> None:
-    assert start(with_disk(host, platform=RESERVED)) == 0
+def test_a_vm_starts_without_the_cache_if_its_host_cannot_provide_it() -> None:
+    assert start(with_disk(small_host(1), platform=RESERVED)) == 0
 
 
 @pytest.mark.parametrize("overcommits", [False, True])

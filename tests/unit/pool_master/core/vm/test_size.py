@@ -89,7 +89,12 @@ ABILITIES: Final = (
     CROSS_POOL_CAPABILITY,
 )
 # What VM.migrate_send is told of another pool.
-ELSEWHERE: Final = {"host": HOST_3, "ticket": "secret", "masters": "https://there", "protocol": "1"}
+ELSEWHERE: Final = {
+    "host": HOST_3,
+    "ticket": "secret",
+    "masters": "https://there",
+    "hardware-version": "3",
+}
 THERE: Final = SrRef(derive_ref("there", "SR"))
 
 

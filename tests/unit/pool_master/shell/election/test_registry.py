@@ -120,13 +120,3 @@ def test_concurrent_updates_lose_no_entry() -> None:
         assert sorted(all_of_them[0].entries) == ["m0", "m1", "m2", "m3"]
 
     on_one_key(story)
-
-
-def test_a_master_of_an_earlier_build_does_not_prevent_an_election() -> None:
-    async def story(master_registry: Callable[[str, int], MasterRegistry]) -> None:
-        await master_registry("earlier", FIRST_FORMAT - 1).announce()
-        me = master_registry("me", FIRST_FORMAT)
-        await me.announce()
-        assert (me.other_names(), me.live_masters(), me.may_lead()) == (["earlier"], [], True)
-
-    on_one_key(story)

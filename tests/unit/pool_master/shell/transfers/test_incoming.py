@@ -12,7 +12,6 @@ from pool_master.core.cross_pool.migrate_send import (
     TICKET,
     MigrateReceive,
     MigrationRequest,
-    MigrationResponse,
     Stage,
 )
 from pool_master.core.log import events as ev
@@ -25,7 +24,7 @@ from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.incoming import PATH, IncomingVms
 from shared.protocol.certificate import HostCa
-from shared.protocol.codec import decode, encode
+from shared.protocol.codec import encode
 from shared.xenapi.refs import NULL, NetworkRef, TaskRef, derive_ref
 from tests.support.facts import HOST, a_pool
 from tests.support.http import LIMITS, LOOPBACK, TIMEOUT_S, FakeApi
@@ -51,12 +50,6 @@ async def test_a_large_request_must_start_with_its_credentials(
     response, recorded = await post(ticket, {"move": move, "protocol": 1, "rest": rest})
     assert response.status_code == status
     assert recorded == ([(LOOPBACK, [ev.LoginFailed()])] if status == 403 else [])
-
-
-async def test_a_pool_of_an_earlier_build_is_refused_despite_its_ticket() -> None:
-    response, recorded = await post("", {"move": "1", "stage": "check"})
-    code, reason = decode(response.content, MigrationResponse).error
-    assert (code, "before vmpool 0.2.0" in reason, recorded) == ("OPERATION_NOT_ALLOWED", True, [])
 
 
 async def post(ticket: str, fields: dict[str, Any]) -> tuple[httpx.Response, list[Any]]:

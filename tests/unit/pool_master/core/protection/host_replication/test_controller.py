@@ -88,9 +88,7 @@ def test_the_pool_creates_a_full_replica_and_then_an_incremental_one() -> None:
     told = go_on(example.after(EVERY))
     (second,) = replicas_of(example.pool, example.vm())
     assert second.snapshot_time > first.snapshot_time
-    assert [(x.base is not None, x.is_compact) for x in told if isinstance(x, ExportDisk)] == [
-        (True, True)
-    ]
+    assert [x.base is not None for x in told if isinstance(x, ExportDisk)] == [True]
     kept = example.pool.linked_refs("VM.snapshots", VM)
     assert len(kept) == 2, "the replica, and what the next is compared with"
     assert go_on(example.after(EVERY / 2)) == []

@@ -7,7 +7,6 @@ from unittest.mock import Mock
 import pytest
 
 from pool_master.core.log import events as ev
-from pool_master.core.migration.disk_migration import STORAGE_MIGRATION_CAPABILITY
 from pool_master.core.schema.default_records import IMPORTED_RECORD
 from pool_master.core.state.vm import NO_GENERATION_ID
 from pool_master.core.state.with_changes import with_changes
@@ -16,10 +15,9 @@ from pool_master.core.vm.templates import create_default_templates
 from pool_master.shell.transfers.ovf import OvfVm, identity_entries, render_ovf
 from pool_master.shell.transfers.ovf_reader import read_ovf
 from shared.xenapi.refs import VmRef, derive
-from shared.xenapi.virtual_hardware import HARDWARE_3_CAPABILITY, HARDWARE_VERSION
+from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.support.facts import (
     HOST,
-    POOL,
     VM,
     a_pool,
     host_described,
@@ -29,16 +27,7 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.vms import vm_record
-from tests.unit.pool_master.core.cross_pool.two_pools import (
-    SEND,
-    TICKET,
-    TwoPools,
-    leaving,
-    receiving,
-    resting,
-)
 from vmpool.cli.vm import hardware
-from vmpool.machine.jobs.ejection import mark_outdated_masters
 
 VERSION_2: Final = {HARDWARE_VERSION: "2"}
 VERSION_3: Final = {HARDWARE_VERSION: "3"}
@@ -62,8 +51,8 @@ def version_of(example: Example, name: str) -> str | None:
 @pytest.mark.parametrize(
     ("fields", "version"),
     [
-        ({}, "2"),
-        ({"uuid": "", "power_state": "Halted", "blocked_operations": {"destroy": "true"}}, "2"),
+        ({}, "3"),
+        ({"uuid": "", "power_state": "Halted", "blocked_operations": {"destroy": "true"}}, "3"),
         ({"platform": {HARDWARE_VERSION: "1"}}, "1"),
         (IMPORTED_RECORD, None),
         ({"other_config": {"mac_seed": UUID}}, None),
@@ -78,13 +67,8 @@ def test_create_adds_the_version_only_to_a_new_vm(fields: dict[str, Any], versio
     assert version_of(example, "web") == version
 
 
-def updated(*hosts: int) -> list[ev.Event]:
-    return [host_described(x, capabilities=(HARDWARE_3_CAPABILITY,)) for x in hosts]
-
-
-@pytest.mark.parametrize(("hosts", "version"), [((1,), "2"), ((1, 2), "3")])
-def test_new_vms_get_the_latest_version_of_all_hosts(hosts: tuple[int, ...], version: str) -> None:
-    example = pool_with(*updated(*hosts))
+def test_new_vms_get_the_latest_version() -> None:
+    example = pool_with()
     example.and_given(*create_default_templates(UUID))
     example.when_called("VM.create", vm_record("created")).then_apply()
     example.when_called("VM.clone", ref_of(example, "Small guest"), "cloned").then_apply()
@@ -92,14 +76,11 @@ def test_new_vms_get_the_latest_version_of_all_hosts(hosts: tuple[int, ...], ver
     record = vm_record("imported", platform=VERSION_3)
     example.when_called("VM.import_record", record, [], [], {}).then_apply()
     names = ("created", "cloned", "explicit", "imported")
-    assert {version_of(example, name) for name in names} == {version}
+    assert {version_of(example, name) for name in names} == {"3"}
 
 
-@pytest.mark.parametrize(("hosts", "version"), [((1,), "2"), ((1, 2), "3")])
-def test_the_cli_upgrades_a_vm_to_the_latest_version_of_all_hosts(
-    hosts: tuple[int, ...], version: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    example = pool_with(*updated(*hosts), vm_created())
+def test_the_cli_upgrades_a_vm_to_the_latest_version(monkeypatch: pytest.MonkeyPatch) -> None:
+    example = pool_with(vm_created())
 
     def call(method: str, *parameters: Any) -> Any:
         if ".get_" in method:
@@ -109,31 +90,12 @@ def test_the_cli_upgrades_a_vm_to_the_latest_version_of_all_hosts(
     monkeypatch.setattr(hardware, "pool_session", lambda _: nullcontext(Mock(call=call)))
     monkeypatch.setattr(hardware, "find", lambda *_: VM)
     hardware.upgrade_hardware(Mock(), "web", yes=True)
-    assert example.vm().config.platform[HARDWARE_VERSION] == version
-
-
-def test_a_vm_is_upgraded_only_when_all_hosts_are_updated() -> None:
-    example = pool_with(*updated(1), vm_created(platform=VERSION_2))
-    refusal = example.when_called("VM.set_platform", VM, VERSION_3).refusal
-    assert refusal is not None
-    assert "only after an update" in str(refusal.parameters)
-    example.and_given(*updated(2)).when_called("VM.set_platform", VM, VERSION_3).then_apply()
-    assert example.and_given(vm_started()).when_called("VM.set_platform", VM, VERSION_2).refusal
-
-
-def test_version_3_does_not_run_on_an_outdated_host_that_has_joined_later() -> None:
-    example, outdated = pool_with(*updated(1), vm_created(platform=VERSION_3)), host_ref(2)
-    reason = "the host does not support hardware version 3; update vmpool on the host"
-    error = ("VM_INCOMPATIBLE_WITH_THIS_HOST", VM, outdated, reason)
-    example.when_called("VM.start_on", VM, outdated, False, False).then_refused(*error)
-    example.and_given(vm_started())
-    example.when_called("VM.pool_migrate", VM, outdated, {}).then_refused(*error)
-    example.and_given(*updated(2)).when_called("VM.pool_migrate", VM, outdated, {}).then_apply()
+    assert example.vm().config.platform[HARDWARE_VERSION] == "3"
 
 
 @pytest.mark.parametrize("platform", [{}, VERSION_2])
 def test_a_clone_has_the_version_of_its_source(platform: dict[str, str]) -> None:
-    example = pool_with(*updated(1, 2), vm_created(platform=platform, is_a_template=True))
+    example = pool_with(vm_created(platform=platform, is_a_template=True))
     example.when_called("VM.clone", VM, "clone").then_apply()
     assert version_of(example, "clone") == platform.get(HARDWARE_VERSION)
 
@@ -205,7 +167,6 @@ def test_an_ova_preserves_the_version(platform: dict[str, str]) -> None:
         has_viridian="viridian" in platform,
         identity=identity_entries(platform),
     )
-    # Release 0.2.0 reads only this entry, and would import any later version as version 1.
     assert ("hardware-version=2" in render_ovf(exported)) == bool(platform)
     (imported,) = read_ovf(render_ovf(exported).encode())
     assert imported.platform == (platform or {"acpi_s3": "false", "acpi_s4": "false"})
@@ -223,29 +184,3 @@ def test_only_vms_of_the_current_version_get_a_generation_id() -> None:
 
     vms = VM, *(ref_of(example, name) for name in ("new", "installed", "clone"))
     assert len({example.vm(vm).config.generation_id for vm in vms} - {NO_GENERATION_ID}) == 4
-
-
-def test_a_guest_of_version_3_migrates_only_to_an_updated_pool() -> None:
-    upgraded = ev.FieldSet(object_class="VM", ref=VM, field="platform", value=VERSION_3)
-    to_old, to_new = ((SEND[1], TICKET | x, *SEND[3:]) for x in (VERSION_2, VERSION_3))
-    assert leaving(upgraded).when_called(SEND[0], *to_old).refusal
-    resting(upgraded).when_called(SEND[0], *to_old).then_apply()
-
-    # An outdated host may have joined since the ticket was issued.
-    capabilities = (HARDWARE_3_CAPABILITY, STORAGE_MIGRATION_CAPABILITY)
-    for hosts, error in (((1, 2, 3), ()), ((2, 3), ("VM_INCOMPATIBLE_WITH_THIS_HOST",))):
-        there = receiving(*(host_described(x, capabilities=capabilities) for x in hosts))
-        response = TwoPools(leaving(upgraded), there).send(SEND[0], *to_new).ask()
-        assert response is not None
-        assert response.error[:1] == error
-
-
-def test_version_3_waits_for_a_master_without_a_host() -> None:
-    example = pool_with(*updated(1, 2))
-    for release, version in (("0.2.0", "2"), ("0.3.0", "3")):
-        machines = {UUID: {"name": "tiebreaker", "nats_servers": "1"}}
-        masters = {"tiebreaker": {"version": release}}
-        mark_outdated_masters(machines, example.answer("pool.get_machines", POOL), masters.copy)
-        example.when_called("pool.set_machines", POOL, machines).then_apply()
-        example.when_called("VM.create", vm_record(release)).then_apply()
-        assert version_of(example, release) == version

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-4TOOYATM.js";import"./chunk-OGC2PCDV.js";import"./chunk-7ZXN4IDZ.js";import"./chunk-3227UWZY.js";import"./chunk-35QUM6LF.js";import"./chunk-A7EIXUKA.js";import"./chunk-GGXAPBUU.js";export{o as CreateVm,m as images,r as isos};

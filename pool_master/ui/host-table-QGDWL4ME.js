@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-4UJYPOSA.js";import"./chunk-Q3F4PSIV.js";import"./chunk-N3DMNIHL.js";import"./chunk-LPNEMU6Z.js";import"./chunk-FJZ4WWVY.js";import"./chunk-HGGETEO3.js";import"./chunk-GGXAPBUU.js";export{o as HostTable};

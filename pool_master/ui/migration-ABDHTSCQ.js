@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-CXPKFVK3.js";import"./chunk-AMGKZDEN.js";import"./chunk-3227UWZY.js";import"./chunk-35QUM6LF.js";import"./chunk-GGXAPBUU.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
