@@ -84,6 +84,8 @@ async def advance_generations(host: Host, pending: PendingCommand) -> None:
             pass
         case msg.ShutdownDomain() | msg.DestroyDomain() | msg.SuspendDomain():
             await generations.wait_briefly([generations.advance_after_stop(*pending.domain)])
+        case msg.DetachDisk():
+            await generations.wait_briefly([generations.advance_srs_of(command.vm_uuid)])
         case _:
             await generations.wait_briefly(map(generations.advance, _changed_srs(command, used)))
 

@@ -131,6 +131,10 @@ class SrGenerations:
         work = partial(self._synchronize, sr_uuid, is_changed=True)
         return self._submit(_Kind.ADVANCE, sr_uuid, work)
 
+    def advance_srs_of(self, vm_uuid: str) -> Job:
+        """Advance the SRs that a guest has been able to write to."""
+        return self._submit(_Kind.STOP, vm_uuid, partial(self._advance_srs_of, vm_uuid))
+
     def advance_after_stop(self, vm_uuid: str, incarnation: int) -> Job:
         """Advance the SRs of a guest that has stopped, unless that has just been done.
 
@@ -139,8 +143,7 @@ class SrGenerations:
         oldest = loop_time() - POLL_INTERVAL_S
         self._stops = {vm: x for vm, x in self._stops.items() if x[1].created_at > oldest}
         if vm_uuid not in self._stops or self._stops[vm_uuid][0] != incarnation:
-            job = self._submit(_Kind.STOP, vm_uuid, partial(self._advance_srs_of, vm_uuid))
-            self._stops[vm_uuid] = incarnation, job
+            self._stops[vm_uuid] = incarnation, self.advance_srs_of(vm_uuid)
         return self._stops[vm_uuid][1]
 
     async def wait_briefly(self, jobs: Iterable[Job]) -> None:

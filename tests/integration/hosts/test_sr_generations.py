@@ -151,3 +151,14 @@ def test_one_event_per_period_records_the_local_srs_of_all_hosts(pool: CopiedPoo
     pool.wait(360)
     advances = [x for x in pool.events if isinstance(x, SrGenerationsAdvanced)]
     assert [len(x.generations) for x in advances] == [2]
+
+
+def test_a_copy_from_before_the_unplug_of_a_disk_is_blocked(pool: CopiedPool) -> None:
+    (vbd,) = pool.record("VM", pool.vm)["VBDs"]
+    pool.start()
+    pool.wait(1)
+    before = pool.copy()
+    pool.call("VBD.unplug", vbd)
+    pool.put(before)
+    with pytest.raises(Refused, match="SR_ROLLED_BACK"):
+        pool.call("VBD.plug", vbd)
