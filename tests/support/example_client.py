@@ -18,11 +18,18 @@ class ExampleClient:
     def call(self, method: str, *arguments: Any) -> Any:
         if method == "host.get_servertime":
             return f"{datetime_from_us(self._example.now_us):%Y%m%dT%H:%M:%SZ}"
+        if method == "event.get_tables":
+            return {"tables": {name: self._table(name, x) for name, x in arguments[0].items()}}
         if method_table()[method][1].evaluate is None:
             if refusal := (outcome := self._example.when_called(method, *arguments)).refusal:
                 raise ApiError(refusal.description)
             return outcome.then_apply()
         return self._example.answer(method, *arguments)
+
+    def _table(self, name: str, fields: list[str]) -> dict[str, list[Any]]:
+        getter = next(x for x in method_table() if x.lower() == f"{name}.get_all_records")
+        records = self.call(getter)
+        return {"ref": [*records], **{x: [each[x] for each in records.values()] for x in fields}}
 
 
 def client_of(example: Example) -> PoolClient:

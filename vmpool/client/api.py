@@ -153,6 +153,7 @@ class VmBackupRecord(TypedDict):
     name_label: str
     backups: StringMap
     details: dict[str, StringMap]
+    VM_destroyed: NotRequired[bool]
 
 
 class MessageRecord(TypedDict):

@@ -97,16 +97,18 @@ def _(pool: Pool, event: bev.BackupStoreIdentified, _recorded: RecordedEvent) ->
     return []
 
 
-def mark_vm_changed(pool: Pool, uuid: str) -> None:
+def mark_vm_changed(pool: Pool, uuid: str, *, is_destroyed: bool = False) -> Touched:
     """Request a scan of each store with backups of a VM that was just created or destroyed."""
+    touched: Touched = []
     for record in list(pool.pools.values()):
-        changed = {
-            name: with_changes(known, vms_changed_at=pool.sequence)
-            for name, known in record.schedules.items()
-            if vm_backup_ref(uuid, name) in pool.vm_backups
-        }
+        changed = {}
+        for name, known in record.schedules.items():
+            if backups := pool.vm_backups.get(vm_backup_ref(uuid, name)):
+                changed[name] = with_changes(known, vms_changed_at=pool.sequence)
+                touched += pool.put(with_changes(backups, VM_destroyed=is_destroyed))
         if changed:
             pool.put(with_changes(record, schedules={**record.schedules, **changed}))
+    return touched
 
 
 def disown_backups(pool: Pool, former_id: str) -> Touched:
@@ -201,6 +203,7 @@ def _(pool: Pool, event: bev.VmBackupsReported, recorded: RecordedEvent) -> Touc
         details=event.details,
         scrubbed=known.scrubbed if known else EPOCH,
         scrub_due=scrub_due,
+        VM_destroyed=known is not None and known.VM_destroyed,
     )
     return pool.put(seen)
 

@@ -237,3 +237,20 @@ def test_a_restore_defaults_to_a_foreign_backup_if_there_is_no_own_one(tmp_path:
     schedule = new_schedule(tmp_path, Owner("another-pool", ""))
     job = BackupTargetJob(id="", name="", lane="", action="restore", vms=VM_UUID)
     assert schedule.worker._selected_backup(job).made == schedule.items[-1].made
+
+
+@pytest.mark.parametrize("is_restored_by_0_3_0", [False, True])
+def test_a_restored_pool_records_a_deletion_in_the_backups_that_it_takes_over(
+    tmp_path: Path, *, is_restored_by_0_3_0: bool
+) -> None:
+    schedule = new_schedule(tmp_path, example=(example := given(*a_pool(1), vm_created())))
+    store = schedule.vm.store
+    restored = ev.PoolRestored(pool=POOL, backup_owner="" if is_restored_by_0_3_0 else "new")
+    example.record([restored, ev.VmDestroyed(vm=VM)])
+    schedule.execute("scan", schedule.items[0])
+    assert not store.listing().items[-1].is_vm_deleted, "the original pool may still have the VM"
+    schedule.execute("take_over", schedule.items[0])
+    assert store.listing().items[-1].is_vm_deleted
+    example.record([vm_created()])
+    schedule.execute("scan", schedule.items[0])
+    assert not store.listing().items[-1].is_vm_deleted

@@ -196,8 +196,12 @@ class BackupWorker:
             listing = self.scan_target()
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
             self._report_lost_pool_backups()
-            record_deleted_vms(self.client, StoreView(self.target, listing, self._records.owner))
+            self._record_deleted_vms(listing)
         return ""
+
+    def _record_deleted_vms(self, listing: Listing) -> None:
+        view = StoreView(self.target, listing, self._records.owner, self._records.fetch().values())
+        record_deleted_vms(self.client, view)
 
     def _report_lost_pool_backups(self) -> None:
         """Tell the pool if its own backups have vanished from a directory, so that it adds one."""
@@ -240,7 +244,6 @@ class BackupWorker:
         if job.is_scheduled and schedule["time"]:
             self._prune(schedule)
         view = StoreView(self.target, self.target.listing(), self._records.owner)
-        record_deleted_vms(self.client, view)
         if isinstance(self.target, Store):
             correct_permissions(self.target.directory, view.listing.items, view.reader)
         vms = self._remaining_vms(job, view.listing.backups)
@@ -249,8 +252,9 @@ class BackupWorker:
         with attempts.item(), wait_for_lock(self.target.backup_lock):
             with backup_run(attempts, self.target) as backed_up:
                 backed_up.update(self._back_up(attempts, vms, job, progress))
-            if isinstance(self.target, Bucket):
-                self._records.update()
+            # A VM may have been deleted during its backup.
+            is_bucket = isinstance(self.target, Bucket)
+            self._record_deleted_vms(self._records.update() if is_bucket else self.target.listing())
             if not job.vms:
                 with attempts.item("the pool's state"):
                     self.store_pool(self._records)
@@ -500,7 +504,7 @@ class BackupWorker:
 
     def _take_over(self, _job: BackupTargetJob) -> str:
         retry_while_busy(partial(self.target.take_over, self._records.owner))
-        self._records.update()
+        self._record_deleted_vms(self._records.update())
         return ""
 
     def _scrub(self, job: BackupTargetJob) -> str:

@@ -37,7 +37,7 @@ class StoreView:
     """The `listing` of a target, from the point of view of `reader`.
 
     `records` are the VM_backup records of the reader's pool. They keep a pin that the store has
-    lost.
+    lost, and name the VMs that the pool has destroyed.
     """
 
     target: BackupTarget
@@ -62,6 +62,10 @@ class StoreView:
     def _pins(self) -> set[tuple[str, str]]:
         points = ((x["VM_uuid"], point) for x in self.records for point in restore_points_of(x))
         return {(vm, point.made) for vm, point in points if point.pinned and not point.foreign}
+
+    @cached_property
+    def _destroyed(self) -> set[str]:
+        return {x["VM_uuid"] for x in self.records if x.get("VM_destroyed")}
 
     def points(self, vm: str) -> list[RestorePoint]:
         """Return the restore point of each item of the VM with this UUID, in the same order."""
@@ -136,18 +140,21 @@ class StoreView:
         """Return whether the VM with this UUID was deleted, and no other copy of it may live on."""
         return self.items[vm][-1].is_vm_deleted and not rivals_of_newest(self.points(vm))
 
-    def outdated_deletion_marks(self, existing: Collection[str]) -> list[Item]:
-        """Return the items whose `is_vm_deleted` is wrong, given the UUIDs of the reader's VMs.
+    def has_reader_deleted(self, item: Item) -> bool:
+        """Return whether the reader's pool has deleted the item's VM, given that it lacks the VM.
 
-        A pool marks only a backup that it has made itself. It may simply not have restored the VMs
-        of the backups that it has taken over yet.
+        If another owner has made the backup, the pool may simply not have restored the VM yet.
         """
+        return item.writer == self.reader.pool or item.vm in self._destroyed
+
+    def outdated_deletion_marks(self, existing: Collection[str]) -> list[Item]:
+        """Return the reader's items whose `is_vm_deleted` is wrong, given the UUIDs of its VMs."""
         found = []
         for vm, items in self.items.items():
             for last in [x for x in items if (vm, x.made) in self._owned and x.backup][-1:]:
                 if vm in existing:
                     found += [last] * last.is_vm_deleted
-                elif last.writer == self.reader.pool and not last.is_vm_deleted:
+                elif self.has_reader_deleted(last) and not last.is_vm_deleted:
                     found.append(last)
         return found
 

@@ -22,7 +22,7 @@ from vmpool.cli.backup.options import (
 )
 from vmpool.cli.backup.pool_backups import ScheduleOption, restore_in_pool
 from vmpool.cli.backup.restore_all import DeletedVms, Scope, check_store, restore_all
-from vmpool.cli.backup.store_access import as_seen_by, read_store
+from vmpool.cli.backup.store_access import read_store, with_pins_of
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
 from vmpool.client.confirmation import confirm
@@ -124,7 +124,7 @@ def restore_vm(
     check_store(view, made_by)
     scope = Scope(restore_point, made_by, frozenset(map(view.find_vm, exclude or ())), deleted)
     with pool_session(context) as client, source.read_lock():
-        view = as_seen_by(client, view)
+        view = with_pins_of(client, view)
         select = partial(select_backup, view, force=force, progress=terminal)
         backup = None if is_all else select(vm, restore_point)
         if keeps_identity:

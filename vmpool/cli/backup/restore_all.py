@@ -126,7 +126,7 @@ def _restore_one(
         if present:
             return _Result(_Outcome.PRESENT, f"already exists as {present}", present)
         # The store learns of a deletion only at the next scan, but the VM's own pool knows it now.
-        is_own, replaces = view.items[vm][-1].writer == view.reader.pool, recovery.replaces(vm)
+        is_own, replaces = view.has_reader_deleted(view.items[vm][-1]), recovery.replaces(vm)
         is_deleted = view.is_vm_deleted(vm) or (is_own and not replaces)
         if is_deleted and scope.deleted is not DeletedVms.RESTORE:
             last = view.items[vm][-1].made

@@ -148,6 +148,9 @@ class VmBackup(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     ] = NO_ENTRIES
     scrubbed: Annotated[datetime, runtime("when the last scrub ended; 1970 for never")] = EPOCH
     scrub_due: Annotated[datetime, runtime("when the next scrub is due")] = EPOCH
+    VM_destroyed: Annotated[
+        bool, runtime("whether this pool has destroyed the VM, except after the loss of a disk")
+    ] = False
 
     @property
     def points(self) -> list[RestorePoint]:
