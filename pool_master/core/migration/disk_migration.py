@@ -11,6 +11,7 @@ so the pool knows which disks to delete after any failure. hand_over.py decides 
 of disks the VM keeps.
 """
 
+from enum import Enum, auto
 from typing import Final, NamedTuple
 
 from pool_master.core.devices.vtpm import choose_vtpm_host
@@ -148,6 +149,23 @@ class Relocation(NamedTuple):
 DiskMoves = list[tuple[Vbd, SrRef]]
 
 
+class _Method(Enum):
+    """The operation that executes a migration. With NONE, the VM and its disks stay."""
+
+    NONE = auto()
+    OFFLINE = auto()
+    LIVE = auto()
+    STEPS = auto()
+
+
+class _Plan(NamedTuple):
+    """The `method` of a migration, and what a move with STEPS sends before any hand-over."""
+
+    method: _Method
+    copies: list[PlannedCopy]
+    vtpms: list[VtpmStep]
+
+
 def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> list[ev.Event]:
     """Return the events that accept VM.migrate_send within the pool (XenAPI reference 6.6).
 
@@ -158,22 +176,67 @@ def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> li
             plan.
     """
     vm, host, moves = _validate_disks(pool, request)
-    if move := _plan_move(pool, context, request, moves):
-        if vm.power_state is PowerState.RUNNING:
-            _guard_live_plan(pool, context, vm, host, moves)
-        return [move]
-    if vm.power_state is not PowerState.RUNNING:
-        if not moves:
+    plan = _plan_migration(pool, request, moves)
+    match plan.method:
+        case _Method.NONE:
             return [sev.VbdEjected(vbd=vbd.ref) for vbd in _media_to_eject(pool, request)]
-        vdis = [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves]
-        return _accept_offline_move(
-            pool, vdis, context, vm=vm.ref, preferred_host=host, result_ref=vm.ref
-        )
-    if vm.resident_on == host and not moves:
-        return []
-    return _accept_live_move(
-        pool, vm, host, moves, context, result_ref=vm.ref, options=request.all_options
-    )
+        case _Method.OFFLINE:
+            vdis = [(pool.vdis[vbd.config.VDI], sr) for vbd, sr in moves]
+            return _accept_offline_move(
+                pool, vdis, context, vm=vm.ref, preferred_host=host, result_ref=vm.ref
+            )
+        case _Method.LIVE:
+            return _accept_live_move(
+                pool, vm, host, moves, context, result_ref=vm.ref, options=request.all_options
+            )
+        case _Method.STEPS:
+            move = _accept_steps(pool, context, request, moves, plan)
+            if vm.power_state is PowerState.RUNNING:
+                _guard_live_plan(pool, context, vm, host, moves)
+            return [move]
+
+
+def _plan_migration(pool: Pool, request: Relocation, moves: DiskMoves) -> _Plan:
+    """Return the simplest method that moves the VM with its disks, snapshots and TPM state.
+
+    Raises:
+        XenApiError: a snapshot, a memory image or TPM state cannot move now.
+    """
+    vm, host = pool.vms[request.vm], HostRef(request.dest[HOST])
+    own = {vbd.config.VDI: sr for vbd, sr in moves}
+    is_running = vm.power_state is PowerState.RUNNING
+    copies = [PlannedCopy(vdi_in(pool, vbd), sr, vm.ref, 0) for vbd, sr in moves]
+    if request.moves_snapshots:
+        copies = planned_copies(pool, vm, host, request.vdi_map)
+    copies = [x for x in copies if not (is_running and x.vdi.ref in own)]
+    vtpms = _vtpm_steps(pool, vm, host, own | {x.vdi.ref: x.sr for x in copies})
+    if any(x.vdi.ref not in own for x in copies):
+        method = _Method.STEPS  # Snapshots or a memory image move too.
+    elif not moves and (not is_running or vm.resident_on == host):
+        method = _Method.STEPS if vtpms else _Method.NONE
+    elif is_running:
+        method = _Method.LIVE if not vtpms and _can_mirror(pool, vm, host, moves) else _Method.STEPS
+    elif _can_one_host_copy(pool, vm, moves, vtpms) and not _media_to_eject(pool, request):
+        method = _Method.OFFLINE
+    else:
+        method = _Method.STEPS
+    return _Plan(method, copies, vtpms)
+
+
+def _can_mirror(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> bool:
+    """Return whether one live migration suits the disks of a running VM."""
+    if vm.resident_on == host:
+        return len(moves) == 1  # QEMU switches the disks one at a time.
+    return all(_is_written(vbd) for vbd, _ in moves) and not _is_sparse(pool, vm, host, moves)
+
+
+def _can_one_host_copy(pool: Pool, vm: Vm, moves: DiskMoves, vtpms: list[VtpmStep]) -> bool:
+    """Return whether one host can replace the disks of a VM that is not running by copies."""
+    keeps_refs = vm.power_state is PowerState.SUSPENDED or vm.is_a_snapshot
+    srs = _srs_of([(vdi_in(pool, vbd), sr) for vbd, sr in moves])
+    # One host can move local TPM state only to a shared SR.
+    strands_vtpm = has_local_vtpm(pool, vm) and not any(step.sr_uuid for step in vtpms)
+    return not keeps_refs and not strands_vtpm and bool(hosts_with_access(pool, srs))
 
 
 def _media_to_eject(pool: Pool, request: Relocation) -> list[Vbd]:
@@ -193,7 +256,8 @@ def validate_migrate_send(pool: Pool, request: Relocation) -> tuple[Vm, HostRef,
         XenApiError: the VM cannot migrate as requested.
     """
     vm, host, moves = _validate_disks(pool, request)
-    _plan_move(pool, DRY_RUN, request, moves)
+    if (plan := _plan_migration(pool, request, moves)).method is _Method.STEPS:
+        _accept_steps(pool, DRY_RUN, request, moves, plan)
     return vm, host, moves
 
 
@@ -405,58 +469,29 @@ def _other_host_error(vm: Vm) -> OperationNotAllowed:
     )
 
 
-def _plan_move(
-    pool: Pool, context: Context, request: Relocation, moves: DiskMoves
-) -> ev.MoveAccepted | None:
-    """Return the event that accepts a move with several steps, or None if one operation suffices.
+def _accept_steps(
+    pool: Pool, context: Context, request: Relocation, moves: DiskMoves, plan: _Plan
+) -> ev.MoveAccepted:
+    """Return the event that accepts a move with several steps.
 
     Raises:
-        XenApiError: a snapshot, a memory image or TPM state cannot move now.
+        XenApiError: a snapshot or a memory image cannot move now.
     """
     vm, host = pool.vms[request.vm], HostRef(request.dest[HOST])
-    own = {vbd.config.VDI: sr for vbd, sr in moves}
-    is_running = vm.power_state is PowerState.RUNNING
-    copies = [PlannedCopy(vdi_in(pool, vbd), sr, vm.ref, 0) for vbd, sr in moves]
-    if request.moves_snapshots:
-        copies = planned_copies(pool, vm, host, request.vdi_map)
-    copies = [x for x in copies if not (is_running and x.vdi.ref in own)]
-    vtpms = _vtpm_steps(pool, vm, host, own | {x.vdi.ref: x.sr for x in copies})
-    ejects_media = bool(_media_to_eject(pool, request))
-    is_simple = all(x.vdi.ref in own for x in copies) and not (moves and ejects_media)
-    if is_simple and not _needs_steps(pool, vm, host, moves, vtpms):
-        return None
-    plan = MovePlan(pool, context)
-    for copy in copies:
+    move = MovePlan(pool, context)
+    for copy in plan.copies:
         # A memory image is in use, but only by its own VM.
         unheld = with_changes(copy.vdi, image_of=NULL_VM)
         guard_vdi(pool, unheld, VdiOperation.COPY)
         if not can_access_sr(pool, host, copy.sr):
             raise VmRequiresSr(vm.ref, copy.sr)
-        plan.add_version(copy.vdi, copy.sr)
-    last = _hand_over_steps(pool, plan, request, moves) if is_running else []
-    plan.steps += (*vtpms, *last)
+        move.add_version(copy.vdi, copy.sr)
+    is_running = vm.power_state is PowerState.RUNNING
+    last = _hand_over_steps(pool, move, request, moves) if is_running else []
+    move.steps += (*plan.vtpms, *last)
     network = request.all_options.get(NETWORK, "")
-    accepted = plan.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm, network=network)
-    return with_changes(accepted, ejects_media=ejects_media)
-
-
-def _needs_steps(
-    pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves, vtpms: list[VtpmStep]
-) -> bool:
-    """Return whether neither one live migration nor one host can move the VM's disks and TPM."""
-    if vm.power_state is PowerState.RUNNING:
-        # On one host, each disk needs its own step, because QEMU switches them one at a time.
-        is_staged = vm.resident_on == host and len(moves) > 1
-        has_copies = not all(_is_mirrored(vm, x, host) for x, _ in moves)
-        return bool(vtpms) or is_staged or has_copies or _is_sparse(pool, vm, host, moves)
-    if not moves:
-        return bool(vtpms)
-    srs = _srs_of([(vdi_in(pool, vbd), sr) for vbd, sr in moves])
-    keeps_refs = vm.power_state is PowerState.SUSPENDED or vm.is_a_snapshot
-    if keeps_refs or not hosts_with_access(pool, srs):
-        return True
-    # One host can move local TPM state only to a shared SR.
-    return has_local_vtpm(pool, vm) and not any(step.sr_uuid for step in vtpms)
+    accepted = move.accept(VmOperation.MIGRATE_SEND, host, returns=vm.ref, vm=vm, network=network)
+    return with_changes(accepted, ejects_media=bool(_media_to_eject(pool, request)))
 
 
 def _is_sparse(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> bool:
