@@ -47,7 +47,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_start_on
-from pool_master.core.vm.metadata_cache import start_with_metadata_cache
+from pool_master.core.vm.metadata_cache import with_metadata_cache, without_metadata_cache
 from pool_master.core.vm.suspend import accept_resume_on
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.errors import HaOperationWouldBreakFailoverPlan, XenApiError
@@ -308,10 +308,9 @@ def _migrate(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]
 
 
 def _start(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:
-    def decide(pool: Pool, vm: Vm) -> list[ev.Event]:
-        return guard_pending_restarts(pool, accept_start_on(pool, context, vm, host), context)
-
-    return start_with_metadata_cache(context, decide, pool, vm)
+    bare = without_metadata_cache(pool, context, vm)
+    started = accept_start_on(bare, context, bare.vms[vm.ref], host)
+    return with_metadata_cache(pool, context, vm, guard_pending_restarts(bare, started, context))
 
 
 def _resume(pool: Pool, context: Context, vm: Vm, host: Host) -> list[ev.Event]:

@@ -114,7 +114,7 @@ from pool_master.core.state.ha.restart import Restart
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.boot import accept_restart, accept_start_on
-from pool_master.core.vm.metadata_cache import start_with_metadata_cache
+from pool_master.core.vm.metadata_cache import with_metadata_cache
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import DomainChange, DomainChanged
@@ -681,12 +681,10 @@ class _StartBatch:
         if restart.cause is RestartCause.SCHEDULE:
             self._apply_pending_size(self._draft.pool.vms[restart.vm], host)
         pool, context = self._draft.pool, self._draft.context
-
-        def decide(pool: Pool, vm: Vm) -> list[ev.Event]:
-            accepted = accept_restart(pool, vm, host, context)
-            return [accepted, ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)]
-
-        self._draft.add(*start_with_metadata_cache(context, decide, pool, pool.vms[restart.vm]))
+        vm = pool.vms[restart.vm]
+        accepted = accept_restart(pool, vm, host, context)
+        attempted = ev.VmRestartAttempted(vm=vm.ref, host=host, task=accepted.task)
+        self._draft.add(*with_metadata_cache(pool, context, vm, [accepted, attempted]))
         self._search.record_start(restart, host)
 
     def _apply_pending_size(self, vm: Vm, host: HostRef) -> None:

@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.ha.overcommit import guard_failover_plan, place_within_plan
 from pool_master.core.log import events as ev
@@ -26,7 +27,7 @@ from pool_master.core.rules.hardware.compatibility import (
 )
 from pool_master.core.rules.hardware.pci import VM_IS_MIGRATING, claim_devices, pci_assignments
 from pool_master.core.rules.hardware.rtc import platform_at_boot
-from pool_master.core.rules.hardware.sizes import memory_limit, resized, vcpus_limit
+from pool_master.core.rules.hardware.sizes import memory_limit, resize_events, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
 from pool_master.core.rules.hardware.virtual_hardware import uefi_config
 from pool_master.core.rules.hardware.vtpms import has_vtpm_state
@@ -50,9 +51,9 @@ from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm, generation_uuid
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import boot_images, disk_configs, vtpm_storage
-from pool_master.core.vm.metadata_cache import start_with_metadata_cache
+from pool_master.core.vm.metadata_cache import with_metadata_cache, without_metadata_cache
 from pool_master.core.vm.operations import accept, cancel_preempted, host_for_operation
-from pool_master.core.vm.resizing import size_for_reboot, start_with_pending_size
+from pool_master.core.vm.resizing import postponed_size_alert, size_for_reboot
 from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.codec import EPOCH
@@ -64,6 +65,7 @@ from shared.xenapi.errors import (
     PciDeviceUnavailable,
     VmIncompatibleWithThisHost,
     VmRequiresSr,
+    XenApiError,
 )
 from shared.xenapi.refs import HostRef
 from shared.xenapi.virtual_hardware import GENERIC_BIOS_STRINGS
@@ -88,13 +90,56 @@ def start(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool)
 
     `force` is ignored. XenAPI reference 1.3 and 1.7.
     """
-    decide = partial(_decide_start, context, is_paused=start_paused)
-    return start_with_pending_size(
-        pool, vm, context, partial(start_with_metadata_cache, context, decide)
-    )
+    return _start(pool, context, vm, host=None, is_paused=start_paused)
 
 
-def _decide_start(context: Context, pool: Pool, vm: Vm, *, is_paused: bool) -> list[ev.Event]:
+@call(operation, operation=VmOperation.START_ON, role=Role.VM_POWER_ADMIN, errors=BOOT_FAILURES)
+def start_on(
+    pool: Pool, context: Context, vm: Vm, *, host: Host, start_paused: bool, force: bool
+) -> list[ev.Event]:
+    """Start the specified VM on a particular host. The VM must be Halted.
+
+    `force` is ignored. XenAPI reference 1.3 and 1.6.
+    """
+    return _start(pool, context, vm, host=host, is_paused=start_paused)
+
+
+def _start(
+    pool: Pool, context: Context, vm: Vm, *, host: Host | None, is_paused: bool
+) -> list[ev.Event]:
+    """Return the events that apply a halted VM's pending size, and start it on `host` or any host.
+
+    If the new size is refused, or the failover plan has no room for it, the VM starts with its old
+    size. The change then stays pending, and an alert reports the reason.
+    """
+    alerts = []
+    if vm.pending_size:
+        draft = Draft(pool, context)
+        draft.add(*resize_events(vm, vm.pending_size))
+        try:
+            started = _start_as_configured(
+                draft.pool, context, draft.pool.vms[vm.ref], host=host, is_paused=is_paused
+            )
+            return guard_failover_plan(pool, [*draft.events, *started], context)
+        except XenApiError as error:
+            alerts.append(postponed_size_alert(vm, error, context))
+    return [*_start_as_configured(pool, context, vm, host=host, is_paused=is_paused), *alerts]
+
+
+def _start_as_configured(
+    pool: Pool, context: Context, vm: Vm, *, host: Host | None, is_paused: bool
+) -> list[ev.Event]:
+    bare = without_metadata_cache(pool, context, vm)
+    if host is None:
+        started = _accept_start_anywhere(bare, context, bare.vms[vm.ref], is_paused=is_paused)
+    else:
+        started = accept_start_on(bare, context, bare.vms[vm.ref], host, is_paused=is_paused)
+    return with_metadata_cache(pool, context, vm, started)
+
+
+def _accept_start_anywhere(
+    pool: Pool, context: Context, vm: Vm, *, is_paused: bool
+) -> list[ev.Event]:
     """Validate VM.start with the VM's current settings, and return its events."""
     assert_vm_operation_allowed(vm, VmOperation.START)
     if error := attach_error(pool, vm) or lost_disk_error(vm):
@@ -109,23 +154,6 @@ def _decide_start(context: Context, pool: Pool, vm: Vm, *, is_paused: bool) -> l
         )
 
     return place_within_plan(partial(choose_host, pool, vm, context.chance), start_on_host)
-
-
-@call(operation, operation=VmOperation.START_ON, role=Role.VM_POWER_ADMIN, errors=BOOT_FAILURES)
-def start_on(
-    pool: Pool, context: Context, vm: Vm, *, host: Host, start_paused: bool, force: bool
-) -> list[ev.Event]:
-    """Start the specified VM on a particular host. The VM must be Halted.
-
-    `force` is ignored. XenAPI reference 1.3 and 1.6.
-    """
-
-    def decide(pool: Pool, vm: Vm) -> list[ev.Event]:
-        return accept_start_on(pool, context, vm, host, is_paused=start_paused)
-
-    return start_with_pending_size(
-        pool, vm, context, partial(start_with_metadata_cache, context, decide)
-    )
 
 
 def accept_start_on(

@@ -6,7 +6,6 @@ caches are optional: they get only memory that the host and the failover plan ca
 See docs/design/storage.md#qemus-settings.
 """
 
-from collections.abc import Callable
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -36,26 +35,28 @@ LIMIT_BYTES_MIN: Final = 1024 * MIB
 FREE_DIVISOR: Final = 4
 
 
-def start_with_metadata_cache(
-    context: Context, decide: Callable[[Pool, Vm], list[ev.Event]], pool: Pool, vm: Vm
-) -> list[ev.Event]:
-    """Return the events of a start that `decide` accepts, after those that renew the reservation.
+def without_metadata_cache(pool: Pool, context: Context, vm: Vm) -> Pool:
+    """Return the pool without the VM's reservation, in which its start must be decided.
 
-    The start is decided without any cache, so a cache never prevents it or changes its host.
+    A cache therefore never prevents a start, or changes its host.
     """
-    wanted = _wanted_bytes(pool, vm)
-    if not wanted and METADATA_CACHE not in vm.config.platform:
-        return decide(pool, vm)
+    if not (released := _release(vm)):
+        return pool
     draft = Draft(pool, context)
-    if METADATA_CACHE in vm.config.platform:
-        draft.add(
-            ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="platform", key=METADATA_CACHE)
-        )
-    start = decide(draft.pool, draft.pool.vms[vm.ref])
-    draft.add(*start)
-    if wanted and _can_spare(draft.pool, context, draft.pool.vms[vm.ref], wanted):
-        return [*_reserve(vm, wanted), *start]
-    return draft.events
+    draft.add(*released)
+    return draft.pool
+
+
+def with_metadata_cache(
+    pool: Pool, context: Context, vm: Vm, start: list[ev.Event]
+) -> list[ev.Event]:
+    """Return the events of a `start`, after those that renew the VM's reservation."""
+    if wanted := _wanted_bytes(pool, vm):
+        draft = Draft(pool, context)
+        draft.add(*_release(vm), *start)
+        if _can_spare(draft.pool, context, draft.pool.vms[vm.ref], wanted):
+            return [*_reserve(vm, wanted), *start]
+    return [*_release(vm), *start]
 
 
 def _wanted_bytes(pool: Pool, vm: Vm) -> int:
@@ -88,3 +89,8 @@ def _can_spare(pool: Pool, context: Context, vm: Vm, size: int) -> bool:
 
 def _reserve(vm: Vm, size: int) -> list[ev.Event]:
     return set_platform_key(vm, METADATA_CACHE, str(size // MIB))
+
+
+def _release(vm: Vm) -> list[ev.Event]:
+    removed = ev.MapKeyRemoved(object_class="VM", ref=vm.ref, field="platform", key=METADATA_CACHE)
+    return [removed] if METADATA_CACHE in vm.config.platform else []

@@ -12,10 +12,8 @@ pending size reserves nothing, and restarts after a failure ignore it. See
 docs/design/guests.md#sizes.
 """
 
-from collections.abc import Callable
 from typing import Annotated, Final
 
-from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -283,26 +281,6 @@ GROWTH: Final = Saga(steps=(_grow_action,), on_result=_handle_result)
 # --- Applying a pending size
 
 
-def start_with_pending_size(
-    pool: Pool, vm: Vm, context: Context, decide_start: Callable[[Pool, Vm], list[ev.Event]]
-) -> list[ev.Event]:
-    """Return the events that apply a halted VM's pending size and start it.
-
-    `decide_start` returns the events of the start, or raises a XenApiError. If it refuses the new
-    size, or the failover plan has no room for that, the VM starts with its old size. The change
-    then stays pending, and an alert reports the reason.
-    """
-    if not vm.pending_size:
-        return decide_start(pool, vm)
-    draft = Draft(pool, context)
-    draft.add(*resize_events(vm, vm.pending_size))
-    try:
-        started = decide_start(draft.pool, draft.pool.vms[vm.ref])
-        return guard_failover_plan(pool, [*draft.events, *started], context)
-    except XenApiError as error:
-        return [*decide_start(pool, vm), _postponed_alert(vm, error, context)]
-
-
 def size_for_reboot(pool: Pool, vm: Vm, context: Context) -> tuple[VmSize, list[ev.Event]]:
     """Return the size that a reboot gives the VM, and an alert if its pending size has no room.
 
@@ -320,11 +298,12 @@ def size_for_reboot(pool: Pool, vm: Vm, context: Context) -> tuple[VmSize, list[
             raise error
         _assert_room(pool, vm, vm.pending_size, context)
     except XenApiError as refusal:
-        return SAME_SIZE, [_postponed_alert(vm, refusal, context)]
+        return SAME_SIZE, [postponed_size_alert(vm, refusal, context)]
     return vm.pending_size, []
 
 
-def _postponed_alert(vm: Vm, error: XenApiError, context: Context) -> ev.Event:
+def postponed_size_alert(vm: Vm, error: XenApiError, context: Context) -> ev.Event:
+    """Return the alert that the VM boots with its old size, because `error` refuses the new one."""
     name = vm.config.name_label
     return new_alert_event(
         f"{context.command_id}/{vm.uuid}/resize",
