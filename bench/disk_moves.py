@@ -22,8 +22,8 @@ from rich.console import Console
 from bench.real_hosts import real_hosts, run, time_call
 from bench.results import BenchmarkResult, median_pair, results_table
 from deploy.lab.guest import real_guests_unavailable_reason
-from host_agent.core.images.blocks import BLOCK_BYTES
 from host_agent.shell.streams.zero_copy import NICENESS
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.process.programs import die_with_parent
 from tests.support.pool import polling_in_background, until
 

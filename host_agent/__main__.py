@@ -56,7 +56,6 @@ from host_agent.shell.hypervisors import (
     daemon_of,
     uses_migration_proxy,
 )
-from host_agent.shell.images.nbd import remove_stale_socket_directories
 from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
 from host_agent.shell.incoming_migration.proxy import LIBVIRT_TLS_PORT, MigrationProxy
@@ -99,6 +98,7 @@ from host_agent.shell.storage.exit_flush import flush_shared_files
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
+from shared.images.nbd import remove_stale_socket_directories
 from shared.messaging.login import nats_credentials
 from shared.messaging.nats_bus import NatsBus, connect, connect_in_background
 from shared.messaging.topics import Topics

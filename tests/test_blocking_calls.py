@@ -8,7 +8,7 @@ from typing import IO
 
 import pytest
 
-from host_agent.shell.images.chains import SR_MARKER
+from shared.images.chains import SR_MARKER
 from tests.support.blocking_calls import detector
 
 

@@ -20,18 +20,18 @@ CLAIM: Final = re.compile(
     r"\b(?:claim_space|guard_space|claim_for_copies|reserve_memory_image|claim_directory|guard_download)\("
 )
 # The master only relays disk data to hosts.
-WRITERS: Final = tuple(name for name in PRODUCT if name not in ("pool_master", "shared"))
+WRITERS: Final = (*(x for x in PRODUCT if x not in ("pool_master", "shared")), "shared/images")
 AGENT: Final = "host_agent/shell/"
 # Modules whose bulk writes run under the claim of another module.
 CLAIMED_BY: Final = {
     f"{AGENT}images/offline_merges.py": f"{AGENT}commands/merges.py",
-    f"{AGENT}images/qemu_img.py": f"{AGENT}storage/volumes.py",
+    "shared/images/qemu_img.py": f"{AGENT}storage/volumes.py",
     f"{AGENT}libvirt/disk_copy_jobs.py": f"{AGENT}commands/live_copies.py",
     f"{AGENT}libvirt/image_chains.py": f"{AGENT}commands/merges.py",
     f"{AGENT}transfers/imported_images.py": f"{AGENT}transfers/disks.py",
 }
 EXEMPT: Final = {
-    f"{AGENT}images/image_map.py": "only discards data",
+    "shared/images/image_map.py": "only discards data",
     f"{AGENT}simulated/storage.py": "simulates storage",
     f"{AGENT}storage/ceph_vtpms.py": "writes a TPM's state to a small image of fixed size",
     f"{AGENT}storage/lvm/images.py": "writes to a thick volume, which owns its space",

@@ -39,7 +39,7 @@ EXEMPT: Final = {
         f"{AGENT}libvirt/apparmor.py",
         f"{AGENT}libvirt/settings.py",
         f"{AGENT}luns/iscsi.py",
-        f"{AGENT}qemu/accelerator.py",
+        "shared/hardware/accelerator.py",
         f"{AGENT}qemu/firmware.py",
         "pool_master/shell/server/server.py",
         "shared/process/periodic_jobs.py",

@@ -22,7 +22,7 @@ from bench.results import BenchmarkResult, median, median_pair
 from deploy.lab.ceph import Ceph
 from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.network import LabNetwork
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.lab.ceph import SKIP_REASON, running_ceph
 from tests.support.lab.ceph_disks import bytes_read, change_image, create_ceph_sr, run_rbd

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from bench.results import BenchmarkResult
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.e2e.sdk.transfers import put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool

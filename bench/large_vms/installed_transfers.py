@@ -20,7 +20,7 @@ from typing import Final
 from bench.disk_moves import NBD_PORT, NICE, TICK_S
 from bench.real_hosts import run, time_call
 from bench.results import BenchmarkResult
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.e2e.lab.pools import client_of, live
 from tests.support.lab.booted import BootedMachine
 from tests.support.lab.machines import clean_machines

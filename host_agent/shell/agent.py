@@ -30,7 +30,6 @@ from host_agent.shell.commands.start_slots import StartSlots
 from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.commands.vm_queues import VmQueues
 from host_agent.shell.daemon_supervisor import DaemonSupervisor
-from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignAuthorities
 from host_agent.shell.lease.loop import LeaseKeeper
 from host_agent.shell.lease.peers import Peers
@@ -70,6 +69,7 @@ from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator, SrRequestSender
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.images.image_map import QEMU_IMAGES
 from shared.messaging.bus import Bus, serve_until_cancelled
 from shared.messaging.topics import Topics
 from shared.process.event_loop import loop_time

@@ -11,7 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.ports.hypervisor import Hypervisor, MigrationStatus, MirrorDisk, UseMirror
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.protocol.messages import AttachedDisk, DomainObservation, DomainState, MigrateDomain
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import VmMigrateFailed

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.qemu.accelerator import PROBE_TIMEOUT_S, boot_probe_guest
+from shared.hardware.accelerator import PROBE_TIMEOUT_S, boot_probe_guest
 from shared.hardware.host_conditions import Dependency
 from shared.protocol.fencing_exemptions import UnboundGuests
 from shared.protocol.hotplug import ADDRESS_BITS

@@ -14,8 +14,8 @@ from typing import Any
 
 import pytest
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.xenapi.start_blocks import ImportBlock
 from tests.e2e.maintenance import target_of
 from tests.source_files import ROOT

@@ -11,10 +11,10 @@ from uuid import uuid4
 
 import pytest
 
-from host_agent.shell.images.chains import SR_MARKER
 from pool_master.core.api.alerts.notifications import web_ui_url
 from pool_master.core.state.alert import Alert
 from pool_master.core.state.pool import Pool
+from shared.images.chains import SR_MARKER
 from shared.xenapi.enums import AlertStatus, MessageClass
 from shared.xenapi.refs import MessageRef
 from tests.e2e.conftest import MakeVm

@@ -11,7 +11,7 @@ from typing import Any, Final, get_args
 from msgspec import Struct, inspect
 from msgspec.structs import replace
 
-from host_agent.shell.images.chains import SR_MARKER
+from shared.images.chains import SR_MARKER
 from shared.protocol.messages import HostAction
 from shared.protocol.storage import AttachStorage, DiskConfig, StorageConfig
 from tests.unit.shared.storage.image_headers import overlay

@@ -11,10 +11,10 @@ from typing import Any, Final
 
 import msgspec
 
-from host_agent.shell.images.chains import resolve_chain
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.transfers.ovf import OvfDisk, OvfVm, render_ovf
 from pool_master.shell.transfers.xva_index import read_index
+from shared.images.chains import resolve_chain
 from shared.storage.disk_images import ImageError, read_image_header
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.xva import END, INDEX, XvaReader, piece_files, tar_file

@@ -18,9 +18,9 @@ from host_agent.core.incoming_migration.definitions import (
     vm_of,
     with_local_backing_chains,
 )
-from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.storage.volumes import rbd_options
 from pool_master.core.rules.storage.unknown_disks import is_plain_location
+from shared.images.qemu_img import file_options
 from shared.protocol.messages import DomainConfig, IncomingVmPermit
 from shared.protocol.requests.found_domains import HARDWARE
 from shared.storage.drivers.device_config import NetworkAccess, NetworkProtocol

@@ -12,9 +12,9 @@ import structlog
 
 from host_agent.core.control.lease import PeerRequest, PeerResponse
 from host_agent.shell.lease.peers import TcpPeers
-from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.transfers.nbd_server import NbdServer
+from shared.images.options import ImageOptions
 from shared.protocol.codec import encode
 from shared.tls.contexts import TlsSettings
 from tests.fuzz.inputs import damaged, text, value_of

@@ -5,7 +5,7 @@ from typing import Final
 from hypothesis import given
 from hypothesis import strategies as st
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks, runs_of
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks, runs_of
 
 PAGE: Final = 8_192
 COUNT: Final = 3 * PAGE + 5

@@ -22,7 +22,6 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from host_agent.core.images.blocks import BLOCK_BYTES
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.protection.backup.overdue import decide_overdue_backups
@@ -30,6 +29,7 @@ from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.rules.storage.lost_disks import lost_disks_map
 from pool_master.core.state.vm import Vm
 from pool_master.core.vm.disk_loss import decide_disk_loss_alerts
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import BackupCompression
 from shared.xenapi.jobs import BackupTargetJob, JobStatus

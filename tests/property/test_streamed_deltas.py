@@ -9,11 +9,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange
-from host_agent.core.images.qcow2 import Qcow2Layout
-from host_agent.core.images.qcow2_delta import DeltaDecoder
 from host_agent.shell.transfers.streamed_deltas import StreamedDelta
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange
+from shared.images.formats.qcow2 import Qcow2Layout
+from shared.images.formats.qcow2_delta import DeltaDecoder
 from shared.protocol.storage import ImportDisk, StorageConfig
 from vmpool.simulator.memory.images import MemoryImage
 from vmpool.simulator.memory.stall import StorageStall

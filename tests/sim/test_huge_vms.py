@@ -13,7 +13,6 @@ from typing import Any, Final
 
 import pytest
 
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated import storage
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.machine import SimulatedMachine, SimulatedTimings
@@ -21,6 +20,7 @@ from host_agent.shell.simulated.storage import SimulatedStorage
 from pool_master.core.schema.default_records import PLAIN_VM
 from pool_master.shell.hosts import host_disk
 from pool_master.shell.transfers.http import EXPORT_PATH, IMPORT_PATH
+from shared.images.control import CommandControl
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.refs import NULL
 from vmpool.simulator.clients.client import Session

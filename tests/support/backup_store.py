@@ -9,9 +9,9 @@ from pathlib import Path
 from random import Random
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange
-from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.xenapi.chunks import HEAD
 from shared.xenapi.enums import BackupCompression
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT

@@ -17,13 +17,13 @@ import pytest
 
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.local_coordinator import LocalCoordinator
 from host_agent.shell.storage.lvm.driver import LvmStorage
 from host_agent.shell.storage.lvm.images import QemuVolumeImages
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.router import StorageRouter
+from shared.images.control import CommandControl
 from shared.protocol.storage import StorageConfig
 from shared.storage.disk_images import ImageError, Qcow2Header, read_qcow2_header
 from shared.storage.sr_types import SrDriver

@@ -15,12 +15,12 @@ import pytest
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.lvm import Lvm
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.drivers import machine_storage
 from host_agent.shell.storage.local_coordinator import LocalCoordinator
 from host_agent.shell.storage.lvm.commands import LvmCommands
 from host_agent.shell.storage.lvm.volume_groups import VolumeGroups
 from host_agent.shell.storage.volumes import LibvirtCalls
+from shared.images.control import CommandControl
 from shared.protocol.sr_access import HEARTBEAT_VOLUME
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.luns import SHARED_GROUP_PREFIX, Lun, LunContent

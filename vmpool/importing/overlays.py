@@ -21,7 +21,7 @@ from subprocess import DEVNULL, PIPE, STDOUT
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import IO, Any, Final
 
-from host_agent.core.images.qcow2_delta import read_qcow2_delta
+from shared.images.formats.qcow2_delta import read_qcow2_delta
 from shared.process.control_characters import sanitize_line
 from vmpool.backup.file_restore.file_reader import SECCOMP
 from vmpool.backup.file_restore.sandbox import (

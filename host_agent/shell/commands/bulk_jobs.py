@@ -11,9 +11,10 @@ from typing import Final, TypeVar
 
 import anyio
 
-from host_agent.shell.images.space_guard import abort_when_cancelled
 from host_agent.shell.ports.hypervisor import Hypervisor
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MemoryWrite, Storage
+from host_agent.shell.ports.storage import MemoryWrite, Storage
+from shared.images.control import Cancelled, CommandControl
+from shared.images.space_guard import abort_when_cancelled
 from shared.process.background import in_background
 from shared.protocol.storage import DiskSpec
 from shared.xenapi.errors import SrFull

@@ -23,13 +23,14 @@ from host_agent.shell.incoming_migration.foreign import NO_FOREIGN_CAS, ForeignA
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.ports.luns import Luns
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.generations import SrGenerations
 from host_agent.shell.storage.guest_volumes import GuestVolumes, activate_disks, record_writers
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.storage.iso_libraries import IsoLibraries
 from host_agent.shell.storage.shares import NfsMounts
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.images.control import CommandControl
 from shared.protocol.messages import (
     DomainObservation,
     HostAction,

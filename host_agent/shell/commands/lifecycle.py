@@ -17,8 +17,8 @@ from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, StopProof
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.storage import Cancelled
 from shared.hardware.rtc import TIME_OFFSET
+from shared.images.control import Cancelled
 from shared.protocol.messages import (
     CancelCommand,
     DestroyDomain,

@@ -17,8 +17,9 @@ from functools import partial
 from host_agent.shell.commands.bulk_jobs import run_with_space_claim
 from host_agent.shell.commands.captures import capture_all
 from host_agent.shell.ports.hypervisor import AbortJob, CopyDisks, Hypervisor
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.bulk_writes import claim_for_copies
+from shared.images.control import CommandControl
 from shared.protocol.storage import CopyLiveDisks, DiskConfig, DiskSpec, StorageObservation
 
 

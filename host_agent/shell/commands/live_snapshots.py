@@ -23,8 +23,9 @@ from host_agent.shell.ports.hypervisor import (
     MergeDisk,
     UseOverlays,
 )
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.guest_volumes import activate_disks
+from shared.images.control import CommandControl
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import (
     DiskSpec,

@@ -23,7 +23,8 @@ from host_agent.shell.commands.bulk_jobs import run_with_space_claim
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.live_snapshots import merge_live
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite, Storage
+from host_agent.shell.ports.storage import MergeWrite, Storage
+from shared.images.control import Cancelled, CommandControl
 from shared.protocol.storage import UNKNOWN_CHILD_ADVICE, MergeImages, StorageObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.errors import HostNotLive, SrBackendFailure

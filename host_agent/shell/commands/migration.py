@@ -43,9 +43,9 @@ from host_agent.shell.ports.hypervisor import (
     MirrorDisk,
     UseMirror,
 )
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.bulk_writes import claim_for_copies
 from host_agent.shell.storage.guest_volumes import activate_disks, disks_to_record, record_writers
+from shared.images.control import CommandControl
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.foreign_addresses import pin_destination
 from shared.protocol.messages import (

@@ -19,7 +19,7 @@ from typing import Final
 import anyio
 import structlog
 
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.process.background import kill_process, start_process, wait_for_exit
 from shared.process.launcher_client import spawn
 from shared.protocol.storage import DiskSpec, PostInstall

@@ -25,8 +25,8 @@ from host_agent.shell.commands.live_snapshots import watch_switch
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.stuck_commands import StuckCommands
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
-from host_agent.shell.ports.storage import Cancelled
 from host_agent.shell.transfers.disks import DiskUntouched
+from shared.images.control import Cancelled
 from shared.process.backoff import Backoff
 from shared.protocol.messages import (
     CommandFailed,

@@ -18,7 +18,7 @@ from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import resize_disk, snapshot_live
 from host_agent.shell.commands.marks import marking_import, remove_marks
 from host_agent.shell.commands.pending_command import PendingCommand
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.foreign_addresses import pin_disk_url
 from shared.protocol.messages import HostCommand

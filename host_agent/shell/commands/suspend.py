@@ -16,7 +16,7 @@ from host_agent.shell.commands.bulk_jobs import report_memory_progress, reserve_
 from host_agent.shell.commands.handlers import Host, Result, command_handler
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable, Image
-from host_agent.shell.ports.storage import sr_full_error
+from shared.images.control import sr_full_error
 from shared.protocol.messages import (
     CommitResume,
     DiscardImage,

@@ -1,4 +1,1 @@
-"""Reads and writes disk images with QEMU's tools.
-
-It rejects images that refer to files outside their SR.
-"""
+"""Merges disk images, and chooses their cluster sizes and boot order."""

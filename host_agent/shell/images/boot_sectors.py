@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from host_agent.shell.images.chains import open_image, resolve_chain
+from shared.images.chains import open_image, resolve_chain
 from shared.protocol.storage import DiskConfig
 from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage

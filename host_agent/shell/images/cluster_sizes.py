@@ -13,11 +13,11 @@ from typing import Final
 
 import structlog
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.shell.images.chains import resolve_chain
-from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks
-from host_agent.shell.images.qemu_img import chain_options
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.chains import resolve_chain
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.image_map import QEMU_IMAGES, differing_blocks
+from shared.images.qemu_img import chain_options
 from shared.process.threads import on_sr_file
 from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import XenApiError

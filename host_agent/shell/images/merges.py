@@ -17,7 +17,7 @@ from pathlib import Path
 
 import structlog
 
-from host_agent.shell.images.chains import read_header
+from shared.images.chains import read_header
 from shared.protocol.storage import DiskConfig
 from shared.storage.disk_images import RAW
 from shared.untrusted.sandbox import start_sandboxed

@@ -27,14 +27,15 @@ from typing import Final
 
 import anyio
 
-from host_agent.core.images.blocks import Extent
 from host_agent.shell.images import deadman
-from host_agent.shell.images.chains import read_header, resolve_chain
-from host_agent.shell.images.image_map import list_extents
 from host_agent.shell.images.merges import set_backing_file
-from host_agent.shell.images.nbd import PIECE_BYTES, NbdImage, open_nbd_image
-from host_agent.shell.images.qemu_img import chain_options, run
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, validate_image_name
+from shared.images.chains import read_header, resolve_chain, validate_image_name
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Extent
+from shared.images.image_map import list_extents
+from shared.images.nbd import PIECE_BYTES, NbdImage, open_nbd_image
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import chain_options, run
 from shared.process.background import in_background, start_process, wait_for_exit
 from shared.process.files import fsync_path
 from shared.process.launcher_client import spawn

@@ -20,7 +20,7 @@ import anyio
 import anyio.to_thread
 import structlog
 
-from host_agent.shell.ports.storage import TLS_DIRECTORY
+from shared.images.options import TLS_DIRECTORY
 from shared.limits.names import is_uuid, validate
 from shared.process.files import write_atomically
 from shared.protocol.authorities import validate_authority

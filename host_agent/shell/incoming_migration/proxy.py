@@ -46,11 +46,11 @@ from host_agent.core.incoming_migration.definitions import (
     with_local_consoles,
     with_local_io_modes,
 )
-from host_agent.shell.images.chains import read_virtual_size, resolve_chain
 from host_agent.shell.incoming_migration.firewall import MigrationPorts
 from host_agent.shell.incoming_migration.foreign import QueryArrivals
 from host_agent.shell.networks.mtu import protect_bridges
 from host_agent.shell.qemu.io_uring import suits_io_uring
+from shared.images.chains import read_virtual_size, resolve_chain
 from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.certificate import HostCa

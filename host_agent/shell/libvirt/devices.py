@@ -27,7 +27,6 @@ from host_agent.core.domains.xml import (
     read_metadata,
     read_nics,
 )
-from host_agent.shell.images.chains import read_virtual_size
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.libvirt.apparmor import allow_new_nic, protect_new_disk
 from host_agent.shell.libvirt.device_nodes import reset_device_nodes
@@ -40,6 +39,7 @@ from host_agent.shell.networks.enforcement import prepare_tap_move
 from host_agent.shell.networks.mtu import pin_bridges, usable_mtus
 from host_agent.shell.ports.hypervisor import UseMirror, UseOverlays
 from host_agent.shell.qemu.io_uring import suits_io_uring
+from shared.images.chains import read_virtual_size
 from shared.protocol.messages import (
     AttachDisk,
     AttachNic,

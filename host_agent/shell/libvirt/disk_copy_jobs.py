@@ -25,11 +25,11 @@ import libvirt
 from host_agent.core.domains.images_xml import source_kind
 from host_agent.core.domains.metadata_cache import with_metadata_caches
 from host_agent.core.domains.xml import DomainEmulation, disk_source, disk_xml, read_disks
-from host_agent.shell.images.chains import read_virtual_size
 from host_agent.shell.libvirt.apparmor import allow_copy
 from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.process import ignoring
+from shared.images.chains import read_virtual_size
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure
 

@@ -9,7 +9,7 @@ from host_agent.shell.libvirt.image_chains import job_steps
 from host_agent.shell.libvirt.merge_jobs import revoke_ended_jobs
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import DiskJob, MergeDisk
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.xenapi.errors import SrBackendFailure, VmBadPowerState, XenApiError
 

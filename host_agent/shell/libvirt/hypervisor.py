@@ -38,8 +38,6 @@ from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
 from host_agent.shell.images.boot_sectors import bootable_disk_index
-from host_agent.shell.images.space_claims import SpaceRequest
-from host_agent.shell.images.space_guard import abort_when_cancelled, guard_space
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.libvirt.actions import send_signal, tune
 from host_agent.shell.libvirt.adoption import adopt_domain, find_domains
@@ -107,13 +105,6 @@ from host_agent.shell.ports.hypervisor import (
     UseOverlays,
 )
 from host_agent.shell.ports.probes import Probe
-from host_agent.shell.ports.storage import CommandControl
-from host_agent.shell.qemu.accelerator import (
-    FIRST_PROBE_TIMEOUT_S,
-    PROBE_TIMEOUT_S,
-    PROVISIONAL_REASONS,
-    select_accelerator,
-)
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.departure import wait_for_hand_over
 from host_agent.shell.qemu.firmware import read_nvram
@@ -131,8 +122,17 @@ from host_agent.shell.qemu.processes import (
 )
 from host_agent.shell.qemu.stop_proofs import GuestFate, GuestProcesses
 from host_agent.shell.qemu.system_disk import SystemDisks
+from shared.hardware.accelerator import (
+    FIRST_PROBE_TIMEOUT_S,
+    PROBE_TIMEOUT_S,
+    PROVISIONAL_REASONS,
+    select_accelerator,
+)
 from shared.hardware.host_conditions import Dependency
 from shared.hardware.host_facts import KVM, AcceleratorReason, Virtualization
+from shared.images.control import CommandControl
+from shared.images.space_claims import SpaceRequest
+from shared.images.space_guard import abort_when_cancelled, guard_space
 from shared.process.backoff import Backoff
 from shared.process.threads import (
     PartitionedThreads,

@@ -36,7 +36,6 @@ from host_agent.core.domains.xml import (
     metadata_with,
     read_disks,
 )
-from host_agent.shell.images.chains import read_virtual_size
 from host_agent.shell.libvirt.apparmor import allow_commit, protect_backing_images
 from host_agent.shell.libvirt.device_nodes import reset_device_nodes
 from host_agent.shell.libvirt.disk_copy_jobs import (
@@ -60,6 +59,7 @@ from host_agent.shell.ports.hypervisor import (
     MergeDisk,
     MirrorDisk,
 )
+from shared.images.chains import read_virtual_size
 from shared.protocol.storage import DiskConfig
 from shared.storage.disk_images import QCOW2
 from shared.xenapi.errors import OperationNotAllowed, SrBackendFailure, XenApiError

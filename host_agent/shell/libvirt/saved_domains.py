@@ -12,11 +12,11 @@ from host_agent.core.domains.migration_xml import with_console, xml_for_resume
 from host_agent.core.domains.xml import DomainEmulation, console_path, read_metadata, vnc_path
 from host_agent.core.incoming_migration.calls import NotAllowed
 from host_agent.core.incoming_migration.definitions import validate_definition
-from host_agent.shell.images.chains import open_image
 from host_agent.shell.libvirt.merge_jobs import abort_merges
 from host_agent.shell.libvirt.settings import LibvirtSettings
 from host_agent.shell.ports.hypervisor import Image
 from host_agent.shell.qemu.pid_files import embedded_root
+from shared.images.chains import open_image
 from shared.protocol.messages import ResumeDomain
 from shared.xenapi.errors import UnsafeImage
 

@@ -19,7 +19,6 @@ from host_agent.core.domains.xml import (
     read_disks,
     read_metadata,
 )
-from host_agent.shell.images.chains import read_virtual_size, resolve_chain
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.libvirt.usb import usb_devices
 from host_agent.shell.machine import bios_strings, boot_id, boot_time_s, system_versions
@@ -33,6 +32,7 @@ from host_agent.shell.ports.hypervisor import HostDescription
 from host_agent.shell.qemu.firmware import firmware_capabilities, write_nvram
 from host_agent.shell.qemu.io_uring import suits_io_uring
 from shared.hardware.machine_types import MACHINE_TYPES
+from shared.images.chains import read_virtual_size, resolve_chain
 from shared.limits.names import is_device
 from shared.protocol.hotplug import HOTPLUG
 from shared.protocol.messages import DomainConfig, HostNetwork, MigrateDomain, NicConfig

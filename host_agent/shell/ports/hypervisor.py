@@ -22,8 +22,8 @@ from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.clocks import GuestClocks
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.start_requests import StartRequests
-from host_agent.shell.ports.storage import CommandControl
 from shared.hardware.pci import PciDevice
+from shared.images.control import CommandControl
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (

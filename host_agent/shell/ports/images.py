@@ -4,45 +4,11 @@ from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Protocol
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, Space
+from shared.images.control import CommandControl, Space
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.stored import StoredData
+from shared.images.options import ImageOptions, OpenImage
 from shared.protocol.storage import ImportDisk
-
-
-class OpenImage(Protocol):
-    """An open disk image of `size` bytes. Threads on this host can also open it through `path`."""
-
-    size: int
-    path: str
-
-    async def read(self, offset: int, length: int) -> bytes:
-        """Return `length` bytes from `offset`.
-
-        Raises:
-            OSError: the read failed.
-        """
-        ...
-
-    async def write(self, offset: int, data: bytes) -> None:
-        """Write `data` at `offset`.
-
-        Raises:
-            OSError: the write failed.
-        """
-        ...
-
-    async def clear(self, offset: int, length: int) -> None:
-        """Zero `length` bytes at `offset`, and release their space if the storage supports it.
-
-        Raises:
-            OSError: the write failed.
-        """
-        ...
-
-    async def flush(self) -> None:
-        """Wait until all previous writes are durable, even across a power failure."""
-        ...
 
 
 class Images(Protocol):

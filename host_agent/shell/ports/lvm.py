@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol
 
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
 from shared.protocol.storage import MergeImages
 from shared.storage.disk_images import Qcow2Header
 

@@ -7,15 +7,15 @@ Every implementation follows these rules:
 - A rejected call raises a XenApiError. An OSError is a failure of the storage itself.
 """
 
-import json
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
-from host_agent.core.images.blocks import Blocks
-from shared.limits.names import ImageName, is_image_name
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Blocks
+from shared.images.options import ImageOptions
 from shared.protocol.storage import (
     DiskSpec,
     MergeImages,
@@ -23,137 +23,13 @@ from shared.protocol.storage import (
     StorageObservation,
 )
 from shared.storage import space_reserve
-from shared.xenapi.errors import SrBackendFailure, SrFull, TaskCancelled, VdiMissing
+from shared.xenapi.errors import VdiMissing
 
-Progress = Callable[[float], None]
-# How soon a bulk write notices its cancellation. Fast storage writes 50 MiB in this time.
-CANCEL_POLL_INTERVAL_S: Final = 0.02
-# The QEMU object ID of an image's secret key.
-KEY_ID: Final = "key0"
-# The QEMU object ID of the certificates for mutual TLS with other hosts.
-TLS_ID: Final = "tls0"
-TLS_OPTION: Final = "file.tls-creds"
-TLS_DIRECTORY: Final = "/etc/pki/qemu"
 # The prefixes of stamps and marks among LVM's tags and Ceph's keys.
 # Key of stored data: do not reword.
 STAMP_PREFIX: Final = "vmpool.generation."
 # Key of stored data: do not reword.
 MARK_PREFIX: Final = "vmpool.mark."
-# Half of the kernel's limit for one argument of a command.
-_ARGUMENT_CHARACTERS_MAX: Final = 65_536
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ImageOptions:
-    """The options with which QEMU opens an image, and the secret key that they refer to, if any.
-
-    If `record_writer` is set, it must return between the opening of the image and the first write.
-    `open_nbd_image` does that, so other tools write to such an image through qemu-nbd.
-
-    If `add_data` is set, it adds the blocks that may hold data, and replaces QEMU's map of the image.
-    """
-
-    options: dict[str, str]
-    key: bytes = field(default=b"", repr=False)
-    record_writer: Callable[[], Awaitable[None]] | None = field(default=None, compare=False)
-    add_data: Callable[[Blocks, "CommandControl"], Awaitable[None]] | None = field(
-        default=None, compare=False
-    )
-
-    @property
-    def objects(self) -> tuple[str, ...]:
-        """The `--object` arguments for TLS credentials, if needed. The secret key is not included."""
-        if TLS_OPTION not in self.options:
-            return ()
-        credentials = f"tls-creds-x509,id={TLS_ID},endpoint=client,dir={TLS_DIRECTORY}"
-        return ("--object", credentials)
-
-    @property
-    def arguments(self) -> str:
-        """The options as a single comma-separated `key=value` argument."""
-        return ",".join(f"{key}={value.replace(',', ',,')}" for key, value in self.options.items())
-
-    @property
-    def is_deep(self) -> bool:
-        """Whether the disk chain is so deep that `arguments` is too long for a command line.
-
-        Each key repeats the path to its image, so the length grows quadratically.
-        """
-        return len(self.arguments) > _ARGUMENT_CHARACTERS_MAX
-
-    @property
-    def json_name(self) -> str:
-        """The options as a `json:` file name, whose length is linear in the depth of the chain."""
-        tree: dict[str, Any] = {}
-        for key, value in self.options.items():
-            *path, name = key.split(".")
-            node = tree
-            for part in path:
-                node = node.setdefault(part, {})
-            node[name] = value
-        return "json:" + json.dumps(tree, separators=(",", ":"))
-
-    @property
-    def files(self) -> tuple[Path, ...]:
-        """The paths that a QEMU tool needs to open the image: its files and any TLS directory."""
-        suffix = "file.filename"
-        images = [Path(value) for key, value in self.options.items() if key.endswith(suffix)]
-        return (*images, *([Path(TLS_DIRECTORY)] if TLS_OPTION in self.options else []))
-
-
-class Cancelled(TaskCancelled):
-    """The command was cancelled."""
-
-
-class Space(Protocol):
-    """The space claim of a bulk write. The methods block, so only threads call them."""
-
-    directory: Path
-
-    def expect(self, needed: int) -> None:
-        """Set the job's size estimate to `needed` bytes, or raise SrFull if that does not fit."""
-        ...
-
-    def check(self) -> None:
-        """Raise SrFull if the job must not write any more."""
-        ...
-
-    def release(self) -> None:
-        """Withdraw the claim early, because the job has written everything."""
-        ...
-
-
-class CommandControl:
-    """The progress callback, cancellation check and optional space claim of one command."""
-
-    def __init__(
-        self, on_progress: Progress, is_cancelled: Callable[[], bool], *, space: Space | None = None
-    ) -> None:
-        self.on_progress = on_progress
-        self.is_cancelled = is_cancelled
-        self.space = space
-
-    def part(self, number: int, count: int) -> "CommandControl":
-        """Return a `CommandControl` that reports progress as part `number` (from 0) of `count` equal parts."""
-
-        def on_progress(share: float) -> None:
-            self.on_progress((number + share) / count)
-
-        return CommandControl(on_progress, self.is_cancelled, space=self.space)
-
-    def check(self) -> None:
-        """Raise `Cancelled` if the command has been cancelled."""
-        if self.is_cancelled():
-            raise Cancelled
-
-    async def sleep(self, seconds: float) -> None:
-        """Sleep, but return early if the command is cancelled."""
-        import asyncio  # noqa: PLC0415 - the CLI imports this module, and must start quickly
-
-        for _ in range(round(seconds / CANCEL_POLL_INTERVAL_S)):
-            await asyncio.sleep(CANCEL_POLL_INTERVAL_S)
-            if self.is_cancelled():
-                return
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -477,17 +353,6 @@ class Storage(Protocol):
         ...
 
 
-def validate_image_name(location: str) -> ImageName:
-    """Return `location` as a validated name of a disk's file or volume.
-
-    Raises:
-        SrBackendFailure: the name is invalid, and could point outside the SR.
-    """
-    if not is_image_name(location):
-        raise SrBackendFailure("", "", f"{location} is not a valid disk name")
-    return location
-
-
 def with_prefix(names: Iterable[str], prefix: str) -> list[str]:
     """Return the names that have the prefix, without it."""
     return [name.removeprefix(prefix) for name in names if name.startswith(prefix)]
@@ -496,8 +361,3 @@ def with_prefix(names: Iterable[str], prefix: str) -> list[str]:
 def vdi_missing_error(storage: StorageConfig, location: str) -> VdiMissing:
     """Return the error for a missing disk."""
     return VdiMissing(storage.sr_uuid, location)
-
-
-def sr_full_error(needed: int, available: int) -> SrFull:
-    """Return the error for an SR that has `available` bytes free, but needs `needed`."""
-    return SrFull(str(needed), str(available))

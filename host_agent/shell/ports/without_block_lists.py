@@ -1,7 +1,7 @@
 """The method `Storage.add_blocks`, for drivers whose images only QEMU can map."""
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Blocks
 from shared.protocol.storage import StorageConfig
 
 

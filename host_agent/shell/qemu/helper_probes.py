@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.qemu.accelerator import find_emulator
+from shared.hardware.accelerator import find_emulator
 
 QEMU_CONF: Final = Path("/etc/libvirt/qemu.conf")
 SOCKET_DIRECTORY: Final = Path("/run/libvirt")

@@ -7,8 +7,8 @@ from typing import Final
 
 import structlog
 
-from host_agent.shell.qemu.accelerator import find_emulator
 from host_agent.shell.qemu.processes import is_on_local_file_system
+from shared.hardware.accelerator import find_emulator
 from shared.process.programs import UnfinishedProgram, run_program
 
 SYSCTL: Final = Path("/proc/sys/kernel/io_uring_disabled")

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.images.chains import open_image
+from shared.images.chains import open_image
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage
 
 # The magic string, the version, the size of the data area, and the cookie's offset in that area.

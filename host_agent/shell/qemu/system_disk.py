@@ -26,10 +26,10 @@ import anyio.to_thread
 import structlog
 
 from host_agent.core.metrics.shortages import system_disk_shortage
-from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.lease.watchdog_guests import GONE_OR_HIDDEN
 from host_agent.shell.qemu.processes import find_guests
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
+from shared.images.space_claims import measure_space
 from shared.process.mounts import mount_devices, mount_of
 from shared.storage.space_reserve import Space
 

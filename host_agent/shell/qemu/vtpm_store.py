@@ -28,8 +28,8 @@ from uuid import UUID
 
 import structlog
 
-from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.qemu.pid_files import embedded_root
+from shared.images.chains import SR_MARKER, open_image
 from shared.limits.names import is_directory_path
 from shared.process.files import fsync_path, remove_durably, write_atomically
 from shared.process.threads import in_sr_thread

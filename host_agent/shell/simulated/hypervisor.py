@@ -39,7 +39,6 @@ from host_agent.shell.ports.hypervisor import (
 )
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.start_requests import StartRequests
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.actions import (
     after_wake,
     apply_signal,
@@ -76,6 +75,7 @@ from host_agent.shell.simulated.machine import (
     SimulatedTimings,
 )
 from shared.hardware.host_conditions import Dependency
+from shared.images.control import CommandControl
 from shared.protocol.fencing_exemptions import NONE_UNBOUND, UnboundGuests
 from shared.protocol.filesystems import Filesystem
 from shared.protocol.messages import (

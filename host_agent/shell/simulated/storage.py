@@ -16,18 +16,13 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from host_agent.shell.images.qemu_img import copy_into, file_options, nbd_url_options
 from host_agent.shell.ports.always_active import AlwaysActive
-from host_agent.shell.ports.storage import (
-    BulkWrite,
-    CommandControl,
-    ImageOptions,
-    MemoryWrite,
-    sr_full_error,
-    vdi_missing_error,
-)
+from host_agent.shell.ports.storage import BulkWrite, MemoryWrite, vdi_missing_error
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
 from host_agent.shell.simulated.images import IMAGE_PREFIX, SimulatedImages
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import copy_into, file_options, nbd_url_options
 from shared.protocol.codec import decode, encode
 from shared.protocol.sr_generations import latest_stamp
 from shared.protocol.sr_marks import is_mark

@@ -9,16 +9,11 @@ from pathlib import Path
 
 import structlog
 
-from host_agent.shell.images.chains import read_header
-from host_agent.shell.images.qemu_img import ImageResolver, source_options
-from host_agent.shell.images.space_estimates import estimate_copy_bytes, estimate_merge_bytes
-from host_agent.shell.ports.storage import (
-    CommandControl,
-    CopyWrite,
-    MergeWrite,
-    Storage,
-    validate_image_name,
-)
+from host_agent.shell.ports.storage import CopyWrite, MergeWrite, Storage
+from shared.images.chains import read_header, validate_image_name
+from shared.images.control import CommandControl
+from shared.images.qemu_img import ImageResolver, source_options
+from shared.images.space_estimates import estimate_copy_bytes, estimate_merge_bytes
 from shared.process.threads import on_sr_file
 from shared.protocol.storage import DiskSpec
 from shared.xenapi.errors import SrBackendFailure

@@ -25,10 +25,10 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from host_agent.core.firmware.vtpm_slots import VOLUME_SIZE, latest_record, next_write
-from host_agent.shell.images.nbd import NbdImage, open_nbd_image
 from host_agent.shell.ports.hypervisor import HypervisorUnavailable
 from host_agent.shell.storage.volumes import PoolStorage
 from host_agent.shell.storage.vtpm_volumes import LoopCaller, volume_name
+from shared.images.nbd import NbdImage, open_nbd_image
 from shared.protocol.storage import StorageConfig
 from shared.xenapi.errors import XenApiError
 

@@ -26,37 +26,18 @@ from typing import Final, TypeVar
 import structlog
 from msgspec import structs
 
-from host_agent.shell.images.chains import (
-    SR_MARKER,
-    open_image,
-    read_header,
-    resolve_chain,
-    safe_backing_name,
-)
 from host_agent.shell.images.cluster_sizes import DEFAULT_CLUSTER_BYTES, choose_cluster_bytes
-from host_agent.shell.images.image_map import discard_content
 from host_agent.shell.images.offline_merges import (
     finish_live_merge,
     kill_tools_on_lease_expiry,
     merge_offline,
 )
-from host_agent.shell.images.qemu_img import ImageResolver, chain_options, run, source_options
-from host_agent.shell.images.space_claims import (
-    CLAIM_PREFIX,
-    SpaceRequest,
-    allocated_bytes,
-    measure_space,
-)
-from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
     BulkWrite,
-    CommandControl,
     CopyWrite,
-    ImageOptions,
     ImageWrite,
     MergeWrite,
-    validate_image_name,
     vdi_missing_error,
 )
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
@@ -65,6 +46,25 @@ from host_agent.shell.storage import label_files
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies, estimate_merge
 from host_agent.shell.storage.heartbeat_location import HEARTBEAT_SUBDIRECTORY
 from host_agent.shell.storage.isos import observe_directory
+from shared.images.chains import (
+    SR_MARKER,
+    open_image,
+    read_header,
+    resolve_chain,
+    safe_backing_name,
+    validate_image_name,
+)
+from shared.images.control import CommandControl
+from shared.images.image_map import discard_content
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import ImageResolver, chain_options, run, source_options
+from shared.images.space_claims import (
+    CLAIM_PREFIX,
+    SpaceRequest,
+    allocated_bytes,
+    measure_space,
+)
+from shared.images.space_guard import guard_space
 from shared.limits.names import (
     ImageFormat,
     is_directory_path,

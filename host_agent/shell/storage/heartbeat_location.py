@@ -16,7 +16,6 @@ import anyio.to_thread
 import structlog
 from msgspec import Struct
 
-from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.lease.storage_heartbeat import (
     BlockingHeartbeatStore,
     DirectoryHeartbeatStore,
@@ -24,6 +23,7 @@ from host_agent.shell.lease.storage_heartbeat import (
 )
 from host_agent.shell.storage.ceph.commands import Rbd
 from host_agent.shell.storage.ceph.heartbeats import CephHeartbeatStore
+from shared.images.chains import SR_MARKER
 from shared.limits.names import is_directory_path, is_uuid
 from shared.process.files import write_atomically
 from shared.protocol.codec import DecodeError, decode, encode

@@ -14,8 +14,9 @@ from typing import Final
 import anyio
 import structlog
 
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.bulk_writes import claim_for_copies
+from shared.images.control import CommandControl
 from shared.network.progress import STORAGE_BYTES_PER_S_MIN
 from shared.protocol.storage import DiskSpec, SpaceExhausted
 from shared.xenapi.errors import SrFull, XenApiError

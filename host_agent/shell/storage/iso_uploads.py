@@ -11,11 +11,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
-from host_agent.shell.images.qemu_img import file_options
-from host_agent.shell.images.space_claims import SpaceRequest, claim_space
-from host_agent.shell.images.space_guard import guard_space
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.storage.isos import ensure_library_directory, observe_directory, observe_iso
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import file_options
+from shared.images.space_claims import SpaceRequest, claim_space
+from shared.images.space_guard import guard_space
 from shared.limits.names import is_iso_name, validate
 from shared.process.files import fsync_path, rename_durably
 from shared.process.threads import in_sr_thread

@@ -10,8 +10,8 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.images.chains import SR_MARKER, open_image
 from host_agent.shell.storage.shares import mount, run_nfs_command, unmount
+from shared.images.chains import SR_MARKER, open_image
 from shared.limits.names import Server, is_server, is_share, validate
 from shared.process.threads import in_sr_thread
 from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult

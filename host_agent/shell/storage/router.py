@@ -8,10 +8,12 @@ from typing import Concatenate, ParamSpec, TypeVar, cast
 
 from msgspec.structs import replace
 
-from host_agent.shell.images.qemu_img import ImageResolver
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.ceph.session import CephSession
 from host_agent.shell.storage.pool_coordinator import PoolCoordinator
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import ImageResolver
 from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
 from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrUnknownDriver

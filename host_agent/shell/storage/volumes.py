@@ -33,28 +33,14 @@ from host_agent.core.domains.ceph_pools import (
     is_disk_among,
     volume_size,
 )
-from host_agent.core.images.blocks import Blocks
-from host_agent.shell.images.image_map import discard_content
-from host_agent.shell.images.nbd import open_nbd_image
-from host_agent.shell.images.qemu_img import (
-    ImageResolver,
-    copy_into,
-    source_options,
-)
-from host_agent.shell.images.space_guard import watch_space
 from host_agent.shell.libvirt.secrets import delete_key, read_key, store_key
 from host_agent.shell.ports.always_active import AlwaysActive
 from host_agent.shell.ports.storage import (
-    KEY_ID,
     MARK_PREFIX,
     STAMP_PREFIX,
     BulkWrite,
-    CommandControl,
     CopyWrite,
-    ImageOptions,
     MergeWrite,
-    sr_full_error,
-    validate_image_name,
     vdi_missing_error,
 )
 from host_agent.shell.storage.bulk_writes import claim_for_copies, estimate_copies
@@ -64,6 +50,18 @@ from host_agent.shell.storage.ceph.commands import Rbd, RbdError, ignoring
 from host_agent.shell.storage.ceph.labels import read_labels, replace_stamp, set_label
 from host_agent.shell.storage.ceph.space import observe_all, pool_space
 from host_agent.shell.storage.without_files import WithoutFiles
+from shared.images.chains import validate_image_name
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.formats.blocks import Blocks
+from shared.images.image_map import discard_content
+from shared.images.nbd import open_nbd_image
+from shared.images.options import KEY_ID, ImageOptions
+from shared.images.qemu_img import (
+    ImageResolver,
+    copy_into,
+    source_options,
+)
+from shared.images.space_guard import watch_space
 from shared.limits.names import host_and_port
 from shared.protocol.sr_generations import latest_stamp
 from shared.protocol.sr_marks import is_mark

@@ -17,8 +17,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from host_agent.core.images.raw import RawLayout
 from host_agent.shell.streams.stream import ExportStream, Stream
+from shared.images.formats.raw import RawLayout
 from shared.process.programs import die_with_parent
 from shared.xenapi.compression import create_compressor
 from shared.xenapi.errors import XenApiError

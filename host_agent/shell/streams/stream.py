@@ -14,11 +14,6 @@ from pathlib import Path
 from typing import Final, Protocol, cast
 from urllib.parse import parse_qs, urlsplit
 
-from host_agent.core.images.parts import FileRange, ImageLayout, Part, coalesce_parts
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.images.chains import open_image
-from host_agent.shell.images.nbd import PIECE_BYTES, ZEROES, BlockingNbdClient
-from host_agent.shell.ports.storage import Space
 from host_agent.shell.streams.zero_copy import (
     ClientGoneError,
     SplicePipe,
@@ -30,6 +25,11 @@ from host_agent.shell.streams.zero_copy import (
     send_file,
     should_splice,
 )
+from shared.images.chains import open_image
+from shared.images.control import Space
+from shared.images.formats.parts import FileRange, ImageLayout, Part, coalesce_parts
+from shared.images.formats.stored import StoredData
+from shared.images.nbd import PIECE_BYTES, ZEROES, BlockingNbdClient
 from shared.limits.quotas import POOL, ServerBusy
 from shared.network.progress import STORAGE_BYTES_PER_S_MIN
 from shared.network.sockets import is_peer_alive

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler
 
-from host_agent.shell.images.nbd import PIECE_BYTES
 from host_agent.shell.streams import packing
 from host_agent.shell.streams.stream import RESULT_TIMEOUT_S, ExportStream, Stream
 from host_agent.shell.streams.zero_copy import ClientGoneError, await_receipt, send, send_pipe
+from shared.images.nbd import PIECE_BYTES
 from shared.process.launcher_client import spawn
 from shared.process.own_python import PYTHON_COMMAND
 from shared.xenapi.errors import VdiIoError

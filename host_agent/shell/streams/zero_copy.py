@@ -16,8 +16,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from host_agent.core.images.parts import FileRange
-from host_agent.shell.images.nbd import PIECE_BYTES
+from shared.images.formats.parts import FileRange
+from shared.images.nbd import PIECE_BYTES
 from shared.network.sockets import estimate_drain_s, unacknowledged_bytes
 
 # The longest time without progress while the peer is still reachable. It is long because either

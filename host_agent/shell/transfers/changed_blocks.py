@@ -2,15 +2,16 @@
 
 import structlog
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.shell.images.nbd import retry_during_merges
 from host_agent.shell.ports.images import Images
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.transfers.exported_images import (
     activate_for_reading,
     backing_files,
     blocks_to_export,
 )
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Blocks
+from shared.images.nbd import retry_during_merges
 from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     ChangedBlocks,

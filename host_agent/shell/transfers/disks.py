@@ -24,19 +24,10 @@ import anyio
 import structlog
 from msgspec.structs import replace
 
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.images.image_map import QEMU_IMAGES, top_files
-from host_agent.shell.images.nbd import retry_during_merges
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.images import Images, ReceivedFiles
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.storage import (
-    CommandControl,
-    ImageOptions,
-    ImageWrite,
-    Storage,
-    sr_full_error,
-)
+from host_agent.shell.ports.storage import ImageWrite, Storage
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import (
@@ -61,6 +52,11 @@ from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.streamed_deltas import StreamedDelta
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.formats.stored import StoredData
+from shared.images.image_map import QEMU_IMAGES, top_files
+from shared.images.nbd import retry_during_merges
+from shared.images.options import ImageOptions
 from shared.process.threads import in_sr_thread
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.requests.transfer import (

@@ -9,15 +9,17 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Final
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.parts import DiskRange, ImageLayout, Zeros
-from host_agent.core.images.qcow2 import Qcow2Layout
-from host_agent.core.images.raw import RawLayout
-from host_agent.core.images.stored import StoredData
-from host_agent.core.images.vhd import VhdLayout
-from host_agent.shell.images.image_map import QEMU_IMAGES, differing_blocks, read_padded
-from host_agent.shell.ports.images import Images, OpenImage
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, Storage
+from host_agent.shell.ports.images import Images
+from host_agent.shell.ports.storage import Storage
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.parts import DiskRange, ImageLayout, Zeros
+from shared.images.formats.qcow2 import Qcow2Layout
+from shared.images.formats.raw import RawLayout
+from shared.images.formats.stored import StoredData
+from shared.images.formats.vhd import VhdLayout
+from shared.images.image_map import QEMU_IMAGES, differing_blocks, read_padded
+from shared.images.options import ImageOptions, OpenImage
 from shared.protocol.storage import BaseDisk, ExportDisk
 from shared.storage.disk_images import QCOW2_DELTA, RAW, VHD, VHD_BYTES_MAX
 from shared.xenapi.errors import VdiIoError

@@ -12,9 +12,9 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.images.vhd import check_vhd
-from host_agent.core.images.vhdx import check_vhdx
-from host_agent.core.images.vmdk import check_vmdk, sparse_ranges
+from shared.images.formats.vhd import check_vhd
+from shared.images.formats.vhdx import check_vhdx
+from shared.images.formats.vmdk import check_vmdk, sparse_ranges
 from shared.process.threads import in_sr_thread
 from shared.storage.disk_images import VHD, VHDX, VMDK
 from shared.untrusted.sandboxed_parser import ParseError, parse_in_sandbox, run_parser

@@ -14,9 +14,11 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.core.images.qcow2_delta import Qcow2Delta, read_qcow2_delta
-from host_agent.core.images.vhd import (
+from host_agent.shell.transfers.image_check import check_image, find_sparse_ranges
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.formats.qcow2_delta import Qcow2Delta, read_qcow2_delta
+from shared.images.formats.vhd import (
     SECTOR,
     Read,
     VhdDifference,
@@ -24,15 +26,14 @@ from host_agent.core.images.vhd import (
     footer_uuid,
     vhd_difference,
 )
-from host_agent.shell.images.nbd import open_nbd_image
-from host_agent.shell.images.qemu_img import copy_into, run
-from host_agent.shell.images.space_estimates import (
+from shared.images.nbd import open_nbd_image
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import copy_into, run
+from shared.images.space_estimates import (
     estimate_copy_bytes,
     estimate_overwrite_bytes,
     with_metadata,
 )
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
-from host_agent.shell.transfers.image_check import check_image, find_sparse_ranges
 from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.requests.transfer import is_zero
 from shared.protocol.storage import ImportDisk

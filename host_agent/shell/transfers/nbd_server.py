@@ -19,8 +19,8 @@ from typing import Final
 
 import structlog
 
-from host_agent.shell.images.nbd import BUFFER_BYTES, retry_during_merges, serve_image
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.nbd import BUFFER_BYTES, retry_during_merges, serve_image
+from shared.images.options import ImageOptions
 from shared.limits.quotas import NBD_CONNECTIONS, NBD_EXPORTS, POOL, SlotPool
 from shared.network.listener import ClientConnection, ConnectionLimits, LimitedListener
 from shared.protocol.requests.nbd import EXPORT_TTL_S

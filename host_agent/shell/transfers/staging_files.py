@@ -16,12 +16,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.images.space_claims import SpaceRequest
-from host_agent.shell.images.space_guard import guard_space
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.images import ReceivedImage
-from host_agent.shell.ports.storage import Space
 from host_agent.shell.transfers.imported_images import load_uploaded_image
+from shared.images.control import Space
+from shared.images.space_claims import SpaceRequest
+from shared.images.space_guard import guard_space
 from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import ImportDisk

@@ -12,10 +12,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.core.images.qcow2_delta import DeltaDecoder, Qcow2Delta
-from host_agent.shell.ports.images import OpenImage
-from host_agent.shell.ports.storage import CommandControl, Space
 from host_agent.shell.streams.stream import ImportStream, ImportTarget
 from host_agent.shell.streams.zero_copy import SplicePipe
 from host_agent.shell.transfers.imported_images import (
@@ -23,6 +19,10 @@ from host_agent.shell.transfers.imported_images import (
     delta_errors,
     too_large_error,
 )
+from shared.images.control import CommandControl, Space
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.formats.qcow2_delta import DeltaDecoder, Qcow2Delta
+from shared.images.options import OpenImage
 from shared.protocol.storage import ImportDisk
 from shared.storage.disk_images import QCOW2_DELTA
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from host_agent.shell.ports.notifier import Notifier
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.streams.stream import ImportStream, Stream
+from shared.images.control import CommandControl
 from shared.network.progress import ProgressBudget
 from shared.process.threads import in_sr_thread
 from shared.xenapi.errors import XenApiError

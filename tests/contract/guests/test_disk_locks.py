@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.shell.images import qemu_img
 from host_agent.shell.ports.hypervisor import Hypervisor
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from shared.images import qemu_img
 from shared.protocol.storage import DiskConfig
 from shared.xenapi.errors import DiskLocked
 from tests.contract.hypervisors import EMBEDDED, MEMORY, config, opened, running_hypervisor

@@ -7,13 +7,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from host_agent.shell.images.qemu_img import file_options, run
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
-from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.storage import volumes as pool_storage
 from host_agent.shell.storage.ceph.images import list_images
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.router import StorageRouter
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import file_options, run
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.sr_types import SrDriver
 from tests.contract.hypervisors import DAEMON, running_hypervisor

@@ -2,7 +2,7 @@
 
 import pytest
 
-from host_agent.shell.ports.storage import Cancelled, CommandControl
+from shared.images.control import Cancelled, CommandControl
 from shared.xenapi.errors import SrFull, SrNotEmpty, SrOperationNotSupported, VdiInUse, VdiMissing
 from tests.contract.storage.srs import calm, new_name
 from tests.support.volume_groups import MIB, GroupHost

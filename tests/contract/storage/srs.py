@@ -10,10 +10,11 @@ from typing import Any
 
 import pytest
 
-from host_agent.shell.ports.storage import CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.simulated.storage import DirectoryMapping, SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.images.control import CommandControl
 from shared.protocol.requests.transfer import OpenTransfer, TransferPending, TransferResponse
 from shared.protocol.storage import DiskSpec, StorageConfig
 

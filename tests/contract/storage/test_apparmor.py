@@ -31,7 +31,7 @@ from host_agent.shell.ports.hypervisor import (
     UseMirror,
     UseOverlays,
 )
-from host_agent.shell.ports.storage import Cancelled, CommandControl
+from shared.images.control import Cancelled, CommandControl
 from shared.protocol.messages import AttachDisk, DomainConfig
 from shared.protocol.storage import DiskConfig
 from tests.contract.guests.booting import Guest as BootedGuest

@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.lab.ceph import Ceph
-from host_agent.shell.images.nbd import open_nbd_image
 from host_agent.shell.storage.bulk_writes import estimate_copies
 from host_agent.shell.storage.ceph import images
 from host_agent.shell.storage.ceph.commands import Rbd
 from host_agent.shell.storage.volumes import PoolStorage
+from shared.images.nbd import open_nbd_image
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.storage.drivers.ceph import KEY, OBJECT_BYTES
 from tests.contract.storage.ceph_hosts import content

@@ -14,11 +14,11 @@ from typing import Any, Final, Self
 import pytest
 
 from deploy.lab.ceph import POOL, USER
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.shell.images.nbd import open_nbd_image
 from host_agent.shell.storage.ceph import diffs, images
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError
 from host_agent.shell.storage.volumes import rbd_options
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.nbd import open_nbd_image
 from shared.protocol.storage import StorageConfig
 from shared.storage.drivers.ceph import OBJECT_BYTES
 from tests.contract.storage.srs import calm, needs_qemu, new_name

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from deploy.lab.ceph import POOL, Ceph
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.shell.images import qemu_img
 from host_agent.shell.storage.ceph import commands
 from host_agent.shell.storage.ceph.commands import RbdError
+from shared.images import qemu_img
 from shared.xenapi.errors import SrBackendFailure, SrFull
 from tests.contract.hypervisors import daemons
 from tests.contract.storage.ceph_hosts import SIZE, Host, a_host, content, sr_at, written

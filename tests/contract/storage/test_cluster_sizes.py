@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES
 from host_agent.shell.commands.live_snapshots import merge_live, snapshot_live
 from host_agent.shell.images.cluster_sizes import DEFAULT_CLUSTER_BYTES, LARGE_CLUSTER_BYTES
-from host_agent.shell.images.image_map import QEMU_IMAGES
-from host_agent.shell.images.qemu_img import chain_options
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.storage.files import FileStorage
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.image_map import QEMU_IMAGES
+from shared.images.qemu_img import chain_options
 from shared.protocol.storage import DiskConfig, DiskSpec, MergeImages, StorageConfig
 from tests.contract.hypervisors import EMBEDDED, config, running_hypervisor
 from tests.contract.storage.live_disks import qemu_io, snapshots

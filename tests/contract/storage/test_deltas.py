@@ -13,15 +13,15 @@ from typing import Any, Final
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange
-from host_agent.core.images.qcow2 import Qcow2Layout
-from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.ports.images import Images
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
 from host_agent.shell.transfers.staging_files import STAGING_PREFIX
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange
+from shared.images.formats.qcow2 import Qcow2Layout
+from shared.images.image_map import QEMU_IMAGES
 from shared.protocol.requests.transfer import (
     CHUNK_BYTES_MAX,
     EndTransfer,

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.shell.images.nbd import open_nbd_image
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.simulated.images import SimulatedImages
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
+from shared.images.nbd import open_nbd_image
 from shared.protocol.storage import DiskSpec, StorageConfig
 from shared.xenapi.errors import SrBackendFailure
 from tests.contract.storage.srs import MIB, calm, clone_order, empty_disk, needs_qemu

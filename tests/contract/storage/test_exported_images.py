@@ -20,11 +20,6 @@ import anyio
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.vhd import vhd_difference
-from host_agent.shell.images import image_map
-from host_agent.shell.images.nbd import open_nbd_image
-from host_agent.shell.images.qemu_img import run
-from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import WRITE_PERMIT_S, ImportStream, Stream
@@ -36,6 +31,11 @@ from host_agent.shell.transfers.imported_images import (
     load_uploaded_image,
     vhd_uuid,
 )
+from shared.images import image_map
+from shared.images.formats.vhd import vhd_difference
+from shared.images.nbd import open_nbd_image
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import run
 from shared.protocol.requests.transfer import (
     ChangedBlocks,
     EndTransfer,

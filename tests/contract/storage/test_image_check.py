@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from host_agent.shell.images.qemu_img import run
 from host_agent.shell.transfers.image_check import check_image
+from shared.images.qemu_img import run
 from shared.untrusted import sandboxed_parser
 from shared.untrusted.sandbox import start_sandboxed
 from tests.contract.storage.srs import needs_qemu

@@ -8,17 +8,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import Blocks
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.live_snapshots import merge_live, snapshot_live
-from host_agent.shell.images.image_map import QEMU_IMAGES
-from host_agent.shell.images.qemu_img import chain_options
 from host_agent.shell.libvirt.hypervisor import LibvirtHypervisor
 from host_agent.shell.ports.hypervisor import CopyDisks, Hypervisor
-from host_agent.shell.ports.storage import Cancelled, CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
+from shared.images.control import Cancelled, CommandControl
+from shared.images.formats.blocks import Blocks
+from shared.images.image_map import QEMU_IMAGES
+from shared.images.qemu_img import chain_options
 from shared.protocol.messages import DomainState, ResumeDomain
 from shared.protocol.storage import (
     DiskConfig,

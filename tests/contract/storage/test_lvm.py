@@ -13,14 +13,15 @@ from msgspec.structs import replace
 
 from host_agent.shell.commands.live_copies import copy_live
 from host_agent.shell.commands.merges import assert_no_other_users
-from host_agent.shell.images.qemu_img import file_options
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
 from host_agent.shell.luns.machine_luns import MachineLuns
 from host_agent.shell.ports.lvm import Volume
-from host_agent.shell.ports.storage import CommandControl, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
 from host_agent.shell.storage.lvm.vtpms import LvmVtpms
 from host_agent.shell.transfers.disks import DiskTransfers
 from host_agent.shell.transfers.nbd_exports import nbd_exports
+from shared.images.control import CommandControl
+from shared.images.qemu_img import file_options
 from shared.protocol.requests.nbd import ExportByNbd, NbdExported
 from shared.protocol.requests.transfer import (
     ChangedBlocks,

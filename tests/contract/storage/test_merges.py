@@ -16,10 +16,10 @@ from typing import Any
 
 import pytest
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.merges import roll_back_unrecorded_merges
 from host_agent.shell.storage.files import FileStorage
+from shared.images.formats.blocks import Blocks
+from shared.images.image_map import QEMU_IMAGES
 from shared.protocol.storage import DiskConfig, StorageConfig
 from tests.contract.storage.srs import calm, needs_qemu
 from tests.support.pool import until

@@ -12,12 +12,12 @@ from uuid import uuid4
 
 import pytest
 
-from host_agent.shell.images.qemu_img import file_options
-from host_agent.shell.ports.storage import ImageOptions
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.transfers import nbd_server
 from host_agent.shell.transfers.nbd_exports import nbd_exports
 from host_agent.shell.transfers.nbd_server import NbdServer
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import file_options
 from shared.limits.quotas import NBD_EXPORTS
 from shared.protocol.requests.nbd import ExportByNbd, NbdExported
 from shared.protocol.storage import ExportDisk, StorageConfig

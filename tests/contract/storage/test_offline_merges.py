@@ -16,16 +16,17 @@ from msgspec.structs import replace
 
 from host_agent.shell.commands.merges import assert_no_other_users
 from host_agent.shell.images import offline_merges
-from host_agent.shell.images.chains import read_header
-from host_agent.shell.images.image_map import QEMU_IMAGES
 from host_agent.shell.images.merges import roll_back_unrecorded_merges, set_backing_file
-from host_agent.shell.images.nbd import NbdImage
 from host_agent.shell.images.offline_merges import kill_tools_on_lease_expiry
-from host_agent.shell.images.qemu_img import chain_options, copy_into, run
-from host_agent.shell.ports.storage import Cancelled, CommandControl, Storage
+from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage import files
 from host_agent.shell.storage.lvm import images as lvm_images
 from host_agent.shell.storage.lvm.images import QemuVolumeImages
+from shared.images.chains import read_header
+from shared.images.control import Cancelled, CommandControl
+from shared.images.image_map import QEMU_IMAGES
+from shared.images.nbd import NbdImage
+from shared.images.qemu_img import chain_options, copy_into, run
 from shared.process.background import start_process
 from shared.protocol.storage import DiskConfig, MergeImages, StorageConfig
 from shared.xenapi.errors import SrBackendFailure

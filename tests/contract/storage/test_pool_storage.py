@@ -11,11 +11,13 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.lab.preflight import lab_unavailable_reason
-from host_agent.shell.images.qemu_img import file_options, run, zeroes_options
-from host_agent.shell.ports.storage import Cancelled, CommandControl, ImageOptions, MemoryWrite
+from host_agent.shell.ports.storage import MemoryWrite
 from host_agent.shell.storage import volumes as pool_storage
 from host_agent.shell.storage.ceph_vtpms import CephVtpms
 from host_agent.shell.transfers.imported_images import apply_difference, load_difference
+from shared.images.control import Cancelled, CommandControl
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import file_options, run, zeroes_options
 from shared.protocol.messages import AttachDisk
 from shared.protocol.storage import DiskConfig, ImportDisk
 from shared.storage.disk_images import QCOW2, RAW, VHD

@@ -8,10 +8,10 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.images import qemu_img, space_claims
-from host_agent.shell.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
-from host_agent.shell.images.space_estimates import estimate_merge_bytes
-from host_agent.shell.images.space_guard import guard_space
+from shared.images import qemu_img, space_claims
+from shared.images.space_claims import CLAIM_PREFIX, SpaceRequest, claim_space
+from shared.images.space_estimates import estimate_merge_bytes
+from shared.images.space_guard import guard_space
 from shared.storage.space_reserve import reserve_bytes
 from shared.xenapi.errors import SrBackendFailure, SrFull
 from tests.contract.conftest import SMALL_FILESYSTEM_BYTES

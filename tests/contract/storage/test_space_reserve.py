@@ -11,10 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.commands.bulk_jobs import run_with_space_claim
-from host_agent.shell.ports.storage import CommandControl, MemoryWrite, MergeWrite, Storage
+from host_agent.shell.ports.storage import MemoryWrite, MergeWrite, Storage
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.incoming_disks import IncomingDisks
 from host_agent.shell.transfers.disks import DiskTransfers, DiskUntouched
+from shared.images.control import CommandControl
 from shared.protocol.requests.transfer import EndTransfer, TransferOpened
 from shared.protocol.storage import DiskSpec, ImportDisk, SpaceExhausted, StorageConfig
 from shared.storage.disk_images import QCOW2, RAW, VHD

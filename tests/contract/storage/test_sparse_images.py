@@ -9,9 +9,9 @@ from typing import Final
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.shell.images.qemu_img import file_options, run
 from host_agent.shell.transfers.imported_images import WholeImage, load_uploaded_image
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.qemu_img import file_options, run
 from shared.protocol.storage import ImportDisk
 from shared.storage.disk_images import QCOW2, RAW, VMDK
 from shared.xenapi.errors import VdiIoError

@@ -11,9 +11,10 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MemoryWrite
+from host_agent.shell.ports.storage import MemoryWrite
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.files import FileStorage
+from shared.images.control import Cancelled, CommandControl
 from shared.protocol.storage import (
     DiskSpec,
     StorageConfig,

@@ -17,8 +17,8 @@ from msgspec import structs
 from host_agent.shell.commands.pending_command import PendingCommand
 from host_agent.shell.commands.runner import CommandRunner
 from host_agent.shell.ports.hypervisor import MergeDisk
-from host_agent.shell.ports.storage import Cancelled, CommandControl
 from host_agent.shell.storage.files import FileStorage
+from shared.images.control import Cancelled, CommandControl
 from shared.protocol.messages import (
     CommandFailed,
     CommandSucceeded,

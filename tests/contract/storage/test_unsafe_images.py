@@ -10,9 +10,9 @@ from typing import Final
 import pytest
 
 from host_agent.shell.commands.live_snapshots import merge_live
-from host_agent.shell.images.chains import SR_MARKER, open_image, resolve_chain
-from host_agent.shell.images.nbd import open_nbd_image
-from host_agent.shell.images.qemu_img import run
+from shared.images.chains import SR_MARKER, open_image, resolve_chain
+from shared.images.nbd import open_nbd_image
+from shared.images.qemu_img import run
 from shared.protocol.messages import AttachDisk, ChangeMedium
 from shared.protocol.storage import DiskConfig, DiskSpec, MergeImages
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.images.image_map import top_files
-from host_agent.shell.images.nbd import open_nbd_image
 from host_agent.shell.ports.storage import Storage
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import ExportStream, Stream
 from host_agent.shell.transfers.exported_images import ExportedImage, build_layout
+from shared.images.formats.stored import StoredData
+from shared.images.image_map import top_files
+from shared.images.nbd import open_nbd_image
 from shared.protocol.storage import BaseDisk, DiskSpec, ExportDisk, StorageConfig
 from shared.storage.disk_images import QCOW2
 from shared.tls.contexts import TlsSettings

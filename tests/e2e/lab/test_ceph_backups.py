@@ -20,8 +20,8 @@ from bench.real_hosts import real_hosts
 from deploy.lab.ceph import Ceph
 from deploy.lab.guest import real_guests_unavailable_reason
 from deploy.lab.network import LabNetwork
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.settings.definitions import SITE_REPLICA_RETENTION
 from tests.e2e.sdk.devices import a_disk, does, plugged
 from tests.e2e.sdk.transfers import get

@@ -17,9 +17,9 @@ import pytest
 from deploy.lab.hosts import Lab
 from deploy.lab.preflight import LabUnavailable
 from host_agent.core.metrics.host_memory import step_of
-from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.qemu.host_memory import read_memory
 from host_agent.shell.qemu.processes import find_qemu_processes
+from shared.images.space_claims import measure_space
 from shared.settings.ha_timeout import RECONNECT_MARGIN_S, TIMEOUT_S_MIN
 from tests.e2e.lab.marks import NIGHTLY_WITH_REAL_GUESTS
 from tests.e2e.sdk.transfers import attach, new_disk

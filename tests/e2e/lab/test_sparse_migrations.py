@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from bench.large_vms._sparse import write_data
-from host_agent.shell.images.qemu_img import run
+from shared.images.qemu_img import run
 from shared.protocol.messages import MigrateDomain
 from shared.protocol.storage import DiskConfig
 from tests.contract.hypervisors import config, on_lab_host, opened

@@ -13,15 +13,15 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.raw import RawLayout
-from host_agent.core.images.stored import StoredData
 from host_agent.shell.streams import server as streams
 from host_agent.shell.streams.server import StreamServer
 from host_agent.shell.streams.stream import ExportStream, Stream, TransferError
 from host_agent.shell.streams.vm_export import VmExportStream
 from host_agent.shell.transfers import pending_upload
 from host_agent.shell.transfers.upload_registry import UploadRegistry
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.raw import RawLayout
+from shared.images.formats.stored import StoredData
 from shared.protocol.messages import CommandFailed
 from shared.protocol.requests.transfer import ExpectUpload, TransferOpened
 from shared.tls.certificates import ensure_certificate

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 import uvloop
 
-from host_agent.shell.images.nbd import NbdImage, remove_stale_socket_directories
+from shared.images.nbd import NbdImage, remove_stale_socket_directories
 from tests.support.http import short_directory
 from tests.support.nats import RESPONSE_TIMEOUT_S, state_of
 from tests.support.pool import until
@@ -33,7 +33,7 @@ time.sleep(1000)
 READING = """
 import asyncio, sys
 from pathlib import Path
-from host_agent.shell.images.nbd import open_nbd_image
+from shared.images.nbd import open_nbd_image
 from host_agent.shell.ports.storage import ImageOptions
 async def read():
     options = {"driver": "raw", "file.driver": "file", "file.filename": sys.argv[1]}

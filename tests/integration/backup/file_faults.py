@@ -6,7 +6,7 @@ from typing import Final
 
 from hypothesis import strategies as st
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 
 KINDS: Final = ("flip", "overwrite", "zero", "truncate", "append", "delete", "swap", "copy", "link")
 

@@ -9,7 +9,7 @@ from typing import Final
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.support.backup_store import SIZE, Pattern, blocks_of, export_qcow2
 from vmpool.backup.store.checksums import write_manifest
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, Backup, Disk

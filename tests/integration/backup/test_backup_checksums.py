@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.shell.images import space_claims
+from shared.images import space_claims
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.support.backup_store import (
     SIZE,
     BackedUpVm,

@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
 from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.pool import until

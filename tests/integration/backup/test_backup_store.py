@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.images import nbd
+from shared.images import nbd
 from tests.support.backup_store import BackedUpVm, drop_block
 from vmpool.backup.errors import BackupError
 from vmpool.backup.file_restore.files import export_disks

@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.qcow2 import Qcow2Layout
-from host_agent.shell.images import space_claims
+from shared.images import space_claims
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.xenapi.enums import BackupCompression
 from tests.support.backup_store import (
     NOISE,

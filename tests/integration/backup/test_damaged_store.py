@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.xenapi.enums import BackupCompression
 from tests.integration.backup.file_faults import Fault, faults, inflict
 from tests.support.backup_store import NOISE, SIZE, BackedUpVm, backup_of, blocks_of

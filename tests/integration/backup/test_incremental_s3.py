@@ -19,7 +19,7 @@ from typing import Final
 import pytest
 from msgspec import structs
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from tests.integration.backup.s3_backups import VM, VmOnS3, send_clusters, stand_in_for_restic
 from tests.support.backup_store import SIZE, BackedUpVm, blocks_of, export_qcow2
 from tests.support.pool import until

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.images import qemu_img
-from host_agent.shell.images.space_claims import SpaceClaim
+from shared.images import qemu_img
+from shared.images.space_claims import SpaceClaim
 from shared.xenapi.enums import BackupCompression
 from shared.xenapi.errors import InternalError, SrBackendFailure, SrFull, XenApiError
 from tests.contract.storage.srs import needs_qemu

@@ -17,9 +17,9 @@ from typing import Any, Final, cast
 import pytest
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import BLOCK_BYTES
 from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.restore_points import SEQUENCE_MAX
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.process.files import temporary_path, write_atomically
 from shared.xenapi.enums import BackupCompression, SnapshotPurpose
 from tests.contract.storage.srs import needs_qemu

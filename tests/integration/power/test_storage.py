@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from host_agent.shell.images.chains import SR_MARKER, read_header
 from host_agent.shell.libvirt.adoption import _rename_disk
 from host_agent.shell.storage import iso_uploads
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.isos import open_library
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.images.chains import SR_MARKER, read_header
 from shared.protocol.requests.transfer import TransferOpened
 from shared.protocol.storage import DiskSpec, ImportDisk, StorageConfig
 from shared.storage.disk_images import QCOW2, RAW

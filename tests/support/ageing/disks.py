@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID, uuid4
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.vhd import VhdLayout
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.vhd import VhdLayout
 
 SECTOR: Final = 512
 BLOCK: Final = 64 << 10

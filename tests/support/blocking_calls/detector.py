@@ -91,7 +91,7 @@ def _track_submitter(module: object, name: str) -> None:
         line = f"{caller.f_code.co_filename.removeprefix(ROOT)}:{caller.f_lineno}"
 
         def call(*given: Any, **named: Any) -> Any:
-            _submitter.set(line if line.startswith("host_agent/") else "")
+            _submitter.set(line if line.startswith(("host_agent/", "shared/images/")) else "")
             return arguments[0](*given, **named)
 
         return await original(call, *arguments[1:], **options)

@@ -18,9 +18,9 @@ from itertools import groupby
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.shell.images.nbd import NbdImage, open_nbd_image
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.nbd import NbdImage, open_nbd_image
+from shared.images.options import ImageOptions
 from vmpool.backup.store.checked_disk import CheckedDisk
 from vmpool.backup.store.checksums import SEGMENT_BLOCKS, ChecksumTable, DamagedFile
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from host_agent.shell.qemu.accelerator import check_hardware_support
+from shared.hardware.accelerator import check_hardware_support
 from shared.process.programs import run_for_error
 from shared.untrusted.sandbox import MEMORY_BYTES_MAX
 from vmpool.backup.errors import BackupError

@@ -12,8 +12,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, NoReturn
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.options import ImageOptions
 from vmpool.backup.store.checksums import (
     BlockSet,
     ChecksumTable,

@@ -24,7 +24,7 @@ import msgspec
 from msgspec import Struct
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_hexdigest
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.process.files import open_private
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.description import DESCRIPTION, Backup

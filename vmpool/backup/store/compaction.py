@@ -24,8 +24,8 @@ from typing import Final
 
 import zstandard
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.process.files import fsync_path, rename_durably
 from vmpool.backup.store.checksums import (
     SEGMENT_BLOCKS,

@@ -22,7 +22,7 @@ from typing import IO, Final
 
 import zstandard
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.process.files import open_private
 from vmpool.backup.store.checksums import DamagedFile
 from vmpool.backup.store.file_io import spool_file

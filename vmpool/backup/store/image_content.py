@@ -12,11 +12,12 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange, FileRange
-from host_agent.shell.images.image_map import QEMU_IMAGES
-from host_agent.shell.images.nbd import PIECE_BYTES, BlockingNbdClient, NbdImage
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange, FileRange
+from shared.images.image_map import QEMU_IMAGES
+from shared.images.nbd import PIECE_BYTES, BlockingNbdClient, NbdImage
+from shared.images.options import ImageOptions
 from shared.storage.disk_locks import lock_error
 from shared.xenapi.chunks import HEAD, LAST
 from shared.xenapi.errors import SrBackendFailure

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.options import ImageOptions
 from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import DamagedFile, describe_error
@@ -219,10 +219,10 @@ def commit_to_backing(image: Path) -> None:
         "backing.detect-zeroes": "unmap",
     }
     # Imported here, because asyncio would slow down the start of other commands.
-    from host_agent.shell.images import qemu_img
-    from host_agent.shell.images.space_claims import SpaceRequest
-    from host_agent.shell.images.space_estimates import estimate_merge_bytes
-    from host_agent.shell.images.space_guard import guard_space
+    from shared.images import qemu_img
+    from shared.images.space_claims import SpaceRequest
+    from shared.images.space_estimates import estimate_merge_bytes
+    from shared.images.space_guard import guard_space
 
     async def commit() -> None:
         needed = await estimate_merge_bytes(image, below)
@@ -245,7 +245,7 @@ def _run_qemu_img(image: Path, *arguments: str, allowed_exit_code: str = "") -> 
     Raises:
         BackupError: qemu-img is not installed, or has failed.
     """
-    from host_agent.shell.images import qemu_img
+    from shared.images import qemu_img
 
     _execute(
         arguments[0],

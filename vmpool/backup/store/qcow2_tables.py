@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from vmpool.backup.store.checksums import SEGMENT_BLOCKS, BlockSet, DamagedFile, describe_error
 from vmpool.backup.store.file_io import open_regular
 

@@ -16,7 +16,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import IO, Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.xenapi.enums import BackupCompression
 from vmpool.backup.store.checksums import (
     SUM_BYTES,

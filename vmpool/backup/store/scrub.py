@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
-from host_agent.shell.images.space_claims import allocated_bytes
+from shared.images.space_claims import allocated_bytes
 from vmpool.backup.store.checksums import (
     BlockSet,
     ChecksumTable,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from host_agent.shell.images.space_claims import SpaceClaim, SpaceRequest, claim_space
+from shared.images.space_claims import SpaceClaim, SpaceRequest, claim_space
 from shared.xenapi.errors import SrFull
 from vmpool.backup.errors import BackupError
 from vmpool.client.errors import wrap_os_error

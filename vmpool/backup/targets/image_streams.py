@@ -19,7 +19,7 @@ from typing import Final
 
 from xxhash import xxh3_64
 
-from host_agent.core.images.blocks import BLOCK_BYTES
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.xenapi.chunks import HEAD, LAST
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import (

@@ -26,8 +26,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, gettempdir, mkdtemp
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.formats.blocks import BLOCK_BYTES
+from shared.images.options import ImageOptions
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checked_disk import CheckedDisk
 from vmpool.backup.store.checksums import SEGMENT_BLOCKS, ZERO_SEGMENT, ChecksumTable

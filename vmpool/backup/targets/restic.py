@@ -26,7 +26,7 @@ from typing import IO, Final, TypeVar
 import msgspec
 from msgspec import Struct
 
-from host_agent.shell.images.space_claims import measure_space
+from shared.images.space_claims import measure_space
 from shared.process.programs import die_with_parent, set_private_hostname
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.store.directory import Store, TargetBusy

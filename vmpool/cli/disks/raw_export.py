@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from host_agent.core.images.qcow2_delta import DeltaDecoder, Qcow2Delta
+from shared.images.formats.qcow2_delta import DeltaDecoder, Qcow2Delta
 from shared.storage.disk_images import QCOW2
 from vmpool.client.errors import OperationError
 from vmpool.client.pool_client import PoolClient

@@ -277,7 +277,7 @@ def _address_towards(other: str = "") -> str:
 
 
 def _warn_without_kvm(terminal: Terminal) -> None:
-    from host_agent.shell.qemu.accelerator import check_hardware_support
+    from shared.hardware.accelerator import check_hardware_support
 
     if emulation := check_hardware_support():
         text = f"Warning: {emulation.summary}. To fix this: {emulation.remedy}."

@@ -16,8 +16,8 @@ from tempfile import TemporaryDirectory, TemporaryFile
 from threading import Event, Thread
 from typing import Any, Final
 
-from host_agent.core.images.parts import FileRange, Part, coalesce_parts
-from host_agent.shell.images.nbd import PIECE_BYTES, BlockingNbdClient
+from shared.images.formats.parts import FileRange, Part, coalesce_parts
+from shared.images.nbd import PIECE_BYTES, BlockingNbdClient
 from vmpool.client.errors import OperationError
 from vmpool.importing.vmware.hardware import Disk
 from vmpool.importing.vmware.session import poll

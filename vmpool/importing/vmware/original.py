@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from pyVmomi import vim, vmodl
 
-from host_agent.core.images.blocks import Blocks
+from shared.images.formats.blocks import Blocks
 from vmpool.client.errors import OperationError
 from vmpool.client.progress import Notice
 from vmpool.importing.vmware.hardware import DEVICE, Disk, devices_of, disks_in

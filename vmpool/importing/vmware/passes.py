@@ -17,9 +17,9 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange, Part
-from host_agent.core.images.qcow2 import Qcow2Layout
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange, Part
+from shared.images.formats.qcow2 import Qcow2Layout
 from shared.storage.disk_images import QCOW2_DELTA, RAW
 from shared.xenapi.chunks import CHUNK_BYTES_MAX, CHUNKED, HEAD, LAST
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks

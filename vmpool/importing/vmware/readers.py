@@ -18,7 +18,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from pyVmomi import vim
 
-from host_agent.core.images.blocks import Blocks
+from shared.images.formats.blocks import Blocks
 from vmpool.client.errors import OperationError, wrap_os_error
 from vmpool.client.input_file import data_extents
 from vmpool.importing.vmware.hardware import Disk, disks_in

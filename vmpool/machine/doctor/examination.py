@@ -26,11 +26,11 @@ from host_agent.core.incoming_migration.calls import REFUSAL
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
 from host_agent.shell.networks.bridges import host_bridges
-from host_agent.shell.ports.storage import TLS_DIRECTORY
 from host_agent.shell.qemu.processes import guest_images
 from pool_master.config import MasterConfig, is_loopback
 from pool_master.shell.http.join_tokens import PORT
 from pool_master.shell.process.tls import configured_certificates
+from shared.images.options import TLS_DIRECTORY
 from shared.messaging.bus import BusUnavailable
 from shared.process.config import ConfigError
 from shared.process.programs import run_for_error

@@ -14,8 +14,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from host_agent.shell.images.space_claims import SYSTEM_RESERVE_BYTES
 from host_agent.shell.qemu.system_disk import INSTALLED_STATE_DIRECTORY
+from shared.images.space_claims import SYSTEM_RESERVE_BYTES
 from shared.process.programs import program_output
 from vmpool.machine.doctor.findings import Finding
 

@@ -24,10 +24,10 @@ from typing import Final
 
 import structlog
 
-from host_agent.shell.images.space_claims import measure_space
 from host_agent.shell.qemu.system_disk import SystemDisks
 from shared.alerts import catalog
 from shared.hardware.host_conditions import Failure
+from shared.images.space_claims import measure_space
 from shared.process.backoff import backoff_delay_s
 from shared.process.periodic_jobs import periodic
 from shared.storage.space_reserve import Space

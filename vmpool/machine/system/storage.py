@@ -13,9 +13,9 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
-from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.qemu.vtpm_store import read_small_file
 from host_agent.shell.storage.shares import DISK_MOUNT_OPTIONS, is_mounted, mount, unmount
+from shared.images.chains import SR_MARKER
 from shared.limits.names import is_share
 from shared.process.files import fsync_directory
 from shared.process.mounts import read_mounts

@@ -12,9 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, sr_full_error
 from host_agent.shell.simulated.storage import (
     SAVED_IMAGE_PREFIX,
     SR_SIZE,
@@ -25,6 +22,10 @@ from host_agent.shell.simulated.storage import (
     read_content,
 )
 from shared.hardware.host_conditions import Failure
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.formats.blocks import Blocks
+from shared.images.formats.stored import StoredData
+from shared.images.options import ImageOptions
 from shared.process.background import shield
 from shared.protocol.codec import decode, encode
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX

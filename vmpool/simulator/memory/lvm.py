@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from msgspec import structs
 
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
 from host_agent.shell.simulated.storage import (
     Faults,
     SimulatedDisk,
@@ -20,6 +20,8 @@ from host_agent.shell.simulated.storage import (
     read_chain,
     read_content,
 )
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
 from shared.protocol.codec import decode, encode
 from shared.protocol.storage import MergeImages
 from shared.storage.disk_images import RAW, Qcow2Header

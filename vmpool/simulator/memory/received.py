@@ -5,11 +5,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from host_agent.core.images.qcow2_delta import Qcow2Delta
-from host_agent.core.images.vhd import SECTOR, VHD_BLOCK, footer_uuid
 from host_agent.shell.ports.images import ReceivedImage
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.transfers.imported_images import Difference, parse_difference
+from shared.images.control import CommandControl
+from shared.images.formats.qcow2_delta import Qcow2Delta
+from shared.images.formats.vhd import SECTOR, VHD_BLOCK, footer_uuid
+from shared.images.options import ImageOptions
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.protocol.storage import ImportDisk
 from shared.storage.disk_images import QCOW2_DELTA

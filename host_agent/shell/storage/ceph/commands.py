@@ -22,8 +22,8 @@ from typing import IO, Any, Final
 import structlog
 
 from host_agent.core.domains.ceph_pools import ceph_config
-from host_agent.shell.images.qemu_img import tool_environment
-from host_agent.shell.ports.storage import CommandControl, sr_full_error
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.qemu_img import tool_environment
 from shared.process.background import start_process, wait_for_exit
 from shared.protocol.storage import StorageConfig
 from shared.untrusted.sandbox import start_sandboxed

@@ -22,10 +22,10 @@ from typing import Final
 
 import msgspec
 
-from host_agent.core.images.blocks import Blocks
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError, ignoring
 from host_agent.shell.storage.ceph.images import Snapshot, parent_in
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import Blocks
 from shared.storage.drivers.ceph import diff_timeout_s
 
 # A diff sends one small request for each object. Ceph's default is 10 at a time.

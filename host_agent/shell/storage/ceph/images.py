@@ -34,9 +34,11 @@ from host_agent.core.domains.ceph_pools import (
     is_disk_among,
     volume_size,
 )
-from host_agent.shell.ports.storage import CommandControl, validate_image_name, vdi_missing_error
+from host_agent.shell.ports.storage import vdi_missing_error
 from host_agent.shell.storage.ceph import rados_script
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError, ignoring
+from shared.images.chains import validate_image_name
+from shared.images.control import CommandControl
 from shared.network.progress import STORAGE_BYTES_PER_S_MIN
 from shared.protocol.storage import DiskObservation, DiskSpec
 from shared.xenapi.errors import SrBackendFailure, SrFull, VdiInUse

@@ -28,7 +28,7 @@ from typing import IO, Any, Final
 import structlog
 
 from host_agent.shell.ports.lvm import ActiveVolume, Group, GroupMetadata, Volume
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.process.background import start_process, wait_for_exit
 from shared.process.event_loop import loop_time
 from shared.process.files import read_direct

@@ -19,18 +19,8 @@ from typing import Final
 import structlog
 from msgspec.structs import replace
 
-from host_agent.shell.images.chains import CHAIN_LENGTH_MAX, safe_backing_name
-from host_agent.shell.images.qemu_img import ImageResolver, source_options
 from host_agent.shell.ports.lvm import GroupMetadata, Volume, VolumeImages
-from host_agent.shell.ports.storage import (
-    MARK_PREFIX,
-    STAMP_PREFIX,
-    BulkWrite,
-    CommandControl,
-    ImageOptions,
-    MergeWrite,
-    validate_image_name,
-)
+from host_agent.shell.ports.storage import MARK_PREFIX, STAMP_PREFIX, BulkWrite, MergeWrite
 from host_agent.shell.ports.without_block_lists import WithoutBlockLists
 from host_agent.shell.storage.lvm.attachment import (
     attach_group,
@@ -51,6 +41,10 @@ from host_agent.shell.storage.lvm.volume_groups import (
     round_up,
 )
 from host_agent.shell.storage.without_files import WithoutFiles
+from shared.images.chains import CHAIN_LENGTH_MAX, safe_backing_name, validate_image_name
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import ImageResolver, source_options
 from shared.limits.names import is_image_name
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.sr_generations import latest_stamp

@@ -6,16 +6,18 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from host_agent.shell.images.chains import resolve_chain
-from host_agent.shell.images.image_map import discard_content
 from host_agent.shell.images.offline_merges import (
     finish_live_merge,
     kill_tools_on_lease_expiry,
     merge_offline,
 )
-from host_agent.shell.images.qemu_img import chain_options, copy_into, run
-from host_agent.shell.ports.storage import CommandControl, ImageOptions, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
 from host_agent.shell.storage.bulk_writes import estimate_merge
+from shared.images.chains import resolve_chain
+from shared.images.control import CommandControl
+from shared.images.image_map import discard_content
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import chain_options, copy_into, run
 from shared.process.files import fsync_path
 from shared.process.threads import in_sr_thread, on_sr_file
 from shared.protocol.storage import MergeImages

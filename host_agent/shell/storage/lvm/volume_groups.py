@@ -36,8 +36,9 @@ from host_agent.shell.ports.lvm import (
     Volume,
 )
 from host_agent.shell.ports.sr_coordinator import SrCoordinator
-from host_agent.shell.ports.storage import CommandControl, sr_full_error, vdi_missing_error
+from host_agent.shell.ports.storage import vdi_missing_error
 from host_agent.shell.storage.local_coordinator import LocalCoordinator
+from shared.images.control import CommandControl, sr_full_error
 from shared.limits.names import is_image_name, is_store_name, validate
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.protocol.storage import StorageConfig

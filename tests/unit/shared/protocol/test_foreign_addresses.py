@@ -3,9 +3,9 @@
 import pytest
 
 from host_agent.core.domains.xml import domain_name
-from host_agent.shell.images.qemu_img import nbd_url_options
 from host_agent.shell.libvirt.migration import migration_parameters
 from host_agent.shell.libvirt.settings import migration_target
+from shared.images.qemu_img import nbd_url_options
 from shared.network import outbound
 from shared.protocol.address_policy import AddressPolicy
 from shared.protocol.foreign_addresses import pin_destination, pin_disk_url

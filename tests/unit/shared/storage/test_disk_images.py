@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as some
 
-from host_agent.shell.images.chains import safe_backing_name
+from shared.images.chains import safe_backing_name
 from shared.limits.names import is_image_name
 from shared.storage.disk_images import (
     ImageError,

@@ -12,10 +12,10 @@ from host_agent.shell.commands.live_snapshots import (
     SWITCH_TIMEOUT_S,
     snapshot_live,
 )
-from host_agent.shell.ports.storage import CommandControl
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
+from shared.images.control import CommandControl
 from shared.protocol.storage import DiskConfig, DiskSpec, SnapshotLiveDisks, StorageConfig
 from shared.storage.sr_types import LVM_HBA
 from shared.xenapi.errors import HostNotLive, SrBackendFailure, TaskCancelled

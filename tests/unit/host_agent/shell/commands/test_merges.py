@@ -11,10 +11,11 @@ from msgspec import structs
 
 from host_agent.shell.commands.merges import DELAY_S_MAX
 from host_agent.shell.ports.hypervisor import MergeDisk
-from host_agent.shell.ports.storage import Cancelled, CommandControl, MergeWrite
+from host_agent.shell.ports.storage import MergeWrite
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
+from shared.images.control import Cancelled, CommandControl
 from shared.protocol.messages import CommandFailed
 from shared.protocol.storage import DiskSpec, MergeImages, StorageConfig, StorageObservation
 from shared.storage.disk_names import boot_image

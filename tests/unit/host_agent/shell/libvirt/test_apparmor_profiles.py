@@ -15,7 +15,7 @@ from host_agent.shell.libvirt import apparmor
 from host_agent.shell.libvirt.disk_jobs import run_job
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.ports.hypervisor import MergeDisk
-from host_agent.shell.ports.storage import CommandControl
+from shared.images.control import CommandControl
 from shared.xenapi.errors import SrBackendFailure
 from tests.support.cleanups import next_report
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import anyio
 import pytest
 
-from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.libvirt.local_vtpms import LocalVtpms
 from host_agent.shell.ports.cleanups import Cleanups
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from host_agent.shell.storage.files import FileStorage
+from shared.images.chains import SR_MARKER
 from shared.protocol.storage import CopyVtpm, StorageConfig
 from shared.protocol.vtpm import ReadVtpm, WriteVtpm
 from shared.storage.sr_types import SrDriver

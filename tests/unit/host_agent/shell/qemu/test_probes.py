@@ -10,8 +10,9 @@ import pytest
 
 from host_agent.shell.libvirt import hypervisor as adapter
 from host_agent.shell.libvirt.settings import LibvirtSettings
-from host_agent.shell.qemu import accelerator, io_uring
-from host_agent.shell.qemu.accelerator import PROBE_TIMEOUT_S, select_accelerator
+from host_agent.shell.qemu import io_uring
+from shared.hardware import accelerator
+from shared.hardware.accelerator import PROBE_TIMEOUT_S, select_accelerator
 from shared.hardware.host_facts import KVM, TCG, Virtualization
 from shared.hardware.host_facts import AcceleratorReason as Reason
 

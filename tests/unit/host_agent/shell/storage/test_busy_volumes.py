@@ -6,11 +6,12 @@ from typing import Any, cast
 
 import pytest
 
-from host_agent.shell.ports.storage import CommandControl, ImageWrite
+from host_agent.shell.ports.storage import ImageWrite
 from host_agent.shell.storage.ceph.commands import Rbd, RbdError
 from host_agent.shell.storage.ceph.images import ImageInUse
 from host_agent.shell.storage.ceph.space import space_in
 from host_agent.shell.storage.volumes import BUSY_TIMEOUT_S, PoolStorage
+from shared.images.control import CommandControl
 from shared.protocol.storage import StorageConfig
 from shared.storage.space_reserve import Space
 from vmpool.simulator.world.virtual_time import virtual

@@ -3,8 +3,8 @@
 from typing import cast
 
 from host_agent.core.firmware.vtpm_slots import VOLUME_SIZE, latest_record, next_write
-from host_agent.shell.images.nbd import NbdImage
 from host_agent.shell.storage.ceph_vtpms import write_both_slots
+from shared.images.nbd import NbdImage
 
 
 class MemoryImage:

@@ -9,12 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from host_agent.shell.ports.cleanups import Cleanups
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
 from host_agent.shell.storage.shares import NfsMounts, unmount
 from host_agent.shell.transfers.disks import DiskTransfers
+from shared.images.control import CommandControl
+from shared.images.options import ImageOptions
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.messages import CommandSucceeded
 from shared.protocol.storage import DetachStorage, DiskSpec, ImportDisk, StorageConfig

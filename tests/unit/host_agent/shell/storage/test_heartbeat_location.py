@@ -2,10 +2,10 @@
 
 from pathlib import Path
 
-from host_agent.shell.images.chains import SR_MARKER
 from host_agent.shell.lease.storage_heartbeat import VolumeHeartbeatStore
 from host_agent.shell.storage.files import FileStorage
 from host_agent.shell.storage.heartbeat_location import HeartbeatLocation
+from shared.images.chains import SR_MARKER
 from shared.protocol.messages import HostDependencies
 from shared.protocol.sr_access import HEARTBEAT_VOLUME, HEARTBEAT_VOLUME_SIZE
 from shared.protocol.storage import StorageConfig

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from host_agent.shell.images.space_claims import allocated_bytes
+from shared.images.space_claims import allocated_bytes
 from shared.storage.space_reserve import Space
 from tests.support.facts import MIB
 from vmpool.machine.log_store.system_disk import BALLAST, BALLAST_FILES, Ballast

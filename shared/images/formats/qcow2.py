@@ -13,8 +13,8 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange, Part
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange, Part
 from shared.storage.disk_images import QCOW2, QCOW2_BACKING_FORMAT
 
 _CLUSTER: Final = BLOCK_BYTES

@@ -11,12 +11,12 @@ from typing import Final
 
 import msgspec
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks, Extent, add_extents
-from host_agent.core.images.stored import StoredData
-from host_agent.shell.images.nbd import NbdImage, open_nbd_image
-from host_agent.shell.images.qemu_img import stream_output
-from host_agent.shell.ports.images import OpenImage
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks, Extent, add_extents
+from shared.images.formats.stored import StoredData
+from shared.images.nbd import NbdImage, open_nbd_image
+from shared.images.options import ImageOptions, OpenImage
+from shared.images.qemu_img import stream_output
 
 _COMPARE_CHUNK_BYTES: Final = 1024**2
 # An export sends nothing during a comparison, and its client gives up after two hours.

@@ -11,7 +11,7 @@ import uuid
 from array import array
 from typing import Final
 
-from host_agent.core.images.vhd import TABLE_BYTES_MAX, Read
+from shared.images.formats.vhd import TABLE_BYTES_MAX, Read
 
 _MIB: Final = 1 << 20
 _CREATOR: Final = 8

@@ -19,9 +19,9 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Final, TypeVar
 
-from host_agent.core.images.parts import DiskRange, FileRange, Part, Zeros
-from host_agent.shell.images.qemu_img import format_arguments, pass_key, tool_environment
-from host_agent.shell.ports.storage import ImageOptions
+from shared.images.formats.parts import DiskRange, FileRange, Part, Zeros
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import format_arguments, pass_key, tool_environment
 from shared.process.background import shield, start_process, wait_for_exit
 from shared.process.threads import directories_of, in_sr_thread
 from shared.untrusted.sandbox import start_sandboxed

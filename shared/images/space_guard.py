@@ -11,9 +11,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Final
 
-from host_agent.shell.images.qemu_img import NO_SPACE
-from host_agent.shell.images.space_claims import SpaceClaim, SpaceRequest
-from host_agent.shell.ports.storage import Cancelled, CommandControl
+from shared.images.control import Cancelled, CommandControl
+from shared.images.qemu_img import NO_SPACE
+from shared.images.space_claims import SpaceClaim, SpaceRequest
 from shared.process.background import in_background
 from shared.process.threads import in_sr_thread
 from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError

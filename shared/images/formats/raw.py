@@ -2,8 +2,8 @@
 
 from collections.abc import Iterator
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.parts import DiskRange, Part, Zeros
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.parts import DiskRange, Part, Zeros
 
 
 class RawLayout:

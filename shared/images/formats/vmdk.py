@@ -12,7 +12,7 @@ from itertools import chain, starmap, zip_longest
 from operator import ne
 from typing import Final
 
-from host_agent.core.images.vhd import SECTOR, Read
+from shared.images.formats.vhd import SECTOR, Read
 
 _HEADER: Final = struct.Struct("<4sII4QI3Q")
 _HAS_COPY, _HAS_MARKERS = 1 << 1, 1 << 17

@@ -27,15 +27,8 @@ from tempfile import TemporaryFile
 from typing import Final, ParamSpec
 from urllib.parse import parse_qsl, urlsplit
 
-from host_agent.shell.ports.storage import (
-    CANCEL_POLL_INTERVAL_S,
-    KEY_ID,
-    TLS_ID,
-    TLS_OPTION,
-    CommandControl,
-    ImageOptions,
-    sr_full_error,
-)
+from shared.images.control import CANCEL_POLL_INTERVAL_S, CommandControl, sr_full_error
+from shared.images.options import KEY_ID, TLS_ID, TLS_OPTION, ImageOptions
 from shared.process.background import start_process, wait_for_exit
 from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.foreign_addresses import TLS_HOSTNAME

@@ -5,8 +5,8 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from host_agent.core.images.blocks import Extent
-from host_agent.core.images.parts import DiskRange, FileRange, Part, Zeros
+from shared.images.formats.blocks import Extent
+from shared.images.formats.parts import DiskRange, FileRange, Part, Zeros
 
 # Extents beyond this limit are read through QEMU. This many take 28 MiB of memory.
 EXTENTS_MAX: Final = 1_000_000

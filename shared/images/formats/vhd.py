@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks, runs_of
-from host_agent.core.images.parts import DiskRange, Part
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks, runs_of
+from shared.images.formats.parts import DiskRange, Part
 
 SECTOR: Final = 512
 VHD_BLOCK: Final = 2 * 1024 * 1024

@@ -13,11 +13,12 @@ from contextlib import aclosing
 from pathlib import Path
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Extent
-from host_agent.shell.images.chains import open_image, read_header
-from host_agent.shell.images.image_map import list_extents
-from host_agent.shell.images.qemu_img import file_driver
-from host_agent.shell.ports.storage import CommandControl, ImageOptions
+from shared.images.chains import open_image, read_header
+from shared.images.control import CommandControl
+from shared.images.formats.blocks import BLOCK_BYTES, Extent
+from shared.images.image_map import list_extents
+from shared.images.options import ImageOptions
+from shared.images.qemu_img import file_driver
 from shared.process.threads import in_sr_thread, on_sr_file
 from shared.storage.disk_images import RAW
 

@@ -6,8 +6,8 @@ from collections.abc import Callable
 
 import pytest
 
-from host_agent.core.images.vhd import VHD_BLOCK, Read, check_vhd
-from host_agent.core.images.vmdk import check_vmdk
+from shared.images.formats.vhd import VHD_BLOCK, Read, check_vhd
+from shared.images.formats.vmdk import check_vmdk
 from tests.support.clients.xen_orchestra import vhd_of
 from vmpool.cli.disks.vmdk import GRAIN_BYTES, VmdkWriter
 

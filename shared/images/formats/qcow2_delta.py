@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import Final
 
-from host_agent.core.images.blocks import BLOCK_BYTES, Blocks
-from host_agent.core.images.qcow2 import HEADER, IDENTITY, IDENTITY_EXTENSION
-from host_agent.core.images.vhd import Read
+from shared.images.formats.blocks import BLOCK_BYTES, Blocks
+from shared.images.formats.qcow2 import HEADER, IDENTITY, IDENTITY_EXTENSION
+from shared.images.formats.vhd import Read
 from shared.storage.disk_images import QCOW2, qcow2_extension, read_qcow2_header
 
 _CLUSTER: Final = BLOCK_BYTES

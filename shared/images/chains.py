@@ -18,8 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from host_agent.shell.ports.storage import validate_image_name
-from shared.limits.names import is_image_name
+from shared.limits.names import ImageName, is_image_name
 from shared.storage.disk_images import RAW, ImageError, Qcow2Header, read_qcow2_header
 from shared.xenapi.errors import SrBackendFailure, UnsafeImage
 
@@ -143,3 +142,14 @@ def remaining_images(images: Sequence[Path], deleted: Sequence[str] = ()) -> lis
         elif read_header(remaining[-1]).below not in {"", *(x.name for x in images[number:])}:
             raise FileNotFoundError(errno.ENOENT, "an image of the disk is missing", str(image))
     return remaining
+
+
+def validate_image_name(location: str) -> ImageName:
+    """Return `location` as a validated name of a disk's file or volume.
+
+    Raises:
+        SrBackendFailure: the name is invalid, and could point outside the SR.
+    """
+    if not is_image_name(location):
+        raise SrBackendFailure("", "", f"{location} is not a valid disk name")
+    return location
