@@ -85,6 +85,7 @@ readonly TEST_PACKAGES=(
     "xz-utils command -v xz"
     "util-linux-extra command -v pivot_root"
     "groff-base command -v groff"
+    "shellcheck command -v shellcheck"
     "libvirt-daemon-lock command -v virtlockd"
     "qemu-system-modules-spice compgen -G '/usr/lib/*/qemu/hw-display-qxl.so'" # since Debian 13
 )
