@@ -3,12 +3,12 @@
 Disk contents are transferred by `transfers.py`, which is slow to import.
 """
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Final
 
 from pool_master.core.schema.default_records import disk_record
+from shared.process.retry import retry
 from vmpool.client.api import VmRecord, api
 from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
@@ -172,18 +172,16 @@ def ensure_destroyed(call: Callable[[str, str], object], class_name: str, ref: s
     Raises:
         ApiError: The pool has refused the deletion, or the deletion has failed.
     """
-    deadline = time.monotonic() + DELETION_TIMEOUT_S
     with ignore_deleted(ref):
-        while True:
-            try:
-                call(f"{class_name}.destroy", ref)
-            except ApiError as error:
-                if not _is_being_deleted(error) or time.monotonic() > deadline:
-                    raise
-                time.sleep(POLL_INTERVAL_S)
-            else:
-                return
+        retry(
+            lambda: call(f"{class_name}.destroy", ref),
+            (ApiError,),
+            timeout_s=DELETION_TIMEOUT_S,
+            delay_s=POLL_INTERVAL_S,
+            on_error=_raise_unless_being_deleted,
+        )
 
 
-def _is_being_deleted(error: ApiError) -> bool:
-    return error.code == "OTHER_OPERATION_IN_PROGRESS" and error.description[3:4] == ["destroy"]
+def _raise_unless_being_deleted(error: ApiError) -> None:
+    if error.code != "OTHER_OPERATION_IN_PROGRESS" or error.description[3:4] != ["destroy"]:
+        raise error

@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable, Container, Mapping
 from typing import Any, Final, TypeVar
 
+from shared.process.retry import retry
 from shared.settings.ha_timeout import TIMEOUT_S_MAX
 from vmpool.client.errors import ApiError, OperationError, Unreachable, is_leader_unavailable
 from vmpool.client.pool_client import (
@@ -54,17 +55,13 @@ def retry_on_leader_change(
 
 def _wait_for_leader(client: PoolClient) -> None:
     """Reconnect until a call succeeds. Raise the last error after LEADER_WAIT_TIMEOUT_S."""
-    deadline = time.monotonic() + LEADER_WAIT_TIMEOUT_S
-    while True:
-        try:
-            client.disconnect()
-            client.call("pool.get_all")
-        except (ApiError, Unreachable):
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(LEADER_RETRY_DELAY_S)
-        else:
-            return
+
+    def reconnect() -> None:
+        client.disconnect()
+        client.call("pool.get_all")
+
+    errors = (ApiError, Unreachable)
+    retry(reconnect, errors, timeout_s=LEADER_WAIT_TIMEOUT_S, delay_s=LEADER_RETRY_DELAY_S)
 
 
 def retry_until_success(
@@ -78,17 +75,23 @@ def retry_until_success(
         ApiError: The pool returned the error `final_code`, which is not retried.
         OperationError: The timeout expired. The message includes the last error.
     """
-    deadline = time.monotonic() + timeout_s
-    while True:
-        try:
-            with open_client(target) as client:
-                return operation(client)
-        except (OperationError, ApiError, Unreachable) as error:
-            if isinstance(error, ApiError) and error.code == final_code:
-                raise
-            if time.monotonic() > deadline:
-                raise OperationError(f"timed out after {timeout_s:.0f} s: {error}") from error
-        time.sleep(POLL_INTERVAL_S)
+    errors = (OperationError, ApiError, Unreachable)
+
+    def attempt() -> T:
+        with open_client(target) as client:
+            return operation(client)
+
+    def raise_if_final(error: Exception) -> None:
+        if isinstance(error, ApiError) and error.code == final_code:
+            raise error
+
+    try:
+        return retry(
+            attempt, errors, timeout_s=timeout_s, delay_s=POLL_INTERVAL_S, on_error=raise_if_final
+        )
+    except errors as error:
+        raise_if_final(error)
+        raise OperationError(f"timed out after {timeout_s:.0f} s: {error}") from error
 
 
 def transfer_leadership(client: PoolClient, notify: Callable[[str], object], to: str = "") -> None:

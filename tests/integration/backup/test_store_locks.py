@@ -12,8 +12,9 @@ from typing import Final
 
 import pytest
 
+from shared.process import retry
 from vmpool.backup.errors import BackupError, BackupNotFound
-from vmpool.backup.store import directory, locks
+from vmpool.backup.store import directory
 from vmpool.backup.store.directory import HELPER_VM_STOP_TIMEOUT_S, Store, TargetBusy
 from vmpool.backup.store.locks import LOCK_TIMEOUT_S, wait_for_lock
 
@@ -42,7 +43,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (directory, locks):
+    for module in (directory, retry):
         time = SimpleNamespace(monotonic=lambda: 1_000.0 + clock.now, sleep=clock.sleep)
         monkeypatch.setattr(module, "time", time)
     return clock

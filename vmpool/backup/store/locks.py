@@ -3,11 +3,11 @@
 The locks themselves never block (see directory.py), so a waiting process retries until a timeout.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final, TypeVar
 
+from shared.process.retry import retry
 from vmpool.backup.store.directory import TargetBusy
 
 T = TypeVar("T")
@@ -23,14 +23,7 @@ def retry_while_busy(attempt: Callable[[], T]) -> T:
     Raises:
         TargetBusy: The target is still locked after LOCK_TIMEOUT_S.
     """
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
-    while True:
-        try:
-            return attempt()
-        except TargetBusy:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(RETRY_DELAY_S)
+    return retry(attempt, (TargetBusy,), timeout_s=LOCK_TIMEOUT_S, delay_s=RETRY_DELAY_S)
 
 
 @contextmanager

@@ -28,6 +28,7 @@ from msgspec import Struct
 
 from shared.images.space_claims import measure_space
 from shared.process.programs import die_with_parent, set_private_hostname
+from shared.process.retry import retry
 from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
@@ -219,15 +220,13 @@ def run_restic(
 
 def retry_while_locked(repository: str, attempt: Callable[[], T]) -> T:
     """Return the result of `attempt`, retrying for up to LOCK_TIMEOUT_S if it raises TargetBusy."""
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
-    while True:
-        try:
-            return attempt()
-        except TargetBusy:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(LOCK_RETRY_DELAY_S)
-        remove_stale_locks(repository)
+    return retry(
+        attempt,
+        (TargetBusy,),
+        timeout_s=LOCK_TIMEOUT_S,
+        delay_s=LOCK_RETRY_DELAY_S,
+        on_error=lambda _error: remove_stale_locks(repository),
+    )
 
 
 def remove_stale_locks(repository: str) -> None:

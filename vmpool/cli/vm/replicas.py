@@ -12,6 +12,7 @@ from typing import Annotated, Final
 import typer
 from rich.text import Text
 
+from shared.schedules.durations import parse_duration
 from vmpool.cli.vm.actions import show_state
 from vmpool.cli.vm.replication_edits import (
     ANYWHERE,
@@ -48,7 +49,6 @@ _EVERY_HELP: Final = (
     "new replication is 0, which creates only one replica. After each replica, a guest with "
     "scattered writes on a large disk is temporarily slower."
 )
-_UNIT_SECONDS: Final = {"s": 1, "m": 60, "h": 3_600}
 
 
 def replicas_of(client: PoolClient, vm: str) -> list[SnapshotRecord]:
@@ -168,10 +168,10 @@ def _parse_seconds(option: str, text: str | None) -> int | None:
         return None
     if text in {"", "0"}:
         return 0
-    number, unit = text[:-1], _UNIT_SECONDS.get(text[-1], 0)
-    if not (number.isdecimal() and int(number) and unit):
+    seconds = round(parse_duration(text) or 0)
+    if not seconds:
         raise UsageError(f"invalid {option} {text}: expected a duration such as 30s, 5m or 1h")
-    return int(number) * unit
+    return seconds
 
 
 ToOption = Annotated[

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 from typing import Final
 
 from pool_master.core.schema.units import format_size
+from shared.schedules.durations import parse_duration
 from vmpool.client.errors import UsageError
 
 __all__ = ["format_size", "format_span", "parse_capacity", "parse_size", "parse_time"]
@@ -27,8 +28,6 @@ _UNITS: Final = {
     "tb": 10**12,
 }
 _SIZE: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*")
-_SPAN: Final = re.compile(r"(\d+(?:\.\d+)?)\s*([smhdw])")
-_SPAN_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
 def parse_size(text: str) -> int:
@@ -78,8 +77,8 @@ def parse_time(text: str, now: datetime) -> datetime:
         UsageError: The text has neither form.
     """
     try:
-        if span := _SPAN.fullmatch(text.strip()):
-            return now - timedelta(seconds=float(span[1]) * _SPAN_S[span[2]])
+        if (seconds := parse_duration(text)) is not None:
+            return now - timedelta(seconds=seconds)
         return datetime.fromisoformat(text.strip()).astimezone(UTC)
     except (ValueError, OverflowError) as error:
         raise UsageError(
@@ -97,4 +96,4 @@ def parse_deadline(text: str, now: datetime) -> datetime:
         UsageError: The text has neither form.
     """
     moment = parse_time(text, now)
-    return now + (now - moment) if _SPAN.fullmatch(text.strip()) else moment
+    return moment if parse_duration(text) is None else now + (now - moment)

@@ -22,6 +22,7 @@ from typing import Any, Final
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from pool_master.core.state.pool_record import NATS_SERVERS_KEY
 from shared.process.periodic_jobs import periodic
+from shared.process.retry import retry
 from shared.xenapi.jobs import RemovalJob
 from vmpool.client.errors import (
     ApiError,
@@ -295,16 +296,15 @@ class MachineRemoval:
         ApiError are retried. The loss of the leader or a cancellation of the job raises an error
         immediately.
         """
-        deadline = time.monotonic() + timeout_s
-        while True:
-            try:
-                return action()
-            except (OperationError, ApiError) as error:
-                if is_leader_unavailable(error) or time.monotonic() > deadline:
-                    raise
+
+        def on_error(error: ClientError) -> None:
+            if is_leader_unavailable(error):
+                raise error
             self._report(f"waiting until {until}")
             self._assert_not_cancelled()
-            time.sleep(POLL_INTERVAL_S)
+
+        errors = (OperationError, ApiError)
+        retry(action, errors, timeout_s=timeout_s, delay_s=POLL_INTERVAL_S, on_error=on_error)
 
     def _advance(self, progress: float) -> None:
         """Raise the progress, but never lower it below the value from a previous leader.

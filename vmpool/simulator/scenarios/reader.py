@@ -15,6 +15,7 @@ from typing import Any, Final
 from pool_master.core.api.classes import CLASS_BY_NAME, method_table
 from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import ApiMethod, Qualifier
+from shared.schedules.durations import parse_duration
 from vmpool.simulator.faults.verbs import Action
 from vmpool.simulator.runs.incident import Incident
 from vmpool.simulator.scenarios.actions import ALL_FAULTS, POWER_CUT, ROLES, VERBS
@@ -36,7 +37,6 @@ ACTION_KEYS: Final[tuple[str, ...]] = ("do", "end", "call", "settle")
 WITH_DO: Final = ("lasts",)
 WITH_CALL: Final = ("with", "fails", "gives", "as", "client", "later")
 STEP_KEYS: Final = (*TIMES, *ACTION_KEYS, *WITH_DO, *WITH_CALL)
-UNITS: Final = {"s": 1.0, "m": 60.0, "h": 3600.0}
 HOSTS: Final = range(1, 65)
 MASTERS: Final = range(1, 10)
 # The XenAPI class of each kind of object with fields, and the additional fields that only scenarios
@@ -395,10 +395,8 @@ def _parse_duration(value: Any, location: str) -> float:
     Raises:
         _Invalid: the value is not a non-negative number followed by a unit.
     """
-    if isinstance(value, str) and value and value[-1] in UNITS:
-        number = _parse_number(value[:-1])
-        if number is not None and number >= 0:
-            return number * UNITS[value[-1]]
+    if isinstance(value, str) and (seconds := parse_duration(value)) is not None:
+        return seconds
     raise _Invalid(location, f"{value!r} is not a duration", ['"5s"', '"0.5s"', '"2m"', '"1h"'])
 
 
