@@ -117,7 +117,7 @@ check-tag:
 # Writes requirements/*.txt from pyproject.toml. UPGRADE lists the packages to upgrade, or is "all".
 lock:
 	@deploy/setup.sh --to-run
-	@$(PYTHON) -m deploy.dependencies.lock $(UPGRADE)
+	@$(PYTHON) -m deploy.package.lock $(UPGRADE)
 
 # Pins Debian testing's current version of nats-server in deploy/dependencies/nats-server.json.
 pin-nats-server:

@@ -60,3 +60,11 @@ def test_the_wheel_installs_five_top_level_packages() -> None:
     packages = {path.parent.name for path in ROOT.glob("*/__init__.py")}
     included = {name for name in packages if any(fnmatch(name, each) for each in patterns)}
     assert included == {"deploy", "host_agent", "pool_master", "shared", "vmpool"}
+
+
+def test_the_wheel_omits_the_release_tools() -> None:
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+    patterns = project["tool"]["setuptools"]["packages"]["find"]["exclude"]
+    packages = {f"deploy.{path.parent.name}" for path in ROOT.glob("deploy/*/__init__.py")}
+    included = {name for name in packages if not any(fnmatch(name, each) for each in patterns)}
+    assert included == {"deploy.dependencies", "deploy.lab"}

@@ -1,4 +1,4 @@
-"""Generates the lock files, and downloads Debian's nats-server.
+"""Downloads Debian's nats-server.
 
 See docs/how-to/update-dependencies.md.
 """

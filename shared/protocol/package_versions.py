@@ -8,26 +8,22 @@ are no other suffixes, because Python and dpkg would order them differently.
 import re
 from typing import Final
 
-# The suffixes in ascending order. A release has none.
-_STAGES: Final = ("dev", "rc", "")
-_VERSION: Final = re.compile(r"(?P<release>[0-9.]*?)(?:\.?(?P<stage>dev|rc)(?P<number>[0-9]+))?")
-# Clients and hosts supply versions, and `int` refuses a very long number.
-_CHARACTERS_MAX: Final = 100
+from packaging.version import Version
+
+_OLDEST: Final = Version("0.dev0")
 
 
-def version_key(version: str) -> tuple[list[int], int, int]:
+def version_key(version: str) -> Version:
     """Return the sort key of a version. A text that is not a version sorts before all versions."""
-    found = _VERSION.fullmatch(version)
-    if found is None or len(version) > _CHARACTERS_MAX:
-        return [], 0, 0
-    release = [int(number) for number in found["release"].split(".") if number]
-    return release, _STAGES.index(found["stage"] or ""), int(found["number"] or 0)
+    try:
+        return Version(version)
+    except ValueError:  # `int` raises it for a very long number.
+        return _OLDEST
 
 
 def is_prerelease(version: str) -> bool:
     """Return whether a version is a development version or a release candidate."""
-    found = _VERSION.fullmatch(version)
-    return bool(found and found["stage"])
+    return (key := version_key(version)) != _OLDEST and key.is_prerelease
 
 
 def to_debian_version(version: str) -> str:

@@ -9,8 +9,8 @@ import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from deploy.dependencies.lock import LOCK_DIRECTORY, list_pins
 from deploy.package.fresh import build_in_clone, fresh_clone
+from deploy.package.lock import LOCK_DIRECTORY, list_pins
 from deploy.package.rootfs import run
 from deploy.package.sbom import assert_releasable
 from deploy.package.signing import signing_key

@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from deploy.dependencies.lock import ROOT
+from deploy.package.lock import ROOT
 from shared.process.programs import run_program
 
 # Each test creates a virtual environment from the package registries.

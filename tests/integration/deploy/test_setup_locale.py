@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from deploy.dependencies.lock import ROOT
+from deploy.package.lock import ROOT
 from shared.process.programs import program_output
 from tests.support.fake_programs import fake_program
 

@@ -12,7 +12,7 @@ from tests.golden.releases import recorded_releases
 
 
 def _later_release(steps: int) -> str:
-    (*series, patch), _, _ = version_key(installed_version())
+    *series, patch = version_key(installed_version()).release
     return ".".join(map(str, (*series, patch + steps)))
 
 

@@ -10,7 +10,10 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from deploy.dependencies import nats_server
-from deploy.dependencies.lock import (
+from deploy.dependencies.nats_server import ARCHITECTURES
+from deploy.lab.preflight import LabFailed
+from deploy.package import sbom
+from deploy.package.lock import (
     LOCK_DIRECTORY,
     PYTHONS,
     ROOT,
@@ -18,9 +21,6 @@ from deploy.dependencies.lock import (
     list_pins,
     read_inputs,
 )
-from deploy.dependencies.nats_server import ARCHITECTURES
-from deploy.lab.preflight import LabFailed
-from deploy.package import sbom
 from pool_master.shell.process.nats_server import is_supported, parse_version
 
 INPUTS: Final = read_inputs()

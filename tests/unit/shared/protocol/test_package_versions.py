@@ -21,7 +21,12 @@ ASCENDING: Final = (
 )
 
 
-@pytest.mark.parametrize(("older", "newer"), [*pairwise(("", *ASCENDING)), ("unknown", "0.0.1")])
+@pytest.mark.parametrize("text", ["", "unknown", pytest.param("9" * 5_000, id="long")])
+def test_any_other_text_is_older_than_all_versions(text: str) -> None:
+    assert version_key(text) < version_key("0.0.1.dev0")
+
+
+@pytest.mark.parametrize(("older", "newer"), [*pairwise(ASCENDING)])
 def test_a_prerelease_is_older_than_its_release(older: str, newer: str) -> None:
     assert version_key(older) < version_key(newer)
 
