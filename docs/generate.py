@@ -26,6 +26,7 @@ from deploy.release_check.steps import STEPS
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
 from docs.operations import operation_parts
+from docs.python_types import python_types
 from host_agent.config import AgentConfig
 from host_agent.shell.ports.metrics import Metrics as AgentMetrics
 from pool_master.config import MasterConfig
@@ -128,7 +129,7 @@ def pages() -> dict[Path, str]:
         AgentConfig, host_agent.config.ENVIRONMENT_PREFIX, AGENT_EXAMPLE
     )
     files[Path("deploy/nats/nats.conf")] = _nats_example()
-    return files
+    return files | python_types()
 
 
 def main() -> None:

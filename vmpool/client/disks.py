@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 from pool_master.core.schema.default_records import disk_record
 from shared.process.retry import retry
-from vmpool.client.api import VmRecord, api
+from vmpool.client.api import api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import ApiError, ignore_deleted, undo_on_error
 from vmpool.client.pool_client import NULL, PoolClient
 

@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Final
 
 from shared.xenapi.vm_keys import STANDS_FOR, network_identity
-from vmpool.client.api import NetworkRecord
+from vmpool.client.api_records import NetworkRecord
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.pool_client import NULL, PoolClient

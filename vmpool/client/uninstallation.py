@@ -1,6 +1,6 @@
 """Deletes a VM with its snapshots and disks, which the pool selects (I53).
 
-Jobs use `destroy_with_disks` instead, because they may talk to a pool of release 0.2.0.
+Jobs use `destroy_with_disks` instead. It keeps a VM whose disk remains, so the next run retries.
 
 See docs/design/api.md#whole-vms-in-one-call.
 """

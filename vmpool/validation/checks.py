@@ -8,15 +8,18 @@ fails by raising `CheckFailed`, any other `ClientError` or an `OSError`, and is 
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from pool_master.core.rules.formatting import join_truncated
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.validation import Area
-from vmpool.client.api import Api, api, task_api
+from vmpool.client.api import api, task_api
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress, Progress
+
+if TYPE_CHECKING:
+    from vmpool.client.api_methods import Api
 
 T = TypeVar("T")
 
@@ -64,12 +67,12 @@ class Context:
     cleanups: list[Callable[[PoolClient], object]] = field(default_factory=list)
 
     @property
-    def api(self) -> Api:
+    def api(self) -> "Api":
         """The API, for calls that the master answers alone."""
         return api(self.client)
 
     @property
-    def tasks(self) -> Api:
+    def tasks(self) -> "Api":
         """The API, for operations that hosts execute. The runner can cancel their tasks."""
         return task_api(self.client, self.progress, "Validation")
 

@@ -7,7 +7,7 @@ from typing import Final
 from pool_master.core.schema.default_records import PLAIN_VBD
 from shared.hardware.host_facts import KVM, UNCONFINED
 from shared.xenapi.validation import Area
-from vmpool.client.api import NewNetwork, api
+from vmpool.client.api import Fields, api
 from vmpool.client.disks import create_disk
 from vmpool.client.lookup import GRAPHICAL_CONSOLE, consoles_of
 from vmpool.validation.checks import Check, CheckFailed, CheckSkipped, Context, Series, sentence
@@ -137,7 +137,7 @@ class _HostSteps:
 
 
 def _create_isolated_network(context: Context) -> str:
-    record: NewNetwork = {
+    record: Fields = {
         "name_label": "validation",
         "name_description": "Temporary isolated network of a validation",
         "MTU": 1500,

@@ -52,7 +52,8 @@ from vmpool.backup.targets.target import BackupTarget, resolve_target
 from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import AlertingBatch, create_alert
-from vmpool.client.api import VmRecord, api
+from vmpool.client.api import api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import ClientError, OperationError, Unreachable, wrap_os_error
 from vmpool.client.exit_codes import EXIT_UNREACHABLE
 from vmpool.client.http_proxy import fetch_proxy

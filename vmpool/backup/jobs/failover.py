@@ -19,7 +19,8 @@ from vmpool.backup.restore.verify import BootCriteria
 from vmpool.backup.site.failover import open_failover
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import describe_error
-from vmpool.client.api import VmRecord, api, task_api
+from vmpool.client.api import api, task_api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import ClientError, Interrupted
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress

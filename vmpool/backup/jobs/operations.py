@@ -20,7 +20,8 @@ from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.run import copy_vm
 from vmpool.client.alerts import AlertingBatch, create_alert
-from vmpool.client.api import VmRecord, api
+from vmpool.client.api import api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import NotFound, OperationError, wrap_os_error
 from vmpool.client.lookup import find
 from vmpool.client.output.sizes import format_size

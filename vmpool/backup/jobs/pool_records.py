@@ -42,7 +42,9 @@ from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
 from vmpool.client.alerts import create_alert
-from vmpool.client.api import VmBackupRecord, api
+from vmpool.client.api import api
+from vmpool.client.api_records import BackupState as StateName
+from vmpool.client.api_records import VmBackupRecord
 from vmpool.client.errors import ApiError, is_leader_unavailable
 from vmpool.client.lookup import backup_owner_id
 from vmpool.client.output.dates import to_iso_date
@@ -54,7 +56,15 @@ ALERTS_MAX: Final = 20
 # Less than a day, so that each run of a daily schedule repeats an alert.
 REPEAT_INTERVAL: Final = timedelta(hours=20)
 _EMPTY_RECORD: Final = VmBackupRecord(
-    VM_uuid="", schedule="", name_label="", backups={}, details={}
+    uuid="",
+    VM_uuid="",
+    schedule="",
+    name_label="",
+    backups={},
+    details={},
+    scrubbed="",
+    scrub_due="",
+    VM_destroyed=False,
 )
 
 
@@ -202,12 +212,12 @@ class PoolRecords:
         ]
         old = restore_points_of(record)
         points = _complete_points(points, listing.items, old, owner)
-        states = {item.made: _boot_state(item) for item in listing.items}
+        tested = {item.made: _boot_state(item) for item in listing.items}
         known = [*old, *points]
-        missing = [x for x in old if x.made not in states and not _may_disappear(x, known)]
+        missing = [x for x in old if x.made not in tested and not _may_disappear(x, known)]
         points += _hidden_points(vm, missing, listing.strays)
-        states = {
-            point.made: states.get(point.made, BackupState.UNTESTED.value) for point in points
+        states: dict[str, StateName] = {
+            x.made: tested.get(x.made, BackupState.UNTESTED).value for x in points
         }
         details = {point.made: point.details for point in points}
         is_current = (states, details) == _content(record) and name == record["name_label"]
@@ -334,13 +344,11 @@ def _complete_points(
     return sorted(completed, key=lambda point: point.order)
 
 
-def _boot_state(item: Item) -> str:
-    """Return an item's `BackupState` value: the result of its latest boot test, if any."""
+def _boot_state(item: Item) -> BackupState:
+    """Return the result of an item's latest boot test, if any."""
     if item.backup and item.backup.passed_test:
-        return BackupState.BOOTED.value
-    return (
-        BackupState.FAILED if item.backup and item.backup.failed else BackupState.UNTESTED
-    ).value
+        return BackupState.BOOTED
+    return BackupState.FAILED if item.backup and item.backup.failed else BackupState.UNTESTED
 
 
 def report_problems(client: PoolClient, problems: Iterable[Problem]) -> None:
@@ -382,7 +390,7 @@ def _report_daily(client: PoolClient, alert_type: AlertType, alerts: Sequence[_A
     now = datetime.now(UTC)
     earliest, latest = (now - REPEAT_INTERVAL).isoformat(), (now + REPEAT_INTERVAL).isoformat()
     raised = api(client).message.get_all_records_where(f'field "name" = "{alert_type}"').values()
-    active = (x for x in raised if x["status"] == AlertStatus.ACTIVE)
+    active = (x for x in raised if x["status"] == AlertStatus.ACTIVE.value)
     recent = [x for x in active if earliest < to_iso_date(x["timestamp"]) < latest]
     known = {key for x in recent for key in (x["about"], x["body"])}
     due = [x for x in alerts if (x.about or x.text) not in known]

@@ -24,7 +24,7 @@ from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.store.description import Backup, PassedBootTest
 from vmpool.backup.store.directory import Store
-from vmpool.client.api import NewNetwork, api, task_api
+from vmpool.client.api import Fields, api, task_api
 from vmpool.client.disks import destroy_with_disks
 from vmpool.client.errors import ApiError, OperationError, is_leader_unavailable
 from vmpool.client.lookup import TEXT_CONSOLE, consoles_of
@@ -142,7 +142,7 @@ def create_isolated_network(client: PoolClient, job: OwningJob) -> str:
 
     The network belongs to `job`, for `remove_job_objects`.
     """
-    record: NewNetwork = {
+    record: Fields = {
         "name_label": "backup check",
         "name_description": "Temporary isolated network for a boot test",
         "MTU": 1500,

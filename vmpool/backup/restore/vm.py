@@ -27,7 +27,8 @@ from vmpool.backup.store.description import Backup, Disk
 from vmpool.backup.store.directory import Store
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.client.alerts import create_alert
-from vmpool.client.api import Fields, ImportMode, StringMap, api
+from vmpool.client.api import Fields, StringMap, api
+from vmpool.client.api_records import ImportMode
 from vmpool.client.disks import create_disk, provisional_disk, restore_tpm
 from vmpool.client.errors import ApiError, ClientError
 from vmpool.client.interfaces import disconnect_vifs

@@ -39,7 +39,8 @@ from vmpool.backup.site.replication import (
 )
 from vmpool.backup.transfer.snapshots import disks_by_device
 from vmpool.client.alerts import create_alert
-from vmpool.client.api import VmRecord, api, task_api
+from vmpool.client.api import api, task_api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import Unreachable
 from vmpool.client.job_queue import list_jobs
 from vmpool.client.lookup import find_by_uuid

@@ -52,7 +52,8 @@ from vmpool.backup.transfer.snapshots import (
     json_fields,
     working_snapshot_of,
 )
-from vmpool.client.api import StringMap, VifRecord, VmRecord, api
+from vmpool.client.api import Fields, StringMap, api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.disks import SnapshotRecord, restore_tpm, snapshots_of
 from vmpool.client.errors import ApiError
 from vmpool.client.interfaces import matching_network
@@ -435,7 +436,7 @@ class SiteReplicator:
         Remote VIFs that differ, or that the snapshot lacks, are destroyed. Exemptions from the
         frame filter are not copied.
         """
-        replica, missing_vifs = self._replica, dict[str, VifRecord]()
+        replica, missing_vifs = self._replica, dict[str, Fields]()
         for vif in self._snapshot.vifs:
             old = self._snapshot.networks[vif["network"]]
             network = matching_network(self.remote, old, f"pool {self.remote_name}")
@@ -449,8 +450,8 @@ class SiteReplicator:
                 del missing_vifs[vif["device"]]
             else:
                 api(self.remote).VIF.destroy(ref)
-        for vif in missing_vifs.values():
-            api(self.remote).VIF.create(vif)
+        for fields in missing_vifs.values():
+            api(self.remote).VIF.create(fields)
 
     def _copy_vtpm(self) -> None:
         """Copy the VM's TPM state to the remote VM, or set `omission` if that is unsupported.

@@ -20,7 +20,8 @@ from shared.xenapi.jobs import (
 )
 from shared.xenapi.vm_keys import FOLDER, IN_FOLDER, IN_GROUP, WITH_TAG
 from vmpool.backup.site.failover import HANDOVER_POLL_INTERVAL_S
-from vmpool.client.api import VmRecord, api
+from vmpool.client.api import api
+from vmpool.client.api_records import VmRecord
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
 

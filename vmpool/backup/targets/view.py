@@ -27,7 +27,7 @@ from vmpool.backup.store.ownership import NO_OWNER, Owner
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
-from vmpool.client.api import VmBackupRecord
+from vmpool.client.api_records import VmBackupRecord
 
 LISTED_PROBLEMS_MAX: Final = 10
 

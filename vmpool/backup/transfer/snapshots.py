@@ -9,16 +9,8 @@ from typing import Final
 from shared.backup.managed_state import WorkingSnapshot, decode_state
 from shared.xenapi.enums import Quiescence, SnapshotState
 from vmpool.backup.errors import BackupError
-from vmpool.client.api import (
-    Fields,
-    NetworkRecord,
-    VbdRecord,
-    VdiRecord,
-    VifRecord,
-    VmRecord,
-    api,
-    task_api,
-)
+from vmpool.client.api import Fields, api, task_api
+from vmpool.client.api_records import NetworkRecord, VbdRecord, VdiRecord, VifRecord, VmRecord
 from vmpool.client.disks import snapshots_of
 from vmpool.client.errors import ApiError, ignore_deleted
 from vmpool.client.output.dates import to_iso_date
@@ -112,13 +104,13 @@ def take_snapshot(
         ApiError: The VM is still busy, or the pool rejected the snapshot for another reason.
     """
     progress_label = f"Snapshotting {api(client).VM.get_name_label(vm)}"
-    arguments = working.purpose.value, working.target, working.state is SnapshotState.INCOMPLETE
+    arguments = working.target, working.state is SnapshotState.INCOMPLETE
     ignored = [disk.vbd["VDI"] for disk in without]
     deadline, was_offline = time.monotonic() + SNAPSHOT_TIMEOUT_S, False
     while True:
         try:
             create = task_api(client, progress, progress_label).VM.create_working_snapshot
-            return create(vm, *arguments, ignored)
+            return create(vm, working.purpose.value, *arguments, ignored)
         except ApiError as api_error:
             if api_error.code == HOST_OFFLINE and not was_offline:
                 was_offline = True

@@ -23,7 +23,7 @@ from vmpool.backup.site.failover import (
 from vmpool.backup.site.start_order import run_in_start_order
 from vmpool.backup.site.test_failover import boot_replica
 from vmpool.client.alerts import AlertingBatch
-from vmpool.client.api import VmRecord
+from vmpool.client.api_records import VmRecord
 from vmpool.client.batch import Batch
 from vmpool.client.errors import ClientError, NotFound, Unreachable, UsageError, wrap_os_error
 from vmpool.client.lookup import find
