@@ -1,1 +1,1 @@
-import"./chunk-MUD2N7BM.js";
+import"./chunk-WRLHEFWR.js";

@@ -185,6 +185,15 @@ def test_a_vm_that_is_restored_in_place_of_its_original_is_protected_again(teams
     assert blocks_of(teams, call("VM.import_record", record, [], [], {}, "", "preserve")) == BLOCK
 
 
+def test_a_revert_that_would_detach_a_protected_disk_names_it_and_is_refused(teams: Teams) -> None:
+    call, snapshot = teams.pool.call, teams.pool.call("VM.snapshot", teams.web, "before")
+    disk = call("VDI.create", {**NEW_DISK, "SR": teams.pool.sr, "name_label": "data"})
+    call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": teams.web, "VDI": disk})
+    assert "would detach the disk data" in refusal(teams, "VM.revert", snapshot)[1]
+    call("VM.remove_from_blocked_operations", teams.web, "destroy")
+    call("VM.revert", snapshot)
+
+
 def test_a_revert_keeps_the_protection_and_deletes_the_replaced_disk(teams: Teams) -> None:
     call, old = teams.pool.call, teams.disk_of(teams.web)
     call("VM.set_blocked_operations", teams.web, {})

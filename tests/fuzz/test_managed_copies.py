@@ -23,7 +23,7 @@ DENIED: Final = "RBAC_PERMISSION_DENIED"
 MAC, OTHER_MAC = "02:00:00:00:00:01", "02:00:00:00:00:02"
 # The fields that users may change, and those that follow from clones and snapshots.
 HARMLESS: Final = (
-    *("name_label", "name_description", "tags", "other_config", "blocked_operations", "groups"),
+    *("name_label", "name_description", "other_config", "blocked_operations", "groups"),
     *("snapshots", "children", "parent", "physical_utilisation", "sm_config"),
     *("allowed_operations", "current_operations", "cbt_enabled"),
 )

@@ -1,6 +1,6 @@
 """Shows which local disks an evacuation would copy, and what a removal would lose.
 
-The pool computes both lists. A leader that runs 0.2.0 has no previews, and copies no disks.
+The pool computes both lists, and refuses any loss that the user has not confirmed.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -9,7 +9,6 @@ from typing import Any, Final
 import typer
 
 from shared.process.control_characters import sanitize_line
-from vmpool.client.errors import ApiError
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 
@@ -22,14 +21,17 @@ _LOSS_PREVIEWS: Final = {
 }
 
 
-def fetch_preview(client: PoolClient, method: str, *arguments: Any) -> Preview | None:
-    """Return the result of a preview method, or None if the leader lacks that method."""
-    try:
-        return list(client.call(method, *arguments))
-    except ApiError as error:
-        if error.code != "MESSAGE_METHOD_UNKNOWN":
-            raise
-        return None
+def fetch_losses(client: PoolClient, method: str, *arguments: Any) -> Preview:
+    """Return what the pool would lose with this API call, for a caller that will confirm it.
+
+    A leader that could not check the confirmation refuses this preview, before anything changes.
+    """
+    return list(client.call(*_preview_call(method, arguments), []))
+
+
+def ids_of(losses: Preview) -> list[str]:
+    """Return the parameter `confirmed` for the call whose preview the user has seen."""
+    return [loss["id"] for loss in losses]
 
 
 def list_copies(client: PoolClient, preview: Preview) -> str:
@@ -58,9 +60,13 @@ def list_losses_of(client: PoolClient, method: str, *arguments: Any) -> str:
     """Print what the pool would lose with this API call, and return the summary; "" if nothing."""
     if method not in _LOSS_PREVIEWS:
         return ""
+    return list_losses(client.call(*_preview_call(method, arguments)))
+
+
+def _preview_call(method: str, arguments: Sequence[Any]) -> tuple[Any, ...]:
     preview, *defaults = _LOSS_PREVIEWS[method]
-    values = (*arguments, *defaults[len(arguments) - 1 :])
-    return list_losses(fetch_preview(client, preview, *values) or ())
+    given = arguments[: 2 if method == "pool.eject" else 1]  # A confirmation may follow.
+    return preview, *given, *defaults[len(given) - 1 :]
 
 
 def print_list(heading: str, lines: Iterable[str]) -> None:

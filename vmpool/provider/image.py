@@ -1,11 +1,13 @@
 """The resource `vmpool_image`: a template from the catalog, a file or a URL.
 
 The pool verifies the checksum before the template exists. All users share a catalog image, so the
-resource deletes one only if it has downloaded or imported it.
+resource deletes one only if it has downloaded or imported it. Several resources can have one
+template, as with `create_before_destroy`. Each marks it, and the last one deletes it.
 """
 
 import hashlib
 import re
+import secrets
 from pathlib import Path
 from threading import Lock
 from typing import Final
@@ -36,8 +38,12 @@ SOURCES: Final = ("catalog", "file", "url")
 # The key of the template's other_config from which an import learns the checksum. It contains the
 # template's UUID, because clones inherit the key, and their content changes.
 CHECKSUM_KEY: Final = "image-sha256-{uuid}"
-# Of two resources for one catalog image, only the first owns it.
-_DOWNLOADING: Final = Lock()
+# The start of the key with which a resource marks its catalog template. Its `holder` follows.
+HOLDER_KEY: Final = "image-holder-{uuid}-"
+# This key says that the owner of a catalog template has left it to the remaining holders.
+HANDOVER_KEY: Final = "image-handed-over-{uuid}"
+# Of two resources for one catalog image, only the first owns it, and only the last deletes it.
+_CATALOG_LOCK: Final = Lock()
 
 
 def catalog_templates(session: Session) -> dict[str, str]:
@@ -84,9 +90,13 @@ def _review(session: Session, prior: State, config: State, plan: State) -> None:
 def _create(session: Session, plan: State) -> None:
     sr = plan["sr"] and session.ref("SR", plan["sr"])
     if name := plan["catalog"]:
-        with _DOWNLOADING:
+        with _CATALOG_LOCK:
             is_owned = not catalog_templates(session).get(name) and session.sees_all_vms()
             ref = download_image(session, session.progress, name, sr=sr)
+            if session.sees_all_vms():
+                plan["holder"] = secrets.token_hex(8)
+                key = HOLDER_KEY.format(uuid=session.call("VM.get_uuid", ref)) + plan["holder"]
+                session.call("VM.add_to_other_config", ref, key, "")
     else:
         is_owned, ref = True, _import_file(session, plan, sr)
     plan |= {"id": session.call("VM.get_uuid", ref), "owned": is_owned}
@@ -126,11 +136,17 @@ def _read(session: Session, ref: str, state: State) -> State:
     record = template_record(session, ref)
     actual = {"name": record["name_label"], **disks.ownership(disks.own_disks(session, ref, state))}
     if state:
-        return actual | {"sha256": state["sha256"] or ""}
+        recorded = {"sha256": state["sha256"] or "", "holder": state.get("holder") or ""}
+        return actual | recorded | {"owned": _is_owner(state, record)}
     catalog = record.get("catalog_image", "")
     checksum = record["other_config"].get(CHECKSUM_KEY.format(uuid=record["uuid"]))
     is_owned = not catalog or session.sees_all_vms()
-    return actual | {"catalog": catalog, "sha256": checksum or "", "owned": is_owned}
+    return actual | {"catalog": catalog, "sha256": checksum or "", "owned": is_owned, "holder": ""}
+
+
+def _is_owner(state: State, record: State) -> bool:
+    is_handed_over = HANDOVER_KEY.format(uuid=record["uuid"]) in record["other_config"]
+    return bool(state["owned"] or (state.get("holder") and is_handed_over))
 
 
 def _update(session: Session, ref: str, _prior: State, plan: State) -> None:
@@ -138,9 +154,20 @@ def _update(session: Session, ref: str, _prior: State, plan: State) -> None:
 
 
 def _delete(session: Session, ref: str, state: State) -> None:
-    if state["owned"]:
-        template_record(session, ref)
-        disks.uninstall_with_own_disks(session, ref, state)
+    prefix = HOLDER_KEY.format(uuid=state["id"])
+    with _CATALOG_LOCK:
+        if holder := state.get("holder"):
+            session.call("VM.remove_from_other_config", ref, prefix + holder)
+        if not _is_owner(state, session.call("VM.get_record", ref)):
+            return
+        if any(key.startswith(prefix) for key in template_record(session, ref)["other_config"]):
+            session.call("VM.add_to_other_config", ref, HANDOVER_KEY.format(uuid=state["id"]), "")
+            session.warnings.append(
+                f"The template {state['name']} was kept, because another resource has it. If that "
+                f"is no longer so, run `vmpool vm destroy {state['id']} --disks`."
+            )
+        else:
+            disks.uninstall_with_own_disks(session, ref, state)
 
 
 IMAGE: Final = Resource(
@@ -152,6 +179,7 @@ IMAGE: Final = Resource(
         "name": Attribute(STRING),
         "sr": Attribute(STRING, Change.IGNORE, default=""),
         "owned": Attribute(BOOL, Change.COMPUTED),
+        "holder": Attribute(STRING, Change.COMPUTED),
         **disks.OWNERSHIP,
     },
     review=_review,

@@ -22,8 +22,8 @@ RESPONSE_TIMEOUT_S: Final = 60.0
 # Long enough for an election, but a wrong address is reported soon.
 FIRST_LOGIN_TIMEOUT_S: Final = 15.0
 _REPEATABLE_PREFIXES: Final = ("get_", "ha_get_", "assert_", "set_", "remove_")
-# An upload makes these calls. A surplus task is harmless, and expires.
-_REPEATABLE_METHODS: Final = ("task.create", "task.add_to_other_config")
+# A surplus task is harmless, and expires. A key that is added twice is no error.
+_REPEATABLE_METHODS: Final = ("task.create", "task.add_to_other_config", "VM.add_to_other_config")
 # Every role for the whole pool has this permission, and no scoped role has it.
 _POOL_WIDE_PERMISSION: Final = "session.create_historical"
 

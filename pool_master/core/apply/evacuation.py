@@ -100,6 +100,7 @@ def _(pool: Pool, event: ev.EjectionAccepted, recorded: ev.RecordedEvent) -> Tou
         was_enabled=host is not None and host.enabled,
         moved_disks=event.moved_disks,
         guests=event.guests,
+        confirmed=event.confirmed,
     )
     return begin_task(pool, event, recorded, is_cancellable=True)
 

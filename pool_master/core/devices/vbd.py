@@ -133,10 +133,11 @@ def guard_devices(vm: Vm) -> None:
     """Raise OtherOperationInProgress if the VM's VBDs cannot be changed at the moment.
 
     That is the case while the VM boots, while it migrates in the halted state, while VM.provision
-    creates its disks, and during a revert to it.
+    creates its disks, and during a revert of it or to it.
     """
     operations = vm.current_operations
-    if may_claim_disks(vm) or {VmOperation.PROVISION, VmOperation.REVERT} & {*operations.values()}:
+    conflicting = {VmOperation.PROVISION, VmOperation.REVERT, VmOperation.REVERTING}
+    if may_claim_disks(vm) or conflicting & {*operations.values()}:
         raise OtherOperationInProgress("VM", vm.ref, operations)
 
 

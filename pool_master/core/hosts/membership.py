@@ -12,7 +12,8 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.host_operations import UNREACHABLE, enable_error, live_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.placement import memory_available
-from pool_master.core.rules.sr_contents import contents_of, local_srs_of
+from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed
+from pool_master.core.rules.sr_contents import contents_of, local_srs_of, losses_of_host
 from pool_master.core.rules.storage.sr_access import unpreemptible_accesses
 from pool_master.core.schema.datamodel import (
     INT,
@@ -77,10 +78,12 @@ def create(
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def destroy(pool: Pool, self: Host) -> list[ev.Event]:
+def destroy(pool: Pool, self: Host, confirmed: Confirmed = None) -> list[ev.Event]:
     """Destroy the record of a host that is dead and has no resident VMs.
 
-    The host's local SRs are removed too if they are empty. XenAPI reference 6.3.
+    The host's local SRs are removed too if they are empty. `confirmed` is a vmpool extension: the
+    IDs from host.preview_removal. The call is refused if any other object would be lost.
+    XenAPI reference 6.3.
     """
     if error := host_not_dead_error(pool, self.ref):
         raise error
@@ -90,6 +93,9 @@ def destroy(pool: Pool, self: Host) -> list[ev.Event]:
     ) or any(x.host == self.ref for x in pool.in_flight(StorageOperationRecord).values())
     if is_needed or pool.residents_of(self.ref):
         raise HostHasResidentVms(self.ref)
+    assert_confirmed(
+        losses_of_host(pool, self.ref), confirmed, f"{self.name_label} was not removed"
+    )
     return [ev.HostForgotten(host=self.ref), *_forget_empty_local_srs(pool, self)]
 
 

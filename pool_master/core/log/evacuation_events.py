@@ -73,3 +73,4 @@ class EjectionAccepted(Event, frozen=True, kw_only=True):
     host: HostRef = NULL_HOST
     moved_disks: MovedDisks = MovedDisks.NONE
     guests: tuple[VmRef, ...] = ()
+    confirmed: tuple[str, ...] | None = None

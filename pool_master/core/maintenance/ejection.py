@@ -14,7 +14,11 @@ from typing import Annotated, Final
 from pool_master.core.hosts.membership import host_not_dead_error
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.maintenance.evacuation import assert_all_can_migrate, guests_with_local_disks
+from pool_master.core.maintenance.evacuation import (
+    assert_all_can_migrate,
+    guests_with_local_disks,
+    preview_removal,
+)
 from pool_master.core.maintenance.local_disks import (
     describe_object,
     resolve_moved_disks,
@@ -22,7 +26,9 @@ from pool_master.core.maintenance.local_disks import (
 )
 from pool_master.core.rules.allowed.host_operations import evacuation_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.sr_contents import losses_of_host
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS, Ejection
 from pool_master.core.state.evacuation import MovedDisks
@@ -45,7 +51,11 @@ OBJECTS_NAMED_MAX: Final = 5
 
 @call(operation, role=Role.POOL_OPERATOR, of="pool")
 def eject(
-    pool: Pool, context: Context, host: Host, move_disks: MovedDisks = MovedDisks.DEFAULT
+    pool: Pool,
+    context: Context,
+    host: Host,
+    move_disks: MovedDisks = MovedDisks.DEFAULT,
+    confirmed: Confirmed = None,
 ) -> list[ev.Event]:
     """Permanently remove a host from the pool, even if its machine is a master.
 
@@ -56,7 +66,11 @@ def eject(
 
     `move_disks` is a vmpool extension, as in host.evacuate. Whatever stays in the host's local SRs
     becomes inaccessible; host.preview_removal names it. `running` and `all` are refused for a dead
-    host with local disks, because the caller expects them to move. XenAPI reference 6.5.
+    host with local disks, because the caller expects them to move.
+
+    `confirmed` is a vmpool extension: the IDs from host.preview_removal. The call is refused if any
+    other object would be lost, and the task fails if that is so before the keys are revoked.
+    XenAPI reference 6.5.
     """
     moved_disks = MovedDisks.NONE
     if pool.is_reachable(host.ref):
@@ -73,8 +87,14 @@ def eject(
     is_emptying = events and moved_disks is MovedDisks.ALL and stored_objects(pool, host.ref)
     if is_emptying and (conflict := evacuation_error(pool, host)):
         raise conflict  # The removal would join that evacuation, which may move less.
+    if events and confirmed is not None:
+        losses = preview_removal(pool, host, moved_disks)
+        assert_confirmed(losses, confirmed, f"{host.name_label} was not removed")
     guests = guests_with_local_disks(pool, host.ref) if moved_disks is MovedDisks.RUNNING else ()
-    return [with_changes(event, moved_disks=moved_disks, guests=guests) for event in events]
+    return [
+        with_changes(event, moved_disks=moved_disks, guests=guests, confirmed=confirmed)
+        for event in events
+    ]
 
 
 @call(operation, role=Role.POOL_OPERATOR, of="pool")
@@ -175,6 +195,9 @@ def report_ejection(
         raise OperationNotAllowed("the task is not the removal of a machine")
     if task.progress < KEY_REVOCATION_PROGRESS <= progress:
         _assert_disks_have_moved(pool, ejection)
+        if host := pool.host_of_uuid(ejection.machine):
+            losses = losses_of_host(pool, host.ref)
+            assert_confirmed(losses, ejection.confirmed, f"{host.name_label} was not removed")
     if (task.progress, task.name_description) == (progress, step):
         return []
     return [ev.OperationProgressed(task=task.ref, progress=progress, remark=step)]

@@ -31,14 +31,13 @@ from pool_master.core.maintenance.local_disks import (
 )
 from pool_master.core.rules.allowed.host_operations import host_operation_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.confirmed_losses import unconfirmed
 from pool_master.core.rules.lookup import network_of
 from pool_master.core.rules.sr_contents import (
     contents_of,
-    describe_content,
     describe_vm,
     local_srs_of,
-    stranded_contents,
-    unlocated_contents,
+    losses_of_host,
 )
 from pool_master.core.rules.storage.disks import vdi_in
 from pool_master.core.schema.datamodel import (
@@ -296,25 +295,24 @@ def preview_evacuation(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[
 
 
 @call(query)
-def preview_removal(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[StringMap, ...]:
+def preview_removal(
+    pool: Pool, self: Host, move_disks: MovedDisks, confirmed: tuple[str, ...] = ()
+) -> tuple[StringMap, ...]:
     """vmpool extension: return everything that the pool would lose if the host were removed.
 
     These are the objects in its local SRs that pool.eject does not move with this value of
     `move_disks`. Nothing moves off a host that is unreachable. Memory images and TPM states are
     listed too if the pool does not know which host has them. The entries are those of
-    SR.preview_forget. XenAPI reference 6.7.
+    SR.preview_forget, without those whose IDs are in `confirmed`. XenAPI reference 6.7.
     """
-    local_srs, moving = local_srs_of(pool, self.ref), set[str]()
     moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
-    contents = contents_of(pool, local_srs)
+    contents, moving = contents_of(pool, local_srs_of(pool, self.ref)), set[str]()
     if pool.is_reachable(self.ref) and moved_disks is MovedDisks.ALL:
         moving = {mover_of(pool, each) for each in contents} - {""}
     elif pool.is_reachable(self.ref) and moved_disks is MovedDisks.RUNNING:
         moving = set(guests_with_local_disks(pool, self.ref))
-    lost = (describe_content(pool, x) for x in contents if mover_of(pool, x) not in moving)
-    outside_srs = dict.fromkeys((*stranded_contents(pool, self.ref), *unlocated_contents(pool)))
-    doubtful = (describe_content(pool, x) for x in outside_srs)
-    return (*lost, *(x | {"text": f"{x['text']}, if this host has it"} for x in doubtful))
+    moved = {x for x in contents if mover_of(pool, x) in moving}
+    return unconfirmed(losses_of_host(pool, self.ref, moved), confirmed)
 
 
 def guests_with_local_disks(pool: Pool, host: HostRef) -> tuple[VmRef, ...]:

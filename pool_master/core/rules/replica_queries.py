@@ -49,13 +49,13 @@ from pool_master.core.state.protection.host_replication import (
     StoppedReplication,
 )
 from pool_master.core.state.protection.replication import AnyReplication, SiteReplication
-from pool_master.core.state.storage import Sr, Vdi
+from pool_master.core.state.storage import Sr, Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from shared.settings.definitions import REPLICA_RETENTION
 from shared.settings.ha_timeout import CLOCK_DRIFT, RECONNECT_MARGIN_S, timeout_of
 from shared.storage.space_reserve import reserve_bytes
 from shared.storage.sr_types import QCOW2
-from shared.xenapi.enums import PowerState, SnapshotState
+from shared.xenapi.enums import PowerState, SnapshotState, VbdMode
 from shared.xenapi.errors import OperationNotAllowed, SrFull, SrHasNoPbds, VmIsTemplate, XenApiError
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VM, HostRef, SrRef, VdiRef, VmRef, is_null
 from shared.xenapi.vm_keys import FREE_FRACTION_MIN
@@ -207,6 +207,25 @@ def _vtpm_replica_error(pool: Pool, vm: Vm, sr: Sr) -> XenApiError | None:
     return vtpm_error(pool, vm, own, [sr.ref], "")
 
 
+def other_vms_with_disk(pool: Pool, vbd: Vbd) -> list[Vm]:
+    """Return the VMs that share the VBD's disk with the VBD's VM. Snapshots do not count."""
+    others = (pool.vms[x.config.VM] for x in vbds_of_vdi(pool, vbd.config.VDI) if x.ref != vbd.ref)
+    return [vm for vm in others if not vm.is_a_snapshot]
+
+
+def shared_disk_error(pool: Pool, vm: Vm) -> OperationNotAllowed | None:
+    """Return an error if the VM shares a writable disk, of which a failover would make two."""
+    for vbd in disks_of(pool, vm):
+        disk, others = vdi_in(pool, vbd), other_vms_with_disk(pool, vbd)
+        if others and any(x.config.mode is VbdMode.RW for x in vbds_of_vdi(pool, disk.ref)):
+            return OperationNotAllowed(
+                f"{vm.config.name_label} shares the writable disk {disk.config.name_label} with "
+                f"{others[0].config.name_label}, and a failover could give them different data; "
+                f"detach it from one VM, as with `vmpool vm detach-disk {others[0].uuid} {disk.uuid}`"
+            )
+    return None
+
+
 def replica_error(  # noqa: PLR0911 - one return per case
     pool: Pool, vm: Vm, sr: Sr | None
 ) -> XenApiError | None:
@@ -226,7 +245,7 @@ def replica_error(  # noqa: PLR0911 - one return per case
         return OperationNotAllowed(
             f"{sr_name(pool, sr)} already holds disks of this VM; choose another SR"
         )
-    if error := _vtpm_replica_error(pool, vm, sr):
+    if error := shared_disk_error(pool, vm) or _vtpm_replica_error(pool, vm, sr):
         return error
     if not (hosts := hosts_with_access(pool, [sr.ref])):
         return SrHasNoPbds(sr.ref)

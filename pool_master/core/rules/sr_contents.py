@@ -4,16 +4,18 @@
 The same list names the losses of a removal, and tells an evacuation what is left to move.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from enum import StrEnum
 from functools import partial
 from typing import NamedTuple
 
 from pool_master.core.rules.access.replicator import source_of
+from pool_master.core.rules.confirmed_losses import loss_id
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state, shares_vtpms
 from pool_master.core.rules.replica_queries import has_replication
 from pool_master.core.rules.storage.disks import srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
+from pool_master.core.schema.datamodel import StringMap
 from pool_master.core.state.derived import vms_where
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.host_replication import ActiveReplication
@@ -47,6 +49,18 @@ def local_srs_of(pool: Pool, host: HostRef) -> list[SrRef]:
     """Return the SRs to which no other host has a PBD."""
     srs = (pool.pbds[PbdRef(ref)].SR for ref in pool.linked_refs("host.PBDs", host))
     return [sr for sr in srs if len(pool.linked_refs("SR.PBDs", sr)) == 1]
+
+
+def losses_of_host(
+    pool: Pool, host: HostRef, moved: Container[Content] = ()
+) -> Iterator[StringMap]:
+    """Describe everything that the pool would lose with the host, once `moved` has left it."""
+    for content in contents_of(pool, local_srs_of(pool, host)):
+        if content not in moved:
+            yield describe_content(pool, content)
+    for content in dict.fromkeys((*stranded_contents(pool, host), *unlocated_contents(pool))):
+        loss = describe_content(pool, content)
+        yield loss | {"text": f"{loss['text']}, if this host has it"}
 
 
 def contents_of(pool: Pool, srs: Sequence[SrRef]) -> list[Content]:
@@ -126,8 +140,23 @@ def is_working_snapshot(pool: Pool, vm: Vm) -> bool:
 
 
 def describe_content(pool: Pool, content: Content) -> dict[str, str]:
-    """Return the object's `kind` and `ref`, and a `text` that names it for users."""
-    return {"kind": content.kind.value, "ref": content.ref, "text": _text_of(pool, content)}
+    """Return the object's `kind` and `ref`, a `text` for users, and the `id` of its loss."""
+    kind, ref = content.kind.value, content.ref
+    return {"kind": kind, "ref": ref, "text": _text_of(pool, content), "id": _id_of(pool, content)}
+
+
+def _id_of(pool: Pool, content: Content) -> str:
+    """Return the ID by which a user confirms the loss of the content, or "" if that is not needed.
+
+    Jobs replace their copies every few minutes. The pool recreates those of its own VMs, and the
+    replicas of another pool's VM share one ID.
+    """
+    if content.kind not in {ContentKind.REPLICA, ContentKind.WORKING_SNAPSHOT}:
+        return loss_id(content.kind, content.ref)
+    copy = pool.vms[VmRef(content.ref)]
+    if copy.replicates or content.kind is ContentKind.WORKING_SNAPSHOT:
+        return ""
+    return loss_id(content.kind, pool.vms.get(copy.snapshot_of, copy).ref)
 
 
 def _text_of(pool: Pool, content: Content) -> str:

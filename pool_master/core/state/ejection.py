@@ -22,6 +22,7 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
         was_enabled: the host was enabled before, and is enabled again if it stays in the pool.
         moved_disks: the local disks that the host's evacuation moves.
         guests: if only guests move with their disks, the VMs that were such guests at the start.
+        confirmed: the IDs of the losses that the caller has confirmed, or None for any loss.
     """
 
     # Null, so that a failure of the ejected host does not end the operation.
@@ -33,4 +34,5 @@ class Ejection(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, 
     was_enabled: bool = False
     moved_disks: MovedDisks = MovedDisks.NONE
     guests: tuple[VmRef, ...] = ()
+    confirmed: tuple[str, ...] | None = None
     is_cancelling: bool = False

@@ -10,6 +10,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.alerts import active_alert, alerts_of, resolve
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed, unconfirmed
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.host_conditions import reachable_hosts
 from pool_master.core.rules.names import has_text, sr_name
@@ -152,27 +153,34 @@ def create(
 
 
 @call(command, role=Role.POOL_OPERATOR, waits=True)
-def forget(pool: Pool, sr: Sr) -> list[ev.Event]:
+def forget(pool: Pool, sr: Sr, confirmed: Confirmed = None) -> list[ev.Event]:
     """Remove the records of the SR and its disks, but leave their data on the storage.
 
     All PBDs must be unplugged. SR.preview_forget names the VMs and snapshots that lose disks.
+    `confirmed` is a vmpool extension: the IDs from that preview. The call is refused if any other
+    object would be lost.
     XenAPI reference 5.2. Thousands of disks are removed in batches. If the call fails meanwhile,
     repeat it, or scan the SR to restore the records of the disks.
     """
     guard_sr(pool, sr, StorageOperation.FORGET)
+    if confirmed is not None:
+        assert_confirmed(
+            preview_forget(pool, sr), confirmed, f"{sr_name(pool, sr)} was not forgotten"
+        )
     if len(pool.linked_refs("SR.VDIs", sr.ref)) > FORGOTTEN_IMAGES_MAX:
         raise SrHasManyImages(sr.ref)
     return [sev.SrForgotten(sr=sr.ref)]
 
 
 @call(query)
-def preview_forget(pool: Pool, sr: Sr) -> tuple[StringMap, ...]:
+def preview_forget(pool: Pool, sr: Sr, confirmed: tuple[str, ...] = ()) -> tuple[StringMap, ...]:
     """vmpool extension: return everything that the pool would lose with SR.forget.
 
     Each entry has a `kind` (vm, template, snapshot, tpm, memory, disk, replica, working_snapshot or
-    iso), the `ref` of the VM or VDI, and a `text` that names the object. XenAPI reference 5.2.
+    iso), the `ref` of the VM or VDI, a `text` that names the object, and an `id` that confirms its
+    loss. Entries whose IDs are in `confirmed` are omitted. XenAPI reference 5.2.
     """
-    return tuple(describe_content(pool, each) for each in contents_of(pool, [sr.ref]))
+    return unconfirmed((describe_content(pool, x) for x in contents_of(pool, [sr.ref])), confirmed)
 
 
 def forget_some_images(pool: Pool, ref: SrRef) -> list[ev.Event]:

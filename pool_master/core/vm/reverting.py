@@ -3,7 +3,7 @@
 A VM that is not Halted is first shut down by a separate operation, after which `decide_reverts`
 continues. If the snapshot includes the guest's memory, the VM ends up Suspended. The disks that the
 revert replaces are deleted afterwards. Disks that were added or detached after the snapshot stay in
-their SR.
+their SR. The VM's VBDs cannot change during a revert, so the checks at its acceptance remain valid.
 """
 
 from dataclasses import replace
@@ -22,9 +22,11 @@ from pool_master.core.rules.access.protected_settings import (
     role_of_actor,
     role_of_task,
 )
+from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.allowed.storage_operations import replaced_disk_error
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed, loss_id
 from pool_master.core.rules.copying.adjustments import report_adjustments
 from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
 from pool_master.core.rules.copying.inheritance import inherited_vbd, inherited_vifs
@@ -40,7 +42,9 @@ from pool_master.core.rules.internal_errors import (
     operation_label,
 )
 from pool_master.core.rules.lookup import vm_of
-from pool_master.core.rules.networks.vifs import new_vif, vifs_of
+from pool_master.core.rules.networks.vifs import new_vif, nics_of, vifs_of
+from pool_master.core.rules.sr_contents import ContentKind
+from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
 from pool_master.core.rules.storage.disks import (
     assert_verified,
     disks_of,
@@ -56,7 +60,7 @@ from pool_master.core.rules.storage.disks import (
 )
 from pool_master.core.rules.storage.lineage import as_successor
 from pool_master.core.schema.adjustment import Adjustment
-from pool_master.core.schema.datamodel import operation
+from pool_master.core.schema.datamodel import StringMap, operation, query
 from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool
@@ -75,7 +79,9 @@ from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
 
 
 @call(operation, operation=VmOperation.REVERT, role=Role.VM_POWER_ADMIN, errors=("SR_FULL",))
-def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
+def revert(
+    pool: Pool, context: Context, snapshot: Vm, confirmed: Confirmed = None
+) -> list[ev.Event]:
     """Revert the snapshot's VM to the state that it had when the snapshot was taken.
 
     A VM that is not Halted is forcibly shut down first. After a revert to a checkpoint, the VM is
@@ -84,6 +90,10 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
     The call is refused if the snapshot has lost its copy of one of the VM's disks, or if it is a
     replica from another pool and the VM is not Halted. A CD that no host with these disks can
     access is ejected.
+
+    The VM's other disks are detached, unless it has deletion protection, which refuses the call.
+    `confirmed` is a vmpool extension: the IDs from VM.preview_revert. The call is refused if it would
+    detach any other disk. Without `confirmed`, an alert names the detached disks.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -98,16 +108,56 @@ def revert(pool: Pool, context: Context, snapshot: Vm) -> list[ev.Event]:
         raise error  # The old disks could not be deleted afterwards.
     _assert_no_disk_lost(pool, vm, snapshot)
     _assert_halted_for_replica(vm, snapshot)
-    new_disks = _plan_disks(pool, vm, snapshot, context)
-    role = role_of_actor(context.actor)
-    preceding_events: list[ev.Event] = []
-    if dropped := _unusable_memory(pool, snapshot, role):
-        preceding_events += report_adjustments(
-            vm.uuid, vm.config.name_label, [dropped], context.command_id
+    detached = preview_revert(pool, snapshot)
+    assert_confirmed(detached, confirmed, f"{vm.config.name_label} was not reverted")
+    why = "the snapshot lacks it. It is still in its SR"
+    notes = [Adjustment(x["text"], why) for x in detached] if confirmed is None else []
+    arguments = args.Revert(vm_operation=VmOperation.REVERTING, snapshot=snapshot.ref)
+    return _accept_revert(pool, context, arguments, notes)
+
+
+@call(query)
+def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
+    """vmpool extension: return the disks that VM.revert would detach without replacing them.
+
+    The entries are those of SR.preview_forget. If there are any, the call fails for a VM with
+    deletion protection, as VM.revert does. XenAPI reference 1.4.
+    """
+    if not snapshot.is_a_snapshot or (vm := pool.vms.get(snapshot.snapshot_of)) is None:
+        return ()
+    own = (vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot) if not vbd.is_added)
+    replaced, losses = {disk.snapshot_of for disk in own}, []
+    for vbd in (x for x in disks_of(pool, vm) if x.config.VDI not in replaced):
+        disk = vdi_in(pool, vbd)
+        text = f"the disk {disk.config.name_label} ({disk.uuid})"
+        # The other pool must not be able to prevent a failover.
+        if vbd_protection_error(pool, vbd) and not source_of(vm):
+            raise OperationNotAllowed(
+                f"{vm.config.name_label} has deletion protection, and a revert to "
+                f"{snapshot.config.name_label} would detach {text}. Use a snapshot with that disk, "
+                f"or first run `vmpool vm set {vm.uuid} --no-deletion-protection`"
+            )
+        identity = loss_id(ContentKind.DISK, disk.ref)
+        losses.append(
+            {"kind": ContentKind.DISK.value, "ref": disk.ref, "text": text, "id": identity}
         )
+    return tuple(losses)
+
+
+def _accept_revert(
+    pool: Pool, context: Context, arguments: args.Revert, adjustments: list[Adjustment]
+) -> list[ev.Event]:
+    """Return the events that begin a permitted revert, and report `adjustments` in an alert."""
+    snapshot = pool.vms[arguments.snapshot]
+    vm, role = pool.vms[snapshot.snapshot_of], role_of_actor(context.actor)
+    new_disks = _plan_disks(pool, vm, snapshot, context)
+    if dropped := _unusable_memory(pool, snapshot, role):
+        adjustments = [dropped, *adjustments]
     elif snapshot.power_state is PowerState.SUSPENDED:
         new_disks = (*new_disks, copy_of_memory_image(pool, snapshot, context, len(new_disks)))
-    arguments = args.Revert(vm_operation=VmOperation.REVERTING, snapshot=snapshot.ref)
+    preceding_events: list[ev.Event] = [
+        *report_adjustments(vm.uuid, vm.config.name_label, adjustments, context.command_id)
+    ]
     if vm.power_state is not PowerState.HALTED:
         shutdown_id = f"{context.command_id}/shutdown"
         shutdown = replace(context, command_id=shutdown_id, label="VM.hard_shutdown")
@@ -200,6 +250,8 @@ def _unusable_memory(pool: Pool, snapshot: Vm, role: Role) -> Adjustment | None:
         return None
     if snapshot.lost_drive:
         why = f"it needs the drive {snapshot.lost_drive}, which the checkpoint has lost"
+    elif snapshot.saved_nics not in {None, nics_of(pool, snapshot.ref)}:
+        why = "the checkpoint's VIFs have changed since it was taken"
     elif _has_other_vifs(pool, snapshot, role):
         why = "it would resume without the current VIF locks"
     else:

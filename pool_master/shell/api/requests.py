@@ -55,6 +55,7 @@ def _convert_parameter(api_method: ApiMethod, parameter: Parameter, value: Any) 
     if item.item is not None and item.item.kind is Kind.RECORD:
         model, record_type = CLASS_BY_NAME[item.item.name], get_args(annotation)[0]
         return tuple(constructor_value(model, record_type, each) for each in typed)
-    if api_method.decide is not None:
+    # A confirmation names as many objects as the call affects, and is no part of any object.
+    if api_method.decide is not None and parameter.name != "confirmed":
         assert_storable(typed, parameter.name)
     return typed

@@ -24,6 +24,7 @@ from vmpool.client.errors import (
     Unreachable,
     UsageError,
 )
+from vmpool.client.lookup import find_by_uuid
 from vmpool.client.settings import GlobalOptions, resolve_target
 from vmpool.provider.data_sources import DATA_SOURCES, read_data_source
 from vmpool.provider.session import Session
@@ -244,6 +245,18 @@ def test_a_refreshed_image_or_changed_cloud_init_changes_no_vm(stage: Stage, vm:
     assert "has no effect" in stage.admin.warnings[-1]
     image.apply().destroy()  # It has not downloaded this template, so the template stays.
     stage.cli("vm", "destroy", new, "--disks", "--yes")
+
+
+def test_a_catalog_template_is_deleted_with_the_last_resource_that_has_it(stage: Stage) -> None:
+    old, new = (Managed(stage.admin, "image", catalog="debian-13").apply() for _ in range(2))
+    template = old.id
+    old.destroy()  # This is the order of create_before_destroy.
+    assert (
+        read_data_source(stage.admin, DATA_SOURCES["vmpool_image"], "debian-13")["id"] == template
+    )
+    new.assert_empty_plan()
+    new.destroy()
+    assert not find_by_uuid(stage.admin, "VM", template)
 
 
 @pytest.mark.nightly

@@ -11,7 +11,7 @@ import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
 import { navigate, pool, type HostView } from "../model/view";
 import { lookUp } from "../untrusted";
 import { Losses } from "../storage/losses";
-import { plan, type LocalDisks, type Loss, type Plan } from "./shown-plan";
+import { idsOf, plan, type LocalDisks, type Loss, type Plan } from "./shown-plan";
 
 /**
  * The confirmation of a removal: its warnings and effects, the plan (`children`), and the button
@@ -84,7 +84,7 @@ export function Removal({
 async function removeMachine(host: HostView, disks: LocalDisks): Promise<void> {
   const { name_label: name, ref, live } = host;
   if (!live && !(await confirmDeclareDead(host, `Declare ${name} permanently dead`))) return;
-  await runTask("pool.eject", ref, ...disks.parameter);
+  await runTask("pool.eject", ref, ...disks.parameter, idsOf(disks.losses));
   await showCleanupNotice(name);
 }
 
@@ -125,14 +125,14 @@ async function removeHost(host: HostView, disks: LocalDisks): Promise<void> {
   if (host.live) await runTask("host.shutdown", host.ref, "migrate", false, ...disks.parameter);
   else if (!(await confirmDeclareDead(host, `Declare ${host.name_label} permanently dead`))) return;
   // A guest may have stopped before it was copied, or a disk may have been created since the preview.
-  const shown = new Set(disks.losses.map(({ text }) => text));
-  const current = await call<Loss[]>("host.preview_removal", host.ref, "none");
-  const losses = current.filter(({ text }) => !shown.has(text));
+  const shown = idsOf(disks.losses);
+  const losses = await call<Loss[]>("host.preview_removal", host.ref, "none", shown);
   const title = `Remove ${host.name_label} with further losses`;
   const detail = <Losses losses={losses} />;
   const dialog = { title, detail, confirmLabel: "Remove", isDestructive: true };
   if (losses.length > 0 && !(await showDialog(dialog))) return;
-  await retryUntilLeaseExpires(() => runTask("host.destroy", host.ref));
+  const confirmed = [...shown, ...idsOf(losses)];
+  await retryUntilLeaseExpires(() => runTask("host.destroy", host.ref, confirmed));
   navigate({});
 }
 

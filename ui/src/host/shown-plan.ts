@@ -11,10 +11,14 @@ export interface RemovalImpact {
   warning: string;
 }
 
-/** An entry of host.preview_removal or SR.preview_forget. */
+/** An entry of host.preview_removal, SR.preview_forget or VM.preview_revert. */
 export interface Loss {
+  id: string;
   text: string;
 }
+
+/** Return the parameter `confirmed` of the call whose losses the user has seen. */
+export const idsOf = (losses: Loss[]): string[] => losses.map(({ id }) => id);
 
 /** An entry of host.preview_evacuation. Only a copy has a `host`, and a `size` in bytes. */
 export interface Copy {

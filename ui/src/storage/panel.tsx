@@ -27,7 +27,7 @@ import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { canRelocate, relocate } from "./relocate";
 import { acceptRollback } from "./rollback";
 import { Losses } from "./losses";
-import type { Loss } from "../host/shown-plan";
+import { idsOf, type Loss } from "../host/shown-plan";
 import { DiskTable } from "./disk-table";
 import { Badge, Bar, Meter } from "../severity";
 import { ActionBar, offered, type ObjectAction } from "../object-actions";
@@ -185,7 +185,7 @@ async function forget(sr: Sr): Promise<void> {
   )
     return;
   for (const pbd of pbdsOf(sr.ref)) await runTask("PBD.unplug", pbd.ref);
-  await runTask("SR.forget", sr.ref);
+  await runTask("SR.forget", sr.ref, idsOf(losses));
   // Close the panel, unless the user has opened another one meanwhile.
   if (route.peek().sr === sr.uuid) navigate({});
 }

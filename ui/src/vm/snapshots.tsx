@@ -1,7 +1,7 @@
 // The Snapshots tab of a VM: take, revert to, clone and delete snapshots.
 
 import { records } from "../api/live";
-import type { PowerState, Ref, Vm } from "../api/records";
+import type { PowerState, Vm } from "../api/records";
 import { reportFailure, reportError, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
@@ -15,6 +15,8 @@ import { EmptyState } from "../card";
 import { isPermitted } from "../api/role";
 import { lookUp } from "../untrusted";
 import { clone } from "./clone";
+import { idsOf, type Loss } from "../host/shown-plan";
+import { ObjectList } from "../storage/losses";
 
 /** Take a snapshot. No disk is ignored, and USB devices are no obstacle. */
 export const runSnapshot = (vm: Vm, name: string, hasMemory = false) =>
@@ -99,7 +101,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
                 vm={snapshot}
                 operation="revert"
                 label={`Revert to ${snapshot.name_label}`}
-                onClick={() => void revert(vm, snapshot)}
+                onClick={() => void reportFailure(`Revert ${vm.name_label}`, revert(vm, snapshot))}
               >
                 Revert
               </OperationButton>
@@ -130,7 +132,18 @@ export function Snapshots({ vm }: { vm: Vm }) {
 async function revert(vm: Vm, snapshot: Vm): Promise<void> {
   const title = `Revert ${vm.name_label} to ${snapshot.name_label}`;
   const isOff = vm.power_state === "Halted";
-  const detail = `${isOff ? "" : "The VM will be powered off. "}All changes since the snapshot will be lost.`;
+  const detached = await call<Loss[]>("VM.preview_revert", snapshot.ref);
+  const detail = (
+    <>
+      <p>{!isOff && "The VM will be powered off. "}All changes since the snapshot will be lost.</p>
+      {detached.length > 0 && (
+        <>
+          <p>The snapshot lacks these disks. They will be detached, and stay in their storage:</p>
+          <ObjectList texts={detached.map(({ text }) => text)} />
+        </>
+      )}
+    </>
+  );
   const choice = isOff ? undefined : { label: "Start the VM afterwards", value: true };
   const input = await showDialog({
     title,
@@ -139,19 +152,12 @@ async function revert(vm: Vm, snapshot: Vm): Promise<void> {
     isDestructive: true,
     choice,
   });
-  if (input)
-    await reportFailure(
-      `Revert ${vm.name_label}`,
-      revertAndStart(vm.ref, snapshot, !!input.choice),
-    );
-}
-
-async function revertAndStart(vm: Ref, snapshot: Vm, shouldStart: boolean): Promise<void> {
-  await runTask("VM.revert", snapshot.ref);
-  if (!shouldStart) return;
+  if (!input) return;
+  await runTask("VM.revert", snapshot.ref, idsOf(detached));
+  if (!input.choice) return;
   // A revert to a snapshot with memory leaves the VM suspended, unless it has dropped the memory.
-  const isSuspended = (await call<PowerState>("VM.get_power_state", vm)) === "Suspended";
-  await runTask(isSuspended ? "VM.resume" : "VM.start", vm, false, false);
+  const isSuspended = (await call<PowerState>("VM.get_power_state", vm.ref)) === "Suspended";
+  await runTask(isSuspended ? "VM.resume" : "VM.start", vm.ref, false, false);
 }
 
 async function remove({ ref, name_label: name }: Vm): Promise<void> {

@@ -13,7 +13,7 @@ from rich.text import Text
 from shared.xenapi.host_status import RejectionReason
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError
-from vmpool.client.local_disks import fetch_preview, list_copies, list_losses_of
+from vmpool.client.local_disks import fetch_losses, ids_of, list_copies, list_losses
 from vmpool.client.lookup import find
 from vmpool.client.options import (
     HostName,
@@ -337,8 +337,7 @@ def _confirm_copies(
     settings = client.call("pool.get_other_config", *client.call("pool.get_all"))
     if (GUESTS_AT_HOST_STOP.value_in(settings) if guests == "default" else guests) != "migrate":
         return ()
-    if not (copies := fetch_preview(client, "host.preview_evacuation", host, move_disks)):
-        # A leader that runs 0.2.0 must refuse --all instead of ignoring it.
+    if not (copies := client.call("host.preview_evacuation", host, move_disks)):
         return (move_disks,) if move_disks == "all" else ()
     is_configured = move_disks == "running" and EVACUATION_MOVES_DISKS.value_in(settings) == "on"
     confirm(list_copies(client, copies), is_confirmed=is_confirmed or is_configured)
@@ -418,21 +417,20 @@ def _print_evacuation_obstacles(
     Raises:
         ApiError: All VMs can migrate, but the evacuation would break the failover plan.
     """
-    is_supported = fetch_preview(client, "host.preview_evacuation", ref, "none") is not None
-    scope, rows = (move_disks,) if is_supported else (), []
-    for vm, error in client.call("host.get_vms_which_prevent_evacuation", ref, *scope).items():
+    rows = []
+    for vm, error in client.call("host.get_vms_which_prevent_evacuation", ref, move_disks).items():
         api_error = ApiError(error)
         add_names(client, api_error)
         name = client.call("VM.get_name_label", vm)
         rows.append({"vm": name, "ref": vm, "error": error, "reason": explain(api_error)})
     if not rows:
         # The evacuation may still break the failover plan.
-        client.call("host.assert_can_evacuate", ref, allow_overcommit, *scope)
+        client.call("host.assert_can_evacuate", ref, allow_overcommit, move_disks)
     if terminal.is_json:
         terminal.print_json(rows)
     elif not rows:
         terminal.print_text("All VMs can be migrated.")
-        if copies := fetch_preview(client, "host.preview_evacuation", ref, move_disks):
+        if copies := client.call("host.preview_evacuation", ref, move_disks):
             terminal.print_text(list_copies(client, copies))
     else:
         listing = table("VM", "REASON")
@@ -478,9 +476,9 @@ def forget(
     with pool_session(context) as client:
         ref = find(client, "host", host)
         name, uuid = client.call("host.get_name_label", ref), client.call("host.get_uuid", ref)
-        if losses := list_losses_of(client, "host.destroy", ref):
-            confirm(losses, is_confirmed=yes)
-        client.call("host.destroy", ref)
+        if losses := fetch_losses(client, "host.destroy", ref):
+            confirm(list_losses(losses), is_confirmed=yes)
+        client.call("host.destroy", ref, ids_of(losses))
     terminal.print_json({"ref": ref, "uuid": uuid, "name_label": name, "forgotten": True})
     terminal.print_text(f"{name} was removed from the pool.")
 

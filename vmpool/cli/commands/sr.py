@@ -11,7 +11,7 @@ from rich.text import Text
 from shared.schedules.time_zones import format_date
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, UsageError
-from vmpool.client.local_disks import fetch_preview, list_losses_of, print_list
+from vmpool.client.local_disks import fetch_losses, ids_of, list_losses, print_list
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, YesFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
@@ -233,18 +233,17 @@ def forget(
         count = count_remaining_disks(client, ref) if record["PBDs"] and not is_library else 0
         if count:
             _refuse_to_forget(client, ref, f"{sr} has {count} disks")
-        if losses := list_losses_of(client, "SR.forget", ref):
-            confirm(losses, is_confirmed=yes or is_library)
+        if losses := fetch_losses(client, "SR.forget", ref):
+            confirm(list_losses(losses), is_confirmed=yes or is_library)
         for pbd in record["PBDs"]:
             run_command_task(client, terminal, "PBD.unplug", pbd, label=f"Disconnecting {sr}")
-        client.call("SR.forget", ref)
+        client.call("SR.forget", ref, ids_of(losses))
     terminal.print_json({"ref": ref})
     terminal.print_text(f"Removed {sr} from the pool.")
 
 
 def _refuse_to_forget(client: PoolClient, sr: str, reason: str) -> NoReturn:
-    contents = fetch_preview(client, "SR.preview_forget", sr) or ()
-    if contents:
+    if contents := client.call("SR.preview_forget", sr):
         print_list("The SR holds:", (each["text"] for each in contents))
     raise UsageError(
         f"{reason}: delete them, or move them with `vmpool vm migrate VM --to HOST --sr SR` "

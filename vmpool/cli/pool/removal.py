@@ -8,7 +8,7 @@ import typer
 
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
-from vmpool.client.local_disks import fetch_preview, list_copies, list_losses
+from vmpool.client.local_disks import fetch_losses, ids_of, list_copies, list_losses
 from vmpool.client.options import JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.tasks import run_command_task
@@ -71,25 +71,13 @@ def _is_live(client: PoolClient, host: str) -> bool:
 
 def _confirm_removal(
     client: PoolClient, host: str, move_disks: str, *, is_confirmed: bool
-) -> tuple[str, ...]:
+) -> tuple[str, str, list[str]]:
     """Ask for confirmation if disks would move or be lost, and return the arguments of pool.eject."""
-    losses = fetch_preview(client, "host.preview_removal", host, move_disks)
-    if losses is None:
-        warning = "The leader runs an older version, and cannot name the local disks that are lost."
-        confirm(warning, is_confirmed=is_confirmed)
-        return (host,)
+    losses = fetch_losses(client, "pool.eject", host, move_disks)
     copies = client.call("host.preview_evacuation", host, move_disks)
     if parts := [x for x in (list_copies(client, copies), list_losses(losses)) if x]:
         confirm(" ".join(parts), is_confirmed=is_confirmed)
-    # A guest may have stopped during the prompt, or the host may have become unreachable.
-    shown = {(loss["kind"], loss["ref"]) for loss in losses}
-    current = client.call("host.preview_removal", host, move_disks)
-    if further := [loss["text"] for loss in current if (loss["kind"], loss["ref"]) not in shown]:
-        raise OperationError(
-            "the host was not removed, because the pool would now also lose "
-            f"{', '.join(further)}. Repeat the command to see and confirm all losses"
-        )
-    return host, move_disks
+    return host, move_disks, ids_of(losses)
 
 
 def find_machine(

@@ -8,6 +8,7 @@ from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.vm.actions import show_state
 from vmpool.client.confirmation import confirm
 from vmpool.client.installation import Installation, install_vms
+from vmpool.client.local_disks import ids_of, print_list
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
@@ -75,16 +76,20 @@ def revert(
 ) -> None:
     """Revert a VM to a snapshot. A running VM is powered off first.
 
-    You are asked for confirmation only on a terminal, and not with --yes.
+    Disks that the snapshot lacks are listed and detached. A replica from another pool needs a
+    halted VM. You are asked for confirmation only on a terminal, and not with --yes.
     """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VM", snapshot, {"is_a_snapshot": True})
         name, vm = name_of(client, ref), client.call("VM.get_snapshot_of", ref)
+        if detached := client.call("VM.preview_revert", ref):
+            print_list("To detach, and keep in their SRs:", (x["text"] for x in detached))
         if vm != NULL and not yes and is_interactive():
             loss = f"all changes to {name_of(client, vm)} since the snapshot {name}"
             confirm(f"This will discard {loss}.", is_confirmed=False)
-        result = run_command_task(client, terminal, "VM.revert", ref, label=f"Reverting to {name}")
+        request = ("VM.revert", ref, ids_of(detached))
+        result = run_command_task(client, terminal, *request, label=f"Reverting to {name}")
         assert result is not None, "the task was awaited"
         vm = client.call("VM.get_snapshot_of", ref)
         show_state(client, vm, terminal, seconds=result.seconds)

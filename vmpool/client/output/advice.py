@@ -433,6 +433,14 @@ class _ErrorParameter(str):
                 return str(self)
 
 
+def _has_surplus_parameters(refusal: ApiError) -> bool:
+    """Return whether a method takes fewer parameters than this version of vmpool has sent."""
+    match refusal.description:
+        case ["MESSAGE_PARAMETER_COUNT_MISMATCH", _, expected, received]:
+            return expected.isdecimal() and received.isdecimal() and int(received) > int(expected)
+    return False
+
+
 def explain(refusal: ApiError) -> str:
     """Return one line with a XenAPI error's code, its explanation and advice.
 
@@ -448,6 +456,8 @@ def explain(refusal: ApiError) -> str:
         words[3:] = [_ErrorParameter(text) for text in refusal.description[3:]]
     elif refusal.code == "VM_BAD_POWER_STATE" and len(words) == 4 and "halted" in words[2]:
         template = ADVICE[refusal.code] + HALTING_ADVICE.get(words[3], "")
+    elif _has_surplus_parameters(refusal):
+        template = ADVICE["MESSAGE_METHOD_UNKNOWN"].replace("{1}", "this form of {1}")
     elif words[3:] == ["unknown schedule setting"]:
         template = UNKNOWN_SETTING_ADVICE
     elif refusal.code == "PCI_DEVICE_UNAVAILABLE" and len(words) == 4:

@@ -1,7 +1,7 @@
 """Keeps users below pool-operator from changing replicas and working snapshots (I51).
 
 authorization.py applies this check to the effect of every call, so it also covers methods that are
-added later. Users can read, clone and label any managed copy.
+added later. Users can read, clone and rename any managed copy.
 
 - A site replica belongs to another pool. Users can neither change nor delete any part of it.
 - The other managed copies are snapshots of this pool's VMs. Users cannot change their disks and
@@ -34,6 +34,8 @@ from shared.xenapi.start_blocks import StartBlock, decode_start_block
 
 # The settings on which no job and no failover depends.
 _LABELS: Final = ("name_label", "name_description", "tags", "other_config")
+# A site failover selects VMs by their tags.
+_UNGUARDED_VM: Final = ("name_label", "name_description", "other_config", "blocked_operations")
 # The fields outside `config` that a call can change.
 _VM_STATE: Final = ("held_replica", "resume_points", "replication", "site_replication")
 _VDI_STATE: Final = ("location", "on_boot")
@@ -126,7 +128,7 @@ def _is_replica_changed(old: Vm, new: Vm) -> bool:
     )
     return (
         old_blocks != new_blocks
-        or _differs(old, new, _VM_STATE, ignored=(*_LABELS, "blocked_operations"))
+        or _differs(old, new, _VM_STATE, ignored=_UNGUARDED_VM)
         or any(operation not in _READING_VM for operation in _started(old, new))
     )
 

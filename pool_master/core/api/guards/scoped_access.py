@@ -49,7 +49,7 @@ _SCOPED_METHODS: Final = {
     "subject": "get_permissions_name_label",
     "message": "get get_since",
     "task": "create destroy cancel set_progress set_result set_error_info set_status",
-    "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert
+    "VM": """create destroy clone copy provision snapshot snapshot_with_quiesce checkpoint revert preview_revert
         clone_live create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_migration_plan get_images download_image get_protections get_latest_hardware_version

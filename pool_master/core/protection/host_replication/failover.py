@@ -18,6 +18,7 @@ Safety:
 
 import math
 import shlex
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -41,8 +42,11 @@ from pool_master.core.rules.replica_queries import (
     is_replica,
     is_stopped_replica,
     is_unchanged,
+    other_vms_with_disk,
     replicas_of,
+    shared_disk_error,
 )
+from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
 from pool_master.core.rules.storage.disks import (
     assert_verified,
     disks_of,
@@ -78,7 +82,7 @@ from shared.limits.ranges import MAX_LOSS_RANGE
 from shared.protocol.codec import datetime_to_us
 from shared.schedules.time_zones import format_time
 from shared.settings.definitions import LOST_DISK_RETENTION
-from shared.xenapi.enums import MessageClass, PowerState, Role, VbdType, VdiOperation
+from shared.xenapi.enums import MessageClass, PowerState, Role, VbdType, VdiOperation, VmOperation
 from shared.xenapi.errors import (
     NoHostsAvailable,
     OperationNotAllowed,
@@ -89,6 +93,7 @@ from shared.xenapi.errors import (
 )
 from shared.xenapi.refs import (
     NULL_VDI,
+    HostRef,
     PbdRef,
     SrRef,
     VdiRef,
@@ -112,6 +117,8 @@ def add_replica(
         raise OperationNotAllowed(
             "the VM's TPM state is stored only on its host; use VM.replicate, which copies it"
         )
+    if error := shared_disk_error(pool, pool.vms[snapshot.snapshot_of]):
+        raise error
     for copy in disks.values():  # A failover writes to them.
         assert_disk_writable(pool, context.actor, vdi_of(pool, copy), context.label)
     # A date in the future would make this replica outrank all later ones.
@@ -202,33 +209,25 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
 
     The VM keeps its UUID, VDIs and VIFs, and its disks get the replica's contents. The replica
     becomes a snapshot with the previous contents of the VM's disks, which may be inaccessible. A
-    disk that another VM has too keeps its contents, and the VM gets the replica's disk instead.
+    disk that another VM has too keeps its contents. The VM keeps that disk if the replica's hosts can
+    access it, and otherwise gets the replica's disk instead. If the snapshot receives a disk of a VM
+    with deletion protection, it gets that protection too.
     TPM state that is stored on the VM's host is exchanged like the disks. XenAPI reference 6.9.
     """
     vm = pool.vms.get(self.snapshot_of)
     if vm is None or not is_replica(pool, self):
         raise OperationNotAllowed("the object is not a replica of a VM")
-    if vm.power_state is not PowerState.HALTED:
-        raise VmBadPowerState(vm.ref, expected=(PowerState.HALTED,), actual=vm.power_state)
-    if vm.current_operations:
-        raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
-    # An operation's result would be applied to the other content. Those of a dead host have ended.
-    for vbd in (*disks_of(pool, vm), *disks_of(pool, self)):
-        assert_verified(pool, vdi_in(pool, vbd))
-        if operations := vdi_in(pool, vbd).current_operations:
-            raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
-        if self.ref == vbd.config.VM and users_of(pool, vdi_in(pool, vbd)):
-            raise VdiInUse(vbd.config.VDI, VdiOperation.UPDATE)
+    _assert_idle(pool, vm, self)
     srs = [vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, self)]
     if not hosts_with_access(pool, srs):
         raise NoHostsAvailable
     media = inaccessible_media(pool, vm.ref, hosts_with_access(pool, srs))
-    draft = Draft(pool, context)
+    draft, kept = Draft(pool, context), _kept_devices(pool, vm, hosts_with_access(pool, srs))
     draft.add(
         *(sev.VbdEjected(vbd=vbd.ref) for vbd in media),
         *exchange_vtpms(pool, vm, self, context),
         *_replace_forgotten_disks(pool, vm, self, context),
-        *_exchange_disks(pool, vm, self, context),
+        *_exchange_disks(pool, vm, self, context, kept=kept),
         _set(self, "name_label", _lost_data_snapshot_name(pool, vm, context)),
         # The snapshot now holds newer data than the replica did.
         _set(self, "snapshot_time", _last_write_time(pool, vm, context)),
@@ -236,7 +235,10 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         *renew_generation_id(vm, context.command_id),
         _failover_alert(pool, vm, self, context),
     )
-    if (days := LOST_DISK_RETENTION.value_in(pool.record.other_config)) and disks_of(pool, vm):
+    days = LOST_DISK_RETENTION.value_in(pool.record.other_config)
+    if protection := _protect_moved_disks(pool, draft.pool, vm, self):
+        draft.add(protection)
+    elif days and disks_of(pool, vm):
         end = context.now + timedelta(days=days)
         former_sr = vdi_in(draft.pool, disks_of(draft.pool, self)[0]).config.SR
         retention = PendingDeletion(sr=former_sr, unused=(self.ref,), retained_until=end)
@@ -246,29 +248,68 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
         stopped = vm.replication.stopped(keeps_replica=False)
         draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=stopped))
     elif isinstance(vm.replication, ActiveReplication):
-        draft.add(*_reverse_replication(draft.pool, vm, self, context))
+        draft.add(*_reverse_replication(draft.pool, vm, self, context, kept=kept))
     elif isinstance(vm.replication, StoppedReplication) and is_stopped_replica(vm, self):
         replication = vm.replication.without_replica()
         draft.add(ev.VmReplicationAdvanced(vm=vm.ref, replication=replication))
     return draft.events
 
 
-def _reverse_replication(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+def _assert_idle(pool: Pool, vm: Vm, replica: Vm) -> None:
+    """Raise an error unless the VM is halted, and nothing uses its disks or the replica's."""
+    if vm.power_state is not PowerState.HALTED:
+        raise VmBadPowerState(vm.ref, expected=(PowerState.HALTED,), actual=vm.power_state)
+    if vm.current_operations:
+        raise OtherOperationInProgress("VM", vm.ref, vm.current_operations)
+    # An operation's result would be applied to the other content. Those of a dead host have ended.
+    for vbd in (*disks_of(pool, vm), *disks_of(pool, replica)):
+        assert_verified(pool, vdi_in(pool, vbd))
+        if operations := vdi_in(pool, vbd).current_operations:
+            raise OtherOperationInProgress("VDI", vbd.config.VDI, operations)
+        if replica.ref == vbd.config.VM and users_of(pool, vdi_in(pool, vbd)):
+            raise VdiInUse(vbd.config.VDI, VdiOperation.UPDATE)
+
+
+def _kept_devices(pool: Pool, vm: Vm, hosts: Collection[HostRef]) -> set[str]:
+    """Return the devices of the disks that the VM shares, and that all these hosts can access."""
+    return {
+        vbd.config.userdevice
+        for vbd in disks_of(pool, vm)
+        if other_vms_with_disk(pool, vbd)
+        and {*hosts} <= {*hosts_with_access(pool, [vdi_in(pool, vbd).config.SR])}
+    }
+
+
+def _protect_moved_disks(before: Pool, after: Pool, vm: Vm, replica: Vm) -> ev.Event | None:
+    """Return the event that protects `replica`, if protected disks have moved to it (I54)."""
+    remaining = {vbd.config.VDI for vbd in disks_of(after, vm)}
+    moved = (vbd for vbd in disks_of(before, vm) if vbd.config.VDI not in remaining)
+    if not any(vbd_protection_error(before, vbd) for vbd in moved):
+        return None
+    block = {VmOperation.DESTROY: vm.config.blocked_operations[VmOperation.DESTROY]}
+    return _set(replica, "blocked_operations", {**replica.config.blocked_operations, **block})
+
+
+def _reverse_replication(
+    pool: Pool, vm: Vm, replica: Vm, context: Context, *, kept: set[str]
+) -> list[ev.Event]:
     """Return the events that reverse the replication after a failover, to prepare failback.
 
     Replicas go to the VM's former host once that host is back. A snapshot preserves the state that
     both hosts have before the VM writes again, so only later changes have to be sent.
 
     If that snapshot is refused, the replication is reversed without it, and the next replica is a
-    full copy.
+    full copy. So is the next replica of the disks at the devices `kept`, which were not exchanged.
     """
     replication, snapshot_context = (
         vm.replication,
         replace(context, command_id=f"{context.command_id}/base"),
     )
     assert isinstance(replication, ActiveReplication), "the caller has checked the state"
-    disks, former_disks = disks_of(pool, vm), disks_of(pool, replica)
-    reverse = replication.failed_over(vdi_in(pool, former_disks[0]).config.SR, context.now)
+    disks, held = disks_of(pool, vm), disks_of(pool, replica)
+    former_disks = [vbd for vbd in held if vbd.config.userdevice not in kept]
+    former_sr = vdi_in(pool, (former_disks or held)[0]).config.SR
+    reverse = replication.failed_over(former_sr, context.now)
     snapshotted: list[ev.Event] = []
     with suppress(XenApiError):
         snapshotted = decide_snapshot(
@@ -460,16 +501,19 @@ def _lost_data_snapshot_name(pool: Pool, vm: Vm, context: Context) -> str:
     return f"{vm.config.name_label} until {format_time(_last_write_time(pool, vm, context), seconds=True)}"
 
 
-def _exchange_disks(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev.Event]:
+def _exchange_disks(
+    pool: Pool, vm: Vm, replica: Vm, context: Context, *, kept: set[str]
+) -> list[ev.Event]:
     """Return the events that give the VM the replica's data, and the replica the VM's.
 
     Normally, two disks swap their contents. A disk that was added after the replica was taken, or
     that another VM has too, moves to the replica unchanged. No clean-up deletes such a disk (I36).
+    The disks at the devices `kept` stay as they are.
     """
     copies = {vbd.config.userdevice: vbd for vbd in disks_of(pool, replica)}
     numbers = count(len(vbds_of_vm(pool, replica.ref)))
     events: list[ev.Event] = []
-    for vbd in disks_of(pool, vm):
+    for vbd in (x for x in disks_of(pool, vm) if x.config.userdevice not in kept):
         disk, copy = vbd.config.VDI, copies.get(vbd.config.userdevice)
         if copy is not None and _may_swap(pool, vm, disk, copy.config.VDI):
             events.append(sev.VdisSwapped(vdi=disk, other=copy.config.VDI))

@@ -240,3 +240,8 @@ def guest_networks(pool: Pool, host: HostRef) -> frozenset[NetworkRef]:
     guests = (vm for vm in pool.residents_of(host) if pool.vms[vm].resident_on == host)
     vifs = (pool.vifs[VifRef(ref)] for vm in guests for ref in pool.linked_refs("VM.VIFs", vm))
     return frozenset(vif.config.network for vif in vifs if vif.currently_attached)
+
+
+def nics_of(pool: Pool, vm: VmRef) -> tuple[str, ...]:
+    """Return the MAC address and the network of each VIF of a VM, in a form for comparisons."""
+    return tuple(sorted(f"{x.config.MAC.lower()} {x.config.network}" for x in vifs_of(pool, vm)))

@@ -1,59 +1,34 @@
 """Clients delete a VM through the pool, and name each disk that remains (I53)."""
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import orjson
 import pytest
 
 from pool_master.core.rules.storage.merges import merges_in_flight
 from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
-from tests.sim.sites_client import target_of
-from tests.support.scopes import Teams, two_teams
+from tests.support.scopes import two_teams
+from tests.support.simulated_client import SimulatedClient
 from vmpool.cli.xe import command as xe
 from vmpool.client import uninstallation
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import ApiError, OperationError
-from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress
 from vmpool.client.uninstallation import uninstall, uninstalled_objects
-from vmpool.simulator.clients.client import Refused
-
-
-class Client(PoolClient):
-    """A client of a simulated pool. `before` has an action to run once before a method."""
-
-    def __init__(self, teams: Teams) -> None:
-        super().__init__(target_of("pool"))
-        self.teams, self.pool = teams, teams.pool
-        self.before: dict[str, Callable[[], object]] = {}
-        self.is_leader_old = False
-
-    def call(self, method: str, *parameters: Any) -> Any:
-        self.before.pop(method, lambda: None)()
-        if self.is_leader_old and "uninstall" in method:
-            raise ApiError(["MESSAGE_METHOD_UNKNOWN", method])
-        try:
-            return self.pool.call(method, *orjson.loads(orjson.dumps(parameters)))
-        except Refused as refused:
-            raise ApiError(refused.description) from refused
-
-    def objects(self) -> set[str]:
-        return {*self.pool.records("VM"), *self.pool.records("VDI")}
 
 
 @pytest.fixture
-def client() -> Iterator[Client]:
+def client() -> Iterator[SimulatedClient]:
     with two_teams() as teams:
-        yield Client(teams)
+        yield SimulatedClient(teams)
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
 def test_a_new_snapshot_is_deleted_only_if_the_confirmation_was_waived(
-    client: Client, is_confirmed: bool
+    client: SimulatedClient, is_confirmed: bool
 ) -> None:
     vm = client.teams.web
     confirmed = uninstalled_objects(client, vm)
@@ -67,7 +42,7 @@ def test_a_new_snapshot_is_deleted_only_if_the_confirmation_was_waived(
     assert (client.objects() == others) is not is_confirmed
 
 
-def test_a_confirmed_disk_that_remains_is_named(client: Client) -> None:
+def test_a_confirmed_disk_that_remains_is_named(client: SimulatedClient) -> None:
     vm = client.teams.web
     confirmed, disk = uninstalled_objects(client, vm), client.teams.disk_of(vm)
     client.call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": client.teams.db, "VDI": disk})
@@ -76,7 +51,7 @@ def test_a_confirmed_disk_that_remains_is_named(client: Client) -> None:
         uninstall(client, BackgroundProgress(), vm, confirmed)
 
 
-def test_a_disk_whose_host_fails_is_named_with_the_reason(client: Client) -> None:
+def test_a_disk_whose_host_fails_is_named_with_the_reason(client: SimulatedClient) -> None:
     vm, teams = client.teams.web, client.teams
     local: Any = ({"location": "/local"}, "0", "local", "", "file", "user", False, {})
     sr = client.call("SR.create", teams.thief_ref, *local)
@@ -87,7 +62,7 @@ def test_a_disk_whose_host_fails_is_named_with_the_reason(client: Client) -> Non
         uninstall(client, BackgroundProgress(), vm, None)
 
 
-def test_the_deletion_waits_for_a_merge(client: Client) -> None:
+def test_the_deletion_waits_for_a_merge(client: SimulatedClient) -> None:
     vm, pool = client.teams.web, client.pool
     others = client.objects() - {vm, client.teams.disk_of(vm)}
     client.call("VM.start", vm, False, False)
@@ -106,7 +81,9 @@ def test_the_deletion_waits_for_a_merge(client: Client) -> None:
     assert client.objects() == others
 
 
-def test_the_disks_are_deleted_although_the_client_and_the_leader_die(client: Client) -> None:
+def test_the_disks_are_deleted_although_the_client_and_the_leader_die(
+    client: SimulatedClient,
+) -> None:
     vm, cluster = client.teams.web, client.pool.cluster
     others = client.objects() - {vm, client.teams.disk_of(vm)}
     client.call("VM.snapshot", vm, "before")
@@ -119,7 +96,7 @@ def test_the_disks_are_deleted_although_the_client_and_the_leader_die(client: Cl
 
 
 def test_the_snapshots_of_a_large_vm_go_first_unless_one_is_blocked(
-    client: Client, monkeypatch: pytest.MonkeyPatch
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (uninstallation.__name__, "pool_master.core.vm.uninstallation"):
         monkeypatch.setattr(f"{module}.UNINSTALLED_OBJECTS_MAX", 4)
@@ -143,7 +120,7 @@ def test_the_web_ui_has_the_same_limit() -> None:
 
 
 def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update(
-    client: Client,
+    client: SimulatedClient,
 ) -> None:
     client.call("VM.start", client.teams.web, False, False)
     client.is_leader_old, before = True, client.objects()

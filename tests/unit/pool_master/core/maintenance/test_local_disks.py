@@ -213,6 +213,18 @@ def test_a_removal_keeps_the_keys_if_a_guest_stops_before_it_has_moved() -> None
     assert "still has disks of the VM web; remove" in str(refusal)
 
 
+def test_a_removal_keeps_the_keys_if_it_would_lose_more_than_was_confirmed() -> None:
+    example = (
+        local_pool(*disk("spare")).when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    )
+    confirmed = [x["id"] for x in example.answer("host.preview_removal", HOST, "none")]
+    example.when_called("pool.eject", HOST, "none", confirmed).then_apply()
+    report = ("pool.report_ejection", task(2), KEY_REVOCATION_PROGRESS, "revoking its keys")
+    assert example.when_called(*report).refusal is None
+    example.and_given(*disk("late"))
+    assert "the loss of the unattached disk late:" in str(example.when_called(*report).refusal)
+
+
 def test_a_host_that_has_died_since_the_preview_is_not_removed_with_its_disks() -> None:
     example = local_pool(*local_vm("old", is_running=False))
     example.when_called("pool.set_machines", POOL, MACHINES).then_apply()

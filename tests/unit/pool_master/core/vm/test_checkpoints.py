@@ -20,6 +20,7 @@ from shared.protocol.storage import CreateDisks, DiskObservation, SnapshotLiveDi
 from shared.xenapi.errors import OtherOperationInProgress
 from shared.xenapi.refs import NULL, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import VM, host_described, vm_started
+from tests.support.scopes import two_teams
 from tests.support.spec import Example
 from tests.support.storage import (
     OTHER_VBD,
@@ -172,6 +173,18 @@ def test_a_checkpoint_that_has_lost_a_drive_is_reverted_without_its_memory(
     assert not example.pool.operations
     assert record(example, "VM", VM)["power_state"] == "Halted"
     assert any("needs the drive 0" in x.body for x in example.pool.alerts.values())
+
+
+def test_a_checkpoint_that_has_lost_a_vif_is_reverted_without_its_memory() -> None:
+    with two_teams() as teams:
+        call = teams.pool.call
+        call("VM.start", teams.web, False, False)
+        checkpoint = call("VM.checkpoint", teams.web, "then")
+        call("VM.revert", checkpoint)
+        assert call("VM.get_power_state", teams.web) == "Suspended"
+        call("VIF.destroy", *call("VM.get_VIFs", checkpoint))
+        call("VM.revert", checkpoint)
+        assert call("VM.get_power_state", teams.web) == "Halted"
 
 
 def test_a_checkpoint_keeps_its_memory_if_the_saved_guest_never_had_the_lost_disk() -> None:

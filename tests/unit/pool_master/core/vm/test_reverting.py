@@ -13,10 +13,20 @@ from shared.protocol.codec import datetime_from_us
 from shared.protocol.messages import DestroyDomain
 from shared.protocol.storage import CreateDisks
 from shared.xenapi.enums import VmOperation
+from shared.xenapi.errors import OtherOperationInProgress
 from shared.xenapi.refs import TaskRef, VdiRef, VmRef, derive, derive_ref
+from tests.fuzz.pools import NEW_DRIVE
 from tests.support.facts import HOST, MASTER, VM, a_pool, running, task, vm_started
 from tests.support.spec import Example, given
-from tests.support.storage import VBD, a_disk, disk_observation, host_succeeded, record
+from tests.support.storage import (
+    OTHER_VDI,
+    VBD,
+    a_disk,
+    disk_observation,
+    host_succeeded,
+    record,
+    vdi_created,
+)
 
 KEPT: Final = VmRef(derive_ref("c1", "VM"))
 SHUTDOWN: Final = TaskRef(derive_ref("c11/shutdown", "task"))
@@ -75,6 +85,12 @@ def test_a_running_vm_without_disks_is_reverted_when_it_is_halted() -> None:
     look(example)
     assert record(example, "VM", VM)["user_version"] == 1
     assert example.pool.operations == {}
+
+
+def test_a_vm_gets_no_disk_that_its_running_revert_would_detach() -> None:
+    example = reverting().and_given(vdi_created(OTHER_VDI))
+    drive = {**NEW_DRIVE, "userdevice": "1", "VM": VM, "VDI": OTHER_VDI}
+    assert isinstance(example.when_called("VBD.create", drive).refusal, OtherOperationInProgress)
 
 
 def test_a_vm_that_could_not_be_shut_down_is_not_reverted() -> None:

@@ -213,6 +213,32 @@ def test_a_failover_does_not_change_a_disk_that_another_vm_has() -> None:
     assert example.when_called("VM.start", VM, False, False).refusal is None
 
 
+def test_a_failover_keeps_a_shared_disk_that_is_still_accessible() -> None:
+    example, replica = replicated()
+    example.and_given(
+        ev.VmHalted(vm=VM, reason="its host is lost"),
+        vm_created(OTHER_VM, OTHER_VM_UUID),
+        vbd_created(SECOND, vm=OTHER_VM),
+        *plugged_on(2),
+        LOST,
+    )
+    before = example.pool.vdis[VDI]
+    example.when_called("VM.fail_over", replica).then_apply()
+    assert example.pool.vdis[VDI] == before
+    for vm, disk in ((VM, VDI), (replica, COPY), (OTHER_VM, VDI)):
+        assert [vbd.config.VDI for vbd in disks_of(example.pool, example.vm(vm))] == [disk]
+
+
+def test_a_vm_that_shares_a_writable_disk_is_not_replicated() -> None:
+    example, snapshot, disk = a_snapshot()
+    example.and_given(vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(SECOND, vm=OTHER_VM))
+    requests = (("VM.replicate", VM, HOST_2), ("VM.add_replica", snapshot, "n2", {disk: COPY}))
+    for request in requests:
+        assert "shares the writable disk" in str(example.when_called(*request).refusal)
+    example.when_called("VBD.destroy", SECOND).then_apply()
+    example.when_called(*requests[0]).then_apply()
+
+
 def test_a_halted_vm_with_the_disk_of_a_replica_keeps_its_contents_in_a_failover() -> None:
     example, replica = replicated()
     example.and_given(

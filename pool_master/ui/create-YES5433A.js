@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-E2EGD3AZ.js";import"./chunk-K7EU755N.js";import"./chunk-6YTSCVGU.js";import"./chunk-XI6V3FW6.js";import"./chunk-5IJTVNA2.js";import"./chunk-KME72XP3.js";import"./chunk-MUD2N7BM.js";export{o as CreateVm,m as images,r as isos};

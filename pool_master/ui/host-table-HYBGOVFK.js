@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ZD4SOSNC.js";import"./chunk-WE7WT2XK.js";import"./chunk-XXMJHJSN.js";import"./chunk-NIMSBEX4.js";import"./chunk-YWFMOK2A.js";import"./chunk-HGGETEO3.js";import"./chunk-MUD2N7BM.js";export{o as HostTable};

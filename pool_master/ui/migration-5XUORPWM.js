@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-ZXFBDVNP.js";import"./chunk-PCSTQZFH.js";import"./chunk-XI6V3FW6.js";import"./chunk-5IJTVNA2.js";import"./chunk-MUD2N7BM.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
