@@ -1,1 +1,1 @@
-import"./chunk-WRLHEFWR.js";
+import"./chunk-HDYJIRKK.js";

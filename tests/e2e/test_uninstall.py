@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
+from pool_master.core.vm.uninstallation import UNINSTALLED_OBJECTS_MAX
 from shared.xenapi.refs import VdiRef, VmRef
 from tests.e2e.conftest import MakeVm
 from tests.e2e.replicated_vms import replicate
@@ -136,7 +136,7 @@ def test_each_client_deletes_a_vm_that_exceeds_one_call(
     delete()
 
     until(lambda: vm not in xenapi.VM.get_all(), what="the VM is gone")
-    assert snapshots.isdisjoint(xenapi.VM.get_all())
+    until(lambda: snapshots.isdisjoint(xenapi.VM.get_all()), what="its snapshots are gone")
 
 
 @needs_browser

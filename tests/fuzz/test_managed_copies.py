@@ -68,7 +68,7 @@ def state_of(teams: Teams, parts: dict[str, str]) -> dict[str, Any]:
         f"{name}.{field}": value
         for name, record in records.items()
         for field, value in record.items()
-        if field not in HARMLESS
+        if field not in HARMLESS and (name, field) != ("VDI", "tags")
     }
 
 

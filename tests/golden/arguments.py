@@ -169,7 +169,13 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
     args.Merge(
         device_name="vdb", incarnation=3, disk=_VDI, is_pull=True, locked=(_VDI,), delay_s=2.0
     ),
-    args.Revert(vm_operation=VmOperation.REVERTING, snapshot=OTHER_VM, shutdown=task(2)),
+    args.Revert(
+        vm_operation=VmOperation.REVERTING,
+        snapshot=OTHER_VM,
+        shutdown=task(2),
+        promotes=True,
+        is_planned=True,
+    ),
     args.Provision(
         vm_operation=VmOperation.PROVISION,
         devices=("0", "2"),

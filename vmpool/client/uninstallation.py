@@ -10,7 +10,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import ApiError, NotFound, OperationError, ignore_deleted
 from vmpool.client.pool_client import PoolClient
@@ -21,6 +20,8 @@ from vmpool.client.tasks import follow_task, run_task
 DisksByVm = Mapping[str, list[str]]
 # How often a deletion without a confirmation is tried while jobs add snapshots to the VM.
 ATTEMPTS_MAX: Final = 3
+# A leader with release 0.3.0 refuses more than 500 objects with these words.
+_OLD_LIMIT: Final = "objects, and one call deletes at most"
 _REFERENCE: Final = re.compile(r"OpaqueRef:[\w-]+")
 
 
@@ -35,7 +36,8 @@ class ListedObject(NamedTuple):
 def uninstall(client: PoolClient, progress: Progress, vm: str, confirmed: DisksByVm | None) -> None:
     """Delete a VM, template or snapshot with its snapshots and disks, and wait for the disks.
 
-    An object that the pool deletes meanwhile, such as an expired snapshot, is not an error.
+    An object that the pool deletes meanwhile, such as an expired snapshot, is not an error. The
+    snapshots of a very large VM are deleted in the background.
 
     Args:
         confirmed: The `uninstalled_objects` that the user has confirmed, or None if the user has
@@ -47,17 +49,16 @@ def uninstall(client: PoolClient, progress: Progress, vm: str, confirmed: DisksB
     """
     objects = dict(confirmed or uninstalled_objects(client, vm))
     remaining = []
-    if surplus := _surplus_snapshots(vm, objects):
-        assert_destroyable(client, objects)
-    for snapshot in surplus:
-        with ignore_deleted(snapshot):
-            remaining += _uninstall(client, progress, snapshot, {snapshot: objects.pop(snapshot)})
     for attempt in range(1, ATTEMPTS_MAX + 1):
         try:
             with ignore_deleted(vm):
-                remaining += _uninstall(client, progress, vm, objects)
+                remaining = _uninstall(client, progress, vm, objects)
             break
         except ApiError as error:
+            if _OLD_LIMIT in error.description[-1]:
+                raise ApiError(
+                    ["MESSAGE_METHOD_UNKNOWN", "the deletion of so many objects"]
+                ) from error
             if confirmed or error.code != "OPERATION_NOT_ALLOWED" or attempt == ATTEMPTS_MAX:
                 raise
             previous, objects = objects, dict(uninstalled_objects(client, vm))
@@ -95,16 +96,6 @@ def assert_destroyable(
         except ApiError as error:
             if error.code != "HANDLE_INVALID" and error.code not in tolerated:
                 raise
-
-
-def _surplus_snapshots(vm: str, objects: DisksByVm) -> list[str]:
-    """Return the snapshots to delete first, so that the other objects fit into one call."""
-    count, surplus = sum(1 + len(disks) for disks in objects.values()), []
-    for ref, disks in objects.items():
-        if ref != vm and count > UNINSTALLED_OBJECTS_MAX:
-            surplus.append(ref)
-            count -= 1 + len(disks)
-    return surplus
 
 
 def _uninstall(client: PoolClient, progress: Progress, vm: str, objects: DisksByVm) -> list[str]:

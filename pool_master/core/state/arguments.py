@@ -425,11 +425,16 @@ class LiveDisk(Arguments, frozen=True):
 
 
 class Revert(Arguments, frozen=True):
-    """Arguments of a revert to `snapshot`. `shutdown` is the task that first halts the VM, if any."""
+    """Arguments of a revert to `snapshot`. `shutdown` is the task that first halts the VM, if any.
+
+    With `promotes`, the revert is a site failover, which is a switchover if `is_planned`.
+    """
 
     vm_operation: VmOperation
     snapshot: VmRef
     shutdown: TaskRef = NULL_TASK
+    promotes: bool = False
+    is_planned: bool = False
 
 
 class Relocation(Arguments, frozen=True):

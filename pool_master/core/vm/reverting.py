@@ -6,6 +6,7 @@ revert replaces are deleted afterwards. Disks that were added or detached after 
 their SR. The VM's VBDs cannot change during a revert, so the checks at its acceptance remain valid.
 """
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -101,19 +102,14 @@ def revert(
 
     XenAPI reference 1.4. Until all new disks are complete, only the VM's power state changes.
     """
-    assert_vm_operation_allowed(snapshot, VmOperation.REVERT)
-    vm = vm_of(pool, snapshot.snapshot_of)
-    assert_vm_operation_allowed(vm, VmOperation.REVERTING)
-    if error := merge_error(pool, [vm.ref]):
-        raise error  # The old disks could not be deleted afterwards.
-    _assert_no_disk_lost(pool, vm, snapshot)
-    _assert_halted_for_replica(vm, snapshot)
+    assert_revertible(pool, snapshot)
+    vm = pool.vms[snapshot.snapshot_of]
     detached = preview_revert(pool, snapshot)
     assert_confirmed(detached, confirmed, f"{vm.config.name_label} was not reverted")
     why = "the snapshot lacks it. It is still in its SR"
     notes = [Adjustment(x["text"], why) for x in detached] if confirmed is None else []
     arguments = args.Revert(vm_operation=VmOperation.REVERTING, snapshot=snapshot.ref)
-    return _accept_revert(pool, context, arguments, notes)
+    return accept_revert(pool, context, arguments, notes)
 
 
 @call(query)
@@ -144,8 +140,19 @@ def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
     return tuple(losses)
 
 
-def _accept_revert(
-    pool: Pool, context: Context, arguments: args.Revert, adjustments: list[Adjustment]
+def assert_revertible(pool: Pool, snapshot: Vm) -> None:
+    """Raise a XenAPI error unless the state of the snapshot and of its VM allows a revert."""
+    assert_vm_operation_allowed(snapshot, VmOperation.REVERT)
+    vm = vm_of(pool, snapshot.snapshot_of)
+    assert_vm_operation_allowed(vm, VmOperation.REVERTING)
+    if error := merge_error(pool, [vm.ref]):
+        raise error  # The old disks could not be deleted afterwards.
+    _assert_no_disk_lost(pool, vm, snapshot)
+    _assert_halted_for_replica(vm, snapshot)
+
+
+def accept_revert(
+    pool: Pool, context: Context, arguments: args.Revert, adjustments: Sequence[Adjustment] = ()
 ) -> list[ev.Event]:
     """Return the events that begin a permitted revert, and report `adjustments` in an alert."""
     snapshot = pool.vms[arguments.snapshot]

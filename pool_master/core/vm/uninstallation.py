@@ -3,6 +3,7 @@
 A client that deletes these objects one by one leaves some behind if it is interrupted, and every
 client needs its own idea of which disks belong to the VM. Here, one commit destroys the VM and its
 snapshots, and accepts the deletion of each disk. The hosts then delete the disks under any leader.
+If the objects are too many for one commit, it queues the snapshots for a controller instead.
 
 Safety:
 
@@ -15,10 +16,12 @@ See docs/design/api.md#whole-vms-in-one-call.
 
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
+from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.replica_queries import replica_cleanup
 from pool_master.core.rules.storage.disks import disks_of, is_merge
@@ -29,9 +32,10 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.vdi import destroy as destroy_vdi
+from pool_master.core.storage.vdi import guard_vdi
 from pool_master.core.vm.creation import destroy as destroy_vm
-from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
-from shared.xenapi.enums import Role, VbdMode
+from pool_master.core.vm.working_snapshots import delete_with_disks
+from shared.xenapi.enums import Role, VbdMode, VdiOperation, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, OtherOperationInProgress
 from shared.xenapi.refs import TaskRef, VdiRef, VmRef
 
@@ -39,8 +43,21 @@ from shared.xenapi.refs import TaskRef, VdiRef, VmRef
 DisksByVm = Mapping[VmRef, list[VdiRef]]
 
 
-def _deletion_tasks(context: Context, confirmed: DisksByVm) -> Mapping[VdiRef, TaskRef]:
-    return {x: _deletion_context(context, x).task for disks in confirmed.values() for x in disks}
+# The maximum number of VMs, snapshots and disks that one commit deletes. Its events must fit into one
+# log record, and the leader renews no lease while it computes them. One VM or snapshot with its disks
+# never exceeds this limit.
+UNINSTALLED_OBJECTS_MAX: Final = 500
+
+
+def _deletion_tasks(
+    context: Context, self: VmRef, confirmed: DisksByVm
+) -> Mapping[VdiRef, TaskRef]:
+    lists = [confirmed.get(self, [])] if _is_too_large(confirmed) else confirmed.values()
+    return {x: _deletion_context(context, x).task for disks in lists for x in disks}
+
+
+def _is_too_large(objects: DisksByVm) -> bool:
+    return sum(1 + len(disks) for disks in objects.values()) > UNINSTALLED_OBJECTS_MAX
 
 
 @call(command, role=Role.VM_ADMIN, waits=True, result=_deletion_tasks)
@@ -50,19 +67,25 @@ def uninstall(pool: Pool, context: Context, self: Vm, confirmed: DisksByVm) -> l
     `confirmed` is the result of `VM.get_uninstalled_objects`. Nothing is deleted if the call would
     delete any other object, or if one object cannot be deleted. The result has the task that
     deletes each confirmed disk. That task does not exist if the disk no longer belongs to the VM.
+    Above 500 objects, the pool deletes the snapshots afterwards, and the result omits their disks.
 
     XenAPI reference 1.2.
     """
     objects = get_uninstalled_objects(pool, self)
     _assert_confirmed(pool, self, objects=objects, confirmed=confirmed)
+    queued = [x for x in objects if x != self.ref] if _is_too_large(confirmed) else []
+    immediate = {self.ref: objects[self.ref]} if queued else objects
     draft = Draft(pool, context)
-    for ref in objects:
+    for ref in immediate:
         draft.add(*destroy_vm(draft.pool, context, draft.pool.vms[ref]))
-    disks = [draft.pool.vdis[ref] for refs in objects.values() for ref in refs]
-    _assert_no_merges(pool, disks)
-    for disk in disks:
+    _assert_no_merges(pool, [pool.vdis[ref] for refs in objects.values() for ref in refs])
+    for disk in [draft.pool.vdis[ref] for refs in immediate.values() for ref in refs]:
         draft.add(*destroy_vdi(draft.pool, _deletion_context(context, disk.ref), disk))
-    return draft.events
+    for ref in queued:
+        assert_vm_operation_allowed(pool.vms[ref], VmOperation.DESTROY)
+        for vdi in objects[ref]:
+            guard_vdi(pool, pool.vdis[vdi], VdiOperation.DESTROY)
+    return [*draft.events, *(delete_with_disks(pool, pool.vms[ref]) for ref in queued)]
 
 
 @call(query)
@@ -96,14 +119,8 @@ def _deletion_context(context: Context, disk: VdiRef) -> Context:
 
 
 def _assert_confirmed(pool: Pool, vm: Vm, *, objects: DisksByVm, confirmed: DisksByVm) -> None:
-    """Raise OperationNotAllowed if there are too many objects, or if one is not confirmed."""
+    """Raise OperationNotAllowed if an object is not confirmed."""
     name = vm.config.name_label
-    count = max(sum(1 + len(disks) for disks in x.values()) for x in (objects, confirmed))
-    if count > UNINSTALLED_OBJECTS_MAX:
-        raise OperationNotAllowed(
-            f"{name}, its snapshots and their disks are {count} objects, and one call deletes at"
-            f" most {UNINSTALLED_OBJECTS_MAX}: uninstall some of its snapshots first"
-        )
     for ref, disks in objects.items():
         added = [pool.vdis[x].config.name_label for x in disks if x not in confirmed.get(ref, ())]
         if ref not in confirmed or added:

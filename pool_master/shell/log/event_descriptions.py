@@ -404,6 +404,7 @@ _METHOD_DESCRIPTIONS: Final = {
     "VM.clone_replica": "a clone",
     "VM.copy": "a full copy",
     "VM.revert": "a revert to a snapshot",
+    "VM.fail_over_site": "a failover from another pool",
     "VM.provision": "provisioning of a new VM's disks",
 }
 # The descriptions of host reports as causes. Controllers and API methods are shown by name.

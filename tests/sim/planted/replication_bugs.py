@@ -52,8 +52,8 @@ def says_that_nothing_is_lost(patch: Patch) -> None:
 def tidies_up_what_a_lost_host_had(patch: Patch) -> None:
     turn = failover._reverse_replication
 
-    def tidy(pool: Any, vm: Any, replica: Any, context: Any) -> list[ev.Event]:
-        *events, last = turn(pool, vm, replica, context)
+    def tidy(pool: Any, vm: Any, replica: Any, context: Any, kept: Any) -> list[ev.Event]:
+        *events, last = turn(pool, vm, replica, context, kept=kept)
         order = last.replication  # type: ignore[attr-defined]
         unused = (*order.unused, VmRef(replica.ref))
         return [*events, with_changes(last, replication=with_changes(order, unused=unused))]

@@ -12,8 +12,6 @@ import { showDialog } from "../dialog";
 import { formatBytes, formatNames, nameOf, pluralize } from "../model/view";
 import { PropertyList } from "../panel";
 
-/** As in shared/limits/uninstallation.py. */
-const UNINSTALLED_OBJECTS_MAX = 500;
 const NAMES_SHOWN = 30;
 const DISKS_REMAIN = "DISKS_REMAIN";
 errorFormatters.set(
@@ -73,22 +71,10 @@ function describeDisk(ref: Ref): string {
 
 /**
  * Delete a VM, template or snapshot with the confirmed objects, and wait for the deletion of the disks. Rejects with
- * an error that names each disk that remains. Snapshots that exceed the limit of one call are deleted first.
+ * an error that names each disk that remains.
  */
 export async function uninstallVm(vm: Ref, confirmed: DisksByVm): Promise<void> {
-  const objects = new Map(confirmed);
-  const remaining: string[] = [];
-  let count = objects.size + [...objects.values()].flat().length;
-  if (count > UNINSTALLED_OBJECTS_MAX)
-    for (const ref of objects.keys())
-      await call("VM.assert_operation_valid", ref, "destroy").catch(ignoreDeleted);
-  for (const [ref, disks] of confirmed) {
-    if (ref === vm || count <= UNINSTALLED_OBJECTS_MAX) continue;
-    remaining.push(...((await uninstall(ref, new Map([[ref, disks]])).catch(ignoreDeleted)) ?? []));
-    objects.delete(ref);
-    count -= 1 + disks.length;
-  }
-  remaining.push(...(await uninstall(vm, objects)));
+  const remaining = await uninstall(vm, confirmed);
   if (remaining.length > 0) throw new ApiError(DISKS_REMAIN, remaining);
 }
 
@@ -111,8 +97,4 @@ async function uninstall(vm: Ref, objects: DisksByVm): Promise<string[]> {
     if (name !== undefined) remaining.push(`${name}: ${reason}`);
   }
   return remaining;
-}
-
-function ignoreDeleted(error: unknown): undefined {
-  if (!(error instanceof ApiError && error.code === "HANDLE_INVALID")) throw error;
 }

@@ -8,8 +8,8 @@ the remaining changes (handover.py), so no data is lost. In an unplanned failove
 the primary pool lost. The writes since the last replica then remain there; the replication interval
 determines this RPO.
 
-In both cases, the VM is reverted to a complete replica and unblocked. Replication is then reversed,
-which prepares the failback.
+In both cases, one operation of the pool then reverts the VM to a complete replica, unblocks it, and
+reverses its replication, which prepares the failback.
 
 Safety:
 - Only a user initiates a failover, and only a complete replica is used (I28).
@@ -25,20 +25,16 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from shared.alerts import catalog
-from shared.alerts.alert_type import ROUTINE
 from shared.xenapi.jobs import PLANNED_FAILOVER, FailoverJob
 from vmpool.backup.errors import SiteError
 from vmpool.backup.site.accounts import lookup_site
 from vmpool.backup.site.replication import (
     held_replica,
-    interval_and_retention,
     last_replica,
     replica_timestamp,
     replicas_of,
 )
 from vmpool.backup.transfer.snapshots import disks_by_device
-from vmpool.client.alerts import create_alert
 from vmpool.client.api import api, task_api
 from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import Unreachable
@@ -104,7 +100,8 @@ class Failover:
         HANDOVER_POLL_INTERVAL_S after each None, and can advance other failovers in between.
         """
         record = api(self.local).VM.get_record(vm)
-        policy = api(self.local).VM.get_site_replication(vm)
+        # A leader without this method lacks VM.fail_over_site too, so no hand-over may begin.
+        api(self.local).VM.preview_revert(vm)
         # Select and retain the replica first, so that the replicas from the switchover cannot
         # displace it.
         chosen = last_replica(self.local, vm, time_prefix) if time_prefix else None
@@ -113,29 +110,12 @@ class Failover:
         if self.remote is not None:
             yield from self._request_handover(self.remote, record)
         replica = chosen or last_replica(self.local, vm)
-        # The revert would discard all that the VM has written since another command's failover.
-        if not held_replica(self.local, vm).source:
-            raise SiteError(f"{record['name_label']} has already failed over to this pool")
-        progress_label = f"Reverting to {replica['name_label']}"
-        task_api(self.local, self.progress, progress_label).VM.revert(replica["ref"])
-        api(self.local).VM.promote_replica(vm)
-        # Reverse the direction of replication, for a later failback.
-        api(self.local).VM.replicate_to_pool(vm, self.source, *interval_and_retention(policy))
+        label = f"Reverting to {replica['name_label']}"
+        task_api(self.local, self.progress, label).VM.fail_over_site(
+            replica["ref"], self.remote is not None
+        )
         self._wait_for_merges(vm)
-        timestamp = replica_timestamp(replica)
-        loss_note = "" if self.remote else f"; later changes remain in pool {self.source}"
-        text = (
-            f"{record['name_label']} has failed over to this pool, using the replica from "
-            f"{timestamp}{loss_note}."
-        )
-        create_alert(
-            self.local,
-            catalog.VM_FAILED_OVER,
-            text,
-            vm=record["uuid"],
-            priority=None if loss_note else ROUTINE,
-        )
-        yield timestamp
+        yield replica_timestamp(replica)
 
     def _wait_for_merges(self, vm: str) -> None:
         """Wait for up to MERGE_TIMEOUT_S until no merge is running in the VM's disk chains.

@@ -438,7 +438,8 @@ def _has_surplus_parameters(refusal: ApiError) -> bool:
     match refusal.description:
         case ["MESSAGE_PARAMETER_COUNT_MISMATCH", _, expected, received]:
             return expected.isdecimal() and received.isdecimal() and int(received) > int(expected)
-    return False
+        case _:
+            return False
 
 
 def explain(refusal: ApiError) -> str:

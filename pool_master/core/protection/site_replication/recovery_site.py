@@ -345,13 +345,13 @@ def retain_replica(
 
     The call never shortens the replica's retention. XenAPI reference 6.9.
     """
-    _check_complete_replica(self)
+    check_complete_replica(self)
     until = context.now.replace(microsecond=0) + timedelta(seconds=seconds)
     is_longer = until > _replica_state(self).kept_until
     return [change_replica(self, kept_until=until)] if is_longer else []
 
 
-def _check_complete_replica(vm: Vm) -> None:
+def check_complete_replica(vm: Vm) -> None:
     """Raise OperationNotAllowed unless the VM is a complete replica that is not being deleted."""
     if not (vm.is_a_snapshot and _replica_state(vm).copied):
         raise OperationNotAllowed(
@@ -500,7 +500,7 @@ def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list
     The clone belongs to the boot test whose ID is the UUID of the replicated VM. XenAPI reference
     6.9.
     """
-    _check_complete_replica(self)
+    check_complete_replica(self)
     if (vm := pool.vms.get(self.snapshot_of)) is None:
         raise OperationNotAllowed(f"the VM of the replica {self.config.name_label} was deleted")
     job = OwningJob(JobPurpose.BOOT_TEST, vm.uuid)
@@ -514,19 +514,22 @@ def promote_replica(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     From then on, this pool runs the VM. XenAPI reference 6.9.
     """
     _check_not_snapshot(self)
+    renewal = renew_generation_id(self, context.command_id) if source_of(self) else []
+    return [*promotion_events(pool, self, context.now), *renewal]
+
+
+def promotion_events(pool: Pool, vm: Vm, now: datetime) -> list[ev.Event]:
+    """Return the events that unblock a replica of another pool's VM, and make it an ordinary VM."""
     blocked = {
         key: reason
-        for key, reason in self.config.blocked_operations.items()
+        for key, reason in vm.config.blocked_operations.items()
         if key not in BLOCKED_OPERATIONS or decode_start_block(reason) is not StartBlock.REPLICA
     }
-    unblock = ev.FieldSet(
-        object_class="VM", ref=self.ref, field="blocked_operations", value=blocked
-    )
-    unmark = [set_state(self.ref, "held_replica", None), set_state(self.ref, "resume_points", {})]
+    unblock = ev.FieldSet(object_class="VM", ref=vm.ref, field="blocked_operations", value=blocked)
+    unmark = [set_state(vm.ref, "held_replica", None), set_state(vm.ref, "resume_points", {})]
     return [
         # A VM that was reverted to a state from when this pool ran it is still blocked, but is no
         # longer marked as a replica.
-        *([unblock] if blocked != self.config.blocked_operations else []),
-        *([*unmark, *renew_generation_id(self, context.command_id)] if source_of(self) else []),
-        *(need_backups_from_now(pool, self, context.now) if source_of(self) else []),
+        *([unblock] if blocked != vm.config.blocked_operations else []),
+        *([*unmark, *need_backups_from_now(pool, vm, now)] if source_of(vm) else []),
     ]

@@ -4,6 +4,7 @@ The source may be in use by a running guest. All disks of an operation are creat
 VM is updated only when they are complete (`_complete_vm_operation`).
 """
 
+from dataclasses import replace
 from typing import Final
 
 from pool_master.core.devices.vtpm import vtpm_copy_action
@@ -11,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.migration.hand_over import complete_offline_move
+from pool_master.core.protection.site_replication.failover import complete_site_failover
 from pool_master.core.rules.storage.disks import backing_locations
 from pool_master.core.rules.storage.sr_types import new_disk_format, new_disk_location, type_of
 from pool_master.core.rules.storage.unknown_disks import may_have_left_disks
@@ -250,7 +252,7 @@ def _on_live_snapshot_failure(
 
 
 def _on_disks_created(
-    pool: Pool, operation: StorageOperationRecord, observed: StorageObservation, _context: Context
+    pool: Pool, operation: StorageOperationRecord, observed: StorageObservation, context: Context
 ) -> list[ev.Event]:
     """Return the events that record the new disks, update the VM and end the task."""
     disks = {disk.location.rpartition(".")[0]: disk for disk in observed.disks}
@@ -262,7 +264,7 @@ def _on_disks_created(
     return [
         *record_sr_size(pool, operation, observed),
         *created,
-        *_complete_vm_operation(pool, operation, observed),
+        *_complete_vm_operation(pool, operation, observed, context),
         task_succeeded(operation, _result(operation)),
     ]
 
@@ -340,7 +342,7 @@ def _split_off_base(new_disk: NewDisk, source: Vdi, disk: DiskObservation | None
 
 
 def _complete_vm_operation(
-    pool: Pool, operation: StorageOperationRecord, observed: StorageObservation
+    pool: Pool, operation: StorageOperationRecord, observed: StorageObservation, context: Context
 ) -> list[ev.Event]:
     """Return the events that complete the move, snapshot, clone, revert or provisioning.
 
@@ -359,7 +361,11 @@ def _complete_vm_operation(
             disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
             return complete_clone(pool, operation, vm, arguments, disks)
         case args.Revert(snapshot=snapshot):
-            return complete_revert(pool, operation, vm, pool.vms[snapshot])
+            events = complete_revert(pool, operation, vm, pool.vms[snapshot])
+            context = replace(context, command_id=operation.identity)
+            return events + (
+                complete_site_failover(pool, arguments, context) if arguments.promotes else []
+            )
         case args.Provision():
             return complete_provision(vm, operation, arguments)
         case other:

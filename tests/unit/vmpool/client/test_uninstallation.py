@@ -1,19 +1,17 @@
 """Clients delete a VM through the pool, and name each disk that remains (I53)."""
 
 import asyncio
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
 
 from pool_master.core.rules.storage.merges import merges_in_flight
-from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
+from pool_master.core.vm import uninstallation
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import two_teams
-from tests.support.simulated_client import SimulatedClient
+from tests.support.simulated_client import SimulatedClient, after_each_death
 from vmpool.cli.xe import command as xe
-from vmpool.client import uninstallation
 from vmpool.client.alerts import describe_error
 from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.progress import BackgroundProgress
@@ -95,35 +93,73 @@ def test_the_disks_are_deleted_although_the_client_and_the_leader_die(
     assert {*cluster.masters[0].pool.vms, *cluster.masters[0].pool.vdis} == others
 
 
-def test_the_snapshots_of_a_large_vm_go_first_unless_one_is_blocked(
-    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+def large_vm(client: SimulatedClient, monkeypatch: pytest.MonkeyPatch) -> str:
+    """Let the VM `web` exceed the limit of one commit, and return its last snapshot."""
+    monkeypatch.setattr(uninstallation, "UNINSTALLED_OBJECTS_MAX", 4)
+    return [str(client.call("VM.snapshot", client.teams.web, name)) for name in "abcd"][-1]
+
+
+@pytest.mark.parametrize(
+    "obstacle", ["OPERATION_BLOCKED", "SR_HAS_NO_PBDS", "not in the confirmed"]
+)
+def test_a_large_vm_loses_nothing_if_one_snapshot_cannot_be_deleted(
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch, obstacle: str
 ) -> None:
-    for module in (uninstallation.__name__, "pool_master.core.vm.uninstallation"):
-        monkeypatch.setattr(f"{module}.UNINSTALLED_OBJECTS_MAX", 4)
-    vm = client.teams.web
-    others = client.objects() - {vm, client.teams.disk_of(vm)}
-    *_, last = (client.call("VM.snapshot", vm, str(number)) for number in range(4))
-    client.call("VM.set_blocked_operations", last, {"destroy": "keep"})
+    last, vm = large_vm(client, monkeypatch), client.teams.web
+    confirmed = uninstalled_objects(client, vm)
+    if obstacle == "OPERATION_BLOCKED":
+        client.call("VM.set_blocked_operations", last, {"destroy": "keep"})
+    elif obstacle == "SR_HAS_NO_PBDS":
+        client.call("VBD.destroy", *client.call("VM.get_VBDs", vm))
+        for pbd in client.call("SR.get_PBDs", client.pool.sr):
+            client.call("PBD.unplug", pbd)
+    else:
+        client.call("VM.snapshot", vm, "late")
     before = client.objects()
-    with pytest.raises(ApiError, match="OPERATION_BLOCKED"):
-        uninstall(client, BackgroundProgress(), vm, None)
-    assert client.objects() == before
-    client.call("VM.set_blocked_operations", last, {})
-    uninstall(client, BackgroundProgress(), vm, None)
+    with pytest.raises(ApiError, match=obstacle):
+        uninstall(client, BackgroundProgress(), vm, confirmed)
     client.pool.wait(30.0)
-    assert client.objects() == others
+    assert client.objects() == before
 
 
-def test_the_web_ui_has_the_same_limit() -> None:
-    source = (Path(__file__).parents[4] / "ui/src/vm/deletion.tsx").read_text()
-    assert f"const UNINSTALLED_OBJECTS_MAX = {UNINSTALLED_OBJECTS_MAX};" in source
+def test_a_large_vm_is_deleted_completely_or_not_at_all_if_its_client_dies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], None]:
+        large_vm(client, monkeypatch)
+        return lambda: uninstall(client, BackgroundProgress(), client.teams.web, None)
+
+    left = {
+        sum(
+            x["name_label"] in {"web", *"abcd"}
+            for x in (*client.pool.records("VM").values(), *client.pool.records("VDI").values())
+        )
+        for client in after_each_death(prepare)
+    }
+    assert left == {10, 0}
+
+
+def test_an_old_leader_that_refuses_a_large_vm_says_to_finish_the_update(
+    client: SimulatedClient,
+) -> None:
+    def refuse() -> None:
+        text = (
+            "web, its snapshots and their disks are 501 objects, and one call deletes at most 500"
+        )
+        raise ApiError(["OPERATION_NOT_ALLOWED", text])
+
+    client.before["Async.VM.uninstall"] = refuse
+    with pytest.raises(ApiError) as refused:
+        uninstall(client, BackgroundProgress(), client.teams.web, None)
+    assert "Finish the update" in describe_error(client, refused.value)
 
 
 def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update(
     client: SimulatedClient,
 ) -> None:
     client.call("VM.start", client.teams.web, False, False)
-    client.is_leader_old, before = True, client.objects()
+    client.old_methods = dict.fromkeys(("VM.uninstall", "VM.get_uninstalled_objects"))
+    before = client.objects()
     with pytest.raises(ApiError) as raised:
         xe.run(client, "vm-uninstall", ["vm=web", "force=true"])
     assert "Finish the update" in describe_error(client, raised.value)

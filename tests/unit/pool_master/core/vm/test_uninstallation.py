@@ -9,10 +9,11 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.rules.storage.disks import DISKS_MAX
 from pool_master.core.rules.storage.merges import cancel_blocking_merges, merges_in_flight
+from pool_master.core.schema.sizes import SNAPSHOTS_MAX
 from pool_master.core.state.protection.host_replication import CopyingReplication
 from pool_master.core.state.storage import StorageOperationRecord
+from pool_master.core.vm.uninstallation import UNINSTALLED_OBJECTS_MAX
 from pool_master.shell.log.writer import RECORD_BYTES_MAX, Proposal, encoded_size
-from shared.limits.uninstallation import UNINSTALLED_OBJECTS_MAX
 from shared.xenapi.enums import VbdMode, VbdType, VmOperation
 from shared.xenapi.refs import VbdRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import ALICE, HOST_2, OTHER_VM, VM, vm_created, vm_started
@@ -219,6 +220,10 @@ def test_the_largest_call_fits_into_a_log_record(disk_counts: tuple[int, ...]) -
     # The other half is for the events of TPMs, saved memory and scopes.
     proposal = Proposal(lambda _: events, ALICE, "c" * 200, "Async.VM.uninstall")
     assert encoded_size(proposal, events) < RECORD_BYTES_MAX / 2
-    refusal = uninstall(example.and_given(a_snapshot())).refusal
-    assert refusal is not None
-    assert "uninstall some of its snapshots first" in refusal.description[1]
+
+
+def test_a_vm_with_the_most_snapshots_is_uninstalled_in_one_log_record() -> None:
+    events = uninstall(_with_snapshots(*(1,) * SNAPSHOTS_MAX)).events
+    assert sum(isinstance(x, ev.VmReplicationAdvanced) for x in events) == SNAPSHOTS_MAX
+    proposal = Proposal(lambda _: events, ALICE, "c" * 200, "Async.VM.uninstall")
+    assert encoded_size(proposal, events) < RECORD_BYTES_MAX * 0.75

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-XLSLXQJR.js";import"./chunk-ZEU5KYJG.js";import"./chunk-6DZ4QFF4.js";import"./chunk-CQJNX3D2.js";import"./chunk-DDAYFKMJ.js";import"./chunk-GZJSDOMM.js";import"./chunk-WRLHEFWR.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-2TN332RJ.js";import"./chunk-A6EDG72I.js";import"./chunk-RM3DCML3.js";import"./chunk-EAFBSD7B.js";import"./chunk-7MVOGFC2.js";import"./chunk-HGGETEO3.js";import"./chunk-WRLHEFWR.js";export{o as HostTable};

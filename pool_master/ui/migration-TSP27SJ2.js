@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-RMZ5QBRZ.js";import"./chunk-LKNOUC4Q.js";import"./chunk-CQJNX3D2.js";import"./chunk-DDAYFKMJ.js";import"./chunk-WRLHEFWR.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
