@@ -35,9 +35,9 @@ def operation_parts() -> list[str]:
         "## Tests",
         "The tests and this page come from [one table](../../tests/e2e/operation_matrix/table.py). "
         "Each test compares the content of every disk, snapshot and TPM, and then starts the VM "
-        "and each of its snapshots. CI runs each pair of values on simulated hosts. The "
+        "and each of its snapshots. CI runs a sample on simulated hosts. The "
         "[release check](../how-to/run-the-release-check.md) runs every combination there, and "
-        "each pair with real QEMU on local and shared directories, except for USB devices.",
+        "each pair of values with real QEMU on local and shared directories, except for USB devices.",
     ]
 
 

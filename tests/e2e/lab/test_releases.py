@@ -32,6 +32,7 @@ RELEASES = [
 ]
 
 
+@pytest.mark.nightly
 def test_a_guest_migrates_between_installed_machines_of_the_current_release(tmp_path: Path) -> None:
     with signing_key("") as key:
         package = build_for_release("trixie", tmp_path, key)

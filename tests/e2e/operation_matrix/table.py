@@ -171,17 +171,18 @@ def all_cells() -> list[Cell]:
     return [cell for cell in every if not any(cell in each for each in IMPOSSIBLE)]
 
 
-def pairwise(candidates: Sequence[Cell]) -> list[Cell]:
+def pairwise(candidates: Sequence[Cell], *, is_short: bool = False) -> list[Cell]:
     """Return few of the candidates that together have each pair of values that any candidate has.
 
     The selection is greedy and deterministic. It also has a cell of each refusal and of each missing
-    entry, and keeps the order of the candidates.
+    entry, and keeps the order of the candidates. With `is_short`, it may lack pairs of a kind and an
+    operation.
     """
-    pairs = {cell: _pairs(cell) for cell in candidates}
+    pairs = {cell: pairs_of(cell, is_short=is_short) for cell in candidates}
     uncovered = set().union(*pairs.values())
     chosen = set[Cell]()
     # The two largest dimensions decide the number of cells, so choose one cell for each such pair.
-    for kind, operation in product(Kind, Operation):
+    for kind, operation in () if is_short else product(Kind, Operation):
         group = [x for x in candidates if x.kind is kind and x.operation is operation]
         if group:
             # The rotation spreads the cells that add no further pair over storage and states.
@@ -198,8 +199,10 @@ def pairwise(candidates: Sequence[Cell]) -> list[Cell]:
     return [cell for cell in candidates if cell in chosen]
 
 
-def _pairs(cell: Cell) -> set[tuple[str, ...]]:
-    return set(combinations(map(str, cell), 2))
+def pairs_of(cell: Cell, *, is_short: bool) -> set[tuple[str, ...]]:
+    """Return the pairs of the cell's values. See `pairwise`."""
+    omitted = {(str(cell.kind), str(cell.operation))} if is_short else set()
+    return set(combinations(map(str, cell), 2)) - omitted
 
 
 def _rotated(group: list[Cell], steps: int) -> Iterable[Cell]:

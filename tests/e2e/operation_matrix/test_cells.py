@@ -1,12 +1,12 @@
 """Every operation works for every ordinary VM, on simulated hosts.
 
-CI runs each pair of values, and the release check the other cells. To run some cells, select them
-by their IDs: `pytest tests/e2e/operation_matrix -m "" -k "local-cloud and move_host"`.
+CI runs each operation and each kind of VM with each storage and state, and the release check the
+other cells. To run some cells, select them by their IDs:
+`pytest tests/e2e/operation_matrix -m "" -k "local-cloud and move_host"`.
 """
 
 import shutil
 from collections.abc import Iterator
-from itertools import combinations
 from pathlib import Path
 from typing import Final
 
@@ -14,9 +14,9 @@ import pytest
 
 from tests.e2e.operation_matrix.cases import CellRunner, case
 from tests.e2e.operation_matrix.pools import MatrixPool
-from tests.e2e.operation_matrix.table import EXCEPTIONS, Cell, all_cells, pairwise
+from tests.e2e.operation_matrix.table import EXCEPTIONS, Cell, all_cells, pairs_of, pairwise
 
-IN_CI: Final = pairwise(all_cells())
+IN_CI: Final = pairwise(all_cells(), is_short=True)
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +38,7 @@ def test_the_operation_works_and_keeps_all_content(
 
 def test_ci_runs_each_pair_of_values_each_refusal_and_each_missing_entry() -> None:
     def pairs(cells: list[Cell]) -> set[object]:
-        return {pair for cell in cells for pair in combinations(cell, 2)}
+        return {pair for cell in cells for pair in pairs_of(cell, is_short=True)}
 
     assert pairs(IN_CI) == pairs(all_cells())
     assert [x for x in EXCEPTIONS if not any(cell in x for cell in IN_CI)] == []
