@@ -31,6 +31,8 @@
                         "wrote 812 longest=14": the number of writes, and the longest latency in ms
      vmpool.sends=N     instead of ticking, send N frames of 1 KiB from the first NIC to the second,
                         18 times per second. Every second, print "received 64": the frames that arrived
+     vmpool.seal=1      at boot, print "tpm: unsealed N" with the secret in the TPM. If it has none, seal
+                        a random one, and print "tpm: sealed N" (guest_tpm.c)
      vmpool.commands=1  instead of ticking, execute the commands of `vmpool validate`
                         (guest_commands.c). The boot sector (guest_boot.S) passes this argument
 
@@ -570,6 +572,7 @@ static void do_tick(uint32_t tick, uint32_t memory_kib) {
 }
 
 #include "guest_commands.c"
+#include "guest_tpm.c"
 
 struct multiboot {
     uint32_t flags, lower_kib, upper_kib, boot_device;
@@ -585,6 +588,8 @@ __attribute__((used)) static void run(const struct multiboot *boot) {
     out16(power + 2, POWER_BUTTON);
     if ((*(volatile uint32_t *)TPM_INTERFACE & 0xf) == TPM_2)
         print("lab guest: TPM 2\n");
+    if (argument("vmpool.seal"))
+        unseal_or_seal();
     if (argument("vmpool.commands"))
         serve_commands(memory_kib);
     if (argument("vmpool.sends"))

@@ -17,7 +17,7 @@ from deploy.lab.hosts import default_cache
 from deploy.lab.preflight import lab_unavailable_reason
 
 _DIRECTORY: Final = Path(__file__).parent
-_SOURCES: Final = ("guest.c", "guest_commands.c", "guest_boot.S", "guest_disk.ld")
+_SOURCES: Final = ("guest.c", "guest_commands.c", "guest_tpm.c", "guest_boot.S", "guest_disk.ld")
 _COMPILE: Final = (
     *("cc", "-m32", "-march=i686", "-mgeneral-regs-only", "-std=gnu11", "-Os", "-Wall", "-Wextra"),
     # No C library, and none of the hardening options that distributions enable by default.

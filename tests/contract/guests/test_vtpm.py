@@ -126,8 +126,9 @@ async def held(folder: VtpmStore, request: VtpmRequest) -> bytes:
 @needs_swtpm
 @pytest.mark.libvirt
 async def test_a_guest_finds_its_tpm() -> None:
-    async with booted(has_vtpm=True) as guest:
+    async with booted(has_vtpm=True, arguments="vmpool.seal=1") as guest:
         await guest.says(r"lab guest: TPM 2")
+        await guest.says(r"tpm: sealed \d+")
 
 
 @needs_swtpm

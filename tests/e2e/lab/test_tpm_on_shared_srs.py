@@ -1,6 +1,7 @@
 """In a pool without a shared directory, a real TPM's state follows its VM to SRs and replicas."""
 
 import base64
+import re
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -19,7 +20,7 @@ from tests.e2e.lab.tpm_state import secrets_of
 from tests.e2e.sdk.devices import a_disk, plugged
 from tests.support.cli import vmpool
 from tests.support.lab import ceph as lab_ceph
-from tests.support.lab.guests import Guest, LabPool
+from tests.support.lab.guests import FAST_TICKS, Guest, LabPool
 from tests.support.pool import LONG_TIMEOUTS, until
 
 pytestmark = [
@@ -77,7 +78,7 @@ class TpmGuest:
 
     @classmethod
     def create(cls, stage: LabPool, sr: str) -> "TpmGuest":
-        guest = stage.guest("vault")
+        guest = stage.guest("vault", PV_args=f"{FAST_TICKS} vmpool.mark=vault vmpool.seal=1")
         plugged(stage.api, guest.vm, a_disk(stage.api, sr))
         stage.api.VTPM.create(guest.vm, False)
         return cls(stage, guest)
@@ -92,6 +93,8 @@ class TpmGuest:
         self.stage.api.VM.start_on(self.guest.vm, self.stage.hosts[host], False, False)
         self.guest.wait_for_output(r"(?s)lab guest: TPM 2.*tick 1 ", after=before)
         self.verify_on(host)
+        (first, secret), *later = re.findall(r"tpm: (.*) (\d+)", self.guest.output)
+        assert (first, {*later} - {("unsealed", secret)}) == ("sealed", set())
 
     def migrate_and_resume(self) -> None:
         """Migrate the guest from the second host to the first, and resume it on the second."""

@@ -57,6 +57,7 @@ def test_an_update_restarts_no_guest_and_loses_nothing(pool: UsedPool, package: 
     wait_until_updated(pool)
     pool.assert_everything_works()
     assert {*pool.boot_counts().values()} == {1}
+    pool.assert_secrets_unseal()
 
 
 def test_a_half_updated_pool_survives_failures(pool: UsedPool, package: Path) -> None:
@@ -80,6 +81,7 @@ def test_a_half_updated_pool_survives_failures(pool: UsedPool, package: Path) ->
     wait_until_updated(pool)
     pool.assert_everything_works()
     assert pool.boot_counts() == boots
+    pool.assert_secrets_unseal()
 
 
 def wait_until_updated(pool: UsedPool) -> None:

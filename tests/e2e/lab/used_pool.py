@@ -26,6 +26,7 @@ from tests.support.s3 import KEY, s3_server
 
 S3_KEYS: Final = (f"AWS_ACCESS_KEY_ID={KEY}", f"AWS_SECRET_ACCESS_KEY={KEY}", "RESTIC_PASSWORD=x")
 SCHEDULES: Final = {"nas": "nas:/backups", "offsite": "s3://vms/backups"}
+SEALING: Final = ("desk", "web", "vault")
 PYTHON: Final = "/opt/vmpool/.venv/bin/python"
 CONSUMER: Final = """
 import sys
@@ -40,7 +41,8 @@ class UsedPool:
     """The machines, and the guests by name.
 
     `web` has a local disk on the second machine, and a replica on the third. `db` is backed up, and
-    replicated to the site. `desk` has a TPM. `db` and `desk` are protected, and `idle` is suspended.
+    replicated to the site. `db` and `desk` are protected, `idle` is suspended, and `vault` is halted.
+    Those in SEALING have sealed a secret in their TPM.
     """
 
     machines: Sequence[BootedMachine]
@@ -68,7 +70,7 @@ class UsedPool:
     def boot_counts(self) -> dict[str, int]:
         """Check that the running guests write and have lost nothing, and count their boots."""
         for name, guest in self.guests.items():
-            if name != "idle":
+            if name not in {"idle", "vault"}:
                 guest.wait_until_writing()
             assert guest.problems() == [], name
         return {name: guest.boot_count() for name, guest in self.guests.items()}
@@ -99,6 +101,18 @@ class UsedPool:
         consumed = self.site.shared / "consumed"
         wait_until(lambda: len(consumed.read_text()) >= len(events), "the consumer catches up")
         assert consumed.read_text().startswith(events)
+
+    def assert_secrets_unseal(self) -> None:
+        """Boot each guest with a TPM once more. `web` boots from its replica."""
+        for name in SEALING:
+            guest = self.guests[name]
+            boots = guest.boot_count()
+            if name != "vault":
+                self.call("VM.hard_shutdown", guest.vm)
+            self.admin.vmpool("vm", "failover" if name == "web" else "start", name)
+            wait_until(lambda x=guest, n=boots: x.boot_count() > n, f"{name} has booted")
+            (first, secret), *later = guest.secrets()
+            assert (first, later) == ("sealed", [("unsealed", secret)] * boots), name
 
     def host_of(self, name: str) -> str:
         host = self.call("VM.get_resident_on", self.guests[name].vm)
@@ -167,14 +181,21 @@ def _create_guests(pool: UsedPool) -> None:
         (host,) = pool.call("host.get_by_name_label", machine.name)
         config = {"location": "/var/lib/vmpool/local"}
         pool.call("SR.create", host, config, "0", machine.name, "", "file", "user", False, {})
-    boot = ("--kernel", f"{mount_point_of(SHARE)}/kernel/recorder", "--args", "vmpool.check=8")
-    for name, host in {"db": first, "web": second, "desk": third, "idle": first}.items():
+    kernel = f"{mount_point_of(SHARE)}/kernel/recorder"
+    hosts = {"db": first, "web": second, "desk": third, "idle": first, "vault": third}
+    for name, host in hosts.items():
+        boot = (
+            "--kernel",
+            kernel,
+            "--args",
+            "vmpool.check=8" + " vmpool.seal=1" * (name in SEALING),
+        )
         uuid = vmpool("vm", "create", name, *boot, "--memory=96MiB", "--network=none").split()[-1]
         sr = ("--sr", host.name) if name == "web" else ()
         disk = vmpool("vdi", "import", "/srv/disk.raw", *sr).split()[-1]
         vmpool("vbd-create", f"vm-uuid={uuid}", f"vdi-uuid={disk}", "device=0")
         vm, vdi = pool.call("VM.get_by_uuid", uuid), pool.call("VDI.get_by_uuid", disk)
-        if name == "desk":
+        if name in SEALING:
             pool.call("VTPM.create", vm, False)
         vmpool("vm", "start", name, "--on", host.name)
         pool.guests[name] = CheckingGuest(
@@ -183,6 +204,7 @@ def _create_guests(pool: UsedPool) -> None:
         pool.guests[name].wait_until_writing()
     vmpool("vm", "snapshot", "desk", "before")
     vmpool("vm", "suspend", "idle")
+    vmpool("vm", "stop", "vault")
     for name in ("db", "desk"):
         vmpool("vm", "protect", name)
     vmpool("ha", "enable", "--tolerate", "1")

@@ -100,6 +100,10 @@ class CheckingGuest:
         """Return how often the guest has booted."""
         return len(re.findall(r"^tick 1 ", self._output(), re.M))
 
+    def secrets(self) -> list[tuple[str, str]]:
+        """Return whether each boot has `sealed` or `unsealed` a secret in its TPM, and the secret."""
+        return sorted(re.findall(r"^tpm: (.*) (\d+)\n", self._output(), re.M))
+
     def problems(self) -> list[str]:
         """Describe each wrong block and I/O error that the guest saw, and each repeated record.
 
