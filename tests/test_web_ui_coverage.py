@@ -221,6 +221,7 @@ VM_SETTINGS: Final[dict[str, Place | str]] = {
     "--memory": Place("Edit > Memory (GiB)", "vm/forms.tsx"),
     "--vcpus": Place("Edit > CPUs", "vm/forms.tsx"),
     "--cancel-pending": Place("Overview > Withdraw", "vm/overview.tsx"),
+    "--force": Place("Edit > Save > Change anyway", "api/changes.ts"),
     "--autostart": Place("Edit > Start automatically after a host power failure", "vm/forms.tsx"),
     "--deletion-protection": Place(
         "Edit > Deletion protection (the VM and its disks cannot be deleted)", "vm/forms.tsx"
@@ -246,7 +247,7 @@ VM_SETTINGS: Final[dict[str, Place | str]] = {
 }
 
 DESTRUCTIVE_METHOD: Final = re.compile(
-    r"(?:call|runTask|AndReport)(?:<[^(]*>)?\((?:\s*(?:\"[^\"]*\"|`[^`]*`|title),)?\s*"
+    r"(?:call|runTask|AndReport)\((?:\s*(?:\"[^\"]*\"|`[^`]*`|title),)?\s*"
     r"\"(\w+\.(?:destroy|forget|uninstall|delete|unpin|revert|eject|unplug|fence|declare_dead)\w*)\""
 )
 # Each key is a file with its calls that destroy something. Each value is a part of the text of the
@@ -258,7 +259,7 @@ CONFIRMATIONS: Final = {
     "host/plan.ts host.declare_dead": "corrupt their disks",
     "host/recovery.ts host.fence": 'confirmLabel: "Fence"',
     "host/removal.tsx host.destroy pool.eject pool.eject_machine": "with further losses",
-    "network/networks.tsx Bond.destroy PIF.forget VLAN.destroy network.destroy": "no VM is affected",
+    "network/networks.tsx network.uninstall": "no VM is affected",
     "storage/disk-table.tsx VDI.destroy": "All data on these disks will be lost",
     "storage/disk.tsx VDI.destroy": "All data on the disk will be lost",
     "storage/panel.tsx PBD.unplug SR.forget": "<DisconnectWarning losses",

@@ -191,6 +191,14 @@ class OperationNotAllowed(XenApiError):
     """OPERATION_NOT_ALLOWED [text]."""
 
 
+class ConcurrentChange(XenApiError):
+    """CONCURRENT_CHANGE [ref, field]: the field no longer has the expected value. A vmpool extension."""
+
+
+class VmWouldNotStart(XenApiError):
+    """VM_WOULD_NOT_START [vm, reason]: no host could start the changed VM. A vmpool extension."""
+
+
 class TaskCancelled(XenApiError):
     """TASK_CANCELLED [task]."""
 

@@ -223,7 +223,7 @@ def test_a_bulk_action_skips_unsuitable_rows_and_shows_a_failure_below_its_row(
 
     def refuse(route: Any) -> None:
         request = json.loads(route.request.post_data)
-        if request["method"] == "Async.network.destroy" and refused in request["params"]:
+        if request["method"] == "Async.network.uninstall" and refused in request["params"]:
             error = {"code": 1, "message": "OPERATION_NOT_ALLOWED", "data": ["it is needed"]}
             route.fulfill(json={"jsonrpc": "2.0", "id": request["id"], "error": error})
         else:

@@ -1,5 +1,6 @@
 """Host conditions, reserves, rate limits and the progress of migrations in the web UI."""
 
+import json
 from pathlib import Path
 from typing import Any, Final
 
@@ -218,9 +219,9 @@ def test_the_migration_network_is_chosen_by_name_and_stored_by_uuid(page: Any, x
     # The simulated hosts have no addresses of their own in the network.
     def accept(route: Any) -> None:
         call = route.request.post_data_json
-        if call["method"] == "pool.add_to_other_config":
-            stored.extend(call["params"][1:])
-            route.fulfill(json={"jsonrpc": "2.0", "id": call["id"], "result": ""})
+        if call["method"] == "Async.pool.apply_changes":
+            stored.extend(json.loads(call["params"][1][0])[1:])
+            route.continue_(post_data=json.dumps(call | {"params": [call["params"][0], []]}))
         else:
             route.continue_()
 

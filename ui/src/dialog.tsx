@@ -5,6 +5,7 @@ import type { ComponentChildren } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { errorMessage } from "./api/lazy-errors";
 import { reportError } from "./api/tasks";
+import { Form } from "./form";
 import { Icon } from "./icon";
 import { Notice, SeverityIcon } from "./severity";
 
@@ -96,7 +97,6 @@ function Dialog({
   async function confirm() {
     const input = { text: text.value, choice: choice.value };
     if (!options.run) return close(input);
-    if (isBusy.value) return;
     [isBusy.value, failure.value] = [true, ""];
     // The user may close the dialog while the action runs.
     await options.run(input).then(
@@ -116,12 +116,7 @@ function Dialog({
       aria-labelledby="dialog-title"
       onClose={() => close(null)}
     >
-      <form
-        onSubmit={(event) => {
-          event.preventDefault();
-          void confirm();
-        }}
-      >
+      <Form kind="dialog" onValues={confirm}>
         <h2>
           {options.isDestructive && <SeverityIcon tone="warning" />}
           <span id="dialog-title">{options.title}</span>
@@ -192,7 +187,7 @@ function Dialog({
             {options.confirmLabel}
           </button>
         </div>
-      </form>
+      </Form>
     </dialog>
   );
 }

@@ -8,6 +8,7 @@ import type {
   InputHTMLAttributes,
   SelectHTMLAttributes,
 } from "preact";
+import { useRef } from "preact/hooks";
 import { errorMessage } from "./api/lazy-errors";
 import { showFieldError, submittedForm } from "./field-errors";
 import { Icon } from "./icon";
@@ -20,18 +21,39 @@ export class FormValues extends FormData {
   text = (name: string): string => String(this.get(name) ?? "");
 }
 
-type SubmitHandler = (values: FormValues, form: HTMLFormElement) => unknown;
+interface FormProps extends FormHTMLAttributes {
+  /** Identifies the form for tests/e2e/test_web_ui_whole_forms.py, which needs a case for each kind. */
+  kind: string;
+  /** Receives the values. The form ignores further submissions until the result has settled. */
+  onValues: (values: FormValues, form: HTMLFormElement) => Promise<unknown>;
+}
 
 /** A form that passes its values to `onValues` instead of submitting them. */
-export function Form({ onValues, ...rest }: FormHTMLAttributes & { onValues: SubmitHandler }) {
+export function Form({ kind, onValues, ...rest }: FormProps) {
+  const isSubmitting = useRef(false);
+
   function submit(event: SubmitEvent) {
     event.preventDefault();
+    if (isSubmitting.current) return;
     const form = event.target as HTMLFormElement;
-    onValues(new FormValues(form, event.submitter), form);
+    const result = onValues(new FormValues(form, event.submitter), form);
+    isSubmitting.current = true;
+    void result.finally(() => (isSubmitting.current = false));
   }
 
-  return <form {...rest} onSubmit={submit} />;
+  return <form {...rest} data-kind={kind} onSubmit={submit} />;
 }
+
+// The second click of a double click may come after a quick response, or hit a dialog that the first one has opened.
+addEventListener(
+  "click",
+  (event) => {
+    if (event.detail < 2 || !(event.target as Element).closest?.("form button")) return;
+    event.preventDefault();
+    event.stopPropagation();
+  },
+  true,
+);
 
 /**
  * A hook for actions whose errors are shown inside the form. Returns `runAction`, which waits for an action; `isBusy`;
@@ -64,6 +86,7 @@ export function useFormAction() {
 }
 
 interface EditFormProps {
+  kind: string;
   label: string;
   /** Saves the values. The form stays open if the result is false. */
   save: (values: FormValues) => Promise<unknown>;
@@ -77,6 +100,7 @@ interface EditFormProps {
 
 /** The form of a dialog, with Cancel and Save buttons. After an error, it shows the reason and keeps the input. */
 export function EditForm({
+  kind,
   label,
   save,
   onDone,
@@ -86,14 +110,19 @@ export function EditForm({
 }: EditFormProps) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   const run = (action: Promise<unknown>) =>
-    void runAction(action.then((result) => result !== false && onDone()));
+    runAction(action.then((result) => result !== false && onDone()));
   return (
-    <Form aria-label={label} aria-busy={isBusy} onValues={(values) => isBusy || run(save(values))}>
+    <Form
+      kind={kind}
+      aria-label={label}
+      aria-busy={isBusy}
+      onValues={async (values) => isBusy || run(save(values))}
+    >
       {children}
       <div class="buttons">
         {errorAlert}
         {removal && (
-          <button type="button" class="danger" onClick={() => run(removal.run())}>
+          <button type="button" class="danger" onClick={() => isBusy || run(removal.run())}>
             {removal.label}
           </button>
         )}

@@ -1,6 +1,6 @@
 // The dialog that renames an object.
 
-import { runTask } from "./api/tasks";
+import { changesOf } from "./api/changes";
 import { showDialog } from "./dialog";
 
 export async function rename(
@@ -12,6 +12,7 @@ export async function rename(
     title: oldName ? `Rename ${oldName}` : "Set name",
     confirmLabel: "Rename",
     text,
-    run: (input) => runTask(`${kind}.set_name_label`, ref, input.text),
+    run: (input) =>
+      changesOf((changes) => changes.set(kind, ref, "name_label", oldName, input.text)).send(),
   });
 }

@@ -609,6 +609,7 @@ VusbRecord = TypedDict('VusbRecord', {
 
 NetworkRecord = TypedDict('NetworkRecord', {
     'uuid': str,
+    'is_being_deleted': bool,
     'job': dict[str, str],
     'name_label': str,
     'name_description': str,

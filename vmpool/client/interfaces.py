@@ -7,11 +7,13 @@ import time
 from collections import Counter
 from typing import Final
 
+from shared.xenapi.methods import DISCONNECT_LABEL
 from shared.xenapi.vm_keys import STANDS_FOR, network_identity
 from vmpool.client.api_records import NetworkRecord
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.tables import read_tables
 
 CONNECT_TIMEOUT_S: Final = 60.0
 POLL_INTERVAL_S: Final = 0.3
@@ -148,3 +150,36 @@ def wait_until_connected(client: PoolClient, network: str) -> dict[str, str]:
         )
         for pif in missing
     }
+
+
+def wait_until_deleted(client: PoolClient, network: str) -> list[str]:
+    """Wait for the live hosts to remove a deleted network, and return the names of the others.
+
+    Raises:
+        OperationError: A live host has failed to remove the network, or takes too long.
+    """
+    deadline = time.monotonic() + CONNECT_TIMEOUT_S
+    fields = {
+        "network": ["uuid"],
+        "pif": ["network", "host"],
+        "host": ["name_label", "metrics"],
+        "host_metrics": ["live"],
+        "task": ["name_label", "status", "error_info"],
+    }
+    while network in (tables := read_tables(client, fields))["network"]:
+        hosts = [
+            tables["host"][x["host"]] for x in tables["pif"].values() if x["network"] == network
+        ]
+        live = [x["name_label"] for x in hosts if tables["host_metrics"][x["metrics"]]["live"]]
+        if hosts and not live:
+            return sorted(host["name_label"] for host in hosts)
+        tasks = [x for x in tables["task"].values() if x["name_label"] == DISCONNECT_LABEL]
+        has_failed = live and not any(task["status"] == "pending" for task in tasks)
+        if has_failed or time.monotonic() > deadline:
+            errors = [task["error_info"][-1] for task in tasks if task["error_info"]]
+            raise OperationError(
+                f"{', '.join(live) or 'the pool'} has not removed the network: "
+                f"{errors[-1] if has_failed and errors else 'timed out'}. Repeat the command."
+            )
+        time.sleep(POLL_INTERVAL_S)
+    return []

@@ -12,6 +12,7 @@ from shared.schedules.time_zones import UTC_NAME, load_zone
 from shared.settings.definitions import MIGRATION_NETWORK, settings_of
 from shared.settings.schedule_settings import SCHEDULE_KEYS, format_with_zone
 from shared.settings.values import Setting, ValueType, suggest_setting
+from vmpool.client.changes import Changes
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal, table
@@ -68,21 +69,17 @@ def parse_settings(class_name: str, arguments: Sequence[str]) -> dict[str, str]:
 
 
 def change_settings(client: PoolClient, class_name: str, ref: str, values: dict[str, str]) -> None:
-    """Set the given settings of an object. An empty value restores the default."""
+    """Set the given settings of an object in one request. An empty value restores the default."""
+    changes = Changes()
     if TIME_ZONE.key in values:
-        client.call("pool.set_time_zone", ref, values[TIME_ZONE.key] or UTC_NAME)
-    # These keys are replaced in one call. If they were removed and added again, a schedule would
-    # lose its time zone, and a migration in between would take the management network.
-    replaced = {key: values[key] for key in SCHEDULE_KEYS.get(class_name, ()) if values.get(key)}
+        changes.add("pool.set_time_zone", ref, values[TIME_ZONE.key] or UTC_NAME)
     if network := values.get(MIGRATION_NETWORK.key):
         uuid = client.call("network.get_uuid", find(client, "network", network))
-        replaced[MIGRATION_NETWORK.key] = uuid
-    if replaced:
-        other_config = client.call(f"{class_name}.get_other_config", ref)
-        client.call(f"{class_name}.set_other_config", ref, other_config | replaced)
+        values = values | {MIGRATION_NETWORK.key: uuid}
     for key, value in values.items():
-        if key != TIME_ZONE.key and key not in replaced:
-            client.set_other_config_key(class_name, ref, key, value)
+        if key != TIME_ZONE.key:
+            changes.set_key(class_name, ref, f"other_config:{key}", value)
+    changes.apply(client)
 
 
 def show_settings(

@@ -51,6 +51,9 @@ DisconnectedFlag = Annotated[
         "--disconnected", help="Keep the NICs disconnected until `vmpool vm connect-nic` is run."
     ),
 ]
+ForceChangeFlag = Annotated[
+    bool, typer.Option("--force", help="Make the change even if a VM could then not start.")
+]
 YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 NoWaitFlag = Annotated[
     bool,

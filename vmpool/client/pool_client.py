@@ -160,15 +160,11 @@ class PoolClient:
                     raise
             return self._request(method, parameters, key)
 
-    def session_subject(self) -> str:
-        """Return the logged-in user's subject reference, which is null for password file users."""
-        with self._lock:
-            if self._session is None:
-                self.login()
-            return str(self.call("session.get_subject", self._session.handle))
-
     def set_other_config_key(self, class_name: str, ref: str, key: str, value: str) -> None:
         """Set a key in an object's other_config, or remove the key if `value` is "".
+
+        This takes two calls, and is for the steps of an update, which may meet a leader of 0.3.0.
+        Commands use `Changes`.
 
         Raises:
             ApiError: The pool rejected the value. The old value has been restored.

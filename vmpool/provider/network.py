@@ -2,8 +2,9 @@
 
 from typing import Final
 
-from vmpool.client.errors import OperationError, UsageError, ignore_deleted
-from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected
+from vmpool.client.changes import Changes
+from vmpool.client.errors import OperationError, UsageError
+from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected, wait_until_deleted
 from vmpool.client.lookup import NAMES_MAX
 from vmpool.client.pool_client import NULL
 from vmpool.client.tables import read_tables
@@ -35,10 +36,11 @@ def _create(session: Session, plan: State) -> None:
     if parent:
         session.ref("network", parent)  # A name would differ from the UUID that is read back.
     carrier = "" if plan["vlan"] == NO_TAG else carrier_pif(session, parent)
-    ref = session.run("network.create", {"other_config": {}, **to_fields(plan, _FIELDS)})
+    record = {"other_config": {}, **to_fields(plan, _FIELDS)}
+    call = ("network.create_with_VLAN", record, carrier, plan["vlan"])
+    ref = session.run(*call) if carrier else session.run("network.create", record)
     plan["id"] = session.call("network.get_uuid", ref)
     if carrier:
-        session.run("pool.create_VLAN_from_PIF", carrier, ref, plan["vlan"])
         for host, reason in wait_until_connected(session, ref).items():
             session.warnings.append(
                 f"{host} is not connected to {plan['name']}: {reason}. To try again, run "
@@ -63,12 +65,15 @@ def _vlans(session: Session, network: str) -> list[str]:
 
 
 def _update(session: Session, ref: str, prior: State, plan: State) -> None:
+    changes, before = Changes(), to_fields(prior, _FIELDS)
     for field, value in to_fields(changed(prior, plan), _FIELDS).items():
-        session.call(f"network.set_{field}", ref, value)
+        changes.expect("network", ref, field, before[field])
+        changes.add(f"network.set_{field}", ref, value)
+    session.apply(changes)
 
 
 def _delete(session: Session, ref: str, state: State) -> None:
-    # The pool would also delete the NICs of halted VMs, which other users may own.
+    # Only the NICs of snapshots are deleted with the network. Other users may own the VMs.
     vifs = {*session.call("network.get_VIFs", ref)}
     vms = read_tables(session, {"vm": ("name_label", "is_a_snapshot", "VIFs")})["vm"].values()
     if users := [x["name_label"] for x in vms if vifs & {*x["VIFs"]} and not x["is_a_snapshot"]]:
@@ -77,10 +82,12 @@ def _delete(session: Session, ref: str, state: State) -> None:
             f"{', '.join(users[:NAMES_MAX])}. Keep the network unchanged until their NICs have "
             "been moved or removed"
         )
-    for vlan in _vlans(session, ref):
-        with ignore_deleted(vlan):
-            session.run("VLAN.destroy", vlan)
-    session.run("network.destroy", ref)
+    session.run("network.uninstall", ref, sorted(vifs))
+    if awaited := wait_until_deleted(session, ref):
+        session.warnings.append(
+            f"The pool deletes the network {state['name']} after the return of "
+            f"{', '.join(awaited)}. Its VLAN ID stays in use until then."
+        )
 
 
 NETWORK: Final = Resource(

@@ -10,6 +10,7 @@ from functools import partial
 from threading import Event
 from typing import Any, Final
 
+from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, ClientError, NotFound, is_leader_unavailable
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import LEADER_RETRY_DELAY_S, LEADER_WAIT_TIMEOUT_S, PoolClient
@@ -65,6 +66,11 @@ class Session(PoolClient):
     def run(self, method: str, *parameters: Any) -> str:
         """Run an API method as a task, and return its result."""
         return run_task(self, self.progress, method, *parameters, label=method).value
+
+    def apply(self, changes: Changes) -> None:
+        """Make the changes in one task, if there are any."""
+        if changes:
+            self.run(*changes.call)
 
     def ref(self, class_name: str, uuid: str) -> str:
         """Return the reference for a UUID, or raise `NotFound`. A name never matches."""

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, Final
 
+from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, OperationError, undo_on_error
 from vmpool.client.uninstallation import uninstalled_objects
 from vmpool.provider.disks import GIB, Disk, add_disk, own_disks
@@ -38,22 +39,25 @@ def update_vm(session: Session, ref: str, state: State, plan: State) -> None:
     guest_record(session, ref)
     update, changes = _Update(session, ref, state, plan), changed(state, plan)
     goal = changes.get("power_state")
-    if changes.get("ha") in {"off", "best-effort"}:  # Protection would forbid some of the changes.
-        update.set_ha()
+    fields = update.field_changes(changes)
+    has_steps = bool(changes.keys() & {"power_state", "nics", "disks"})
+    if has_steps:  # They need the new fields, and the size and the protection need their result.
+        update.apply_fields(fields, changes)
+        fields = update.new_changes()
     if goal == HALTED and update.power_state != "Halted":
         session.run("VM.shutdown", ref)
     elif goal == RUNNING and update.power_state != "Halted":
         update.start()
-    update.change_fields(changes)
     with undo_on_error(update.restart):
         update.change_nics()
         update.change_disks()
+        if changes.get("ha") == "restart":
+            fields.add("VM.set_ha_restart_priority", ref, HA_PRIORITIES["restart"])
         if size := changes.keys() & {"memory_mib", "cpus"}:
             memory = plan["memory_mib"] * MIB if "memory_mib" in size else 0
-            session.run("VM.resize", ref, memory, changes.get("cpus", 0))
+            fields.add("VM.resize", ref, memory, changes.get("cpus", 0))
+        update.apply_fields(fields, {} if has_steps else changes)
     update.restart()
-    if changes.get("ha") == "restart":
-        update.set_ha()
     if goal == RUNNING:
         update.start()
     if plan["pending_changes"] is UNKNOWN:
@@ -84,21 +88,35 @@ class _Update:
         if self.was_stopped:
             self.start()
 
-    def set_ha(self) -> None:
-        self.session.call("VM.set_ha_restart_priority", self.vm, HA_PRIORITIES[self.plan["ha"]])
+    def new_changes(self) -> Changes:
+        """Return an empty request. A VM that is planned to be halted need not be able to start."""
+        return Changes(force=self.plan["power_state"] == HALTED)
 
-    def change_fields(self, changes: State) -> None:
-        record = self.session.call("VM.get_record", self.vm)
-        fields = to_fields(changes, TEXT_FIELDS | {"tags": "tags"})
-        if "settings" in changes:
-            others = {
-                k: x for k, x in record["other_config"].items() if k not in self.state["settings"]
-            }
-            fields["other_config"] = others | changes["settings"]
+    def field_changes(self, changes: State) -> Changes:
+        """Return the request for the changed names, tags, settings and firmware."""
+        request, vm, state = self.new_changes(), self.vm, self.state
+        if changes.get("ha") in {"off", "best-effort"}:  # Protection would forbid some changes.
+            request.add("VM.set_ha_restart_priority", vm, HA_PRIORITIES[changes["ha"]])
+        names = TEXT_FIELDS | {"tags": "tags"}
+        for field, value in to_fields(changes, names).items():
+            if field in (before := to_fields(state, names)):
+                request.expect("VM", vm, field, before[field])
+            request.add(f"VM.set_{field}", vm, value)
+        for key, value in changed(state["settings"], self.plan["settings"]).items():
+            request.add("VM.add_to_other_config", vm, key, value)
+        for key in sorted(state["settings"].keys() - self.plan["settings"]):
+            request.add("VM.remove_from_other_config", vm, key)
         if "firmware" in changes:
-            fields |= firmware_fields(record, changes["firmware"])
-        for field, value in fields.items():
-            self.session.call(f"VM.set_{field}", self.vm, value)
+            no_entries: State = {"HVM_boot_params": {}, "platform": {}}
+            for field, entries in firmware_fields(no_entries, changes["firmware"]).items():
+                for key, value in entries.items():
+                    request.set_key("VM", vm, f"{field}:{key}", value)
+        return request
+
+    def apply_fields(self, request: Changes, changes: State) -> None:
+        """Send a request, and record the settings and the firmware that `changes` has."""
+        record = self.session.call("VM.get_record", self.vm)
+        self.session.apply(request)
         self.state["settings"] = self.plan["settings"]
         if "firmware" in changes and record["power_state"] != "Halted":
             self._defer("firmware", current_boot(self.session, record))
@@ -114,14 +132,9 @@ class _Update:
                 record = {"VM": self.vm, "network": network, "device": device, "MAC": mac}
                 self._plug("VIF", session.run("VIF.create", record), f"nic {device}")
                 continue
-            if network != vif["network"]:
-                session.run("VIF.move", vif["ref"], network)
-            if mac and mac.lower() != vif["MAC"].lower():
-                self._unplug("VIF", vif["ref"], f"nic {device}")
-                try:
-                    session.run("VIF.set_MAC", vif["ref"], mac)
-                finally:
-                    self._plug("VIF", vif["ref"], f"nic {device}")
+            call = ("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
+            if not self._run_or_stop(f"nic {device}", _UNPLUG_REFUSALS, *call):
+                session.run(*call)
 
     def change_disks(self) -> None:
         """Add and grow disks, and delete others only if that has succeeded."""

@@ -66,7 +66,8 @@ NO_RECORDS: Final[Records[str, Any]] = Table()
 class AccessorRequest:
     """The request type of all generated accessors.
 
-    Each accessor uses only the fields that its `ApiMethod.parameters` lists.
+    Each accessor uses only the fields that its `ApiMethod.parameters` lists. `replaces_key` is no
+    parameter: within pool.apply_changes, an add_to method replaces an existing key.
     """
 
     self: str = ""
@@ -75,6 +76,7 @@ class AccessorRequest:
     expr: str = ""
     key: str = ""
     value: Any = None
+    replaces_key: bool = False
 
 
 def class_model(
@@ -454,7 +456,7 @@ def _map_writers(model: ClassModel, field: Field) -> list[ApiMethod]:
         _check_settings(model, field, current, {request.key: request.value})
         _validate_start_dependencies(pool, model, field, request.self, {request.key: request.value})
         _validate_network_setting(pool, model, field, {request.key: request.value})
-        if request.key in current:
+        if request.key in current and not request.replaces_key:
             raise MapDuplicateKey(model.name, field.name, request.self, request.key)
         added = _with_time_zones(pool, model, field, current, {request.key: request.value})
         assert_storable({**current, **added}, field.name)

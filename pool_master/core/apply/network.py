@@ -25,6 +25,13 @@ def _(
 
 
 @applies
+def _(
+    pool: Pool, event: nev.NetworkDeletionRequested, _recorded: RecordedEvent, network: Network
+) -> Touched:
+    return pool.put(with_changes(network, uplink=None, is_being_deleted=True))
+
+
+@applies
 def _(pool: Pool, event: nev.NetworkDestroyed, _recorded: RecordedEvent) -> Touched:
     return pool.drop("network", event.network)
 

@@ -45,7 +45,7 @@ from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
-from shared.xenapi.enums import TaskStatus, VmOperation
+from shared.xenapi.enums import TaskStatus, VifOperation, VmOperation
 from shared.xenapi.errors import TaskCancelled
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -59,6 +59,10 @@ CANCELLABLE = frozenset(operations_with(Trait.CANCELLABLE))
 @applies
 def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> Touched:
     old = pool.operations.get(event.task)
+    if isinstance(old, DeviceOperation) and old.replacement is not None:
+        plug = {"operation": VifOperation.PLUG.value, "name": old.replacement.MAC.lower()}
+        pool.operations[event.task] = with_changes(old, step=event.step, replacement=None, **plug)
+        return [(old.object_class, old.device)]
     if not isinstance(old, Operation):
         return []
     vm = pool.vms.get(old.vm)

@@ -7,12 +7,14 @@ the host observes in the domain.
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
+from pool_master.core.log.network_events import VifDestroyed, VifPlugged
+from pool_master.core.log.storage_events import VbdDestroyed, VbdPlugged
 from pool_master.core.rules.storage.disks import missing_disk_refs
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.vm import Vm
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DomainObservation
-from shared.xenapi.refs import NULL_VDI, VdiRef
+from shared.xenapi.refs import NULL_VDI, VbdRef, VdiRef, VifRef
 
 # How long a guest may take to release a device.
 DETACH_TIMEOUT_S = 20.0
@@ -83,3 +85,20 @@ def end_device_task(
     refs |= missing_disk_refs(pool, operation.host, result.code, result.parameters)
     error = (result.code, *(refs.get(parameter, parameter) for parameter in result.parameters))
     return ev.TaskFailed(task=operation.task, error_info=error)
+
+
+def undo_failed_plug(
+    operation: DeviceOperation, result: CommandSucceeded | CommandFailed, events: list[ev.Event]
+) -> list[ev.Event]:
+    """Return `events`, and the removal of a new device that its guest has not received.
+
+    A device that the host cannot provide would prevent the next start. One that only lacks a free
+    slot is kept for that start.
+    """
+    is_plugged = any(isinstance(event, VifPlugged | VbdPlugged) for event in events)
+    has_failed = isinstance(result, CommandFailed) and result.code != "VM_PCI_BUS_FULL"
+    if is_plugged or not (operation.is_new and has_failed):
+        return events
+    if operation.object_class == "VIF":
+        return [*events, VifDestroyed(vif=VifRef(operation.device))]
+    return [*events, VbdDestroyed(vbd=VbdRef(operation.device))]

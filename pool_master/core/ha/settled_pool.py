@@ -19,6 +19,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.networks.pifs import DESTROY, UNPLUG
+from pool_master.core.rules.networks.vifs import nic_settings_events
 from pool_master.core.rules.scheduling.affinity import effective_host, is_migrating
 from pool_master.core.rules.storage.disks import can_access_sr, inaccessible_media, srs_of_vm
 from pool_master.core.state import arguments as args
@@ -37,7 +38,7 @@ def _changes_devices(operation: AnyOperation) -> bool:
     """Return whether the operation moves unused disks, changes a PIF, or plugs a VIF."""
     if isinstance(operation, DeviceOperation):
         is_vif_plug = (operation.object_class, operation.operation) == ("VIF", VifOperation.PLUG)
-        return is_vif_plug or operation.object_class == "PIF"
+        return is_vif_plug or operation.object_class == "PIF" or bool(operation.replacement)
     if isinstance(operation, Move):
         return (
             operation.kind is VmOperation.MIGRATE_SEND
@@ -68,7 +69,9 @@ def expected_device_changes(pool: Pool, tasks: Iterable[TaskRef]) -> list[ev.Eve
     """Return the events that will complete those of the tasks that are DEVICE_CHANGES."""
     events: list[ev.Event] = []
     for operation in filter(_changes_devices, filter(None, map(pool.operations.get, tasks))):
-        if isinstance(operation, DeviceOperation):
+        if isinstance(operation, DeviceOperation) and operation.replacement:
+            events += nic_settings_events(VifRef(operation.device), operation.replacement)
+        elif isinstance(operation, DeviceOperation):
             events.append(_expected_connection(operation))
         elif isinstance(operation, StorageOperationRecord):
             events += _expected_move(pool, operation)

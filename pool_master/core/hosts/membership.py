@@ -163,6 +163,12 @@ def compute_free_memory(pool: Pool, host: Host) -> int:
     return memory_available(pool, host.ref)
 
 
+@call(query, of="pool")
+def get_free_memory(pool: Pool) -> dict[HostRef, int]:
+    """vmpool extension: return the result of host.compute_free_memory for each host."""
+    return {host: memory_available(pool, host) for host in pool.hosts}
+
+
 @call(query, returns=INT)
 def compute_memory_overhead(host: Host) -> int:
     """Return the host's memory that is not offered to VMs, in bytes."""

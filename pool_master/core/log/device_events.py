@@ -1,6 +1,7 @@
 """The event that starts an operation on a device. The rules in events.py apply."""
 
 from pool_master.core.schema.event import Event
+from pool_master.core.state.task import NicSettings
 from shared.xenapi.refs import NULL_VDI, HostRef, TaskRef, VdiRef, VmRef
 
 
@@ -8,7 +9,9 @@ class DeviceOperationAccepted(Event, frozen=True, kw_only=True):
     """An operation on a device, such as a VIF or VBD of a running VM, was accepted.
 
     `device` is the reference of the device. `name` identifies it on the host: the MAC address of a
-    VIF, or the device name of a VBD. `vdi` is the medium to insert.
+    VIF, or the device name of a VBD. `vdi` is the medium to insert. `replacement` has the settings
+    with which a VIF is plugged again after this unplug. With `is_new`, a failed plug destroys the
+    device.
     """
 
     task: TaskRef
@@ -22,3 +25,5 @@ class DeviceOperationAccepted(Event, frozen=True, kw_only=True):
     host: HostRef
     incarnation: int
     vdi: VdiRef = NULL_VDI
+    replacement: NicSettings | None = None
+    is_new: bool = False

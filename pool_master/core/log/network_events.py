@@ -22,6 +22,12 @@ class NetworkDestroyed(Event, frozen=True, kw_only=True):
     network: NetworkRef
 
 
+class NetworkDeletionRequested(Event, frozen=True, kw_only=True):
+    """The network has lost its uplink, and is destroyed when all hosts have removed their PIFs."""
+
+    network: NetworkRef
+
+
 class NetworkUplinkSet(Event, frozen=True, kw_only=True):
     """The network's uplink was set. Every host, including future ones, connects through it.
 

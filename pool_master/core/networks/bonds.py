@@ -74,11 +74,7 @@ def create(
         raise HostOffline(host)
     bond_pif, _ = pif_ids(pool, host, network.config.bridge)
     guard_pif_idle(pool, bond_pif)
-    uplink = Uplink(
-        device=_unused_bond_name(pool),
-        members=tuple(pif.device for pif in pifs),
-        mode=BondMode.LACP if mode is BondMode.LACP else BondMode.ACTIVE_BACKUP,
-    )
+    uplink = bond_uplink(pool, tuple(pif.device for pif in pifs), mode)
     events = _connect_all_hosts(pool, network, uplink, host, context)
     return [*events, accept_pif_operation(bond_pif, network.config.bridge, host, CREATE, context)]
 
@@ -106,6 +102,12 @@ def _check_members(pool: Pool, members: list[Pif]) -> HostRef:
                 f"{pif.device} is connected to another network; only free interfaces can be bonded"
             )
     return host
+
+
+def bond_uplink(pool: Pool, members: tuple[str, ...], mode: BondMode) -> Uplink:
+    """Return the uplink for a new bond of the interfaces with these names."""
+    supported = BondMode.LACP if mode is BondMode.LACP else BondMode.ACTIVE_BACKUP
+    return Uplink(device=_unused_bond_name(pool), members=members, mode=supported)
 
 
 def _unused_bond_name(pool: Pool) -> str:

@@ -134,14 +134,19 @@ def destroy(pool: Pool, self: Network) -> list[ev.Event]:
 
     The call fails if a VIF is attached or busy, or if the network has a PIF. XenAPI reference 5.5.
     """
-    vifs = [pool.vifs[VifRef(ref)] for ref in pool.linked_refs("network.VIFs", self.ref)]
+    assert_vifs_idle(pool, self)
+    if pifs := pool.linked_refs("network.PIFs", self.ref):
+        raise NetworkContainsPif(*pifs)
+    return [nev.NetworkDestroyed(network=self.ref)]
+
+
+def assert_vifs_idle(pool: Pool, network: Network) -> None:
+    """Raise NetworkContainsVif if a VIF of the network is attached or busy."""
+    vifs = [pool.vifs[VifRef(ref)] for ref in pool.linked_refs("network.VIFs", network.ref)]
     if attached := [vif.ref for vif in vifs if vif.currently_attached]:
         raise NetworkContainsVif(*attached)
     if busy := [vif.ref for vif in vifs if _is_busy(pool, vif)]:
         raise NetworkContainsVif(*busy)
-    if pifs := pool.linked_refs("network.PIFs", self.ref):
-        raise NetworkContainsPif(*pifs)
-    return [nev.NetworkDestroyed(network=self.ref)]
 
 
 def _is_busy(pool: Pool, vif: Vif) -> bool:

@@ -44,6 +44,7 @@ from shared.xenapi.errors import (
     PifVlanStillExists,
     VifInUse,
 )
+from shared.xenapi.methods import DISCONNECT_LABEL
 from shared.xenapi.refs import (
     NULL_VM,
     BondRef,
@@ -65,6 +66,8 @@ def plug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     if self.currently_attached and not (self.has_lost_uplink and is_pool_managed(pool, self)):
         return []
     _guard_pool_managed(pool, self)
+    if pool.networks[self.network].is_being_deleted:
+        raise OperationNotAllowed("the network is being deleted")
     if not pool.is_reachable(self.host):
         raise HostOffline(self.host)
     guard_pif_idle(pool, self.ref)
@@ -129,6 +132,13 @@ def connect_on_host(
         else [accept_pif_operation(pif, bridge, host, PLUG, plug_context)]
     )
     return [*new_pif(pool, network, uplink, host, context), *plug_events]
+
+
+def disconnect_on_host(pool: Pool, pif: Pif, context: Context) -> ev.Event:
+    """Return the event that destroys a PIF in a new task."""
+    own = replace(context, command_id=f"{context.command_id}/{pif.ref}", label=DISCONNECT_LABEL)
+    bridge = pool.networks[pif.network].config.bridge
+    return accept_pif_operation(pif.ref, bridge, pif.host, DESTROY, own)
 
 
 def guard_pif_idle(pool: Pool, pif: PifRef) -> None:
@@ -266,10 +276,14 @@ def decide_uplinks(
     Only uplinks for which the host has the interfaces are considered. If the host already has the
     PIF, the attempt is repeated only if `is_back`, which means that its agent has restarted or the
     host has become reachable again. A missing PIF for an unbridged trunk interface is created too.
+    A host that is back also removes the networks that were deleted during its absence.
     """
     bridges = {each.bridge for each in inventory.networks}
     events: list[ev.Event] = []
     for network in pool.networks.values():
+        pif = pif_on(pool, host, network.ref) if network.is_being_deleted and is_back else None
+        if pif is not None and not pool.operations_on(pif.ref):
+            events.append(disconnect_on_host(pool, pif, context))
         uplink = network.uplink
         if uplink is None or network.config.bridge in bridges:
             continue
@@ -324,7 +338,7 @@ def handle_pif_result(
     pool: Pool,
     operation: DeviceOperation,
     result: CommandSucceeded | CommandFailed,
-    _context: Context,
+    context: Context,
 ) -> list[ev.Event]:
     """Return the events that end a PIF operation and, on success, update or remove the PIF.
 
@@ -332,10 +346,12 @@ def handle_pif_result(
     its network. Fields such as the IP address are reset until the host's next inventory.
     """
     pif, ended = pool.pifs.get(PifRef(operation.device)), end_device_task(pool, operation, result)
+    if pif and operation.operation != DESTROY and pool.networks[pif.network].is_being_deleted:
+        return [ended, disconnect_on_host(pool, pif, context)]  # The host was unreachable.
     if pif is None or isinstance(ended, ev.TaskFailed):
         return [ended]
     if operation.operation == DESTROY:
-        return [nev.PifForgotten(pif=pif.ref), ended]
+        return [nev.PifForgotten(pif=pif.ref), *_forget_members(pool, pif), ended]
     if operation.operation == CREATE:
         is_bond = bond_ref(pif.uuid) in pool.bonds
         created = bond_ref(pif.uuid) if is_bond else vlan_ref(pif.uuid)
@@ -354,3 +370,15 @@ def handle_pif_result(
         is_attached=is_attached,
     )
     return [changed, ended]
+
+
+def _forget_members(pool: Pool, pif: Pif) -> list[ev.Event]:
+    """Return the events that forget the members of a deleted network's bond, and their networks."""
+    bond, events = pool.bonds.get(bond_ref(pif.uuid)), list[ev.Event]()
+    for ref in bond.slaves if bond and pool.networks[pif.network].is_being_deleted else ():
+        network = pool.pifs[ref].network
+        events.append(nev.PifForgotten(pif=ref))
+        is_last = pool.linked_refs("network.PIFs", network) == (ref,)
+        if is_last and not pool.linked_refs("network.VIFs", network):
+            events.append(nev.NetworkDestroyed(network=network))
+    return events

@@ -25,6 +25,7 @@ from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     CannotAddVlanToBondSlave,
     HostOffline,
+    OperationNotAllowed,
     PifDeviceNotFound,
     PifIsVlan,
     PifVlanExists,
@@ -175,6 +176,8 @@ def _connect_all_hosts(
 
 def _validate_vlan(pool: Pool, trunk: Pif, network: Network, uplink: Uplink) -> None:
     guard_unconnected(pool, network, trunk.host)
+    if pool.networks[trunk.network].is_being_deleted:
+        raise OperationNotAllowed("the network that would carry the VLAN is being deleted")
     if trunk.VLAN >= 0:
         raise PifIsVlan(trunk.ref)
     if pool.linked_refs(BOND_WITH, trunk.ref):

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from pool_master.core.devices.limits import handle_limits_result, limits_action
+from pool_master.core.devices.operations import undo_failed_plug
 from pool_master.core.devices.running_disks import disk_action, handle_disk_result
 from pool_master.core.devices.vif import handle_vif_result, vif_action
 from pool_master.core.devices.vusb import handle_vusb_result, vusb_action
@@ -70,6 +71,16 @@ def _vm_target(pool: Pool, operation: Operation | DeviceOperation) -> tuple[str,
     return None if vm is None else (vm.uuid, operation.incarnation)
 
 
+def _handle_device_result(
+    pool: Pool,
+    operation: DeviceOperation,
+    result: CommandSucceeded | CommandFailed,
+    context: Context,
+) -> list[ev.Event]:
+    handle = handle_vif_result if operation.object_class == "VIF" else handle_disk_result
+    return undo_failed_plug(operation, result, handle(pool, operation, result, context))
+
+
 def _is_committed(operation: Operation) -> bool:
     """Return whether a migration has passed its commit point, or a resume has restored its guest."""
     is_restored = isinstance(operation.arguments, args.Resume) and operation.step > STEP_RESTORE
@@ -85,8 +96,8 @@ KINDS: Final[Mapping[str, OperationKind]] = {
         on_host_lost=decide_vm_host_lost,
         is_past_cancel=_is_committed,
     ),
-    "VBD": OperationKind(target=_vm_target, action=disk_action, on_result=handle_disk_result),
-    "VIF": OperationKind(target=_vm_target, action=vif_action, on_result=handle_vif_result),
+    "VBD": OperationKind(target=_vm_target, action=disk_action, on_result=_handle_device_result),
+    "VIF": OperationKind(target=_vm_target, action=vif_action, on_result=_handle_device_result),
     "VUSB": OperationKind(target=_vm_target, action=vusb_action, on_result=handle_vusb_result),
     DEVICE_LIMITS: OperationKind(
         target=_vm_target, action=limits_action, on_result=handle_limits_result

@@ -24,7 +24,7 @@ from shared.xenapi.errors import InvalidValue
 Record = TypeVar("Record", bound=Struct)
 
 VALUE_CHARACTERS_MAX: Final = 60
-CREATING_METHODS: Final = ("create", "create_for_job")
+CREATING_METHODS: Final = ("create", "create_for_job", "create_with_VLAN", "create_with_bond")
 
 
 def with_ranges(method: ApiMethod, fields: tuple[Field, ...]) -> ApiMethod:

@@ -109,6 +109,9 @@ class Network(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     uplink: Uplink | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]
     job: OwningJob | None = None
+    is_being_deleted: Annotated[
+        bool, runtime("vmpool extension: network.uninstall waits for hosts to remove their PIFs")
+    ] = False
 
 
 class VifConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

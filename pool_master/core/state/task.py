@@ -17,6 +17,7 @@ from shared.xenapi.refs import (
     NULL_VDI,
     NULL_VM,
     HostRef,
+    NetworkRef,
     TaskRef,
     VdiRef,
     VmRef,
@@ -142,6 +143,14 @@ class Operation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False,
 DEVICE_LIMITS: Final = "limits"
 
 
+class NicSettings(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
+    """The network and the MAC address that VIF.reconfigure gives a VIF."""
+
+    network: NetworkRef
+    MAC: str
+    is_mac_generated: bool = False
+
+
 class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
     """An operation on a device that is in flight, which `host` executes.
 
@@ -149,6 +158,8 @@ class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         device: the reference of the object, of any class that `reconciler.kinds` supports.
         name: the device's identity on the host: a VIF's MAC address, or a VBD's device name.
         vdi: the medium to insert.
+        replacement: the settings with which a VIF is plugged again, in step 1, after its unplug.
+        is_new: the same request has created the device, so a failed plug destroys it.
     """
 
     task: TaskRef
@@ -161,8 +172,11 @@ class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     incarnation: int
     vdi: VdiRef = NULL_VDI
     is_cancelling: bool = False
+    replacement: NicSettings | None = None
+    step: int = 0
+    is_new: bool = False
 
     @property
     def command_id(self) -> str:
-        """The ID of the host command. It is the same under every leader."""
-        return f"{self.task}/device"
+        """The ID of the current step's host command. It is the same under every leader."""
+        return f"{self.task}/device/{self.step}" if self.step else f"{self.task}/device"

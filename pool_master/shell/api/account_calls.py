@@ -17,9 +17,12 @@ from pool_master.core.api.accounts.session import (
 from pool_master.core.api.accounts.subject import (
     CreateConsumer,
     CreateToken,
+    CreateUser,
     SetPassword,
+    created_subject,
     decide_create_consumer,
     decide_create_token,
+    decide_create_user,
     decide_set_password,
 )
 from pool_master.core.log.context import Context
@@ -42,7 +45,12 @@ from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL_SUBJECT, SubjectRef, derive
 
 Request = (
-    SetPassword | CreateToken | ChangePassword | GetAllSubjectIdentifiers | LogoutSubjectIdentifier
+    SetPassword
+    | CreateUser
+    | CreateToken
+    | ChangePassword
+    | GetAllSubjectIdentifiers
+    | LogoutSubjectIdentifier
 )
 REQUESTS: Final = get_args(Request)
 
@@ -53,8 +61,8 @@ async def handle_account_call(
     """Execute a password, API token or subject logout call (one of REQUESTS).
 
     Returns:
-        The new token for `CreateToken`, the names of the logged-in subjects for
-        `GetAllSubjectIdentifiers`, and otherwise None.
+        The new subject for `CreateUser`, the new token for `CreateToken`, the names of the
+        logged-in subjects for `GetAllSubjectIdentifiers`, and otherwise None.
 
     Raises:
         InvalidValue: the new password is too short, too long or too weak.
@@ -78,6 +86,8 @@ async def handle_account_call(
             return sessions.subject_identifiers()
         case LogoutSubjectIdentifier():
             sessions.logout_subject(request.subject_identifier)
+        case CreateUser():
+            return await _create_user(caller, request, context, writer)
         case CreateToken():
             return await _create_token(caller, request, context, writer)
     return None
@@ -91,6 +101,15 @@ async def _set_password(caller: Caller, subject: SubjectRef, password: str, writ
         return decide_set_password(pool, subject, hashed)
 
     await writer.submit(caller.proposal(decide))
+
+
+async def _create_user(
+    caller: Caller, request: CreateUser, context: Context, writer: Writer
+) -> SubjectRef:
+    await validate_new_password(request.password, request.subject_identifier)
+    hashed = await asyncio.to_thread(hash_password, request.password)
+    await writer.submit(caller.proposal(lambda x: decide_create_user(x, request, context, hashed)))
+    return created_subject(context)
 
 
 async def _create_token(

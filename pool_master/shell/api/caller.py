@@ -3,21 +3,25 @@
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime
+from functools import partial
 from typing import Any, Protocol
 
 from pool_master.core.api.accounts.session import Session, actor_of
+from pool_master.core.api.classes import method_table
 from pool_master.core.api.guards.authorization import decide_authorized
-from pool_master.core.api.guards.scoped_access import assign_to_scope, role_in_call
+from pool_master.core.api.guards.scoped_access import assert_granted, assign_to_scope, role_in_call
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, Event
 from pool_master.core.rules.access.replicator import assert_replicator_access
 from pool_master.core.rules.access.revocation import changed_subjects
 from pool_master.core.rules.access.rights import Rights
+from pool_master.core.rules.access.roles import assert_role
 from pool_master.core.rules.access.scopes import assert_scopes_unchanged
-from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider
+from pool_master.core.schema.datamodel import ApiMethod, ClassModel, Decider, MethodKind
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
 from pool_master.core.state.with_changes import with_changes
+from pool_master.shell.api.change_sets import Access, decide_changes
 from pool_master.shell.api.large_reads import Read
 from pool_master.shell.api.requests import parse_request
 from pool_master.shell.election.transfer import LeadershipTransfer
@@ -32,11 +36,16 @@ from pool_master.shell.sessions.storage_passwords import StoragePasswords
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionInvalid
+from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import NULL, SessionRef, SubjectRef
 
 
 class Alerts(Protocol):
     """The interface for alert notifications, implemented by the notifier in shell/leader."""
+
+    def validate_secrets(self, changes: Mapping[str, str]) -> None:
+        """Raise InvalidValue if `update_secrets` would refuse these changes."""
+        ...
 
     async def update_secrets(
         self, changes: Mapping[str, str], actor: Actor, command_id: str
@@ -146,6 +155,11 @@ class Caller:
         first = self.values[0] if self.values else ""
         return first if isinstance(first, str) else ""
 
+    @property
+    def is_operation(self) -> bool:
+        """Whether the call may start an operation on a host under its task."""
+        return self.api_method.kind is MethodKind.OPERATION or self.method == APPLY_CHANGES
+
     def context(self, now: datetime) -> Context:
         """Return the context that is passed to the call's decision function."""
         return Context(command_id=self.command_id, now=now, actor=self.actor, label=self.label)
@@ -188,6 +202,8 @@ class Caller:
         except from a replicator, and assigns new objects to the caller's scope.
         """
         decide, method = self.api_method.decide, self.method
+        if method == APPLY_CHANGES:
+            return partial(decide_changes, Access(self._decider_of, self._read))
         if decide is None or self.session.role is Role.POOL_ADMIN:
             return decide
 
@@ -207,6 +223,28 @@ class Caller:
             return assign_to_scope(rights, method, events, self.preferred_scope)
 
         return decide_with_access_check
+
+    def call_of(self, method: str, values: list[Any]) -> "Caller":
+        """Return the same user's call of another method, or raise PermissionDenied."""
+        model, api_method = method_table()[method]
+        assert_role(self.session.role, api_method.least_role, method)
+        assert_granted(self.session.grants, api_method.least_role, method)
+        return replace(
+            self, method=method, label=method, model=model, api_method=api_method, values=values
+        )
+
+    def _decider_of(self, method: str, values: list[Any]) -> Decider:
+        decide = self.call_of(method, values).decide
+        assert decide is not None
+        return decide
+
+    def _read(self, pool: Pool, getter: str, ref: str) -> Any:
+        caller = self.call_of(getter, [ref])
+        caller.assert_access(pool)
+        assert caller.api_method.evaluate is not None
+        value = caller.api_method.evaluate(pool, parse_request(getter, caller.api_method, [ref]))
+        rights = restricted_view_of(self.session, pool)
+        return rights.redact(value) if rights else value
 
     def proposal_for_request(self, request: Any, now: datetime) -> Proposal:
         """Return the proposal that applies the method's decision function to `request`.

@@ -42,6 +42,7 @@ from pool_master.shell.api.caller import (
     ShellCallHandler,
     restricted_view_of,
 )
+from pool_master.shell.api.change_sets import reaches_hosts
 from pool_master.shell.api.event_calls import long_poll_timeout_s
 from pool_master.shell.api.large_reads import LargeReads, Read
 from pool_master.shell.api.leader import LEADER_POLL_INTERVAL_S, LeaderTracker
@@ -79,6 +80,7 @@ from shared.xenapi.errors import (
     SessionInvalid,
     XenApiError,
 )
+from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import TaskRef
 
 # How long a former leader follows the event log for the result of an operation before the call
@@ -93,6 +95,7 @@ _INSTALLING_METHODS: Final = (INSTALL, DOWNLOAD_IMAGE)
 # The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
 NON_IDEMPOTENT_SHELL_METHODS: Final = (
     *_INSTALLING_METHODS,
+    APPLY_CHANGES,
     "host.restart_agent",
     "host.restart_hypervisor",
     "pool.create_join_token",
@@ -104,6 +107,7 @@ NON_IDEMPOTENT_SHELL_METHODS: Final = (
     "session.disable_totp",
     "subject.create_consumer",
     "subject.create_token",
+    "subject.create_user",
 )
 # A user who has reached the quota needs this method to end waiting calls. It never waits itself.
 _QUOTA_EXEMPT_METHODS: Final = ("session.logout",)
@@ -333,7 +337,7 @@ class Api:
         match caller.api_method.kind:
             case MethodKind.SHELL if caller.method in _INSTALLING_METHODS:
                 return await self._install(caller, services, is_async=is_async)
-            case MethodKind.SHELL if not is_async:
+            case MethodKind.SHELL if not is_async and caller.method != APPLY_CHANGES:
                 return await self._execute_shell_call(caller, services, poll_deadline)
             case MethodKind.QUERY:
                 return await self._execute_query(caller, services, is_async=is_async)
@@ -399,7 +403,7 @@ class Api:
         """Return the command ID of a call, by which a retry of the call is recognized."""
         session, is_async = caller.session, caller.label != caller.method
         command_id = call.command_id or self._sources.new_id()
-        if caller.api_method.kind is MethodKind.OPERATION and not call.command_id:
+        if caller.is_operation and not call.command_id:
             command_id = id_with_call_digests(
                 command_id, session, caller.method, caller.values, waits=not is_async
             )
@@ -479,11 +483,13 @@ class Api:
             context = replace(context, command_id=original.call)
             return result_of(caller.api_method, request, context, services.writer.pool)
         recorded = await self._submit_when_allowed(caller, request, services)
-        if caller.api_method.reaches_hosts:
+        if caller.api_method.reaches_hosts or (
+            caller.method == APPLY_CHANGES and reaches_hosts(request)
+        ):
             await self._wait_until_hosts_informed()
         if caller.api_method.queries_hosts and not recorded:
             await self._shell_calls.execute(caller, services)
-        if caller.api_method.kind is MethodKind.OPERATION and recorded:
+        if caller.is_operation and recorded:
             self._repeated_calls.forget(caller.command_id)
             await self._wait_for_task(context.task, caller, services, since=recorded[-1].sequence)
         return result_of(caller.api_method, request, context, services.writer.pool)
@@ -579,7 +585,7 @@ class Api:
         is submitted again. That is safe because it is not in the event log and never will be.
         """
         while True:
-            if caller.api_method.kind is MethodKind.OPERATION:
+            if caller.is_operation:
                 await services.heartbeats.wait_for_first_heartbeats()
             try:
                 return await services.writer.submit(proposal)

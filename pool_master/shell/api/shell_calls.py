@@ -22,6 +22,7 @@ from pool_master.core.api.accounts.session import (
 )
 from pool_master.core.api.accounts.subject import CreateConsumer
 from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
+from pool_master.core.api.change_sets import ApplyChanges
 from pool_master.core.api.event_from import (
     parse_subscription,
     sequence_of,
@@ -113,6 +114,7 @@ from shared.xenapi.errors import (
     UuidInvalid,
 )
 from shared.xenapi.jobs import SiteJob, WorkerHeartbeat, encode_job
+from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import SessionRef, VmRef
 
 LOGIN: Final = next(m for m in SESSION_MODEL.methods if m.name == "login_with_password")
@@ -319,8 +321,8 @@ class ShellCalls:
         """
         pool = services.writer.pool
         match request:
-            case SetAlertSecrets(value=value):
-                return await services.alerts.update_secrets(value, caller.actor, caller.command_id)
+            case SetAlertSecrets():
+                return await _set_alert_secrets(caller, request, services)
             case SetBackupSecrets() | GetBackupSecrets() | SetSiteAccount() | GetSiteAccount():
                 return await self._handle_secrets_call(caller, request, services)
             case SetHttpProxy() | GetProxyCredentials():
@@ -482,3 +484,15 @@ async def _confirm_time(caller: Caller, services: LeaderServices) -> None:
     await services.writer.submit(
         caller.proposal(lambda pool: decide_time_confirmation(pool, context))
     )
+
+
+async def _set_alert_secrets(
+    caller: Caller, request: SetAlertSecrets, services: LeaderServices
+) -> None:
+    """Make the request's changes first, because a password is bound to the new mail server."""
+    services.alerts.validate_secrets(request.value)
+    if request.changes:
+        changes = ApplyChanges(changes=request.changes, expected=request.expected)
+        proposal = caller.call_of(APPLY_CHANGES, []).proposal_for_request(changes, services.now)
+        await services.writer.submit(proposal)
+    await services.alerts.update_secrets(request.value, caller.actor, caller.command_id)

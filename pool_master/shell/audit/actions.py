@@ -26,11 +26,13 @@ from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
 from pool_master.shell.audit.categories import COPYING_METHODS, Category, Part, category_of
 from pool_master.shell.audit.phrases import Phrase, phrase_of
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
+from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import NULL
 
 # The time within which a session's next calls can continue its action. For example, a client
 # creates a VM, its disk and its NIC with separate calls.
 CONTINUATION_US: Final = 60_000_000
+_COMBINING_METHODS: Final = (APPLY_CHANGES, "subject.create_user")
 _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.PIN,
     BackupAction.UNPIN,
@@ -146,7 +148,8 @@ def _shared_action(
         return job
     if actor.is_client:
         # Each changed setting gets its own line, so that no value is hidden.
-        return None if isinstance(main.event, SettingEvent) else _new_action(main)
+        is_edit = isinstance(main.event, SettingEvent) or main.cause.endswith(_COMBINING_METHODS)
+        return None if is_edit else _new_action(main)
     if main.cause.startswith("Command"):  # A host reports on a command for a task.
         tasks = (task_entry(catalog, getattr(x.event, "task", NULL), before) for x in command)
         return next((task.action for task in tasks if task and task.action), None)
@@ -288,7 +291,7 @@ def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
             is_access = event.action in _READING_JOBS
         case ev.OperationAccepted(arguments=Outgoing(is_check=False)):
             is_access = True
-        case sev.VbdCreated() if recorded.cause.endswith("VBD.create"):
+        case sev.VbdCreated() if recorded.cause.endswith(("VBD.create", APPLY_CHANGES)):
             # The VM gets a disk with the data of another VM.
             owners = catalog.vms_of([event.config.VDI], recorded.sequence - 1)
             is_access = bool(owners) and event.config.VM not in owners

@@ -90,6 +90,17 @@ class AlertSettings:
         entry = await self.key.get(timeout_s=KEY_TIMEOUT_S) if self.key else None
         return msgspec.json.decode(entry[1], type=dict[str, str]) if entry else {}
 
+    def validate_secrets(self, changes: Mapping[str, str]) -> None:
+        """Raise InvalidValue if a name is unknown, or a value is invalid or too long."""
+        for name, value in changes.items():
+            if name not in SECRET_NAMES or len(value) > SECRET_CHARACTERS_MAX:
+                raise InvalidValue("value", name)
+        if (secrets := {**self._secrets, **changes}).get(WEBHOOK_URL):
+            try:
+                self._webhook(secrets)
+            except ValueError as error:
+                raise InvalidValue("value", str(error)) from error
+
     async def update_secrets(
         self, changes: Mapping[str, str], config: Mapping[str, str]
     ) -> tuple[str, ...]:
@@ -103,20 +114,13 @@ class AlertSettings:
             InvalidValue: a name is unknown, or a value is invalid or too long.
             OperationNotAllowed: the masters cannot store the secrets now.
         """
-        for name, value in changes.items():
-            if name not in SECRET_NAMES or len(value) > SECRET_CHARACTERS_MAX:
-                raise InvalidValue("value", name)
+        self.validate_secrets(changes)
         current = dict(self._secrets)
         if changes.get(WEBHOOK_URL, current.get(WEBHOOK_URL)) != current.get(WEBHOOK_URL):
             current.pop(WEBHOOK_SECRET, None)
         if PASSWORD in changes:
             current[_PASSWORD_BINDING] = _password_binding(config)
         secrets = {name: value for name, value in {**current, **changes}.items() if value}
-        if WEBHOOK_URL in secrets:
-            try:
-                self._webhook(secrets)
-            except ValueError as error:
-                raise InvalidValue("value", str(error)) from error
         if self.key is not None:
             await put_secrets(self.key, secrets)
         lost = _listed_names(config) - self._secrets.keys() - changes.keys()

@@ -150,6 +150,10 @@ class Notifier:
         serve = partial(self._serve, name, channel)
         await self._writer.internal_errors.supervise({f"alert channel {name}": serve})
 
+    def validate_secrets(self, changes: Mapping[str, str]) -> None:
+        """Raise InvalidValue if `update_secrets` would refuse these changes."""
+        self._settings.validate_secrets(changes)
+
     async def update_secrets(
         self, changes: Mapping[str, str], actor: Actor, command_id: str
     ) -> None:

@@ -194,6 +194,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "PifUplinkForgotten": "the removal of the uplink of {pif} was accepted",
     "PifUnplugged": "the bridge of the PIF {pif} was removed",
     "PifForgotten": "the PIF {pif} was removed",
+    "NetworkDeletionRequested": "the network {network} is being deleted on all hosts",
     "NetworkUplinkSet": "the uplink of the network {network} was changed",
     "BondCreated": "the bond {pif} was created from {members}",
     "VlanCreated": "VLAN {tag} was created on {tagged_PIF} as {untagged_PIF}",

@@ -4,10 +4,10 @@ import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
 import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
-import { FormDialog } from "../form-dialog";
+import { FormDialog, type FormControls } from "../form-dialog";
 import { Field, Form, Select, type FormValues } from "../form";
 import { PropertyList } from "../panel";
-import { MAIL_SETTINGS, SettingField, saveSettings } from "../pool/general-settings";
+import { MAIL_SETTINGS, SettingField, settingChanges, type Config } from "../pool/general-settings";
 import { pool } from "../model/view";
 import { Card } from "../card";
 import { lookUp } from "../untrusted";
@@ -21,29 +21,37 @@ const SEVERITIES = {
   4: "all alerts",
 };
 
-async function save(values: FormValues): Promise<void> {
-  await saveSettings(values, MAIL_SETTINGS);
+const priorityIn = (config: Config) => config["mail-min-priority"] ?? "4";
+const secretNames = () => (pool.value?.other_config["alert-secrets"] ?? "").split(" ");
+
+function save(values: FormValues, shown: Config): Promise<unknown> {
+  const changes = settingChanges(values, MAIL_SETTINGS, shown);
   const secrets = SECRETS.map((key) => [key, values.text(key).trim()]).filter(([, value]) => value);
-  if (secrets.length > 0) await call("pool.set_alert_secrets", Object.fromEntries(secrets));
+  return secrets.length > 0
+    ? call("pool.set_alert_secrets", Object.fromEntries(secrets), ...changes.parameters)
+    : changes.apply();
 }
 
-export function Notifications() {
+function NotificationsForm({ close, cancel }: FormControls) {
   const outcome = useSignal<Record<string, string> | null>(null);
   const isBusy = useSignal(false);
-  const config = pool.value?.other_config ?? {};
-  const storedSecrets = (config["alert-secrets"] ?? "").split(" ");
-  const priority = config["mail-min-priority"] ?? "4";
+  // The settings when the form was opened, or last saved.
+  const shown = useSignal(pool.value!.other_config);
+  const config = shown.value;
+  const storedSecrets = secretNames();
+  const priority = priorityIn(config);
   const hasWebhook = storedSecrets.includes("webhook-url");
 
   function perform(title: string, action: () => Promise<void>) {
     isBusy.value = true;
     outcome.value = null;
-    void reportFailure(title, action()).finally(() => (isBusy.value = false));
+    return reportFailure(title, action()).finally(() => (isBusy.value = false));
   }
 
-  function submit(values: FormValues, form: HTMLFormElement, close: () => void) {
-    perform("Save notification settings", async () => {
-      await save(values);
+  function submit(values: FormValues, form: HTMLFormElement) {
+    return perform("Save notification settings", async () => {
+      await save(values, config);
+      shown.value = await call<Config>("pool.get_other_config", pool.value!.ref);
       for (const field of form.querySelectorAll<HTMLInputElement>("[data-secret]"))
         field.value = "";
       if (values.has("test"))
@@ -52,83 +60,87 @@ export function Notifications() {
     });
   }
 
+  return (
+    <Form kind="notifications" onValues={submit}>
+      <div class="fields">
+        <Field
+          label="Email recipients"
+          name="mail-destination"
+          defaultValue={config["mail-destination"]}
+          placeholder="a@example.org"
+        />
+        <Field
+          label="SMTP server"
+          name="ssmtp-mailhub"
+          defaultValue={config["ssmtp-mailhub"]}
+          placeholder="server:587"
+        />
+      </div>
+      <div class="fields">
+        <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
+        <SecretField
+          name="mail-password"
+          label="Password"
+          isStored={storedSecrets.includes("mail-password")}
+        />
+        <Select
+          isWide
+          label="Severity"
+          name="mail-min-priority"
+          initial={priority}
+          options={Object.entries({
+            [priority]: `priority ${priority} and more urgent`,
+            ...SEVERITIES,
+          })}
+        />
+      </div>
+      <div class="fields">
+        <SecretField
+          name="webhook-url"
+          label="Webhook"
+          isStored={hasWebhook}
+          placeholder="https://"
+        />
+      </div>
+      <details>
+        <summary>Advanced</summary>
+        <div class="fields setting-fields">
+          {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => (
+            <SettingField key={setting.key} setting={setting} shown={config} />
+          ))}
+        </div>
+      </details>
+      {outcome.value && <TestResult outcome={outcome.value} />}
+      <div class="buttons reversed">
+        <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
+          Save
+        </button>
+        <button type="submit" name="test" disabled={!!pastRecords.value || isBusy.value}>
+          Save and send test
+        </button>
+        {hasWebhook && (
+          <button
+            type="button"
+            disabled={!!pastRecords.value || isBusy.value}
+            onClick={() =>
+              perform("Remove webhook", () => call("pool.set_alert_secrets", { "webhook-url": "" }))
+            }
+          >
+            Remove webhook
+          </button>
+        )}
+        {cancel}
+      </div>
+    </Form>
+  );
+}
+
+export function Notifications() {
+  const config = pool.value?.other_config ?? {};
+  const [priority, hasWebhook] = [priorityIn(config), secretNames().includes("webhook-url")];
   const edit = (
     <FormDialog label="Edit notifications" method="pool.set_alert_secrets" isWide>
-      {(close, cancel) => (
-        <Form onValues={(values, form) => submit(values, form, close)}>
-          <div class="fields">
-            <Field
-              label="Email recipients"
-              name="mail-destination"
-              defaultValue={config["mail-destination"]}
-              placeholder="a@example.org"
-            />
-            <Field
-              label="SMTP server"
-              name="ssmtp-mailhub"
-              defaultValue={config["ssmtp-mailhub"]}
-              placeholder="server:587"
-            />
-          </div>
-          <div class="fields">
-            <Field label="User" name="mail-user" defaultValue={config["mail-user"]} />
-            <SecretField
-              name="mail-password"
-              label="Password"
-              isStored={storedSecrets.includes("mail-password")}
-            />
-            <Select
-              isWide
-              label="Severity"
-              name="mail-min-priority"
-              initial={priority}
-              options={Object.entries({
-                [priority]: `priority ${priority} and more urgent`,
-                ...SEVERITIES,
-              })}
-            />
-          </div>
-          <div class="fields">
-            <SecretField
-              name="webhook-url"
-              label="Webhook"
-              isStored={hasWebhook}
-              placeholder="https://"
-            />
-          </div>
-          <details>
-            <summary>Advanced</summary>
-            <div class="fields setting-fields">
-              {MAIL_SETTINGS.filter(({ key }) => !BASIC_KEYS.includes(key)).map((setting) => (
-                <SettingField key={setting.key} setting={setting} />
-              ))}
-            </div>
-          </details>
-          {outcome.value && <TestResult outcome={outcome.value} />}
-          <div class="buttons reversed">
-            <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
-              Save
-            </button>
-            <button type="submit" name="test" disabled={!!pastRecords.value || isBusy.value}>
-              Save and send test
-            </button>
-            {hasWebhook && (
-              <button
-                type="button"
-                disabled={!!pastRecords.value || isBusy.value}
-                onClick={() =>
-                  perform("Remove webhook", () =>
-                    call("pool.set_alert_secrets", { "webhook-url": "" }),
-                  )
-                }
-              >
-                Remove webhook
-              </button>
-            )}
-            {cancel}
-          </div>
-        </Form>
-      )}
+      {(close, cancel) => <NotificationsForm close={close} cancel={cancel} />}
     </FormDialog>
   );
   return (

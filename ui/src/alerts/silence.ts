@@ -1,7 +1,7 @@
 // Sets the maintenance window of a host or a VM, as `vmpool alert silence` does.
 
+import { Changes } from "../api/changes";
 import { permissionError } from "../api/role";
-import { setOtherConfig } from "../api/tasks";
 import { showDialog } from "../dialog";
 import type { ObjectAction } from "../object-actions";
 import { formatMoment } from "../time";
@@ -41,9 +41,10 @@ async function silence(kind: string, subject: Subject): Promise<void> {
       // A current window keeps its start, so that the alerts from that period are not sent now.
       const start = until ? windowOf(subject)[0] : new Date().toISOString();
       const end = new Date(Date.now() + Math.min(Number(text), HOURS_MAX) * HOUR_MS).toISOString();
-      return until || Number(text)
-        ? setOtherConfig(kind, subject.ref, KEY, `${start}/${end}`)
-        : Promise.resolve();
+      const [changes, shown] = [new Changes(), lookUp(subject.other_config, KEY)];
+      if (until || Number(text))
+        changes.setKey(kind, subject.ref, `other_config:${KEY}`, shown, `${start}/${end}`);
+      return changes.send();
     },
   });
 }

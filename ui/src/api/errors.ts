@@ -10,6 +10,8 @@ const ERROR_MESSAGES: Record<string, string> = {
   BACKUP_FAILED: "{0}.",
   CANNOT_CONTACT_HOST: "Host {0} is not responding.",
   CANNOT_EVACUATE_HOST: "The host cannot be evacuated: {0}.",
+  CONCURRENT_CHANGE:
+    "Nothing was saved, because {1} has changed since you opened this form. Close it, and open it again.",
   DEFAULT_SR_NOT_FOUND:
     "The pool has no default storage for new disks. Add storage in the Storage view.",
   DEVICE_DETACH_TIMEOUT:
@@ -82,6 +84,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   VM_MIGRATE_FAILED: "The migration of {0} failed: {3}.",
   VM_REQUIRES_NETWORK: "The host is not connected to network {1}, which {0} requires.",
   VM_REQUIRES_SR: "The host cannot access storage {1}, where {0} has a disk.",
+  VM_WOULD_NOT_START: "{0} could not start on any host after this change: {1}.",
   VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Use Power off.",
 };
 

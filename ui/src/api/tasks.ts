@@ -6,7 +6,6 @@ import { errorMessage } from "./lazy-errors";
 import { currentRecords } from "./live";
 import type { Ref, Task } from "./records";
 import { call, ApiError } from "./xenapi";
-import { lookUp } from "../untrusted";
 
 export interface ErrorNotice {
   id: number;
@@ -147,25 +146,6 @@ export async function callAndReport(
   ...parameters: unknown[]
 ): Promise<void> {
   await reportFailure(title, call(method, ...parameters));
-}
-
-/** Set a key in an object's other_config; "" removes the key. If the pool rejects the value, restore the old one. */
-export async function setOtherConfig(
-  kind: string,
-  ref: Ref,
-  key: string,
-  value: string,
-): Promise<void> {
-  const old = value
-    ? lookUp(await call<Record<string, string>>(`${kind}.get_other_config`, ref), key)
-    : undefined;
-  const add = (text: string) => call(`${kind}.add_to_other_config`, ref, key, text);
-  await call(`${kind}.remove_from_other_config`, ref, key);
-  if (!value) return;
-  await add(value).catch(async (error) => {
-    if (old !== undefined) await add(old);
-    throw error;
-  });
 }
 
 /**

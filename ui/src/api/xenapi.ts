@@ -198,21 +198,17 @@ export async function changePassword(old: string, next: string): Promise<void> {
  * Call an API method, renewing the session if it has expired. If the leader fails, retry on the
  * next leader, unless the call could then be executed twice. While the connection is lost, the call
  * waits; it gives up after REQUEST_TIMEOUT_MS. Throws ApiError or UnreachableError.
- * MAP_DUPLICATE_KEY on a retry counts as success, because the first attempt added the key.
  */
 export async function call<T>(method: string, ...parameters: unknown[]): Promise<T> {
   await assertQueryPermitted(method);
   const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), {
     key: newKey(),
   });
-  for (let isRetry = false; ; isRetry = true) {
+  for (;;) {
     while (connection.peek() === "lost" && !deadline.aborted) await sleep(RETRY_DELAY_MS);
     try {
       return await callWithDeadline<T>(deadline, method, ...parameters);
     } catch (error) {
-      // The key was removed beforehand, so the duplicate comes from the first attempt, which succeeded.
-      if (isRetry && error instanceof ApiError && error.code === "MAP_DUPLICATE_KEY")
-        return undefined as T;
       if (deadline.aborted || !canRetry(method, error)) throw error;
       await sleep(RETRY_DELAY_MS);
       await findLeader();
@@ -226,7 +222,7 @@ const newKey = () => crypto.getRandomValues(new Uint32Array(4)).join("-");
 
 /** The API methods that are safe to retry: tasks, reads and idempotent setters. Other methods should run as tasks. */
 const RETRYABLE = new RegExp(
-  "^Async|\\.(get|set|add_tags|add_to_other|remove_from|assert|retrieve|ha_compute|probe|" +
+  "^Async|\\.(get|set|add_tags|remove_from|assert|retrieve|ha_compute|probe|" +
     "create_historical|enable$|disable$|pause_ha|cancel$)",
 );
 

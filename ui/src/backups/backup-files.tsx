@@ -1,5 +1,6 @@
 // File-level restore: browse the directories in a VM's backup and download files without restoring the VM.
 
+import { Form } from "../form";
 import { useSignal } from "@preact/signals";
 import { useEffect } from "preact/hooks";
 import { errorMessageForCode } from "../api/errors";
@@ -93,14 +94,9 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
         </p>
       )}
       {(truncation || filter.value) && (
-        <form
-          onSubmit={(event) => {
-            event.preventDefault();
-            void open(
-              path.value,
-              String(new FormData(event.currentTarget).get("filter")).replaceAll("/", ""),
-            );
-          }}
+        <Form
+          kind="file-filter"
+          onValues={(values) => open(path.value, values.text("filter").replaceAll("/", ""))}
         >
           <input
             type="search"
@@ -110,7 +106,7 @@ export function BackupFiles({ backup, made, title, onClose }: Props) {
             defaultValue={filter.value}
           />{" "}
           <button type="submit">Filter</button>
-        </form>
+        </Form>
       )}
       {problem.value && (
         <p role="alert" class="problem">

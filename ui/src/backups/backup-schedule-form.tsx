@@ -1,5 +1,7 @@
 // The form that creates, edits and deletes a backup schedule.
 
+import { Form } from "../form";
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
 import { records } from "../api/live";
 import { reportFailure, guardUnload, waitForTask } from "../api/tasks";
@@ -135,9 +137,15 @@ export function ScheduleForm({
       if (!(await showDialog({ title: "Change backup target", detail, confirmLabel: "Change" })))
         return;
     }
+    const current = lookUp(pool.value!.backup_schedules, scheduleName);
+    const stale = Object.keys(update).find((key) => lookUp(current, key) !== lookUp(original, key));
+    if (stale) throw new ApiError("CONCURRENT_CHANGE", [pool.value!.ref, stale]);
     if (Object.keys(secrets).length > 0)
       await call("pool.set_backup_secrets", scheduleName, secrets);
-    await call("pool.set_backup_schedule", pool.value!.ref, update, scheduleName);
+    const request = new Changes();
+    request.expect("pool", pool.value!.ref, `backup_schedules:${scheduleName}`, current);
+    request.add("pool.set_backup_schedule", pool.value!.ref, update, scheduleName);
+    await request.send();
     close();
     if (changes.target && formValues.time)
       await guardUnload(confirmAdoption(pool.value!.ref, scheduleName, formValues.time));
@@ -171,14 +179,12 @@ export function ScheduleForm({
     close();
   }
 
-  function submit(event: SubmitEvent) {
-    event.preventDefault();
-    if (!isChecking.value)
-      reportFailure("Save backup schedule", save(event.target as HTMLFormElement));
-  }
-
   return (
-    <form aria-label="Backup schedule" onSubmit={submit}>
+    <Form
+      kind="backup-schedule"
+      aria-label="Backup schedule"
+      onValues={(_, form) => reportFailure("Save backup schedule", save(form))}
+    >
       <div class="fields">
         {name === NEW && !isFirst && (
           <label class="full">
@@ -313,6 +319,6 @@ export function ScheduleForm({
           Save
         </button>
       </div>
-    </form>
+    </Form>
   );
 }

@@ -177,6 +177,7 @@ function ChooseGroup({ pci, groups }: { pci: Pci; groups: PciGroup[] }) {
     <FormDialog label="Group" title={`Group of ${pci.pci_id}`} method="PCI.set_PCI_group">
       {(close) => (
         <EditForm
+          kind="pci-group"
           label="Group"
           save={(values) => refreshAfter(call("PCI.set_PCI_group", pci.ref, values.text("group")))}
           onDone={close}
@@ -199,6 +200,7 @@ function AddGroup() {
     <FormDialog label="Add group" icon="add" method="PCI_group.create">
       {(close) => (
         <EditForm
+          kind="add-pci-group"
           label="Add group"
           saveLabel="Add"
           save={(values) => create(values.text("name"))}

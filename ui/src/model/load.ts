@@ -1,9 +1,10 @@
-// The current CPU usage of hosts and VMs, polled every few seconds while the browser tab is visible.
+// The CPU usage of hosts and VMs and the free memory of hosts, polled every few seconds while the browser tab is visible.
 
-import { computed, signal } from "@preact/signals";
-import { pastRecords } from "../api/live";
+import { computed, effect, signal } from "@preact/signals";
+import { currentRecords, pastRecords } from "../api/live";
 import { fetchMetrics } from "../api/metrics";
-import { guests, hosts } from "./view";
+import { call, RETRY_DELAY_MS, sleep } from "../api/xenapi";
+import { freeMemory, guests, hosts } from "./view";
 
 const POLL_INTERVAL_MS = 5_000;
 const SAMPLE_WINDOW_S = 20;
@@ -48,8 +49,12 @@ export const loadOfVm = (uuid: string): number | undefined =>
  * hidden. After a failed request, the previous values remain.
  */
 export async function pollLoad(): Promise<never> {
+  effect(
+    () => void (currentRecords.host.value.size && currentRecords.vm.value && fetchFreeMemory()),
+  );
   for (;;) {
     if (document.visibilityState === "visible") {
+      if (currentRecords.host.peek().size) void fetchFreeMemory();
       const query = {
         start: `-${SAMPLE_WINDOW_S}`,
         host: "true",
@@ -60,6 +65,20 @@ export async function pollLoad(): Promise<never> {
       if (result) loads.value = latestLoads(result.series);
     }
     await new Promise((resolve) => setTimeout(resolve, POLL_INTERVAL_MS));
+  }
+}
+
+let memoryRequests = 0;
+
+/** Update `freeMemory`. The requests that arrive during one update share the next one. */
+async function fetchFreeMemory(): Promise<void> {
+  if (++memoryRequests > 1) return;
+  while (memoryRequests > 0) {
+    const served = memoryRequests;
+    const free = await call<Record<string, number>>("pool.get_free_memory").catch(() => ({}));
+    if (JSON.stringify(free) !== JSON.stringify(freeMemory.peek())) freeMemory.value = free;
+    await sleep(RETRY_DELAY_MS);
+    memoryRequests -= served;
   }
 }
 

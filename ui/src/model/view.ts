@@ -1,7 +1,7 @@
 // The view model: values derived from the pool's records, the URL route, and formatting helpers. It makes no API calls.
 
 import { computed, effect, signal } from "@preact/signals";
-import { priorityVm, records } from "../api/live";
+import { pastRecords, priorityVm, records } from "../api/live";
 import {
   byName,
   type Host,
@@ -73,19 +73,20 @@ export const templates = computed<Vm[]>(() =>
 
 export const pool = computed(() => [...records.pool.value.values()][0]);
 
+/** The leader's figures for the free memory of the hosts, by reference. They include the reservations for restarts. */
+export const freeMemory = signal<Record<string, number>>({});
+
 export const hosts = computed<HostView[]>(() => {
   const residents = Map.groupBy(guests.value, (vm) => vm.resident_on);
-  const arrivals = Map.groupBy(
-    guests.value.filter((vm) => vm.scheduled_to_be_resident_on !== vm.resident_on),
-    (vm) => vm.scheduled_to_be_resident_on,
-  );
   const views = [...records.host.value.values()].map((host) => {
     const metrics = records.host_metrics.value.get(host.metrics);
     const vms = residents.get(host.ref) ?? [];
-    const memoryUsed = [...vms, ...(arrivals.get(host.ref) ?? [])].reduce(
-      (sum, vm) => sum + hostMemoryOf(vm),
-      host.memory_overhead,
-    );
+    const free = pastRecords.value ? undefined : lookUp(freeMemory.value, host.ref);
+    // The sum is for the history, and for the time until the leader has responded.
+    const memoryUsed =
+      metrics && free !== undefined
+        ? Math.max(0, metrics.memory_total - free)
+        : vms.reduce((sum, vm) => sum + hostMemoryOf(vm), host.memory_overhead);
     return viewOf(host, metrics, { isLeader: host.ref === pool.value?.master, vms, memoryUsed });
   });
   return views.sort(byName);

@@ -5,7 +5,7 @@ import { useEffect } from "preact/hooks";
 import { watchDetails, pastRecords, records } from "../api/live";
 import type { Network, Pif, Ref } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure, runAndReport, runTask, completeOrUndo } from "../api/tasks";
+import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { call, ApiError, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Checkbox, Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
@@ -33,8 +33,11 @@ const isForVms = (network: Network): boolean => {
   return pifs.length === 0 || pifs.some((pif) => pif.bond_slave_of === NULL_REF);
 };
 
+const allNetworks = () => [...records.network.value.values()].filter(isForVms).sort(byName);
+
+/** Return the networks to which VMs can be connected, sorted by name. */
 export const networks = (): Network[] =>
-  [...records.network.value.values()].filter(isForVms).sort(byName);
+  allNetworks().filter((network) => !network.is_being_deleted);
 
 /**
  * Return the networks that can carry a VLAN, sorted by name: the VM networks on a physical NIC or a
@@ -115,7 +118,7 @@ export function NetworksView() {
       </div>
       <Table
         label="Networks"
-        rows={networks()}
+        rows={allNetworks()}
         isPresorted
         columns={COLUMNS}
         keyOf={(network) => network.ref}
@@ -130,6 +133,10 @@ export function NetworksView() {
 
 function Connections({ network }: { network: Network }) {
   const pifs = pifsOf(network);
+  if (network.is_being_deleted) {
+    const awaited = hosts.value.filter((host) => pifs.some((pif) => pif.host === host.ref));
+    return <span class="detail">Being deleted, waiting for {formatNames(awaited)}</span>;
+  }
   if (pifs.length === 0) return <span class="detail">Within each host</span>;
   return (
     <>
@@ -234,33 +241,9 @@ async function remove(network: Network): Promise<void> {
     await destroy(network);
 }
 
-/**
- * Delete a network together with its VLANs or bonds. The member PIFs of a bond are forgotten, and
- * their networks are deleted if no PIF remains.
- */
-async function destroy(network: Network): Promise<void> {
-  await assertUnused(network); // the VLAN or bond must not be deleted in vain
-  const members: Ref[] = [];
-  for (const pif of pifsOf(network)) {
-    if (pif.VLAN_master_of !== NULL_REF) await runTask("VLAN.destroy", pif.VLAN_master_of);
-    for (const bond of pif.bond_master_of) {
-      members.push(...(await call<Ref[]>("Bond.get_slaves", bond)));
-      await runTask("Bond.destroy", bond);
-    }
-  }
-  await runTask("network.destroy", network.ref);
-  await forgetMembers(members);
-}
-
-/** Forget the member PIFs of a deleted bond, and delete each of their networks that has no PIFs left. */
-async function forgetMembers(members: Ref[]): Promise<void> {
-  const memberNetworks = new Set(
-    await Promise.all(members.map((pif) => call<Ref>("PIF.get_network", pif))),
-  );
-  for (const pif of members) await runTask("PIF.forget", pif);
-  for (const network of memberNetworks)
-    if ((await call<Ref[]>("network.get_PIFs", network)).length === 0)
-      await runTask("network.destroy", network);
+/** Delete a network together with its VLAN or bond. A host that is down removes them when it returns. */
+function destroy(network: Network): Promise<unknown> {
+  return runTask("network.uninstall", network.ref, []);
 }
 
 interface NetworkSpec {
@@ -274,58 +257,16 @@ interface NetworkSpec {
   lacp: boolean;
 }
 
-/**
- * Create a network. Without a VLAN ID or bond, the network is host-internal. If the VLAN or bond
- * cannot be created, the network is deleted again.
- */
-async function createNetwork({ name, mtu, tag, carrier, bond, lacp }: NetworkSpec): Promise<void> {
-  const network = await runTask("network.create", {
-    name_label: name,
-    name_description: "",
-    MTU: mtu,
-    other_config: {},
-  });
-  await completeOrUndo(
-    () => runTask("network.destroy", network),
-    async () => {
-      if (tag)
-        await runTask(
-          "pool.create_VLAN_from_PIF",
-          pifsOf(records.network.value.get(carrier)!)[0]!.ref,
-          network,
-          Number(tag),
-        );
-      else if (bond)
-        await runTask(
-          "Bond.create",
-          network,
-          await introducePifs(bond.split(/[\s,]+/).filter(Boolean)),
-          "",
-          lacp ? "lacp" : "active-backup",
-          {},
-        );
-    },
-  );
-}
-
-/**
- * Introduce and return PIFs for the named unbridged interfaces, on the first host that has all of
- * them. Throws MAC_DOES_NOT_EXIST if no host has them all. PIFs already introduced on a host that
- * lacks a later name are not removed.
- */
-async function introducePifs(names: string[]): Promise<Ref[]> {
-  let missing: unknown;
-  for (const host of hosts.value) {
-    try {
-      const pifs = [];
-      for (const name of names) pifs.push(await runTask("PIF.introduce", host.ref, "", name, true));
-      return pifs;
-    } catch (error) {
-      if (!(error instanceof ApiError && error.code === "MAC_DOES_NOT_EXIST")) throw error;
-      missing = error;
-    }
+/** Create a network on all hosts. Without a VLAN ID or bond, the network is host-internal. */
+function createNetwork({ name, mtu, tag, carrier, bond, lacp }: NetworkSpec): Promise<Ref> {
+  const record = { name_label: name, MTU: mtu };
+  if (tag) {
+    const trunk = pifsOf(records.network.value.get(carrier)!)[0]!;
+    return runTask("network.create_with_VLAN", record, trunk.ref, Number(tag));
   }
-  throw missing;
+  if (!bond) return runTask("network.create", record);
+  const devices = bond.split(/[\s,]+/).filter(Boolean);
+  return runTask("network.create_with_bond", record, devices, lacp ? "lacp" : "active-backup");
 }
 
 /** The network types. Each has its own form fields. */
@@ -350,7 +291,7 @@ function NewNetwork({ close, cancel }: FormControls) {
       lacp: values.has("lacp"),
     };
     isBusy.value = true;
-    void reportFailure(
+    return reportFailure(
       `Add ${name}`,
       createNetwork(spec)
         .then(close)
@@ -359,7 +300,7 @@ function NewNetwork({ close, cancel }: FormControls) {
   }
 
   return (
-    <Form aria-label="Add network" onValues={submit}>
+    <Form kind="add-network" aria-label="Add network" onValues={submit}>
       <Field label="Name" name="name" required />
       <Select
         label="Type"

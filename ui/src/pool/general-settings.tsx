@@ -1,10 +1,10 @@
 // The pool settings declared in shared/settings/definitions.py, from which `poe docs` generates declared.json.
 
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
-import { pastRecords, records } from "../api/live";
-import { reportFailure, setOtherConfig } from "../api/tasks";
-import { call } from "../api/xenapi";
-import { FormDialog } from "../form-dialog";
+import { records } from "../api/live";
+import { reportFailure } from "../api/tasks";
+import { FormDialog, type FormControls } from "../form-dialog";
 import { Form, Options, type Option, type FormValues } from "../form";
 import { PropertyList } from "../panel";
 import { withExplicitZone } from "../time";
@@ -13,6 +13,8 @@ import { pool } from "../model/view";
 import { Card } from "../card";
 import { lookUp } from "../untrusted";
 
+/** The pool's other_config. */
+export type Config = Record<string, string>;
 type Setting = (typeof declared)[number];
 
 /** The settings that belong to the notification form. */
@@ -113,8 +115,8 @@ const scale = (text: string, factor: number) =>
  * Return the value of a setting's field. A text field shows the default of a setting that is not
  * set; a list has an option for it.
  */
-function shownValue({ key, choices, default: defaultValue }: Setting): string {
-  const value = lookUp(pool.value?.other_config, key) || (choices.length > 0 ? "" : defaultValue);
+function shownValue({ key, choices, default: defaultValue }: Setting, config: Config): string {
+  const value = lookUp(config, key) || (choices.length > 0 ? "" : defaultValue);
   return key === SUMMARY_AT
     ? withExplicitZone(value)
     : Object.hasOwn(PERCENT_MINIMUMS, key)
@@ -123,30 +125,25 @@ function shownValue({ key, choices, default: defaultValue }: Setting): string {
 }
 
 /**
- * Save the form values that differ from the pool's settings. An empty field restores the default.
- * Settings that the form has no field for are unchanged.
+ * Return the changes for the form values that differ from `shown`, the settings when the form was opened. An empty
+ * field restores the default. Settings that the form has no field for are unchanged.
  */
-export async function saveSettings(values: FormValues, settings: Setting[]): Promise<void> {
-  const { ref } = pool.value!;
+export function settingChanges(values: FormValues, settings: Setting[], shown: Config): Changes {
+  const changes = new Changes();
   for (const setting of settings) {
     const { key } = setting;
     const text = values.text(key).trim();
-    if (!values.has(key) || text === shownValue(setting)) continue;
+    if (!values.has(key) || text === shownValue(setting, shown)) continue;
     const value = Object.hasOwn(PERCENT_MINIMUMS, key) ? scale(text, 0.01) : text;
-    if (key !== SUMMARY_AT || !value) await setOtherConfig("pool", ref, key, value);
-    // Replaced in one call: a key that is removed and added again would lose its time zone.
-    else
-      await call("pool.set_other_config", ref, {
-        ...(await call<object>("pool.get_other_config", ref)),
-        [key]: value,
-      });
+    changes.setKey("pool", pool.value!.ref, `other_config:${key}`, lookUp(shown, key), value);
   }
+  return changes;
 }
 
-export function SettingField({ setting }: { setting: Setting }) {
+export function SettingField({ setting, shown }: { setting: Setting; shown: Config }) {
   const { key, takes, default: defaultValue, meaning } = setting;
   const [title, unit] = titleOf(setting);
-  const value = shownValue(setting);
+  const value = shownValue(setting, shown);
   const options = optionsFor(setting, value);
   return (
     // biome-ignore lint/a11y/noLabelWithoutControl: each branch has a control
@@ -178,8 +175,35 @@ export function SettingField({ setting }: { setting: Setting }) {
   );
 }
 
+function SettingsForm({ close, cancel }: FormControls) {
+  const { value: shown } = useSignal(pool.value!.other_config);
+  const save = (values: FormValues) => settingChanges(values, GENERAL_SETTINGS, shown).apply();
+  return (
+    <Form
+      kind="pool-settings"
+      onValues={(values) => reportFailure("Save settings", save(values).then(close))}
+    >
+      {[...Map.groupBy(GENERAL_SETTINGS, sectionOf)].map(([section, settings]) => (
+        <div key={section} class="form-section">
+          <h3>{section}</h3>
+          <div class="fields setting-fields">
+            {settings.map((setting) => (
+              <SettingField key={setting.key} setting={setting} shown={shown} />
+            ))}
+          </div>
+        </div>
+      ))}
+      <div class="buttons">
+        {cancel}
+        <button type="submit" class="primary">
+          Save
+        </button>
+      </div>
+    </Form>
+  );
+}
+
 export function GeneralSettings() {
-  const isBusy = useSignal(false);
   const shown = GENERAL_SETTINGS.flatMap((setting) => {
     const value =
       lookUp(pool.value?.other_config, setting.key) ||
@@ -190,17 +214,11 @@ export function GeneralSettings() {
           [
             title,
             optionsFor(setting, value).find(([choice]) => choice === value)?.[1] ??
-              `${shownValue(setting)} ${unit.replace("seconds", "s")}`,
+              `${shownValue(setting, pool.value?.other_config ?? {})} ${unit.replace("seconds", "s")}`,
           ],
         ]
       : [];
   });
-
-  async function submit(values: FormValues, close: () => void) {
-    isBusy.value = true;
-    const saved = saveSettings(values, GENERAL_SETTINGS).then(close);
-    await reportFailure("Save settings", saved).finally(() => (isBusy.value = false));
-  }
 
   const edit = (
     <FormDialog
@@ -209,26 +227,7 @@ export function GeneralSettings() {
       method="pool.add_to_other_config"
       isWide
     >
-      {(close, cancel) => (
-        <Form onValues={(values) => submit(values, close)}>
-          {[...Map.groupBy(GENERAL_SETTINGS, sectionOf)].map(([section, settings]) => (
-            <div key={section} class="form-section">
-              <h3>{section}</h3>
-              <div class="fields setting-fields">
-                {settings.map((setting) => (
-                  <SettingField key={setting.key} setting={setting} />
-                ))}
-              </div>
-            </div>
-          ))}
-          <div class="buttons">
-            {cancel}
-            <button type="submit" class="primary" disabled={!!pastRecords.value || isBusy.value}>
-              Save
-            </button>
-          </div>
-        </Form>
-      )}
+      {(close, cancel) => <SettingsForm close={close} cancel={cancel} />}
     </FormDialog>
   );
   return (

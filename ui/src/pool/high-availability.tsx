@@ -1,5 +1,7 @@
 // The High availability card: its state, the protected VMs, and the number of host failures to tolerate.
 
+import { protectVm } from "../vm/changes";
+import { Changes } from "../api/changes";
 import { TextWithCode } from "../text-with-code";
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
@@ -181,22 +183,28 @@ function QuorumWarning({ failures }: { failures: number }) {
  * The form that enables high availability, or changes its settings. A pool with several hosts is enabled with one
  * tolerated failure by default; without one, it would not detect VMs that cannot be restarted.
  */
-function HaForm({ pool, onDone }: { pool: Pool; onDone: () => void }) {
+function HaForm({ onDone, ...props }: { pool: Pool; onDone: () => void }) {
+  const { value: pool } = useSignal(props.pool); // as it was when the form was opened
   const { ref, ha_enabled: isEnabled } = pool;
   const saved = Number(pool.ha_host_failures_to_tolerate);
   const tolerated = useSignal(isEnabled ? saved : saved || Math.min(1, hosts.value.length - 1));
 
   async function save(values: FormValues) {
     const timeout = Number(values.text("timeout"));
-    if (!isEnabled) await runTask("pool.enable_ha", [], { timeout: String(timeout) });
-    else if (timeout !== timeoutOf(pool)) await call("pool.set_ha_timeout", ref, timeout);
-    if (tolerated.value !== saved)
-      await call("pool.set_ha_host_failures_to_tolerate", ref, tolerated.value);
+    const changes = new Changes();
+    if (!isEnabled) changes.add("pool.enable_ha", [], { timeout: String(timeout) });
+    else if (timeout !== timeoutOf(pool)) {
+      changes.expect("pool", ref, "ha_configuration:timeout", pool.ha_configuration.timeout);
+      changes.add("pool.set_ha_timeout", ref, timeout);
+    }
+    changes.set("pool", ref, "ha_host_failures_to_tolerate", saved, tolerated.value);
+    await changes.apply();
   }
 
   const counts = hosts.value.map((_, count): Option => [String(count), String(count)]);
   return (
     <EditForm
+      kind="ha"
       label="High availability settings"
       saveLabel={isEnabled ? "Save" : "Enable"}
       save={save}
@@ -230,9 +238,7 @@ const timeoutOf = ({ ha_configuration: { timeout } }: Pool): number =>
 
 /** Set the restart priority of each VM to "restart", and list the failures in a dialog. */
 async function protectAll(vms: Vm[]): Promise<void> {
-  await tryEach("Unprotected VMs", vms, (vm) =>
-    call("VM.set_ha_restart_priority", vm.ref, "restart"),
-  );
+  await tryEach("Unprotected VMs", vms, protectVm);
 }
 
 /**

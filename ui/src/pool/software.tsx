@@ -238,7 +238,13 @@ function UpdateForm({
   }
 
   return (
-    <EditForm label="Update all machines" saveLabel="Start update" save={start} onDone={onDone}>
+    <EditForm
+      kind="update"
+      label="Update all machines"
+      saveLabel="Start update"
+      save={start}
+      onDone={onDone}
+    >
       <FileField
         label="Update packages (one per OS release and CPU architecture)"
         name="packages"

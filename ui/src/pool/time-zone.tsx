@@ -1,10 +1,11 @@
 // The pool's time zone: its dialog, the schedules in other time zones, and the form field for a time zone.
 
+import { useSignal } from "@preact/signals";
+import { changesOf } from "../api/changes";
 import { useId } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { reportFailure } from "../api/tasks";
-import { call } from "../api/xenapi";
-import { FormDialog } from "../form-dialog";
+import { FormDialog, type FormControls } from "../form-dialog";
 import { Field, Form } from "../form";
 import { zoneOf } from "../time";
 import { guests, formatNames, pool } from "../model/view";
@@ -58,28 +59,31 @@ function schedulesInOtherZones(): { name_label: string }[] {
 export function EditTimeZone() {
   return (
     <FormDialog label="Edit time zone" method="pool.set_time_zone">
-      {(close, cancel) => (
-        <Form
-          onValues={(values) =>
-            reportFailure(
-              "Set the time zone",
-              call("pool.set_time_zone", pool.value!.ref, values.text("time_zone")).then(close),
-            )
-          }
-        >
-          <TimeZoneField />
-          <p class="detail">
-            New schedules use this time zone. Existing schedules keep their zones.
-          </p>
-          <div class="buttons">
-            {cancel}
-            <button type="submit" class="primary" disabled={!!pastRecords.value}>
-              Save
-            </button>
-          </div>
-        </Form>
-      )}
+      {(close, cancel) => <TimeZoneForm close={close} cancel={cancel} />}
     </FormDialog>
+  );
+}
+
+function TimeZoneForm({ close, cancel }: FormControls) {
+  const { ref, time_zone: shown } = useSignal(pool.value!).value;
+  const save = (zone: string) =>
+    changesOf((changes) => changes.set("pool", ref, "time_zone", shown, zone)).send();
+  return (
+    <Form
+      kind="time-zone"
+      onValues={(values) =>
+        reportFailure("Set the time zone", save(values.text("time_zone")).then(close))
+      }
+    >
+      <TimeZoneField />
+      <p class="detail">New schedules use this time zone. Existing schedules keep their zones.</p>
+      <div class="buttons">
+        {cancel}
+        <button type="submit" class="primary" disabled={!!pastRecords.value}>
+          Save
+        </button>
+      </div>
+    </Form>
   );
 }
 

@@ -1,6 +1,7 @@
 // Remote pools for disaster recovery: the pools that this pool replicates to, and the replicas that it holds for
 // others.
 
+import { Form } from "../form";
 import { pastRecords, records } from "../api/live";
 import type { Ref } from "../api/records";
 import { role } from "../api/role";
@@ -20,11 +21,7 @@ import { Table, type Column } from "../table";
 
 const ACCOUNT_VALIDITY_DAYS = 3_650;
 const ROWS_MAX = 50;
-/**
- * The other_config key of a remote pool's account that sets the minimum retention. The default replication policy
- * retains replicas at least this long anyway.
- */
-const MIN_RETENTION_KEY = "site-replica-keep-hours";
+/** The default replication policy retains replicas at least this long anyway. */
 const MIN_RETENTION_HOURS_DEFAULT = 6;
 /** The pattern that the pool requires for names of remote pools. */
 const NAME_PATTERN = "[a-zA-Z0-9][a-zA-Z0-9.\\-]{0,62}";
@@ -52,19 +49,16 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
       .map(({ address }) => originOf(address))
       .join(),
     user: "token",
-    password: await issueToken(other, replicator!, ACCOUNT_VALIDITY_DAYS),
+    password: await issueToken(
+      other,
+      replicator!,
+      ACCOUNT_VALIDITY_DAYS,
+      [],
+      hours ? String(hours) : "",
+    ),
     known_as: other,
     authority: await call<string>("pool.get_ca_certificates"),
   };
-  if (hours) {
-    const [subject] = Object.keys(
-      await call<object>(
-        "subject.get_all_records_where",
-        `field "subject_identifier" = "${other}"`,
-      ),
-    );
-    await call("subject.add_to_other_config", subject, MIN_RETENTION_KEY, String(hours));
-  }
   const invitation: Invitation = { name: own, account };
   const detail =
     `Copy this invitation and paste it into the web UI of ${other}, under Replicas > Remote ` +
@@ -198,18 +192,16 @@ function DisconnectButton({ name }: { name: string }) {
 function PairingForms() {
   const submitHandler =
     (title: string, close: () => void, action: (values: FormData) => Promise<void>) =>
-    (event: SubmitEvent) => {
-      event.preventDefault();
-      const form = event.target as HTMLFormElement;
-      reportFailure(title, action(new FormData(form)).then(close));
-    };
+    (values: FormData) =>
+      reportFailure(title, action(values).then(close));
   return (
     <div class="row">
       <FormDialog label="Invite pool" method="subject.create_token">
         {(close, cancel) => (
-          <form
+          <Form
+            kind="invite-pool"
             aria-label="Invite pool"
-            onSubmit={submitHandler("Invite pool", close, (values) =>
+            onValues={submitHandler("Invite pool", close, (values) =>
               invite(
                 String(values.get("own")),
                 String(values.get("other")),
@@ -238,14 +230,15 @@ function PairingForms() {
                 Invite
               </button>
             </div>
-          </form>
+          </Form>
         )}
       </FormDialog>
       <FormDialog label="Accept invitation" method="pool.set_site_account">
         {(close, cancel) => (
-          <form
+          <Form
+            kind="accept-invitation"
             aria-label="Accept invitation"
-            onSubmit={submitHandler("Accept invitation", close, (values) =>
+            onValues={submitHandler("Accept invitation", close, (values) =>
               accept(String(values.get("text"))),
             )}
           >
@@ -265,7 +258,7 @@ function PairingForms() {
                 Connect
               </button>
             </div>
-          </form>
+          </Form>
         )}
       </FormDialog>
     </div>

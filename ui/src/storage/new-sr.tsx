@@ -240,7 +240,7 @@ export function NewSr({ close, cancel }: FormControls) {
     const created = create(name, kind, location, localHost, lun.value).then(
       (isDone) => isDone && close(),
     );
-    reportFailure(
+    return reportFailure(
       `Add ${name}`,
       created.finally(() => (isBusy.value = false)),
     );
@@ -252,7 +252,7 @@ export function NewSr({ close, cancel }: FormControls) {
   }
 
   return (
-    <Form aria-label="Add storage" onValues={submit}>
+    <Form kind="add-storage" aria-label="Add storage" onValues={submit}>
       <Field label="Name" name="name" required />
       <Select
         label="Content"

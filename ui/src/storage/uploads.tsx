@@ -62,7 +62,7 @@ const fileNameOf = (url: string) =>
 export function ImportForm({ close, cancel }: FormControls) {
   const isDragOver = useSignal(false);
 
-  function submit(values: FormValues) {
+  async function submit(values: FormValues) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
     const url = values.text("address");
     void importAll([...files, ...(url ? [url] : [])], values.text("sr"));
@@ -80,6 +80,7 @@ export function ImportForm({ close, cancel }: FormControls) {
 
   return (
     <Form
+      kind="import"
       aria-label="Import files"
       onValues={submit}
       onDragOver={(event) => {

@@ -123,13 +123,13 @@ function DirectoryForm({
 
   function submit(values: FormValues) {
     const { domain = "", ...entered } = Object.fromEntries(values);
-    void runAction(
+    return runAction(
       call("pool.enable_external_auth", pool.value!.ref, entered, domain, type.value).then(onSaved),
     );
   }
 
   return (
-    <Form aria-label="Directory settings" onValues={submit}>
+    <Form kind="directory" aria-label="Directory settings" onValues={submit}>
       <div class="fields">
         <Select
           label="Type"

@@ -75,7 +75,7 @@ export function EnrolSteps({
   const title = <h2 id="enrol-title">Two-factor authentication</h2>;
   if (codes.value.length > 0) {
     return (
-      <Form key="codes" onValues={onDone}>
+      <Form kind="recovery-codes" key="codes" onValues={async () => onDone()}>
         {title}
         <p>
           Store these recovery codes in a safe place. Each works once in place of a one-time code.
@@ -92,7 +92,7 @@ export function EnrolSteps({
   }
   if (secret.value) {
     return (
-      <Form key="confirm" onValues={(values) => runAction(confirm(values))}>
+      <Form kind="confirm-totp" key="confirm" onValues={(values) => runAction(confirm(values))}>
         {title}
         <p>
           {initialSecret && "This pool requires a second factor. "}Scan the QR code with an
@@ -117,6 +117,7 @@ export function EnrolSteps({
   }
   return (
     <Form
+      kind="begin-totp"
       key="begin"
       onValues={(values) => runAction(values.has("disable") ? disable(values) : begin(values))}
     >

@@ -94,7 +94,7 @@ export function LoginDialog() {
         />
       )}
       {!pending && (
-        <Form onValues={(values) => runAction(submit(values))}>
+        <Form kind="login" onValues={(values) => runAction(submit(values))}>
           <h1 id="sign-in-title" class="brand">
             <Logo />
             vmpool

@@ -1,5 +1,6 @@
 // Users, groups and API tokens, and their roles.
 
+import { Changes, changesOf } from "../api/changes";
 import { useQuery } from "../use-query";
 import { DocsLink } from "../navigation/docs-link";
 import { useSignal } from "@preact/signals";
@@ -7,7 +8,7 @@ import { useEffect } from "preact/hooks";
 import { pastRecords, records, watchDetails } from "../api/live";
 import type { Ref, Subject } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure, runTask, completeOrUndo } from "../api/tasks";
+import { reportFailure, runTask } from "../api/tasks";
 import { call, callInSession, changePassword, NULL_REF, session } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { FormDialog, type FormControls } from "../form-dialog";
@@ -217,10 +218,13 @@ const columnsFor = (roles: Roles): Column<Subject>[] => [
 function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
   const label = `Role of ${subject.subject_identifier}`;
 
-  async function setRole(role: Ref) {
-    if (!subject.roles.includes(role)) await runTask("subject.add_to_roles", subject.ref, role);
+  function setRole(role: Ref) {
+    const changes = new Changes();
+    changes.expect("subject", subject.ref, "roles", subject.roles);
     for (const current of subject.roles)
-      if (current !== role) await call("subject.remove_from_roles", subject.ref, current);
+      if (current !== role) changes.add("subject.remove_from_roles", subject.ref, current);
+    if (!subject.roles.includes(role)) changes.add("subject.add_to_roles", subject.ref, role);
+    return changes.send();
   }
 
   const isDisabled = !!pastRecords.value || subject.is_token || !isPermitted("subject.create");
@@ -239,14 +243,15 @@ function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
 
 function ScopeForm({ subject, close, cancel }: { subject: Subject } & FormControls) {
   const name = subject.subject_identifier;
+  const { value: shown } = useSignal(subject.scope);
+  const save = (scope: string[]) =>
+    changesOf((changes) => changes.set("subject", subject.ref, "scope", shown, scope)).send();
   return (
     <Form
+      kind="scope"
       aria-label={`Scope of ${name}`}
       onValues={(values) =>
-        reportFailure(
-          `Set scope of ${name}`,
-          call("subject.set_scope", subject.ref, readScope(values)).then(close),
-        )
+        reportFailure(`Set scope of ${name}`, save(readScope(values)).then(close))
       }
     >
       <p class="detail">
@@ -361,8 +366,7 @@ function Actions({ subject, roles }: { subject: Subject; roles: Roles }) {
 
 /**
  * Create a user with a password or, if `password` is empty, a group of an LDAP directory or
- * identity provider. An empty `scope` means the whole pool. If the password, scope or role cannot
- * be set, the subject is destroyed again.
+ * identity provider. An empty `scope` means the whole pool.
  */
 async function createUser(
   name: string,
@@ -370,16 +374,13 @@ async function createUser(
   password: string,
   scope: string[],
 ): Promise<void> {
-  const kind = { "subject-is-group": String(!password) };
-  const user = await runTask("subject.create", { subject_identifier: name, other_config: kind });
-  await completeOrUndo(
-    () => runTask("subject.destroy", user),
-    async () => {
-      if (password) await call("subject.set_password", user, password);
-      if (scope.length > 0) await call("subject.set_scope", user, scope);
-      await runTask("subject.add_to_roles", user, role);
-    },
-  );
+  if (password) return void (await call("subject.create_user", name, password, role, scope));
+  const changes = new Changes();
+  const record = { subject_identifier: name, other_config: { "subject-is-group": "true" } };
+  const group = changes.add("subject.create", record);
+  changes.add("subject.set_scope", group, scope);
+  changes.add("subject.add_to_roles", group, role);
+  await changes.send();
 }
 
 /**
@@ -391,9 +392,10 @@ export function issueToken(
   role: Ref,
   days: number,
   scope: string[] = [],
+  replicaKeepHours = "",
 ): Promise<string> {
   const expiry = new Date(Date.now() + days * DAY_MS).toISOString().replace(/-|\.\d+/g, "");
-  return call<string>("subject.create_token", name, role, expiry, scope);
+  return call<string>("subject.create_token", name, role, expiry, scope, replicaKeepHours);
 }
 
 async function createToken(name: string, role: Ref, days: number, scope: string[]): Promise<void> {
@@ -416,7 +418,7 @@ function PasswordForm({ close, cancel }: FormControls) {
       prompt.attempt(changePassword(withCode(values, "old"), values.text("next")).then(close)),
     );
   return (
-    <Form aria-label="Change password" onValues={submit}>
+    <Form kind="change-password" aria-label="Change password" onValues={submit}>
       <Field
         label="Current password"
         name="old"
@@ -453,11 +455,11 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
       kind.value === "token"
         ? createToken(name, role, Number(values.get("days")), scope)
         : createUser(name, role, values.text("password"), scope);
-    reportFailure(`Add ${name}`, created.then(close));
+    return reportFailure(`Add ${name}`, created.then(close));
   }
 
   return (
-    <Form aria-label="Add user" onValues={submit}>
+    <Form kind="add-user" aria-label="Add user" onValues={submit}>
       <Select
         label="Type"
         value={kind}

@@ -32,6 +32,7 @@ export function StartForm({ onDone }: { onDone: () => void }) {
   const count = selection.flat().length;
   return (
     <EditForm
+      kind="validation"
       label="Start validation"
       saveLabel={count ? `Validate ${formatCount(count)} selected` : "Validate whole pool"}
       save={() => call(VALIDATE, ...selection)}

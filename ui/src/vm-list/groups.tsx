@@ -61,7 +61,7 @@ export function AddGroup() {
       name_description: "",
       placement: values.get("placement"),
     };
-    void reportFailure(
+    return reportFailure(
       `Add group ${record.name_label}`,
       runTask("VM_group.create", record).then(close),
     );
@@ -70,7 +70,7 @@ export function AddGroup() {
   return (
     <FormDialog label="Add group" icon="add" method="VM_group.create">
       {(close, cancel) => (
-        <Form aria-label="Add group" onValues={(values) => submit(values, close)}>
+        <Form kind="add-group" aria-label="Add group" onValues={(values) => submit(values, close)}>
           <Field label="Name" name="name" required />
           <Select
             label="Placement rule"

@@ -1,5 +1,6 @@
 // Snapshot schedules. VMs are assigned to a schedule in their own Schedule form.
 
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { pastRecords, records } from "../api/live";
@@ -151,7 +152,6 @@ function recordOf(form: FormData) {
       ? "daily"
       : "weekly";
   return {
-    // Saved first, so that an unknown zone changes nothing.
     time_zone: String(form.get("time_zone")),
     name_label: form.get("name"),
     retained_snapshots: Number(form.get("keep")),
@@ -171,13 +171,10 @@ function recordOf(form: FormData) {
 const matchesSavedValue = (entered: string | undefined, saved = "0"): boolean =>
   entered === saved.padStart(2, "0");
 
-/** Create a snapshot schedule and then set its time zone. If the pool rejects the zone, the schedule is destroyed. */
-async function create({ time_zone, ...record }: ReturnType<typeof recordOf>): Promise<void> {
-  const ref = await call<string>("VMSS.create", record);
-  await call("VMSS.set_time_zone", ref, time_zone).catch(async (error) => {
-    await call("VMSS.destroy", ref);
-    throw error;
-  });
+function create({ time_zone, ...record }: ReturnType<typeof recordOf>): Promise<string> {
+  const changes = new Changes();
+  changes.add("VMSS.set_time_zone", changes.add("VMSS.create", record), time_zone);
+  return changes.send();
 }
 
 function ScheduleForm({
@@ -200,26 +197,34 @@ function ScheduleForm({
       Object.entries(record.schedule!).every(([key, value]) =>
         matchesSavedValue(value, lookUp(original.schedule, key)),
       );
-    const changes = Object.entries(record).filter(([field, value]) =>
+    const edited = Object.entries(record).filter(([field, value]) =>
       field === "schedule" ? !isTimeUnchanged : String(value) !== String(lookUp(original, field)),
     );
-    const isRetentionChanged = changes.some(([field]) => field === "retained_snapshots");
+    const isRetentionChanged = edited.some(([field]) => field === "retained_snapshots");
     if (
       isRetentionChanged &&
       !(await confirmEdit("VMSS.set_retained_snapshots", original.ref, record.retained_snapshots))
     )
       return;
-    for (const [field, value] of changes) await call(`VMSS.set_${field}`, original.ref, value);
+    const changes = new Changes();
+    for (const [field, value] of edited)
+      changes.set("VMSS", original.ref, field, lookUp(original, field), value);
+    await changes.send();
     close();
   }
 
   function submit(values: FormValues) {
     const record = recordOf(values);
-    void reportFailure(`Save schedule ${record.name_label}`, save(record));
+    return reportFailure(`Save schedule ${record.name_label}`, save(record));
   }
 
   return (
-    <Form class="settings" aria-label="Snapshot schedule" onValues={submit}>
+    <Form
+      kind="snapshot-schedule"
+      class="settings"
+      aria-label="Snapshot schedule"
+      onValues={submit}
+    >
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={saved?.name_label} />
         <TimeField

@@ -9,6 +9,7 @@ import { runTask, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList, Select, type Option } from "../form";
+import { protectVm } from "./changes";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { compareNames, formatCount, pluralize, hosts, formatNames } from "../model/view";
 import { COMMON_ACTIONS, START_ACTIONS, type Action } from "./actions";
@@ -165,8 +166,7 @@ async function removeTag(vms: Vm[]): Promise<void> {
     );
 }
 
-const protect = (vms: Vm[]) =>
-  runBulk("Protect", vms, (vm) => call("VM.set_ha_restart_priority", vm.ref, "restart"));
+const protect = (vms: Vm[]) => runBulk("Protect", vms, protectVm);
 
 async function remove(selected: Vm[]): Promise<void> {
   const objects = new Map<Ref, DisksByVm>();

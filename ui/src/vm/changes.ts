@@ -1,9 +1,11 @@
 // Creates and modifies VMs, and adds devices to them.
 
+import { Changes, changesOf } from "../api/changes";
 import type { Ref, Vm } from "../api/records";
-import { setOtherConfig, runTask, completeOrUndo, showNotice, waitForTask } from "../api/tasks";
+import { runTask, completeOrUndo, showNotice, waitForTask } from "../api/tasks";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { pool } from "../model/view";
+import { lookUp } from "../untrusted";
 import { hasDeletionProtection } from "./protection";
 
 const GIB = 2 ** 30;
@@ -142,56 +144,61 @@ export const settingsOf = (vm: Vm): EditableSettings => ({
 });
 
 /**
- * Apply the settings in `desired` that differ from `current`. Enabling autostart also enables it
- * for the pool. If a call fails, the earlier changes remain.
+ * Save the settings in `desired` that differ from those of `vm`, the record that the form has shown. `addOptions` adds
+ * further changes. Enabling autostart also enables it for the pool, without which it has no effect.
  */
 export async function updateVm(
   vm: Vm,
-  current: EditableSettings,
   desired: EditableSettings,
+  addOptions: (changes: Changes) => void,
 ): Promise<void> {
-  if (desired.name !== current.name) await call("VM.set_name_label", vm.ref, desired.name);
-  if (desired.description !== current.description)
-    await call("VM.set_name_description", vm.ref, desired.description);
-  if (desired.tags.join() !== current.tags.join()) await call("VM.set_tags", vm.ref, desired.tags);
-  if (desired.folder !== current.folder) await setFolder(vm.ref, desired.folder);
-  if (desired.isProtected !== current.isProtected)
-    await call("VM.set_ha_restart_priority", vm.ref, desired.isProtected ? "restart" : "");
-  if (desired.hasDeletionProtection !== current.hasDeletionProtection)
-    await (desired.hasDeletionProtection
-      ? call("VM.add_to_blocked_operations", vm.ref, "destroy", "deletion protection is on")
-      : call("VM.remove_from_blocked_operations", vm.ref, "destroy"));
-  if (desired.autostart !== current.autostart) await setAutostart(vm, desired.autostart);
-  if (desired.preferredHost !== current.preferredHost)
-    await call("VM.set_affinity", vm.ref, desired.preferredHost || NULL_REF);
-  if (desired.groups.join() !== current.groups.join())
-    await call("VM.set_groups", vm.ref, desired.groups);
+  const [changes, current, { ref }] = [new Changes(), settingsOf(vm), vm];
+  const setKey = (key: string, value: string) =>
+    changes.setKey("VM", ref, `other_config:${key}`, lookUp(vm.other_config, key), value);
+  const setPriority = (priority: string) =>
+    changes.set("VM", ref, "ha_restart_priority", vm.ha_restart_priority, priority);
+  // Protection forbids some values, so it ends before the other changes, and begins after them.
+  if (current.isProtected && !desired.isProtected) setPriority("");
+  changes.set("VM", ref, "name_label", current.name, desired.name);
+  changes.set("VM", ref, "name_description", current.description, desired.description);
+  changes.set("VM", ref, "tags", current.tags, desired.tags);
+  changes.set("VM", ref, "affinity", vm.affinity, desired.preferredHost || NULL_REF);
+  changes.set("VM", ref, "groups", current.groups, desired.groups);
+  if (desired.folder !== current.folder) setKey("folder", folderPath(desired.folder));
+  if (desired.hasDeletionProtection !== current.hasDeletionProtection) {
+    const reason = desired.hasDeletionProtection ? "deletion protection is on" : "";
+    changes.setKey("VM", ref, "blocked_operations:destroy", vm.blocked_operations.destroy, reason);
+  }
+  if (desired.autostart !== current.autostart) {
+    setKey(AUTO_POWERON, desired.autostart ? "true" : "");
+    if (desired.autostart && pool.value && pool.value.other_config[AUTO_POWERON] !== "true")
+      changes.add("pool.add_to_other_config", pool.value.ref, AUTO_POWERON, "true");
+  }
+  addOptions(changes);
+  if (desired.isProtected && !current.isProtected) setPriority("restart");
   const memory = desired.memoryGib === current.memoryGib ? 0 : Math.round(desired.memoryGib * GIB);
   const cpus = desired.cpus === current.cpus ? 0 : desired.cpus;
-  const remark = memory || cpus ? await runTask("VM.resize", vm.ref, memory, cpus) : "";
+  if (memory) {
+    changes.expect("VM", ref, "memory_static_max", vm.memory_static_max);
+    changes.expect("VM", ref, "pending_changes:memory", vm.pending_changes.memory);
+  }
+  if (cpus) {
+    changes.expect("VM", ref, "VCPUs_at_startup", vm.VCPUs_at_startup);
+    changes.expect("VM", ref, "pending_changes:VCPUs", vm.pending_changes.VCPUs);
+  }
+  if (memory || cpus) changes.add("VM.resize", ref, memory, cpus);
+  const remark = await changes.apply();
   if (remark) showNotice(`Resize ${desired.name}`, remark);
 }
 
-/** Replace a VM's folder in one call, because a VM without a folder may be outside the user's scope. */
-async function setFolder(vm: Ref, path: string): Promise<void> {
-  const { folder: _, ...others } = await call<Record<string, string>>("VM.get_other_config", vm);
-  const levels = path
-    .split("/")
-    .map((level) => level.trim())
-    .filter(Boolean);
-  await call(
-    "VM.set_other_config",
-    vm,
-    levels[0] ? { ...others, folder: `/${levels.join("/")}` } : others,
-  );
+function folderPath(text: string): string {
+  const levels = text.split("/").flatMap((level) => level.trim() || []);
+  return levels[0] ? `/${levels.join("/")}` : "";
 }
 
-/** Set a VM's autostart flag. Enabling it also enables the pool's flag, without which autostart has no effect. */
-async function setAutostart(vm: Vm, isEnabled: boolean): Promise<void> {
-  await setOtherConfig("VM", vm.ref, AUTO_POWERON, isEnabled ? "true" : "");
-  if (isEnabled && pool.value && pool.value.other_config[AUTO_POWERON] !== "true")
-    await setOtherConfig("pool", pool.value.ref, AUTO_POWERON, "true");
-}
+/** Protect a VM with high availability. The pool refuses if the VM could then not start. */
+export const protectVm = (vm: Vm): Promise<string> =>
+  changesOf((changes) => changes.add("VM.set_ha_restart_priority", vm.ref, "restart")).send();
 
 // --- Devices. They are hot-plugged into a running VM.
 
@@ -237,8 +244,8 @@ export async function addDisk(vm: Vm, gib: number, sr: Ref): Promise<void> {
   );
 }
 
-export async function attachDisk(vm: Vm, vdi: Ref): Promise<void> {
-  const vbd = await runTask("VBD.create", {
+export const attachDisk = (vm: Vm, vdi: Ref): Promise<void> =>
+  addDevice(vm, "VBD", {
     ...device,
     VM: vm.ref,
     VDI: vdi,
@@ -246,43 +253,23 @@ export async function attachDisk(vm: Vm, vdi: Ref): Promise<void> {
     mode: "RW",
     bootable: false,
   });
-  if (vm.power_state === "Running") await plug("VBD", vbd);
+
+/** Add a network interface to a VM. The pool generates an empty `mac`. */
+export async function addNetwork(vm: Vm, network: Ref, mac: string): Promise<void> {
+  const [slot = "0"] = await call<string[]>("VM.get_allowed_VIF_devices", vm.ref);
+  await addDevice(vm, "VIF", { VM: vm.ref, network, device: slot, MAC: mac });
 }
 
-/**
- * Hot-plug a new device, and destroy it on failure: a device that the host cannot provide would prevent the next start.
- * A device for which the guest has no free slot is kept for that start.
- */
-async function plug(kind: "VBD" | "VIF", device: Ref): Promise<void> {
-  await completeOrUndo(
-    () => runTask(`${kind}.destroy`, device),
-    () =>
-      runTask(`${kind}.plug`, device).catch((error: unknown) => {
-        if (!(error instanceof ApiError && error.code === "VM_PCI_BUS_FULL")) throw error;
-        showNotice(
-          kind === "VBD" ? "Disk added" : "Interface added",
-          "The guest has no free hot-plug slot. The device will be attached at the VM's next start.",
-        );
-      }),
-  );
-}
-
-/**
- * Add a network interface to a VM. With `isRunning`, also hot-plug it, and destroy it again if that
- * fails. The pool generates an empty `mac`.
- */
-export async function addNetwork(
-  vm: Ref,
-  network: Ref,
-  isRunning = false,
-  mac = "",
-): Promise<void> {
-  const [slot = "0"] = await call<string[]>("VM.get_allowed_VIF_devices", vm);
-  const desired = { VM: vm, network, device: slot, MAC: mac, MTU: 0, other_config: {} };
-  const vif = await runTask("VIF.create", {
-    ...desired,
-    qos_algorithm_type: "",
-    qos_algorithm_params: {},
+/** Create a device, and hot-plug it if the VM runs. One for which the guest has no free slot is kept for the next start. */
+export async function addDevice(vm: Vm, kind: "VBD" | "VIF", record: object): Promise<void> {
+  const changes = new Changes();
+  const created = changes.add(`${kind}.create`, record);
+  if (vm.power_state === "Running") changes.add(`${kind}.plug`, created);
+  await changes.apply().catch((error: unknown) => {
+    if (!(error instanceof ApiError && error.code === "VM_PCI_BUS_FULL")) throw error;
+    showNotice(
+      kind === "VBD" ? "Disk added" : "Interface added",
+      "The guest has no free hot-plug slot. The device will be attached at the VM's next start.",
+    );
   });
-  if (isRunning) await plug("VIF", vif);
 }

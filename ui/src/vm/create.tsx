@@ -1,12 +1,12 @@
 // The New VM dialog.
 
 import { useSignal, type Signal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
+import { useEffect, useLayoutEffect, useRef } from "preact/hooks";
 import { errorMessage } from "../api/errors";
 import { watchDetails, records } from "../api/live";
 import { isFullyLoaded, type Ref, type Sr, type Vdi, type Vm } from "../api/records";
 import { isScoped, permissionError } from "../api/role";
-import { runAndReport, guardUnload } from "../api/tasks";
+import { CANCELLED, runAndReport, guardUnload, showNotice } from "../api/tasks";
 import { ApiError, call } from "../api/xenapi";
 import { useDialog } from "../dialog";
 import {
@@ -72,6 +72,16 @@ export function CreateVm() {
     round((isCloned ? firstDiskSize(template) : templateDiskSize(template)) / GIB) ||
     (image ? IMAGE_DISK_GIB : 0);
 
+  // Closing the dialog cancels the current task. The pool then removes the incomplete VM.
+  const isCancelled = useRef(false);
+  const cancelTask = (ref: Ref) => void call("task.cancel", ref).catch(() => undefined); // it may have ended
+  useLayoutEffect(
+    () => () => {
+      isCancelled.current = true;
+      if (task.peek()) cancelTask(task.peek());
+    },
+    [],
+  );
   useEffect(watchDetails, []);
   useEffect(() => {
     call<CatalogImage[]>("VM.get_images").then(
@@ -80,8 +90,23 @@ export function CreateVm() {
     );
   }, []);
 
+  async function submit(form: FormValues) {
+    await guardUnload(create(form)).finally(() => {
+      task.value = "";
+      if (isCancelled.current && created.value.length > 0)
+        showNotice("New VM", `Cancelled after creating ${created.value.join(", ")}.`);
+    });
+    isCreating.value = false;
+  }
+
   async function create(form: FormValues) {
-    const onTask = (ref: Ref) => (task.value = ref);
+    const onTask = (ref: Ref) => {
+      task.value = ref;
+      if (isCancelled.current) cancelTask(ref);
+    };
+    const stopIfCancelled = () => {
+      if (isCancelled.current) throw new ApiError(CANCELLED, []);
+    };
     const sr = form.text("sr");
     const iso = image || isDiskImage ? "" : source.value;
     // The dialog shows rounded sizes, and a role that may create VMs may not be allowed to change their memory.
@@ -115,20 +140,23 @@ export function CreateVm() {
       ]);
     let vm = "";
     for (const each of names.filter((each) => !created.value.includes(each))) {
+      stopIfCancelled();
       vm = await createVm({ ...desired, name: each }, onTask);
       created.value = [...created.value, each];
+      stopIfCancelled();
       const start =
         form.has("start") && runAndReport(`Start ${each}`, "VM.start", vm, false, false);
       // The place of the next VM depends on the memory that this one takes.
       if (names.length > 1) await start;
     }
-    isCreating.value = false;
-    if (vm) navigate({ vm: await call<string>("VM.get_uuid", vm), tab: iso ? "console" : "" });
+    const uuid = vm && (await call<string>("VM.get_uuid", vm));
+    stopIfCancelled();
+    if (uuid) navigate({ vm: uuid, tab: iso ? "console" : "" });
   }
 
   return (
     <dialog ref={dialog} aria-labelledby="create-title" onClose={() => (isCreating.value = false)}>
-      <Form onValues={(values) => runAction(guardUnload(create(values)))}>
+      <Form kind="new-vm" onValues={(values) => runAction(submit(values))}>
         <h2 id="create-title">New VM</h2>
         <Field
           label="Name"

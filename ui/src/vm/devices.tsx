@@ -1,10 +1,11 @@
 // The Devices tab of a VM: disks, CD drives, network interfaces, PCI devices and the TPM.
 
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
-import type { Ref, Vbd, Vif, Vm } from "../api/records";
+import type { Vbd, Vif, Vm } from "../api/records";
 import { isPermitted } from "../api/role";
-import { guardUnload, reportFailure, runTask } from "../api/tasks";
+import { reportFailure, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
@@ -23,7 +24,7 @@ import { NumberField } from "../number-field";
 import { formatBytes, formatCount, nameOf } from "../model/view";
 import { DiskActions } from "../storage/disk";
 import { diskSrs, srOptions } from "../storage/sr-options";
-import { addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
+import { addDevice, addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
 import { LostDisks } from "./lost-disks";
@@ -111,7 +112,28 @@ function describeLimits(device: Vbd | Vif): string {
 
 /** The button and the dialog that change the rate limits of a disk or a NIC. */
 function Limits({ kind, device, name }: { kind: "VBD" | "VIF"; device: Vbd | Vif; name: string }) {
-  const limits = limitsOf(device);
+  return (
+    <FormDialog
+      label="Limits"
+      title={`Limits of ${name}`}
+      method={`${kind}.set_qos_algorithm_params`}
+    >
+      {(close) => <LimitsForm kind={kind} device={device} close={close} />}
+    </FormDialog>
+  );
+}
+
+function LimitsForm({
+  kind,
+  device,
+  close,
+}: {
+  kind: "VBD" | "VIF";
+  device: Vbd | Vif;
+  close: () => void;
+}) {
+  const { value: shown } = useSignal(device);
+  const limits = limitsOf(shown);
   const [mib, iops] = [Number(limits.kbps ?? 0) / 1_024, Number(limits.iops ?? 0)];
 
   async function save(values: FormValues) {
@@ -121,29 +143,23 @@ function Limits({ kind, device, name }: { kind: "VBD" | "VIF"; device: Vbd | Vif
     if (kbps === 1_024 * mib && newIops === iops) return;
     const entries = Object.entries({ ...limits, kbps, iops: newIops }).filter(([, value]) => value);
     const params = Object.fromEntries(entries.map(([key, value]) => [key, String(value)]));
-    await call(`${kind}.set_qos_algorithm_params`, device.ref, params);
-    await call(`${kind}.set_qos_algorithm_type`, device.ref, entries.length > 0 ? RATE_LIMIT : "");
+    const [changes, type] = [new Changes(), entries.length > 0 ? RATE_LIMIT : ""];
+    changes.set(kind, device.ref, "qos_algorithm_params", shown.qos_algorithm_params, params);
+    changes.set(kind, device.ref, "qos_algorithm_type", shown.qos_algorithm_type, type);
+    await changes.apply();
   }
 
   return (
-    <FormDialog
-      label="Limits"
-      title={`Limits of ${name}`}
-      method={`${kind}.set_qos_algorithm_params`}
-    >
-      {(close) => (
-        <EditForm label="Limits" save={save} onDone={close}>
-          <NumberField label="Bandwidth (MiB/s)" name="kbps" value={mib} min={0} />
-          {kind === "VBD" && <NumberField label="IOPS" name="iops" value={iops} min={0} step="1" />}
-          <p class="detail">
-            {kind === "VBD"
-              ? "Reads and writes count together."
-              : "Only the traffic that the guest sends is limited."}{" "}
-            0 is unlimited.
-          </p>
-        </EditForm>
-      )}
-    </FormDialog>
+    <EditForm kind="limits" label="Limits" save={save} onDone={close}>
+      <NumberField label="Bandwidth (MiB/s)" name="kbps" value={mib} min={0} />
+      {kind === "VBD" && <NumberField label="IOPS" name="iops" value={iops} min={0} step="1" />}
+      <p class="detail">
+        {kind === "VBD"
+          ? "Reads and writes count together."
+          : "Only the traffic that the guest sends is limited."}{" "}
+        0 is unlimited.
+      </p>
+    </EditForm>
   );
 }
 
@@ -234,6 +250,7 @@ function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   return (
     <Form
+      kind="add-disk"
       aria-label="Add disk"
       onValues={(values) =>
         runAction(addDisk(vm, Number(values.get("size")), values.text("sr")).then(close))
@@ -270,7 +287,7 @@ function AttachActions({ vm, hasDrive }: { vm: Vm; hasDrive: boolean }) {
           onClick={() =>
             reportFailure(
               "Add CD drive",
-              runTask("VBD.create", cdDriveRecord(vm.ref, isos()[0]!.ref)),
+              addDevice(vm, "VBD", cdDriveRecord(vm.ref, isos()[0]!.ref)),
             )
           }
         >
@@ -360,6 +377,9 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
   );
 }
 
+const usableNetworks = () =>
+  [...records.network.value.values()].filter((each) => !each.is_being_deleted);
+
 const MacField = ({ mac }: { mac?: string }) => (
   <Field
     label="MAC address"
@@ -394,18 +414,22 @@ function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
       }))
     )
       return false;
-    if (network !== original.network) await runTask("VIF.move", vif.ref, network);
-    if (isNewMac) await guardUnload(setMac(vif.ref, mac, isPlugged));
+    const changes = new Changes();
+    changes.expect("VIF", vif.ref, "network", original.network);
+    changes.expect("VIF", vif.ref, "MAC", original.MAC);
+    if (isNewMac || network !== original.network)
+      changes.add("VIF.reconfigure", vif.ref, network, mac);
+    await changes.apply();
     return true;
   }
 
   return (
-    <EditForm label={`Interface ${vif.device}`} save={save} onDone={close}>
+    <EditForm kind="interface" label={`Interface ${vif.device}`} save={save} onDone={close}>
       <Select
         label="Network"
         name="network"
         initial={original.network}
-        options={optionsOf(records.network.value.values())}
+        options={optionsOf(usableNetworks())}
       />
       <MacField mac={original.MAC} />
       <p class="detail">
@@ -416,33 +440,17 @@ function InterfaceForm({ vif, close }: { vif: Vif; close: () => void }) {
   );
 }
 
-/** Change a MAC address. A plugged interface is unplugged first, and plugged again even if the address is refused. */
-async function setMac(vif: Ref, mac: string, isPlugged: boolean): Promise<void> {
-  if (isPlugged) await runTask("VIF.unplug", vif);
-  try {
-    await call("VIF.set_MAC", vif, mac);
-  } finally {
-    if (isPlugged) await runTask("VIF.plug", vif);
-  }
-}
-
 function NewInterface({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
   return (
     <Form
+      kind="add-interface"
       aria-label="Add interface"
       onValues={(values) =>
-        runAction(
-          addNetwork(
-            vm.ref,
-            values.text("network"),
-            vm.power_state === "Running",
-            values.text("mac"),
-          ).then(close),
-        )
+        runAction(addNetwork(vm, values.text("network"), values.text("mac")).then(close))
       }
     >
-      <Select label="Network" name="network" options={optionsOf(records.network.value.values())} />
+      <Select label="Network" name="network" options={optionsOf(usableNetworks())} />
       <MacField />
       <div class="buttons">
         {errorAlert}

@@ -12,7 +12,7 @@ import { PLACEMENTS } from "../vm-list/groups";
 import { guests, hosts } from "../model/view";
 import { settingsOf, updateVm } from "./changes";
 import { HostReplicationForm } from "./host-replication-form";
-import { OptionFields, saveOptions, useVmRecords, type VmRecord } from "./options";
+import { addOptions, OptionFields, useVmRecords, type VmRecord } from "./options";
 import { ScheduleForm } from "./schedule";
 import { SiteReplicationForm } from "./site-replication-form";
 
@@ -54,9 +54,14 @@ function Groups({ groups }: { groups: Ref[] }) {
   );
 }
 
+/** Return `shown` if a text area has only normalized its line breaks. */
+const sameText = (entered: string, shown: string) =>
+  entered.replace(/\r\n?/g, "\n") === shown.replace(/\r\n?/g, "\n") ? shown : entered;
+
 function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
-  // The settings when the form was opened: only fields that differ from them are saved.
-  const { value: original } = useSignal(settingsOf(vm));
+  // The record when the form was opened: only fields that differ from it are saved.
+  const { value: shown } = useSignal(vm);
+  const original = settingsOf(shown);
   const options = useRef<VmRecord | undefined>(undefined);
   const loaded = useVmRecords(vm);
   options.current ??= loaded?.current;
@@ -68,7 +73,7 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     const isSameMemory = memory === Number(original.memoryGib.toFixed(2));
     const desired = {
       name: form.text("name"),
-      description: form.text("description"),
+      description: sameText(form.text("description"), original.description),
       memoryGib: isSameMemory ? original.memoryGib : memory,
       cpus: Number(form.text("cpus")),
       tags:
@@ -86,12 +91,15 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       preferredHost: form.has("home") ? form.text("home") : original.preferredHost,
       groups: form.getAll("group").map(String).sort(),
     };
-    await updateVm(vm, original, desired);
-    if (options.current) await saveOptions(vm.ref, options.current, form);
+    await updateVm(
+      shown,
+      desired,
+      (changes) => options.current && addOptions(changes, vm.ref, options.current, form),
+    );
   }
 
   return (
-    <EditForm label={`Settings of ${vm.name_label}`} save={save} onDone={onDone}>
+    <EditForm kind="vm-settings" label={`Settings of ${vm.name_label}`} save={save} onDone={onDone}>
       <div class="fields">
         <Field label="Name" name="name" required defaultValue={original.name} />
         <Field label="Tags (comma-separated)" name="tags" defaultValue={original.tags.join(", ")} />

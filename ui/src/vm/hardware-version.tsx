@@ -1,5 +1,6 @@
 // A VM's hardware version, and the button that upgrades a halted VM to the pool's latest one.
 
+import { changesOf } from "../api/changes";
 import { pastRecords } from "../api/live";
 import type { Vm } from "../api/records";
 import { isPermitted } from "../api/role";
@@ -53,6 +54,5 @@ async function upgrade(vm: Vm, latest: string): Promise<void> {
     (latest === "2" ? "" : "Free page reporting returns the VM's unused memory to its host. ") +
     "BitLocker may ask for its recovery key. To undo the upgrade, revert to an earlier snapshot.";
   if (!(await showDialog({ title, detail, confirmLabel: "Upgrade" }))) return;
-  const platform = await call<Vm["platform"]>("VM.get_platform", vm.ref);
-  await call("VM.set_platform", vm.ref, { ...platform, [KEY]: latest });
+  await changesOf((changes) => changes.add("VM.add_to_platform", vm.ref, KEY, latest)).apply();
 }

@@ -1,5 +1,7 @@
 // The form that sets up, edits and stops the replication of a VM's disks to another host.
 
+import { lookUp } from "../untrusted";
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
 import type { Ref, Vm } from "../api/records";
 import { runTask } from "../api/tasks";
@@ -32,7 +34,13 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
       destination === CURRENT_DESTINATION
         ? [NULL_REF, await call<Ref>("SR.get_by_uuid", original.sr)]
         : [destination, NULL_REF];
-    await runTask("VM.replicate", vm.ref, host, sr, seconds("every"), seconds("loss"));
+    const changes = new Changes();
+    for (const key of original.state
+      ? ["every", "max_loss", "is_anywhere", ...(isFixed ? ["sr"] : [])]
+      : [])
+      changes.expect("VM", vm.ref, `replication:${key}`, lookUp(original, key));
+    changes.add("VM.replicate", vm.ref, host, sr, seconds("every"), seconds("loss"));
+    await changes.apply();
   }
 
   async function stopReplication() {
@@ -52,6 +60,7 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
 
   return (
     <EditForm
+      kind="host-replication"
       label={`Replication of ${vm.name_label}`}
       save={save}
       onDone={onDone}

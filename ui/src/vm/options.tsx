@@ -2,6 +2,7 @@
 //
 // These fields are not part of the records that the web UI watches, because they are needed for one VM at a time.
 
+import type { Changes } from "../api/changes";
 import type { ComponentChildren } from "preact";
 import { pastRecords } from "../api/live";
 import type { Ref, Vm } from "../api/records";
@@ -280,31 +281,17 @@ export function OptionFields({ record }: { record: VmRecord }) {
   );
 }
 
-/** Save the options whose form values differ from `original`. Each map is read again and replaced in one call. */
-export async function saveOptions(vm: Ref, original: VmRecord, form: FormValues): Promise<void> {
-  const changed = OPTIONS.map((option) => option.name).filter(
-    (name, index) => form.has(name) && form.text(name) !== optionValue(OPTIONS[index]!, original),
-  );
-  for (const [field, names] of Map.groupBy(changed, (name) => name.split(":")[0]!)) {
-    if (names[0] === field) {
-      await call(
-        `VM.set_${field}`,
-        vm,
-        typeof lookUp(original, field) === "boolean"
-          ? form.text(field) === "true"
-          : form.text(field),
-      );
-      continue;
-    }
-    const entries = new Map(
-      Object.entries(await call<Record<string, string>>(`VM.get_${field}`, vm)),
-    );
-    for (const name of names) {
-      const key = name.slice(field.length + 1);
-      const isHosts = OPTIONS.some((option) => option.name === name && option.kind === "hosts");
-      if (form.text(name)) entries.set(key, isHosts ? hostUuids(form.text(name)) : form.text(name));
-      else entries.delete(key);
-    }
-    await call(`VM.set_${field}`, vm, Object.fromEntries(entries));
+/** Add the options whose form values differ from those in `original`. */
+export function addOptions(changes: Changes, vm: Ref, original: VmRecord, form: FormValues): void {
+  for (const option of OPTIONS) {
+    const { name } = option;
+    const text = form.text(name);
+    if (!form.has(name) || text === optionValue(option, original)) continue;
+    const [field, key] = name.split(":") as [string, string?];
+    const shown = lookUp(original, field);
+    if (key) {
+      const value = option.kind === "hosts" ? hostUuids(text) : text;
+      changes.setKey("VM", vm, name, lookUp(shown as Record<string, string>, key), value);
+    } else changes.set("VM", vm, field, shown, typeof shown === "boolean" ? text === "true" : text);
   }
 }

@@ -261,7 +261,13 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
 
   return (
     <Modal title={`${verb} ${vm.name_label}`} onClose={onClose}>
-      <EditForm label="Choose a host" saveLabel={verb} save={start} onDone={onClose}>
+      <EditForm
+        kind="choose-host"
+        label="Choose a host"
+        saveLabel={verb}
+        save={start}
+        onDone={onClose}
+      >
         <HostSelect vm={vm} isPossible={isPossible} initial={proposed} />
       </EditForm>
     </Modal>

@@ -53,7 +53,13 @@ export function Paste({ viewer }: { viewer: Viewer }) {
       </button>
       {isOpen.value && (
         <Modal title="Paste text" onClose={close}>
-          <EditForm label="Paste text" saveLabel="Type text" save={submit} onDone={close}>
+          <EditForm
+            kind="paste"
+            label="Paste text"
+            saveLabel="Type text"
+            save={submit}
+            onDone={close}
+          >
             <label>
               Text
               <textarea

@@ -1,8 +1,8 @@
 // The PCI devices on a VM's Devices tab: those that its settings request, and those that its guest has.
 
+import { Changes } from "../api/changes";
 import type { Ref, Vm } from "../api/records";
 import { reportFailure } from "../api/tasks";
-import { call } from "../api/xenapi";
 import { Boundary } from "../boundary";
 import { showDialog } from "../dialog";
 import { EditForm, Select, type Option } from "../form";
@@ -63,30 +63,42 @@ function requestsOf({ PCI_bus, other_config: config }: Settings): Request[] {
   ];
 }
 
-/** Replace a list in one call. An address that was removed and added again would lose its binding to the hardware. */
-const setKey = (vm: Ref, { other_config: config }: Settings, key: string, entries: string[]) =>
-  entries.length > 0
-    ? call("VM.set_other_config", vm, { ...config, [key]: entries.join() })
-    : call("VM.remove_from_other_config", vm, key);
-
-async function addRequest(vm: Ref, { kind, value }: Request): Promise<void> {
-  const settings = await fetchSettings(vm);
-  const groups = split(lookUp(settings.other_config, GROUPS_KEY));
-  if (kind === "group") await setKey(vm, settings, GROUPS_KEY, [...groups, value]);
-  else await call("VM.set_PCI_bus", vm, [...new Set([...split(settings.PCI_bus), value])].join());
+/** Edit the lists of requested devices. Each function returns the new entries of a list. */
+async function editRequests(
+  vm: Ref,
+  edits: Partial<Record<"bus" | "addresses" | "groups", (entries: string[]) => string[]>>,
+): Promise<void> {
+  const [{ PCI_bus: bus, other_config: config }, changes] = [
+    await fetchSettings(vm),
+    new Changes(),
+  ];
+  if (edits.bus) changes.set("VM", vm, "PCI_bus", bus, edits.bus(split(bus)).join());
+  for (const [key, edit] of [
+    [ADDRESSES_KEY, edits.addresses],
+    [GROUPS_KEY, edits.groups],
+  ] as const) {
+    const shown = lookUp(config, key);
+    if (edit) changes.setKey("VM", vm, `other_config:${key}`, shown, edit(split(shown)).join());
+  }
+  await changes.apply();
 }
 
-async function removeRequest(vm: Ref, { kind, value }: Request): Promise<void> {
-  const settings = await fetchSettings(vm);
-  if (kind === "group") {
-    const groups = split(lookUp(settings.other_config, GROUPS_KEY));
-    const others = groups.filter((_, index) => index !== groups.indexOf(value));
-    await setKey(vm, settings, GROUPS_KEY, others);
-    return;
-  }
-  const others = (text?: string) => split(text).filter((entry) => fullAddress(entry) !== value);
-  await call("VM.set_PCI_bus", vm, others(settings.PCI_bus).join());
-  await setKey(vm, settings, ADDRESSES_KEY, others(lookUp(settings.other_config, ADDRESSES_KEY)));
+const addRequest = (vm: Ref, { kind, value }: Request) =>
+  editRequests(
+    vm,
+    kind === "group"
+      ? { groups: (groups) => [...groups, value] }
+      : { bus: (addresses) => [...new Set([...addresses, value])] },
+  );
+
+function removeRequest(vm: Ref, { kind, value }: Request): Promise<void> {
+  const others = (entries: string[]) => entries.filter((entry) => fullAddress(entry) !== value);
+  return editRequests(
+    vm,
+    kind === "group"
+      ? { groups: (groups) => groups.filter((_, index) => index !== groups.indexOf(value)) }
+      : { bus: others, addresses: others },
+  );
 }
 
 /** Return a row for each request, with the card that satisfies it, and for each card that is no longer requested. */
@@ -194,6 +206,7 @@ function NewDevice({ vm, close }: { vm: Vm; close: () => void }) {
   };
   return (
     <EditForm
+      kind="vm-pci"
       label="Add PCI device"
       saveLabel="Add"
       save={(values) => add(values.text("device"))}

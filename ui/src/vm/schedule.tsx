@@ -1,11 +1,12 @@
 // A VM's start, shutdown and snapshot schedules, and the VMs that must be ready before it starts.
 
+import { Changes } from "../api/changes";
 import { useState } from "preact/hooks";
 
 import { records } from "../api/live";
 import { byName, type Vm } from "../api/records";
 import { isPermitted } from "../api/role";
-import { call, NULL_REF } from "../api/xenapi";
+import { NULL_REF } from "../api/xenapi";
 import { Checkbox, EditForm, Field, Select, type Option, type FormValues } from "../form";
 import { describeSchedule } from "../vm-list/snapshot-schedules";
 import { poolZone } from "../pool/time-zone";
@@ -56,23 +57,18 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
       [...TIME_FIELDS, ...READINESS_FIELDS].map(([key]) => [key, text(key)]),
     );
     if (canSetDependencies) entered.needs = form.getAll("needs").filter(Boolean).join();
-    const changes = Object.fromEntries(
-      Object.entries(entered).filter(
-        ([key, value]) => value !== (lookUp(original.other_config, key) ?? ""),
-      ),
-    );
-    // Use a single call, so that nothing changes if one value is rejected.
-    const all = Object.entries({
-      ...(await call<Record<string, string>>("VM.get_other_config", vm.ref)),
-      ...changes,
-    });
-    await call(
-      "VM.set_other_config",
-      vm.ref,
-      Object.fromEntries(all.filter(([key, value]) => value || !Object.hasOwn(changes, key))),
-    );
-    if (form.has("vmss") && text("vmss") !== original.snapshot_schedule)
-      await call("VM.set_snapshot_schedule", vm.ref, text("vmss"));
+    const changes = new Changes();
+    for (const [key, value] of Object.entries(entered))
+      changes.setKey(
+        "VM",
+        vm.ref,
+        `other_config:${key}`,
+        lookUp(original.other_config, key),
+        value,
+      );
+    if (form.has("vmss"))
+      changes.set("VM", vm.ref, "snapshot_schedule", original.snapshot_schedule, text("vmss"));
+    await changes.apply();
   }
 
   // The zone of a time that is entered without one, as in shared/settings/schedule_settings.py.
@@ -99,7 +95,7 @@ export function ScheduleForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
     .map(({ uuid, name_label }): Option => [uuid, name_label]);
 
   return (
-    <EditForm label={`Schedule of ${vm.name_label}`} save={save} onDone={onDone}>
+    <EditForm kind="vm-schedule" label={`Schedule of ${vm.name_label}`} save={save} onDone={onDone}>
       <div class="fields long-placeholders">
         {TIME_FIELDS.map(([key, label, example]) =>
           field([key, `${label} (${zoneFor(key)})`, example]),

@@ -1,5 +1,7 @@
 // The form that sets up, edits and stops the replication of a VM to another pool.
 
+import { lookUp } from "../untrusted";
+import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
 import type { Vm } from "../api/records";
 import { showDialog } from "../dialog";
@@ -37,7 +39,11 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
       !(await showDialog({ title: "Change destination pool", detail, confirmLabel: "Change" }))
     )
       return false;
-    return call("VM.replicate_to_pool", ...parameters);
+    const changes = new Changes();
+    for (const key of ["pool", "every", "keep"])
+      changes.expect("VM", vm.ref, `site_replication:${key}`, lookUp(original, key));
+    changes.add("VM.replicate_to_pool", ...parameters);
+    return changes.apply();
   }
 
   async function stopReplication() {
@@ -56,6 +62,7 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
 
   return (
     <EditForm
+      kind="site-replication"
       label={`Replication of ${vm.name_label} to another pool`}
       save={save}
       onDone={onDone}

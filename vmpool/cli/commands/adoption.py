@@ -11,6 +11,7 @@ import typer
 from rich.text import Text
 
 from vmpool.cli.vm.settings import AUTO_POWERON, enable_autostarts
+from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, NotFound, OperationError
 from vmpool.client.lookup import find
 from vmpool.client.options import HostName, JsonFlag, pool_session
@@ -129,7 +130,8 @@ def _adopt_domain(
     vm = client.call("VM.get_by_uuid", row.uuid)
     if AUTO_POWERON in client.call("VM.get_other_config", vm):
         # Until now, libvirt has autostarted this domain.
-        enable_autostarts(client)
+        enable_autostarts(client, changes := Changes())
+        changes.apply(client)
     return replace(row, vm=vm)
 
 

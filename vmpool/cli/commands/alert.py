@@ -8,6 +8,7 @@ from rich.text import Text
 
 from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.lookup import find
+from vmpool.client.object_settings import change_settings
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.sizes import parse_time
@@ -124,7 +125,7 @@ def silence(
         if end:
             # Shorten the window instead of removing it, so that its alerts are not sent now.
             window = f"{old.partition('/')[0]}/{now.isoformat(timespec='seconds')}" if old else ""
-        client.set_other_config_key(class_name, ref, MAINTENANCE.key, window)
+        change_settings(client, class_name, ref, {MAINTENANCE.key: window})
     terminal = Terminal(is_json=as_json)
     if terminal.is_json:
         terminal.print_json({"class": class_name, "ref": ref, "window": window})

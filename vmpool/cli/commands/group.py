@@ -8,6 +8,7 @@ from typing import Annotated, Any, Final
 import typer
 from rich.text import Text
 
+from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
@@ -183,11 +184,12 @@ def _change_membership(
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         named = [find(client, "VM_group", group)] if group else []
-        remaining = [
-            x for x in client.call("VM.get_groups", ref) if x not in named and (group or is_added)
-        ]
+        current, changes = client.call("VM.get_groups", ref), Changes()
+        remaining = [x for x in current if x not in named and (group or is_added)]
         groups = remaining + named if is_added else remaining
-        client.call("VM.set_groups", ref, groups)
+        changes.expect("VM", ref, "groups", current)
+        changes.add("VM.set_groups", ref, groups)
+        changes.apply(client)
         name = client.call("VM.get_name_label", ref)
         names = [client.call("VM_group.get_name_label", group) for group in groups]
     terminal.print_json({"ref": ref, "groups": groups})

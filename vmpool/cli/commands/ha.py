@@ -14,9 +14,10 @@ from shared.settings.definitions import STORAGE_LOSS, STORAGE_LOSS_DELAY
 from shared.settings.ha_timeout import TIMEOUT_KEY, TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
 from vmpool.cli.commands.host import QUORUM_LOSS_METHOD, query_leader_state, read_fault_tolerance
 from vmpool.client.batch import Batch, require_selection, select_vms
+from vmpool.client.changes import Changes
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, VmNames, VmTags, pool_session
+from vmpool.client.options import ForceChangeFlag, JsonFlag, VmNames, VmTags, pool_session
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text, table
 from vmpool.client.output.sizes import parse_time
@@ -417,6 +418,7 @@ def enable_ha(
             max=TIMEOUT_S_MAX,
         ),
     ] = None,
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Enable high availability, which restarts protected VMs when their host fails.
@@ -424,14 +426,15 @@ def enable_ha(
     If it is already enabled, change the given settings.
     """
     with pool_session(context) as client:
-        ref, record = _fetch_pool(client)
+        (ref, record), changes = _fetch_pool(client), Changes(force)
         if not record["ha_enabled"] or (timeout is None and tolerate is None):
             configuration = {} if timeout is None else {TIMEOUT_KEY: str(timeout)}
-            client.call("pool.enable_ha", [], configuration)
+            changes.add("pool.enable_ha", [], configuration)
         elif timeout is not None:
-            client.call("pool.set_ha_timeout", ref, timeout)
+            changes.add("pool.set_ha_timeout", ref, timeout)
         if tolerate is not None:
-            client.call("pool.set_ha_host_failures_to_tolerate", ref, tolerate)
+            changes.add("pool.set_ha_host_failures_to_tolerate", ref, tolerate)
+        changes.apply(client)
         _print_ha_settings(client, as_json=as_json)
         terminal = Terminal(is_json=as_json)
         if warning := _quorum_loss(client, _fetch_pool(client)[1]).get("warning"):
@@ -481,6 +484,7 @@ def protect(
             max=DELAY_RANGE.maximum,
         ),
     ] = None,
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Protect VMs, so that they restart on another host if their host fails.
@@ -500,12 +504,18 @@ def protect(
         given = {name: value for name, value in numbers.items() if value is not None}
         for ref, name in found.items():
             with batch.item(name):
-                _protect(client, terminal, ref, priority, given)
+                _protect(client, terminal, ref, priority, given, force=force)
         batch.finish()
 
 
 def _protect(
-    client: PoolClient, terminal: Terminal, vm: str, priority: str | None, numbers: dict[str, int]
+    client: PoolClient,
+    terminal: Terminal,
+    vm: str,
+    priority: str | None,
+    numbers: dict[str, int],
+    *,
+    force: bool,
 ) -> None:
     """Set a VM's restart priority and the fields in `numbers`, and print the result.
 
@@ -516,11 +526,13 @@ def _protect(
             priority if `numbers` is not empty.
         numbers: New values for `order` and `start_delay`, by field name.
     """
+    changes = Changes(force)
     for name, value in numbers.items():
-        client.call(f"VM.set_{name}", vm, value)
+        changes.add(f"VM.set_{name}", vm, value)
     current = client.call("VM.get_ha_restart_priority", vm) if numbers else ""
     wanted = priority or current or "restart"
-    client.call("VM.set_ha_restart_priority", vm, PRIORITIES[wanted])
+    changes.add("VM.set_ha_restart_priority", vm, PRIORITIES[wanted])
+    changes.apply(client)
     record = client.call("VM.get_record", vm)
     names = ("ha_restart_priority", "ha_always_run", "order", "start_delay")
     terminal.print_json({"ref": vm, **{name: record[name] for name in names}})

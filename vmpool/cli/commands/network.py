@@ -6,14 +6,14 @@ from typing import Annotated, Any
 import typer
 from rich.text import Text
 
-from vmpool.client.errors import ApiError, OperationError, UsageError, undo_on_error
-from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected
+from vmpool.client.errors import OperationError, UsageError
+from vmpool.client.interfaces import NO_TAG, carrier_pif, wait_until_connected, wait_until_deleted
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.output.views import lost_hosts
-from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.pool_client import NULL
 from vmpool.client.tables import read_tables
 
 app = typer.Typer(
@@ -87,7 +87,7 @@ def list_networks(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             continue  # Only XenAPI needs this network. VMs use the bond's network.
         tags = {pifs[pif]["VLAN"] for pif in row["PIFs"]} - {str(NO_TAG), NO_TAG}
         listing.add_row(
-            Text(row["name_label"]),
+            Text(row["name_label"] + (" (being deleted)" if row.get("is_being_deleted") else "")),
             Text(row["bridge"]),
             ", ".join(map(str, tags)),
             str(row["MTU"]),
@@ -122,16 +122,14 @@ def create(
             "with --bond"
         )
     with pool_session(context) as client:
-        carrier = carrier_pif(client, on) if vlan != NO_TAG else ""
         record = {"name_label": name, "name_description": "", "MTU": mtu, "other_config": {}}
-        network = client.call("network.create", record)
-        with undo_on_error(_destroy_network, client, network):
-            if carrier:
-                client.call("pool.create_VLAN_from_PIF", carrier, network, vlan)
-            elif bond:
-                members = _introduce_pifs(client, bond)
-                mode = "lacp" if lacp else "active-backup"
-                client.call("Bond.create", network, members, "", mode, {})
+        if vlan != NO_TAG:
+            network = client.call("network.create_with_VLAN", record, carrier_pif(client, on), vlan)
+        elif bond:
+            mode = "lacp" if lacp else "active-backup"
+            network = client.call("network.create_with_bond", record, bond, mode)
+        else:
+            network = client.call("network.create", record)
         lacking = wait_until_connected(client, network)
         uuid = client.call("network.get_uuid", network)
     terminal.print_json({"ref": network, "uuid": uuid, "unconnected_hosts": [*lacking]})
@@ -174,57 +172,18 @@ def destroy(
     *,
     as_json: JsonFlag = False,
 ) -> None:
-    """Delete a network, and disconnect all hosts from it. No running VM may be using it."""
+    """Delete a network, and disconnect all hosts from it. No running VM may be using it.
+
+    A host that is down removes the network's VLAN or bond when it returns.
+    """
     with pool_session(context) as client:
         ref = find(client, "network", name)
-        _destroy_network(client, ref)
+        client.call("network.uninstall", ref, client.call("network.get_VIFs", ref))
+        awaited = wait_until_deleted(client, ref)
     terminal = Terminal(is_json=as_json)
-    terminal.print_json({"ref": ref, "destroyed": True})
-    terminal.print_text(f"Deleted network {name}.")
-
-
-def _destroy_network(client: PoolClient, network: str) -> None:
-    """Destroy a network together with its VLANs and bonds, and forget the bonds' members.
-
-    The members' own networks are destroyed too, if they are left without PIFs and VIFs.
-    """
-    members: list[str] = []
-    for pif in client.call("network.get_PIFs", network):
-        record = client.call("PIF.get_record", pif)  # The PIF is deleted with its VLAN or bond.
-        if record["VLAN_master_of"] != NULL:
-            client.call("VLAN.destroy", record["VLAN_master_of"])
-        for bond in record["bond_master_of"]:
-            members += client.call("Bond.get_slaves", bond)
-            client.call("Bond.destroy", bond)
-    client.call("network.destroy", network)
-    # The members were introduced as PIFs only for the bond.
-    member_networks = {client.call("PIF.get_network", pif) for pif in members}
-    for pif in members:
-        client.call("PIF.forget", pif)
-    for each in member_networks:
-        if not client.call("network.get_PIFs", each) + client.call("network.get_VIFs", each):
-            client.call("network.destroy", each)
-
-
-def _introduce_pifs(client: PoolClient, names: list[str]) -> list[str]:
-    """Introduce unused interfaces as PIFs on the first host that has all of them.
-
-    Returns:
-        The references of the new PIFs.
-
-    Raises:
-        OperationError: No host has all these interfaces available.
-    """
-    for host in client.call("host.get_all"):
-        try:
-            return [client.call("PIF.introduce", host, "", name, True) for name in names]
-        except ApiError as error:
-            if error.code != "MAC_DOES_NOT_EXIST":
-                raise
-    raise OperationError(
-        f"no host has {' and '.join(names)} available: the interfaces must not be part of a "
-        "bridge or a bond"
-    )
+    terminal.print_json({"ref": ref, "destroyed": not awaited, "awaited_hosts": awaited})
+    pending = f"The pool deletes {name} after the return of {', '.join(awaited)}."
+    terminal.print_text(pending if awaited else f"Deleted network {name}.")
 
 
 def _partition_hosts(refs: list[str], pifs: Any, hosts: Any) -> tuple[list[str], list[str]]:

@@ -12,6 +12,7 @@ from shared.settings.schedule_settings import zone_of
 from shared.xenapi.refs import NULL
 from vmpool.cli.commands.time_zones import move_all
 from vmpool.client.batch import Batch, require_selection, select_vms
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm_edit
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -83,7 +84,7 @@ def _format_time(row: dict[str, Any]) -> str:
 
 
 def _validate_zone(name: str | None) -> None:
-    """Raise a `UsageError` for an invalid --time-zone, before other options take effect."""
+    """Raise a `UsageError` for an invalid --time-zone."""
     if name is not None and (error := zone_error(name)):
         raise UsageError(f"--time-zone: {error}")
 
@@ -138,9 +139,12 @@ def create(
         "schedule": schedule,
     }
     with pool_session(context) as client:
-        ref = client.call("VMSS.create", record)
+        changes = Changes()
+        new = changes.add("VMSS.create", record)
         if time_zone is not None:
-            client.call("VMSS.set_time_zone", ref, time_zone)
+            changes.add("VMSS.set_time_zone", new, time_zone)
+        changes.apply(client)
+        ref = client.call("VMSS.get_by_name_label", name)[-1]
         row = _schedule_row(ref, client.call("VMSS.get_record", ref), {})
     terminal.print_json({"ref": ref, **record, "time_zone": row.get("time_zone", UTC_NAME)})
     terminal.print_text(
@@ -168,18 +172,19 @@ def set_schedule(
     terminal, times = Terminal(is_json=as_json), None if time is None else _parse_times(time)
     _validate_zone(time_zone)
     with pool_session(context) as client:
-        ref = find(client, "VMSS", schedule)
+        ref, changes = find(client, "VMSS", schedule), Changes()
         if keep is not None:
             confirm_edit(client, "VMSS.set_retained_snapshots", ref, keep, is_confirmed=yes)
-            client.call("VMSS.set_retained_snapshots", ref, keep)
+            changes.add("VMSS.set_retained_snapshots", ref, keep)
         if times is not None:
-            _set_times(client, ref, *times, names_days=" " in str(time).strip())
+            _set_times(client, changes, ref, *times, names_days=" " in str(time).strip())
         if time_zone is not None:
-            client.call("VMSS.set_time_zone", ref, time_zone)
+            changes.add("VMSS.set_time_zone", ref, time_zone)
         if memory is not None:
-            client.call("VMSS.set_type", ref, "checkpoint" if memory else "snapshot")
+            changes.add("VMSS.set_type", ref, "checkpoint" if memory else "snapshot")
         if enabled is not None:
-            client.call("VMSS.set_enabled", ref, enabled)
+            changes.add("VMSS.set_enabled", ref, enabled)
+        changes.apply(client)
         row = _schedule_row(
             ref,
             client.call("VMSS.get_record", ref),
@@ -194,7 +199,13 @@ def set_schedule(
 
 
 def _set_times(
-    client: PoolClient, ref: str, frequency: str, schedule: dict[str, str], *, names_days: bool
+    client: PoolClient,
+    changes: Changes,
+    ref: str,
+    frequency: str,
+    schedule: dict[str, str],
+    *,
+    names_days: bool,
 ) -> None:
     """Set when a snapshot schedule (VMSS) runs.
 
@@ -204,8 +215,9 @@ def _set_times(
     record = client.call("VMSS.get_record", ref)
     if (record["frequency"], frequency) == ("weekly", "daily") and not names_days:
         frequency, schedule = "weekly", record["schedule"] | schedule
-    client.call("VMSS.set_frequency", ref, frequency)
-    client.call("VMSS.set_schedule", ref, schedule)
+        changes.expect("VMSS", ref, "schedule", record["schedule"])
+    changes.add("VMSS.set_frequency", ref, frequency)
+    changes.add("VMSS.set_schedule", ref, schedule)
 
 
 @app.command()

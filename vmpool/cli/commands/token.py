@@ -8,7 +8,6 @@ from typing import Annotated
 import typer
 
 from shared.schedules.time_zones import format_time
-from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import role_ref
 from vmpool.cli.commands.user import (
@@ -76,11 +75,10 @@ def create(
         wire_end = end.strftime("%Y%m%dT%H:%M:%SZ")
         selectors = resolve_scope(client, scope or [])
         warn_of_unused_tags(client, terminal, scope)
-        token = client.call("subject.create_token", name, role_ref(role), wire_end, selectors)
-        if retention:
-            hours = str(math.ceil(retention / timedelta(hours=1)))
-            subject, _ = find_subject(client, name, is_token=True)
-            client.set_other_config_key("subject", subject, SITE_REPLICA_RETENTION.key, hours)
+        hours = [str(math.ceil(retention / timedelta(hours=1)))] if retention else []
+        token = client.call(
+            "subject.create_token", name, role_ref(role), wire_end, selectors, *hours
+        )
     if terminal.is_json:
         terminal.print_json(
             {"name": name, "role": role, "expires": end.isoformat(), "token": token}

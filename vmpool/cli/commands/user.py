@@ -12,7 +12,8 @@ from shared.xenapi.enums import SCOPED_ROLES, Role
 from shared.xenapi.refs import role_ref
 from shared.xenapi.tags import omitted_tags
 from shared.xenapi.vm_keys import IN_GROUP, WITH_TAG
-from vmpool.client.errors import ApiError, NotFound, UsageError, undo_on_error
+from vmpool.client.changes import Changes
+from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive, table
 from vmpool.client.pool_client import PoolClient
@@ -126,45 +127,21 @@ def set_role(
         selectors, wanted = resolve_scope(client, scope or []), role and role_ref(role)
         if role and role not in SCOPED_ROLES and record["scope"] and not whole_pool:
             raise UsageError(f"the role {role} cannot be limited to a scope: add --whole-pool")
+        changes = Changes()
+        changes.expect("subject", ref, "roles", record["roles"])
+        for old in record["roles"]:
+            if wanted not in {None, old}:
+                changes.add("subject.remove_from_roles", ref, old)
         if scope or whole_pool:
-            _set_scope(
-                client, ref, selectors, [x for x in record["roles"] if wanted not in {None, x}]
-            )
-        roles = client.call("subject.get_roles", ref)
-        if wanted and wanted not in roles:
-            client.call("subject.add_to_roles", ref, wanted)
-        for current in roles if wanted else ():
-            if current != wanted:
-                client.call("subject.remove_from_roles", ref, current)
+            changes.add("subject.set_scope", ref, selectors)
+        if wanted and wanted not in record["roles"]:
+            changes.add("subject.add_to_roles", ref, wanted)
+        changes.apply(client)
         warn_of_unused_tags(client, terminal, scope)
         row = _subject_row(client, client.call("subject.get_record", ref))
         _print_subject(
             client, terminal, ref, f"{name} is {row['role']}{_scope_suffix(row['scope'])} now."
         )
-
-
-def _set_scope(client: PoolClient, ref: str, scope: list[str], old_roles: list[str]) -> None:
-    """Remove `old_roles` from a subject, and then set its scope.
-
-    The old roles therefore never apply to the new scope. They are restored if the pool rejects the
-    scope.
-
-    Raises:
-        UsageError: `old_roles` is not empty, and the subject is the user of this session.
-    """
-    if old_roles and ref == client.session_subject():
-        # Removing the role would end this session before the new role is assigned.
-        raise UsageError(
-            "you cannot change your own role and scope together: ask another pool-admin"
-        )
-    for role in old_roles:
-        client.call("subject.remove_from_roles", ref, role)
-    try:
-        client.call("subject.set_scope", ref, scope)
-    except ApiError:
-        for role in old_roles:
-            client.call("subject.add_to_roles", ref, role)
-        raise
 
 
 @app.command()
@@ -213,21 +190,17 @@ def _create_subject(
 ) -> str:
     """Create a user or group with a role and a scope, and return the subject's reference.
 
-    If `password` is None, no local password is set. The role is assigned last, so the subject
-    cannot log in before it is complete. If a step fails, the subject is destroyed.
+    If `password` is None, no local password is set.
     """
-    selectors, other_config = resolve_scope(client, scope), {IS_GROUP: str(is_group).lower()}
-    ref = str(
-        client.call("subject.create", {"subject_identifier": name, "other_config": other_config})
-    )
-    # Otherwise a retry, for example with a stronger password, would find the name taken.
-    with undo_on_error(client.call, "subject.destroy", ref):
-        if password is not None:
-            client.call("subject.set_password", ref, password)
-        if selectors:
-            client.call("subject.set_scope", ref, selectors)
-        client.call("subject.add_to_roles", ref, role_ref(role))
-    return ref
+    selectors, changes = resolve_scope(client, scope), Changes()
+    if password is not None:
+        return str(client.call("subject.create_user", name, password, role_ref(role), selectors))
+    record = {"subject_identifier": name, "other_config": {IS_GROUP: str(is_group).lower()}}
+    new = changes.add("subject.create", record)
+    changes.add("subject.set_scope", new, selectors)
+    changes.add("subject.add_to_roles", new, role_ref(role))
+    changes.apply(client)
+    return find_subject(client, name)[0]
 
 
 def resolve_scope(client: PoolClient, scope: list[str]) -> list[str]:

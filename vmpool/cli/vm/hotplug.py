@@ -15,13 +15,21 @@ from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
 from shared.storage.disk_names import guest_device_name
 from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.cli.vm.devices import describe_limit
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm
 from vmpool.client.devices import deferred_if_bus_full
 from vmpool.client.disks import provisional_disk
-from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError, undo_on_error
+from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
 from vmpool.client.interfaces import default_network
 from vmpool.client.lookup import find
-from vmpool.client.options import DisconnectedFlag, JsonFlag, VmName, YesFlag, pool_session
+from vmpool.client.options import (
+    DisconnectedFlag,
+    ForceChangeFlag,
+    JsonFlag,
+    VmName,
+    YesFlag,
+    pool_session,
+)
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size, parse_capacity, parse_size
 from vmpool.client.output.tasks import run_command_task
@@ -78,6 +86,7 @@ def add_disk(
     name: NameOption = "",
     sr: SrOption = "",
     vdi: VdiOption = "",
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Add a new or an existing disk to a running or halted VM."""
@@ -96,7 +105,9 @@ def add_disk(
             source = provisional_disk(client, label, size_bytes, sr=sr_ref, other_config=None)
         settings = PLAIN_VBD | {"userdevice": device, "other_config": {} if vdi else {OWNER: ""}}
         with source as disk:
-            vbd = _add_device(client, terminal, record, "VBD", settings | {"VDI": disk})
+            vbd = _add_device(
+                client, terminal, record, "VBD", settings | {"VDI": disk}, force=force
+            )
         added = client.call("VDI.get_record", disk)
         state = {"currently_attached": client.call("VBD.get_currently_attached", vbd)}
     terminal.print_json({"ref": disk, "uuid": added["uuid"], "VBD": vbd, "device": device} | state)
@@ -199,6 +210,7 @@ def add_nic(
         str, typer.Option("--mac", metavar="MAC", help="MAC address. Default: generated.")
     ] = "",
     disconnected: DisconnectedFlag = False,
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Add a NIC to a running or halted VM."""
@@ -212,7 +224,9 @@ def add_nic(
             )
         device = _free_device(client, record, "VIF")
         settings = {"network": network_ref, "device": device, "MAC": mac}
-        vif = _add_device(client, terminal, record, "VIF", settings, is_disconnected=disconnected)
+        vif = _add_device(
+            client, terminal, record, "VIF", settings, force=force, is_disconnected=disconnected
+        )
         nic = client.call("VIF.get_record", vif)
     terminal.print_json(
         {"ref": vif} | {key: nic[key] for key in ("uuid", "device", "MAC", "currently_attached")}
@@ -363,23 +377,27 @@ def _set_limits(
     limits: Mapping[str, int],
 ) -> None:
     """Change the given keys of the limit of each VBD or VIF, and print the limits. 0 removes a key."""
-    noun, results = DEVICE_KINDS[kind][0], []
+    noun, changes, results = DEVICE_KINDS[kind][0], Changes(), []
     if not devices:
         raise NotFound(f"{vm['name_label']} has no {noun}")
     for device in devices:
         is_limited = device["qos_algorithm_type"] == RATE_LIMIT
         merged = {**(device["qos_algorithm_params"] if is_limited else {}), **limits}
         params = {key: str(value) for key, value in merged.items() if value}
-        changes = {
+        fields = {
             "qos_algorithm_params": params,
             "qos_algorithm_type": RATE_LIMIT if params else "",
         }
-        for field, value in changes.items():
-            client.call(f"{kind}.set_{field}", device["ref"], value)
-        number = device.get("userdevice") or device["device"]
-        state = describe_limit(changes) or "not limited"
-        terminal.print_text(f"The {noun} {number} of {vm['name_label']} is {state}.")
-        results.append({"ref": device["ref"]} | changes)
+        for field, value in fields.items():
+            changes.expect(kind, device["ref"], field, device[field])
+            changes.add(f"{kind}.set_{field}", device["ref"], value)
+        results.append({"ref": device["ref"]} | fields)
+    changes.apply(client)
+    for device, result in zip(devices, results, strict=True):
+        number, state = device.get("userdevice") or device["device"], describe_limit(result)
+        terminal.print_text(
+            f"The {noun} {number} of {vm['name_label']} is {state or 'not limited'}."
+        )
     terminal.print_json(results)
 
 
@@ -434,18 +452,22 @@ def _add_device(
     kind: str,
     settings: Record,
     *,
+    force: bool,
     is_disconnected: bool = False,
 ) -> str:
     """Create a VBD or VIF, plug it if the VM is running, and return its reference."""
-    ref = str(client.call(f"{kind}.create", {**settings, "VM": vm["ref"]}))
-    with undo_on_error(client.call, f"{kind}.destroy", ref):
-        if is_disconnected:
-            client.call("VIF.set_disconnected", ref, True)
-        if vm["power_state"] == "Running":
-            label = f"Adding a {DEVICE_KINDS[kind][0]} to {vm['name_label']}"
-            with deferred_if_bus_full(terminal):
-                run_command_task(client, terminal, f"{kind}.plug", ref, label=label)
-    return ref
+    changes = Changes(force)
+    new = changes.add(f"{kind}.create", {**settings, "VM": vm["ref"]})
+    if is_disconnected:
+        changes.add("VIF.set_disconnected", new, True)
+    if vm["power_state"] == "Running":
+        changes.add(f"{kind}.plug", new)
+    label = f"Adding a {DEVICE_KINDS[kind][0]} to {vm['name_label']}"
+    with deferred_if_bus_full(terminal):
+        run_command_task(client, terminal, *changes.call, label=label)
+    field = "userdevice" if kind == "VBD" else "device"
+    devices = _devices(client, client.call("VM.get_record", vm["ref"]), kind)
+    return next((str(x["ref"]) for x in devices if x[field] == settings[field]), NULL)
 
 
 def _remove_device(

@@ -5,12 +5,13 @@ and added again would lose its binding to the hardware, and a group its slot in 
 """
 
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 
 from shared.limits.names import is_pci_address
 from shared.settings.definitions import PCI_ADDRESSES, PCI_GROUPS
+from vmpool.client.changes import Changes
 from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, VmName, pool_session
@@ -19,6 +20,8 @@ from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tables import read_tables
 
+GROUPS_PATH: Final = f"other_config:{PCI_GROUPS.key}"
+ADDRESSES_PATH: Final = f"other_config:{PCI_ADDRESSES.key}"
 GroupOption = Annotated[
     str, typer.Option("--group", metavar="PCI_GROUP", help="Any device of this group.")
 ]
@@ -46,11 +49,9 @@ def add_pci(
         uuid = _group_uuid(client, group)
         record = client.call("VM.get_record", ref)
         if group:
-            _set_key(client, ref, PCI_GROUPS.key, [*_groups_of(record), uuid])
+            _set_lists(client, ref, record, {GROUPS_PATH: [*_groups_of(record), uuid]})
         elif address not in _addresses_of(record):
-            client.call(
-                "VM.set_PCI_bus", ref, ",".join([*filter(None, [record["PCI_bus"]]), address])
-            )
+            _set_lists(client, ref, record, {"PCI_bus": filter(None, [record["PCI_bus"], address])})
         if address and not _is_released(client, address):
             warning = f"No host has released a device at {address}, so the VM cannot start."
             terminal.print_note(f"{warning} See `vmpool pci list`.", "yellow")
@@ -73,7 +74,7 @@ def remove_pci(
         record = client.call("VM.get_record", ref)
         if uuid in (groups := _groups_of(record)):
             groups.remove(uuid)
-            _set_key(client, ref, PCI_GROUPS.key, groups)
+            _set_lists(client, ref, record, {GROUPS_PATH: groups})
         elif address in _addresses_of(record):
             _remove_address(client, ref, record, address)
         else:
@@ -117,18 +118,27 @@ def _remove_address(client: PoolClient, ref: str, vm: Mapping[str, Any], address
     def others(text: str) -> list[str]:
         return [x for x in text.split(",") if address not in PCI_ADDRESSES.values.read(x)]
 
-    if address in PCI_ADDRESSES.values.read(vm["PCI_bus"]):
-        client.call("VM.set_PCI_bus", ref, ",".join(others(vm["PCI_bus"])))
-    if address in PCI_ADDRESSES.value_in(vm["other_config"]):
-        _set_key(client, ref, PCI_ADDRESSES.key, others(vm["other_config"][PCI_ADDRESSES.key]))
+    texts = {
+        "PCI_bus": vm["PCI_bus"],
+        ADDRESSES_PATH: vm["other_config"].get(PCI_ADDRESSES.key, ""),
+    }
+    lists = {k: others(x) for k, x in texts.items() if address in PCI_ADDRESSES.values.read(x)}
+    _set_lists(client, ref, vm, lists)
 
 
-def _set_key(client: PoolClient, vm: str, key: str, entries: Iterable[str]) -> None:
-    if text := ",".join(entries):
-        other_config = client.call("VM.get_other_config", vm)
-        client.call("VM.set_other_config", vm, other_config | {key: text})
-    else:
-        client.call("VM.remove_from_other_config", vm, key)
+def _set_lists(
+    client: PoolClient, ref: str, vm: Mapping[str, Any], lists: Mapping[str, Iterable[str]]
+) -> None:
+    """Replace PCI_bus or keys of other_config, unless they differ from those in the record `vm`."""
+    changes = Changes(force=True)  # A device may be requested before a host releases it.
+    for path, entries in lists.items():
+        field, _, key = path.partition(":")
+        changes.expect("VM", ref, path, vm[field].get(key) if key else vm[field])
+        if key:
+            changes.set_key("VM", ref, path, ",".join(entries))
+        else:
+            changes.add(f"VM.set_{field}", ref, ",".join(entries))
+    changes.apply(client)
 
 
 def _print_requests(client: PoolClient, terminal: Terminal, ref: str) -> None:

@@ -7,9 +7,10 @@ import typer
 
 from vmpool.cli.vm.actions import run_vm_task
 from vmpool.cli.vm.pending import describe_size, pending_advice
+from vmpool.client.changes import Changes
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, NoWaitFlag, VmName, pool_session
+from vmpool.client.options import ForceChangeFlag, JsonFlag, NoWaitFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
@@ -36,14 +37,16 @@ def vcpus(
     vm: VmName,
     count: Annotated[int, typer.Argument(metavar="COUNT", min=1, help="Number of VCPUs.")],
     *,
+    force: ForceChangeFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Set the number of VCPUs of a VM, live if possible and otherwise at its next start."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        ref = find(client, "VM", vm)
-        if result := resize_vm(client, terminal, ref, vcpus=count, is_waiting=not no_wait):
+        ref, changes = find(client, "VM", vm), Changes(force)
+        changes.add("VM.resize", ref, 0, count)
+        if result := apply_resize(client, terminal, ref, changes, is_waiting=not no_wait):
             terminal.print_json(result)
 
 
@@ -64,6 +67,7 @@ def memory(
         ),
     ] = "",
     *,
+    force: ForceChangeFlag = False,
     no_wait: NoWaitFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -82,8 +86,11 @@ def memory(
                 f"the dynamic maximum exceeds the size of {name}, which is {format_size(size)}: "
                 f"run `vmpool vm set {shlex.quote(name)} --memory {maximum}` first"
             )
-        elif result := resize_vm(client, terminal, ref, memory=most, is_waiting=not no_wait):
-            terminal.print_json(result)
+        else:
+            changes = Changes(force)
+            changes.add("VM.resize", ref, most, 0)
+            if result := apply_resize(client, terminal, ref, changes, is_waiting=not no_wait):
+                terminal.print_json(result)
 
 
 def parse_memory(text: str) -> int:
@@ -94,26 +101,17 @@ def parse_memory(text: str) -> int:
     return size
 
 
-def resize_vm(
-    client: PoolClient,
-    terminal: Terminal,
-    ref: str,
-    *,
-    memory: int = 0,
-    vcpus: int = 0,
-    is_waiting: bool = True,
+def apply_resize(
+    client: PoolClient, terminal: Terminal, ref: str, changes: Changes, *, is_waiting: bool = True
 ) -> dict[str, Any]:
-    """Call VM.resize, and print the VM's size and pending changes unless the output is JSON.
-
-    `memory` is in bytes, and 0 leaves a value unchanged.
+    """Apply changes that end with VM.resize, and print the VM's size and pending changes as text.
 
     Returns:
         The same information for JSON output, or {} if the task was only started.
     """
     name = name_of(client, ref)
-    call = ("VM.resize", ref, memory, vcpus)
     done = run_command_task(
-        client, terminal, *call, label=f"Resizing {name}", is_waiting=is_waiting
+        client, terminal, *changes.call, label=f"Resizing {name}", is_waiting=is_waiting
     )
     if done is None:
         return {}

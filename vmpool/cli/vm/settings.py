@@ -11,18 +11,18 @@ from vmpool.cli.vm.resize import (
     CancelPendingFlag,
     MemoryOption,
     VcpusOption,
+    apply_resize,
     parse_memory,
-    resize_vm,
 )
+from vmpool.client.changes import Changes
 from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
     SettingArguments,
-    change_settings,
     parse_settings,
     show_settings,
 )
-from vmpool.client.options import JsonFlag, VmName, pool_session
+from vmpool.client.options import ForceChangeFlag, JsonFlag, VmName, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.uninstallation import uninstalled_objects
@@ -91,55 +91,56 @@ def set_vm(
     prefer: PreferOption = None,
     only_on: OnlyOnOption = None,
     needs: Needs = None,
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Show or change a VM's settings."""
-    changes, terminal = parse_settings("VM", settings or ()), Terminal(is_json=as_json)
-    size = 0 if memory is None else parse_memory(memory)
+    """Show or change a VM's settings. If one change is refused, none is made."""
+    values, terminal = parse_settings("VM", settings or ()), Terminal(is_json=as_json)
+    size, changes = 0 if memory is None else parse_memory(memory), Changes(force)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
-        change_settings(client, "VM", ref, changes)
-        resized = _cancel_pending(client, terminal, ref) if cancel_pending else {}
+        for key, value in values.items():
+            changes.set_key("VM", ref, f"other_config:{key}", value)
+        lists = {PREFERRED_HOSTS.key: prefer, ALLOWED_HOSTS.key: only_on, NEEDS.key: needs}
+        result = _set_lists(client, changes, ref, lists)
+        result |= _set_flags(client, changes, ref, (autostart, quiesce, deletion_protection))
+        if cancel_pending:
+            changes.add("VM.cancel_pending_changes", ref)
+            result["pending_changes"] = {}
         if size or vcpus:
-            resized = resize_vm(client, terminal, ref, memory=size, vcpus=vcpus or 0)
-        options = (autostart, quiesce, deletion_protection, prefer, only_on, needs)
-        if not resized and all(x is None for x in options):
-            show_settings(client, terminal, "VM", ref, changes)
+            changes.add("VM.resize", ref, size, vcpus or 0)
+            result |= apply_resize(client, terminal, ref, changes)
+        else:
+            changes.apply(client)
+        if not result:
+            show_settings(client, terminal, "VM", ref, values)
             return
-        name = client.call("VM.get_name_label", ref)
-        result: dict[str, Any] = {"ref": ref, "name_label": name, **resized}
-        for key, hosts in ((PREFERRED_HOSTS.key, prefer), (ALLOWED_HOSTS.key, only_on)):
-            if hosts is not None:
-                result[key] = _set_hosts(client, ref, key, hosts)
-        if needs is not None:
-            result[NEEDS.key] = _set_needs(client, ref, needs)
-        if quiesce is not None:
-            client.call("VM.set_quiesce", ref, quiesce)
-            result["quiesce"] = quiesce
-        if deletion_protection is not None:
-            _set_deletion_protection(client, ref, is_on=deletion_protection)
-            result["deletion_protection"] = deletion_protection
-        if autostart is not None:
-            client.set_other_config_key("VM", ref, AUTO_POWERON, "true" if autostart else "")
-            is_new = autostart and enable_autostarts(client)
-            result |= {"autostart": autostart, "pool_changed": is_new}
+        result = {"ref": ref, "name_label": client.call("VM.get_name_label", ref), **result}
     terminal.print_json(result)
+    if cancel_pending and not result["pending_changes"]:
+        terminal.print_text(f"{result['name_label']} has no pending changes.")
     _print_changes(terminal, result, prefer=prefer, only_on=only_on, needs=needs)
 
 
-def _set_deletion_protection(client: PoolClient, vm: str, *, is_on: bool) -> None:
-    """Block or allow the VM's `destroy`. An existing block keeps its reason."""
-    if not is_on:
-        client.call("VM.remove_from_blocked_operations", vm, "destroy")
-    elif "destroy" not in client.call("VM.get_blocked_operations", vm):
-        client.call("VM.add_to_blocked_operations", vm, "destroy", DELETION_PROTECTION)
-
-
-def _cancel_pending(client: PoolClient, terminal: Terminal, vm: str) -> dict[str, Any]:
-    """Withdraw a VM's pending changes, and return the result for JSON output."""
-    client.call("VM.cancel_pending_changes", vm)
-    terminal.print_text(f"{client.call('VM.get_name_label', vm)} has no pending changes.")
-    return {"pending_changes": {}}
+def _set_flags(
+    client: PoolClient, changes: Changes, vm: str, flags: tuple[bool | None, ...]
+) -> dict[str, Any]:
+    """Add --autostart, --quiesce and --deletion-protection, and return their JSON output."""
+    (autostart, quiesce, protection), result = flags, dict[str, Any]()
+    if quiesce is not None:
+        changes.add("VM.set_quiesce", vm, quiesce)
+        result["quiesce"] = quiesce
+    if protection is not None:
+        # An existing block keeps its reason.
+        if not (protection and "destroy" in client.call("VM.get_blocked_operations", vm)):
+            reason = DELETION_PROTECTION if protection else ""
+            changes.set_key("VM", vm, "blocked_operations:destroy", reason)
+        result["deletion_protection"] = protection
+    if autostart is not None:
+        changes.set_key("VM", vm, f"other_config:{AUTO_POWERON}", "true" if autostart else "")
+        is_new = autostart and enable_autostarts(client, changes)
+        result |= {"autostart": autostart, "pool_changed": is_new}
+    return result
 
 
 def _print_changes(
@@ -190,12 +191,15 @@ def rename(
         ref = find(client, "VM", vm)
         record = client.call("VM.get_record", ref)
         old_name, namesakes = record["name_label"], client.call("VM.get_by_name_label", name)
-        disks = uninstalled_objects(client, ref)[ref]
-        client.call("VM.set_name_label", ref, name)
+        disks, changes = uninstalled_objects(client, ref)[ref], Changes()
+        changes.expect("VM", ref, "name_label", old_name)
+        changes.add("VM.set_name_label", ref, name)
         for vdi in disks:
             old_label = client.call("VDI.get_name_label", vdi)
             if (label := renamed_disk(old_label, old_name, name)) != old_label:
-                client.call("VDI.set_name_label", vdi, label)
+                changes.expect("VDI", vdi, "name_label", old_label)
+                changes.add("VDI.set_name_label", vdi, label)
+        changes.apply(client)
     terminal.print_json({"ref": ref, "uuid": record["uuid"], "name_label": name})
     terminal.print_text(f"{old_name} was renamed to {name}.")
     if set(namesakes) - {ref}:
@@ -210,9 +214,7 @@ def add_tag(
         raise UsageError("a tag is empty: specify a name for each tag")
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
-        for tag in tags:
-            client.call("VM.add_tags", ref, tag)
-        _print_tags(client, Terminal(is_json=as_json), ref)
+        _change_tags(client, Terminal(is_json=as_json), ref, "VM.add_tags", tags)
 
 
 def remove_tag(
@@ -227,48 +229,46 @@ def remove_tag(
             raise NotFound(
                 f"{vm} has no tag {unknown[0]!r}. Its tags: {', '.join(current) or 'none'}"
             )
-        for tag in tags:
-            client.call("VM.remove_tags", ref, tag)
-        _print_tags(client, Terminal(is_json=as_json), ref)
+        _change_tags(client, Terminal(is_json=as_json), ref, "VM.remove_tags", tags)
 
 
-def _print_tags(client: PoolClient, terminal: Terminal, vm: str) -> None:
+def _change_tags(
+    client: PoolClient, terminal: Terminal, vm: str, method: str, given: list[str]
+) -> None:
+    changes = Changes()
+    for tag in given:
+        changes.add(method, vm, tag)
+    changes.apply(client)
     name, tags = client.call("VM.get_name_label", vm), client.call("VM.get_tags", vm)
     terminal.print_json({"ref": vm, "name_label": name, "tags": tags})
     terminal.print_text(f"Tags of {name}: {', '.join(tags) or 'none'}")
 
 
-def _set_hosts(client: PoolClient, vm: str, key: str, names: str) -> list[str]:
-    """Store the UUIDs of the named hosts under `key` in a VM's `other_config`, and return them.
+def _set_lists(
+    client: PoolClient, changes: Changes, vm: str, lists: dict[str, str | None]
+) -> dict[str, Any]:
+    """Store the UUIDs of named hosts or VMs in a VM's `other_config`, and return them by key.
 
-    `names` is comma-separated; "" removes the key. If `key` is that of the preferred hosts, the
-    VM's affinity is also set to the first host.
+    Each list is comma-separated; "" removes its key, and None keeps it. The first preferred host
+    also becomes the VM's affinity.
     """
-    refs = [find(client, "host", name.strip()) for name in names.split(",") if name.strip()]
-    uuids = [client.call("host.get_uuid", ref) for ref in refs]
-    client.set_other_config_key("VM", vm, key, ",".join(uuids))
-    if key == PREFERRED_HOSTS.key:
-        client.call("VM.set_affinity", vm, refs[0] if refs else NULL)
-    return uuids
+    result: dict[str, Any] = {}
+    for key, names in lists.items():
+        if names is None:
+            continue
+        kind = "VM" if key == NEEDS.key else "host"
+        refs = [find(client, kind, name.strip()) for name in names.split(",") if name.strip()]
+        result[key] = [client.call(f"{kind}.get_uuid", ref) for ref in refs]
+        changes.set_key("VM", vm, f"other_config:{key}", ",".join(result[key]))
+        if key == PREFERRED_HOSTS.key:
+            changes.add("VM.set_affinity", vm, refs[0] if refs else NULL)
+    return result
 
 
-def _set_needs(client: PoolClient, vm: str, names: str) -> list[str]:
-    """Store the UUIDs of comma-separated VMs as the VM's dependencies, and return them.
-
-    The previous dependencies are replaced, so "" removes all of them.
-    """
-    refs = [find(client, "VM", name.strip()) for name in names.split(",") if name.strip()]
-    uuids = [client.call("VM.get_uuid", ref) for ref in refs]
-    others = {k: v for k, v in client.call("VM.get_other_config", vm).items() if k != NEEDS.key}
-    # Use a single call, so that the old dependencies remain if the new ones are rejected.
-    client.call("VM.set_other_config", vm, others | ({NEEDS.key: ",".join(uuids)} if uuids else {}))
-    return uuids
-
-
-def enable_autostarts(client: PoolClient) -> bool:
-    """Set the pool's `auto_poweron` key, which autostart requires. Return whether it changed."""
+def enable_autostarts(client: PoolClient, changes: Changes) -> bool:
+    """Add the pool's `auto_poweron` key, which autostart requires. Return whether it was off."""
     ((pool, record),) = client.call("pool.get_all_records").items()
     is_new = bool(record["other_config"].get(AUTO_POWERON) != "true")
     if is_new:
-        client.set_other_config_key("pool", pool, AUTO_POWERON, "true")
+        changes.set_key("pool", pool, f"other_config:{AUTO_POWERON}", "true")
     return is_new

@@ -105,6 +105,10 @@ ADVICE: Final[dict[str, str]] = {
         "internal server error ({1}): please report it, and include the server's service log."
     ),
     "INVALID_VALUE": "{1} cannot be {2}.",
+    "CONCURRENT_CHANGE": "{2} of {1} has changed meanwhile, so nothing was changed: check the new "
+    "value, and repeat the command.",
+    "VM_WOULD_NOT_START": "{1} could not start on any host after this change: {2}. Choose other "
+    "values, or repeat the command with --force.",
     "MAP_DUPLICATE_KEY": "{2} already has the key {4}: remove the key first, or set the whole map.",
     "MEMORY_CONSTRAINT_VIOLATION": (
         "the VM's memory limits are out of order (static min ≤ dynamic min ≤ dynamic max ≤ static "
@@ -126,7 +130,7 @@ ADVICE: Final[dict[str, str]] = {
         "{1} is already connected to this network through another interface: create a new network."
     ),
     "PIF_ALREADY_BONDED": "the interface is already part of a bond.",
-    "MAC_DOES_NOT_EXIST": "the host has no unused interface with the address {1}.",
+    "MAC_DOES_NOT_EXIST": "no host has {1} available: an interface must not be part of a bridge or a bond.",
     "PIF_BOND_NEEDS_MORE_MEMBERS": "a bond needs at least two interfaces.",
     "PIF_CANNOT_BOND_CROSS_HOST": (
         "specify interfaces of a single host; the other hosts are configured to match."

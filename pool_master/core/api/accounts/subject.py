@@ -1,7 +1,7 @@
 """The API class `subject`: users, groups and API tokens (XenAPI reference 4.4).
 
-The shell answers `set_password`, `create_token` and `create_consumer`, because they need secrets or
-randomness, and hashing is slow.
+The shell answers `set_password`, `create_user`, `create_token` and `create_consumer`, because they
+need secrets or randomness, and hashing is slow.
 """
 
 import sys
@@ -31,11 +31,13 @@ from pool_master.core.schema.datamodel import (
     map_of,
     query,
     record_of,
+    ref_to,
     secret_call,
 )
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Subject, SubjectConfig
 from shared.protocol.codec import datetime_from_us, datetime_to_us
+from shared.settings.definitions import SITE_REPLICA_RETENTION
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import (
     InvalidValue,
@@ -186,6 +188,43 @@ def decide_set_password(
 
 @call(
     secret_call,
+    name="create_user",
+    audit=Audit.OWN_EVENT,
+    returns=ref_to("subject"),
+    role=Role.POOL_ADMIN,
+    errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "ROLE_NOT_FOUND", "SUBJECT_ALREADY_EXISTS"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CreateUser:
+    """vmpool extension: create a user with a password, a role and a scope, and return the subject.
+
+    `scope` has the same form as in `subject.set_scope`.
+    """
+
+    subject_identifier: str
+    password: str = field(repr=False)
+    role: RoleRef
+    scope: tuple[str, ...] = ()
+
+
+def decide_create_user(
+    pool: Pool, request: CreateUser, context: Context, credential: str
+) -> list[Event]:
+    """Return the events that create a user whose password has the hash `credential`."""
+    name, ref = request.subject_identifier, created_subject(context)
+    config = SubjectConfig(subject_identifier=name, other_config={IS_GROUP: "false"})
+    scope, roles = validate_scope(pool, request.scope), (role_of(request.role),)
+    assert_roles_allow_scope(roles, scope)
+    return [
+        *create(pool, context, config),
+        sev.SubjectPasswordSet(subject=ref, credential=credential),
+        *([sev.SubjectScopeSet(subject=ref, scope=scope)] if scope else []),
+        sev.SubjectRolesSet(subject=ref, roles=roles),
+    ]
+
+
+@call(
+    secret_call,
     name="create_token",
     audit=Audit.OWN_EVENT,
     returns=STRING,
@@ -198,12 +237,14 @@ class CreateToken:
 
     The token is accepted as a password until `valid_until`. The pool stores only its hash, and
     `subject.destroy` revokes it. `scope` has the same form as in `subject.set_scope`.
+    `replica_keep_hours` becomes the subject's other_config:site-replica-keep-hours.
     """
 
     subject_identifier: str
     role: RoleRef
     valid_until: datetime
     scope: tuple[str, ...] = ()
+    replica_keep_hours: str = ""
 
 
 def decide_create_token(
@@ -221,10 +262,16 @@ def decide_create_token(
     if request.valid_until <= context.now:
         raise InvalidValue("valid_until", request.valid_until.isoformat())
     assert_roles_allow_scope((role_of(request.role),), request.scope)
+    hours, key = request.replica_keep_hours, SITE_REPLICA_RETENTION.key
+    if hours and (problem := SITE_REPLICA_RETENTION.validation_error(hours)):
+        raise InvalidValue(key, f"{hours} ({problem})")
     created = sev.SubjectCreated(
         subject=created_subject(context),
         uuid=derive(context.command_id, "subject"),
-        config=SubjectConfig(subject_identifier=request.subject_identifier),
+        config=SubjectConfig(
+            subject_identifier=request.subject_identifier,
+            other_config={key: hours} if hours else {},
+        ),
         roles=(role_of(request.role),),
         credential=credential,
         is_token=True,

@@ -15,7 +15,7 @@ from shared.xenapi.enums import Role
     name="set_alert_secrets",
     audit=Audit.OWN_EVENT,
     role=Role.POOL_OPERATOR,
-    errors=("INVALID_VALUE",),
+    errors=("CONCURRENT_CHANGE", "INVALID_VALUE"),
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetAlertSecrets:
@@ -23,9 +23,12 @@ class SetAlertSecrets:
 
     An empty value removes a secret, and secrets that are not given stay unchanged. The masters
     store them outside the event log. other_config:alert-secrets lists the secrets that are set.
+    `changes` and `expected` are made first, as by pool.apply_changes, if the secrets are valid.
     """
 
     value: dict[str, str]
+    changes: tuple[str, ...] = ()
+    expected: tuple[str, ...] = ()
 
 
 @call(

@@ -6,9 +6,11 @@ reference.
 See docs/design/audit-log.md#disclosures-and-denials.
 """
 
+import re
 from collections.abc import Sequence
 from typing import Any, Final
 
+from pool_master.core.api.change_sets import ApplyChanges
 from pool_master.core.log import access_events as aev
 from pool_master.core.log.events import Event
 from pool_master.core.rules.access.rights import find_object
@@ -27,6 +29,7 @@ from shared.xenapi.refs import NULL, NULL_VM, REF_PREFIX, VmRef
 
 # Longer than any reference or UUID.
 TARGET_CHARACTERS_MAX: Final = 64
+_REFERENCE: Final = re.compile(rf"{REF_PREFIX}[\w-]+")
 _NOT_FOUND_CODES: Final = (HandleInvalid.code, UuidInvalid.code)
 
 
@@ -35,6 +38,8 @@ def target_of_call(api_method: ApiMethod, values: Sequence[Any]) -> str:
 
     In a record, such as the parameter of `VBD.create`, this is the field `VM` or `SR`.
     """
+    if api_method.request is ApplyChanges:
+        return found[0] if (found := _REFERENCE.search(str(values[:1]))) else ""
     for parameter, value in zip(api_method.parameters, values, strict=False):
         if parameter.type.kind is Kind.RECORD and isinstance(value, dict):
             ref = value.get("VM") or value.get("SR")

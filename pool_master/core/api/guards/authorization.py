@@ -22,7 +22,7 @@ from pool_master.core.api.guards.outdated_hosts import assert_no_work_for_outdat
 from pool_master.core.api.guards.protected_limits import assert_limits_intact, assert_limits_outlast
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
-from pool_master.core.log.events import Event
+from pool_master.core.log.events import DeviceOperationAccepted, Event
 from pool_master.core.rules.access.managed_copies import MANAGED_COPY_ROLE
 from pool_master.core.rules.access.protected_settings import (
     RESTRICTIONS,
@@ -36,7 +36,12 @@ from pool_master.core.rules.copying.inheritance import current_vm, inherited_vif
 from pool_master.core.rules.device_limits import LIMIT_ROLE
 from pool_master.core.rules.hardware.pci import requests_devices
 from pool_master.core.rules.hardware.sizes import resized
-from pool_master.core.rules.networks.vifs import VIF_LOCK_ROLE, has_locked_vif, vifs_of
+from pool_master.core.rules.networks.vifs import (
+    VIF_LOCK_ROLE,
+    has_locked_vif,
+    nic_settings_events,
+    vifs_of,
+)
 from pool_master.core.schema.adjustment import Adjustment
 from pool_master.core.schema.datamodel import ApiMethod, Kind
 from pool_master.core.state.network import Vif, VifConfig
@@ -45,7 +50,7 @@ from pool_master.core.state.storage import Vbd
 from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import PermissionDenied
-from shared.xenapi.refs import VmRef
+from shared.xenapi.refs import VifRef, VmRef
 
 
 def decide_authorized(
@@ -71,6 +76,10 @@ def decide_authorized(
         request, adjustments = _without_copied_settings(pool, role, api_method, request, values[0])
     draft = Draft(pool, context)
     draft.add(*api_method.decide(pool, request, context))
+    events = draft.events
+    for event in events:  # These settings change only when the guest has released its NIC.
+        if isinstance(event, DeviceOperationAccepted) and event.replacement:
+            draft.add(*nic_settings_events(VifRef(event.device), event.replacement))
     assert_no_work_for_outdated_hosts(pool, draft.pool)
     source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
     touched = dict.fromkeys(chain.from_iterable(draft.touched))
@@ -89,8 +98,8 @@ def decide_authorized(
         if not role.includes(MANAGED_COPY_ROLE):
             releases += guard_managed_copies(pool, draft.pool, old=old, new=new, method=method)
     if not role.includes(LIMIT_ROLE):
-        assert_limits_outlast(pool, draft.pool, draft.events, method)
-    return [*draft.events, *releases, *_adjustment_alert(draft, request, adjustments)]
+        assert_limits_outlast(pool, draft.pool, events, method)
+    return [*events, *releases, *_adjustment_alert(draft, request, adjustments)]
 
 
 def _violations(

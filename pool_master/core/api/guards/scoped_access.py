@@ -40,7 +40,7 @@ _SCOPED_METHODS: Final = {
         disable_totp""",
     "event": "from get_tables get_log inject register unregister next get_current_id",
     "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
-        get_guest_secureboot_readiness""",
+        get_guest_secureboot_readiness get_free_memory apply_changes""",
     "host": """compute_free_memory compute_memory_overhead get_management_interface
         get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
@@ -68,7 +68,7 @@ _SCOPED_METHODS: Final = {
         list_changed_blocks data_destroy""",
     "VBD": "create destroy set_mode set_type set_userdevice set_bootable plug unplug unplug_force insert eject",
     "VIF": """create destroy move plug unplug unplug_force configure_ipv4 configure_ipv6 set_disconnected
-        set_MAC""",
+        set_MAC reconfigure""",
     "VTPM": "create destroy get_contents set_contents",
 }
 _WRITABLE_CLASSES: Final = ("VM", "VDI", "VBD", "VIF", "task")

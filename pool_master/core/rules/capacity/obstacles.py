@@ -17,6 +17,7 @@ LISTED_HOSTS_MAX: Final = 8
 _OBSTACLES: Final = {
     "HOST_DISABLED": "is disabled",
     "HOST_NOT_ENOUGH_FREE_MEMORY": "has too little free memory",
+    "HOST_NOT_ENOUGH_PCPUS": "has too few CPUs",
     "HOST_NOT_LIVE": "is not available",
     "HOST_OFFLINE": "is not available",
     "PCI_DEVICE_IN_USE": "has given a PCI device that the VM needs to another VM",
@@ -31,10 +32,11 @@ def boot_obstacles(pool: Pool, vm: Vm, hosts: list[Host]) -> list[str]:
     """Return a phrase, such as "host1 is disabled", for each host on which the VM cannot boot."""
     names = {host.ref: host.name_label for host in hosts}
     errors = zip(names.values(), boot_errors(pool, vm, names), strict=True)
-    return [f"{name} {_describe_obstacle(pool, vm, error)}" for name, error in errors if error]
+    return [f"{name} {describe_obstacle(pool, vm, error)}" for name, error in errors if error]
 
 
-def _describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
+def describe_obstacle(pool: Pool, vm: Vm, error: XenApiError) -> str:
+    """Return a host's `error` as a predicate, such as "is disabled"."""
     if isinstance(error, HostImpaired):
         return f"is degraded ({error.cause})"
     if isinstance(error, VmRequiresSr):

@@ -83,7 +83,7 @@ def test_every_field_has_a_getter_and_only_writable_ones_have_setters() -> None:
 # What they are given or return must not get into the log, where tasks are.
 SECRETS = {
     *("VTPM.get_contents", "VTPM.set_contents", "subject.set_password", "subject.create_token"),
-    "subject.create_consumer",
+    *("subject.create_consumer", "subject.create_user"),
     *("VDI.get_nbd_info", "host.migrate_receive", "pool.set_alert_secrets", "VM.get_console_log"),
     *("pool.set_backup_secrets", "pool.get_backup_secrets"),
     *("pool.set_http_proxy", "pool.get_proxy_credentials"),

@@ -40,7 +40,7 @@ def answered(example: Example, observation: DomainObservation | None, code: str 
     """The host ends the operation in flight."""
     (operation,) = example.pool.in_flight(DeviceOperation).values()
     about: dict[str, Any] = {
-        "command_id": f"{operation.task}/device",
+        "command_id": operation.command_id,
         "task": operation.task,
         "vm_uuid": VM_UUID,
         "incarnation": operation.incarnation,

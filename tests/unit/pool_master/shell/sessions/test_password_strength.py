@@ -8,6 +8,8 @@ import zxcvbn.matching
 
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.password_strength import ADVICE, password_weakness
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import role_ref
 from tests.support.logins import LoginPool
 from tests.unit.pool_master.shell.sessions.subjects import OLD_HASH, subject
 from vmpool.cli.up.options import UpError, UpOptions, validate_options
@@ -84,3 +86,16 @@ def test_weak_passwords_in_a_password_file_are_reported(tmp_path: Path) -> None:
     )
     with pytest.raises(UpError, match="easy to guess"):
         validate_options(options)
+
+
+async def test_a_user_is_created_with_the_password_and_the_role_or_not_at_all() -> None:
+    pool, role = await LoginPool().start_leader(), role_ref(Role.VM_ADMIN)
+    before = await pool.call("subject.get_all", pool.root)
+    for values in (("password", role), ("correct horse", "OpaqueRef:none")):
+        await pool.refusal("subject.create_user", pool.root, "anna", *values)
+        assert await pool.call("subject.get_all", pool.root) == before
+
+    anna = await pool.call("subject.create_user", pool.root, "anna", "correct horse", role)
+
+    session = await pool.log_in("anna", "correct horse")
+    assert await pool.call("subject.get_roles", session, anna) == [role]

@@ -198,5 +198,6 @@ def test_every_message_that_can_return_a_credential_has_been_reviewed() -> None:
         "host.get_package_status",
         "host.get_service_log",
         "pool.get_last_failover",
+        "subject.create_user",
     }
     assert found == {*revoked, *independent, *reports, "VTPM.get_contents", "VM.get_console_log"}

@@ -177,7 +177,7 @@ def test_the_list_of_entry_points_is_complete() -> None:
         for name, (_, message) in method_table().items()
         if any("pwd" in x.name or "password" in x.name for x in message.parameters)
     }
-    assert taking_passwords - ENTRY_POINTS.keys() == {"subject.set_password"}
+    assert taking_passwords - ENTRY_POINTS.keys() == {"subject.set_password", "subject.create_user"}
     checks = {"verify_password", "authenticate", "_authenticate"}
     callers = {
         f"{path.stem}.{function.name}"

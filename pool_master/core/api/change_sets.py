@@ -1,0 +1,54 @@
+"""Declares pool.apply_changes, and the methods that it combines.
+
+The shell decides the call (shell/api/change_sets.py), because each change is authorized with the
+caller's session.
+"""
+
+from dataclasses import dataclass
+from typing import Final
+
+from pool_master.core.rules.calls import call
+from pool_master.core.schema.datamodel import ApiMethod, shell_call
+from shared.xenapi.enums import Role
+
+# Enough for two fields of each disk of a VM.
+CHANGES_MAX: Final = 512
+_EDITING_PREFIXES: Final = ("set_", "add_", "remove_")
+_OTHER_METHODS: Final = frozenset(
+    {
+        *("VM.resize", "VM.cancel_pending_changes", "VIF.reconfigure", "pool.enable_ha"),
+        *("VIF.create", "VIF.plug", "VBD.create", "VBD.plug", "VMSS.create", "subject.create"),
+        *("VM.replicate", "VM.replicate_to_pool"),
+    }
+)
+# The shell keeps the password in a device_config out of the event log. A task's setters end it.
+_EXCLUDED_CLASSES: Final = ("PBD", "task")
+
+
+@call(
+    shell_call,
+    name="apply_changes",
+    role=Role.VM_OPERATOR,
+    waits=True,
+    errors=("CONCURRENT_CHANGE", "HANDLE_INVALID", "INVALID_VALUE", "VM_WOULD_NOT_START"),
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ApplyChanges:
+    """vmpool extension: make several changes in order, either all of them or none.
+
+    Each member of `changes` is a JSON array of a method's name and its parameters, and needs that
+    method's role. Each member of `expected` is a JSON array of a class, a reference, a field or
+    FIELD:KEY, and the value that it must still have. Without `force`, the changes must not leave a
+    VM unable to start. The call also fails with the errors of the methods.
+    """
+
+    changes: tuple[str, ...]
+    expected: tuple[str, ...] = ()
+    force: bool = False
+
+
+def is_combinable(class_name: str, method: ApiMethod) -> bool:
+    """Return whether a method can be one of the changes of pool.apply_changes."""
+    is_edit = method.name.startswith(_EDITING_PREFIXES) and class_name not in _EXCLUDED_CLASSES
+    is_listed = is_edit or f"{class_name}.{method.name}" in _OTHER_METHODS
+    return is_listed and method.decide is not None and not method.queries_hosts
