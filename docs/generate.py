@@ -27,6 +27,7 @@ from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
 from docs.operations import operation_parts
 from docs.python_types import python_types
+from docs.typescript import typescript_files
 from host_agent.config import AgentConfig
 from host_agent.shell.ports.metrics import Metrics as AgentMetrics
 from pool_master.config import MasterConfig
@@ -112,6 +113,7 @@ def pages() -> dict[Path, str]:
     files[CLIENTS] = _clients_page()
     files[ALERTS] = _alerts_page()
     files[Path("ui/src/alerts/catalog.ts")] = _alert_constants()
+    files |= typescript_files()
     files[Path("docs/errors.txt")] = format_errors_file()
     files[Path("docs/reference/configuration.md")] = _configuration_page()
     files[Path("docs/reference/settings.md")] = _settings_page()

@@ -1,5 +1,6 @@
 // Asks for confirmation before an edit that deletes restore points.
 
+import type { ParametersOf } from "./api/methods";
 import { errorMessage } from "./api/errors";
 import { waitForTask } from "./api/tasks";
 import { call, sleep } from "./api/xenapi";
@@ -15,20 +16,29 @@ const RETENTION_EDITS = {
   "VM.replicate_to_pool": "replicas",
 };
 type Edit = keyof typeof RETENTION_EDITS;
+const PREVIEWS = {
+  "pool.set_backup_schedule": "pool.preview_set_backup_schedule",
+  "VMSS.set_retained_snapshots": "VMSS.preview_set_retained_snapshots",
+  "VM.replicate_to_pool": "VM.preview_replicate_to_pool",
+} as const;
+type Counts = { restore_points: number; deleted: number; expiring?: number; needs_scan?: number };
 
 /**
  * Preview a call without making it. Returns the numbers of restore points that exist, that the call would delete
  * (`deleted`), and that the schedule's next run would prune (`expiring`). With `needs_scan`, the
  * store may have backups that these numbers omit.
  */
-export const previewEdit = (method: Edit, ...parameters: unknown[]) =>
-  call<{ restore_points: number; deleted: number; expiring?: number; needs_scan?: number }>(
-    method.replace(".", ".preview_"),
-    ...parameters,
-  );
+export const previewEdit = <M extends Edit>(method: M, ...parameters: ParametersOf<M>) =>
+  call<(typeof PREVIEWS)[Edit]>(
+    PREVIEWS[method],
+    ...(parameters as ParametersOf<(typeof PREVIEWS)[Edit]>),
+  ) as Promise<Counts>;
 
 /** Return whether a call may be made: it deletes no restore points, or the user has confirmed their deletion. */
-export async function confirmEdit(method: Edit, ...parameters: unknown[]): Promise<boolean> {
+export async function confirmEdit<M extends Edit>(
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<boolean> {
   let counts = await previewEdit(method, ...parameters);
   let error = "";
   if (Number(counts.needs_scan)) {
@@ -52,7 +62,7 @@ const SCAN_TIMEOUT_S = 120;
 /** Have the pool read the store of a backup schedule. Returns why that failed, or "". */
 async function scanStore(name: string): Promise<string> {
   try {
-    const task = await call<string>("Async.VM_backup.scan", name);
+    const task = await call("Async.VM_backup.scan", name);
     if (await Promise.race([waitForTask(task).then(() => true), sleep(SCAN_TIMEOUT_S * 1000)]))
       return "";
     await call("task.cancel", task);

@@ -1,5 +1,6 @@
 // A button that opens a form in a dialog. If an action of the form fails, the dialog shows the reason and keeps the input.
 
+import type { Permission } from "./api/methods";
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useId, useLayoutEffect } from "preact/hooks";
@@ -16,7 +17,7 @@ interface Props {
   label: string;
   title?: string;
   /** The API method that the form calls. */
-  method: string;
+  method: Permission;
   icon?: IconName;
   /** Whether the button shows only its icon. */
   isCompact?: boolean;

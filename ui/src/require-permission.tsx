@@ -1,5 +1,6 @@
 // Disables the enclosed controls, with the reason as a tooltip, if the user's role does not permit an API method.
 
+import type { Permission } from "./api/methods";
 import type { ComponentChildren } from "preact";
 import { permissionError } from "./api/role";
 
@@ -8,7 +9,7 @@ export function RequirePermission({
   method,
   children,
 }: {
-  method: string;
+  method: Permission;
   children: ComponentChildren;
 }) {
   const reason = permissionError(method);

@@ -1,6 +1,7 @@
 // The table for lists of objects: sorting, filtering by the search text, selection with bulk actions, and errors below
 // their rows. It shows one page of rows at a time, or scrolls virtually. The sort order is part of the URL.
 
+import type { Permission } from "./api/methods";
 import { useSignal, type Signal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { useCallback, useLayoutEffect, useRef } from "preact/hooks";
@@ -54,7 +55,7 @@ export interface Column<Row> {
 export interface BulkAction<Row> {
   label: string;
   /** The API method that the action calls, for the permission check. */
-  method: string;
+  method: Permission;
   /**
    * Runs the action. It either rejects, or calls `onFailure` for each row that fails, which shows
    * the error below that row.

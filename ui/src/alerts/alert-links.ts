@@ -1,5 +1,6 @@
 // Turns the link that the catalog declares for an alert into a route or an action.
 
+import type { Permission } from "../api/methods";
 import type { Alert } from "../api/records";
 import { records } from "../api/live";
 import { reportFailure, callAndReport } from "../api/tasks";
@@ -14,7 +15,7 @@ export interface Remedy {
   to?: string;
   action?: () => void;
   /** The API method that the action calls, for the permission check. */
-  method?: string;
+  method?: Permission;
 }
 
 const loadPlan = registerPreload(() => import("../host/plan"));

@@ -122,12 +122,12 @@ export const AlertDocsLink = ({ name }: { name: string }) => (
   />
 );
 
-export function RemedyButton({ label, to, action, method = "" }: Remedy) {
+export function RemedyButton({ label, to, action, method }: Remedy) {
   return action ? (
     <button
       type="button"
-      disabled={!isPermitted(method)}
-      title={permissionError(method)}
+      disabled={method && !isPermitted(method)}
+      title={method && permissionError(method)}
       onClick={action}
     >
       {label}

@@ -95,7 +95,7 @@ const COLUMNS: Column<Outage>[] = [
 ];
 
 const fetchReport = async (): Promise<Report | null> =>
-  JSON.parse((await call<string>("pool.get_last_failover")) || "null");
+  JSON.parse((await call("pool.get_last_failover")) || "null");
 
 /** Renders nothing without a failover in the last seven days, in the history, and for a scoped role. */
 export function LastFailover() {

@@ -51,11 +51,10 @@ function NotificationsForm({ close, cancel }: FormControls) {
   function submit(values: FormValues, form: HTMLFormElement) {
     return perform("Save notification settings", async () => {
       await save(values, config);
-      shown.value = await call<Config>("pool.get_other_config", pool.value!.ref);
+      shown.value = await call("pool.get_other_config", pool.value!.ref);
       for (const field of form.querySelectorAll<HTMLInputElement>("[data-secret]"))
         field.value = "";
-      if (values.has("test"))
-        outcome.value = await call<Record<string, string>>("pool.send_test_alert");
+      if (values.has("test")) outcome.value = await call("pool.send_test_alert");
       else close();
     });
   }

@@ -23,11 +23,11 @@ const ALERTS = new Set([
   RESTORE_NEEDS_DECISION,
 ]);
 
-interface Entry {
+type Entry = {
   kind: string;
   uuid: string;
   text: string;
-}
+};
 
 /** The label and tone of each kind of entry, most urgent first. */
 const SECTIONS = new Map<string, [label: string, tone?: Tone]>([
@@ -57,7 +57,7 @@ export const RestoreReport = () =>
 
 function Report() {
   const entries = useQuery(
-    () => call<Entry[]>("pool.get_restore_report"),
+    () => call("pool.get_restore_report") as Promise<Entry[]>,
     [activeAlerts.value.length],
     POLL_INTERVAL_MS,
   );

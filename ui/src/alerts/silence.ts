@@ -28,7 +28,7 @@ export const silenceAction = (kind: "host" | "VM", subject: Subject): ObjectActi
   run: () => silence(kind, subject),
 });
 
-async function silence(kind: string, subject: Subject): Promise<void> {
+async function silence(kind: "host" | "VM", subject: Subject): Promise<void> {
   const until = silencedUntil(subject);
   await showDialog({
     title: `Silence alerts about ${subject.name_label}`,

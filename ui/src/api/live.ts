@@ -1,5 +1,6 @@
 // Keeps a local copy of the pool's records up to date by long-polling event.from.
 
+import type { Callable, ParametersOf } from "./methods";
 import { batch, computed, effect, signal, type ReadonlySignal, type Signal } from "@preact/signals";
 import { isFullyLoaded, REQUESTED_FIELDS, type Ref, type Vdi } from "./records";
 import {
@@ -125,14 +126,14 @@ async function watch(names: ClassName[], delayMs = 0): Promise<never> {
   for (;;) {
     try {
       token ||= await loadInitialRecords(names);
-      const eventBatch = await callWithDeadline<EventBatch>(
+      const eventBatch = (await callWithDeadline(
         AbortSignal.timeout(POLL_TIMEOUT_MS),
         "event.from",
         names,
         token,
         connection.peek() === "lost" ? 0 : LONG_POLL_S, // after a connection loss, return immediately to report the recovery
         REQUESTED_FIELDS,
-      );
+      )) as EventBatch;
       applyEvents(eventBatch);
       token = eventBatch.token;
       connection.value = "live";
@@ -172,15 +173,21 @@ function priorityRefs(): Ref[] {
  */
 async function loadInitialRecords(names: ClassName[]): Promise<string> {
   // Each batch has its own timeout. The whole load may take minutes, and might never finish under a single timeout.
-  const callApi = <Result>(...call: [string, ...unknown[]]) =>
-    callWithDeadline<Result>(AbortSignal.timeout(BULK_TIMEOUT_MS), ...call);
+  const callApi = <M extends Callable>(method: M, ...parameters: ParametersOf<M>) =>
+    callWithDeadline(AbortSignal.timeout(BULK_TIMEOUT_MS), method, ...parameters);
   const isDetails = names === DETAIL_CLASSES;
   if (isDetails) hasDetails.value = false;
   let { token, loadRemaining } = await loadTables(currentRecords, names, callApi, priorityRefs);
   connection.value = "live";
   await loadRemaining(
     async (loaded) => {
-      const eventBatch = await callApi<EventBatch>("event.from", names, token, 0, REQUESTED_FIELDS);
+      const eventBatch = (await callApi(
+        "event.from",
+        names,
+        token,
+        0,
+        REQUESTED_FIELDS,
+      )) as EventBatch;
       applyEvents(eventBatch, loaded);
       token = eventBatch.token;
     },
@@ -221,11 +228,11 @@ export async function loadDeferred(name: ClassName, refs: Ref[]): Promise<void> 
   const fetched: Snapshot[] = [];
   for (let start = 0; start < wanted.length; start += BATCH_SIZE) {
     const [fields, part] = [
-      { [name]: REQUESTED_FIELDS[name] },
+      { [name]: REQUESTED_FIELDS[name] ?? [] },
       wanted.slice(start, start + BATCH_SIZE),
     ];
     fetched.push(
-      ...decodeRecords((await call<Result>("event.get_tables", fields, part)).tables, name),
+      ...decodeRecords(((await call("event.get_tables", fields, part)) as Result).tables, name),
     );
   }
   // If an object is no longer deferred, an event has brought a record that the following events keep up to date.

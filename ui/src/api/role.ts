@@ -1,5 +1,6 @@
 // The name and the permissions of the logged-in user. Each API method requires a role.
 
+import type { Permission } from "./methods";
 import { computed, signal } from "@preact/signals";
 import { callInSession, permittedMethods, session } from "./xenapi";
 
@@ -7,14 +8,14 @@ export const userName = signal("");
 
 session.subscribe((ref) => {
   if (!ref) return;
-  void callInSession<string>(ref, "session.get_auth_user_name", ref).then(
+  void callInSession(ref, "session.get_auth_user_name", ref).then(
     (name) => (userName.value = name),
     () => (userName.value = ""),
   );
 });
 
 /** Return whether the user may call an API method. True until the permissions have been loaded. */
-export const isPermitted = (method: string): boolean =>
+export const isPermitted = (method: Permission): boolean =>
   permittedMethods.value?.has(method.toLowerCase()) ?? true;
 
 /** For each role, an API method that it may call and lower roles may not. */
@@ -23,7 +24,7 @@ const ROLE_MARKERS = {
   "vm-power-admin": "VM.pool_migrate",
   "vm-admin": "VM.destroy",
   "vm-operator": "VM.start",
-};
+} as const;
 
 /** The name of the user's role, inferred from the permitted API methods. */
 export const role = computed(() =>
@@ -40,7 +41,7 @@ export const isScoped = computed(
 );
 
 /** Return the message that the user's role forbids an API method, or "" if the method is permitted. */
-export const permissionError = (method: string): string =>
+export const permissionError = (method: Permission): string =>
   isPermitted(method)
     ? ""
     : `Your role (${role.value}${isScoped.value ? ", scoped" : ""}) does not allow this.`;

@@ -1,5 +1,6 @@
 // Loads whole tables in two phases: first the fields that lists display, then the other fields in small batches.
 
+import type { Call } from "./methods";
 import { batch, signal, type Signal } from "@preact/signals";
 import {
   byName,
@@ -19,8 +20,8 @@ export type Tables = { [Name in ClassName]: Signal<Table<Name>> };
 
 export type Snapshot = { ref: Ref; uuid?: string; name_label?: string };
 
-/** A function that calls an API method in some session. */
-type ApiCall = <Result>(method: string, ...parameters: unknown[]) => Promise<Result>;
+/** A function that calls event.get_tables in some session. */
+type ApiCall = (...call: Call<"event.get_tables">) => Promise<unknown>;
 
 /** The result of event.get_tables: for each class, one array per field, all in the same row order. */
 export interface Result {
@@ -60,7 +61,7 @@ export async function loadTables(
   priorityRefs: () => Ref[],
 ): Promise<{ token: string; loadRemaining: LoadRemaining }> {
   const fields = names.map((name) => [name, INITIAL_FIELDS[name] ?? REQUESTED_FIELDS[name] ?? []]);
-  const response = callApi<Result>("event.get_tables", Object.fromEntries(fields));
+  const response = callApi("event.get_tables", Object.fromEntries(fields)) as Promise<Result>;
   // Create the collator while the request is in flight. The request is sent only after this function has yielded.
   setTimeout(() => compareNames("", ""));
   const { token, tables } = await response;
@@ -96,7 +97,7 @@ export async function loadTables(
       const requested = Object.fromEntries(
         classes.map((name) => [name, REQUESTED_FIELDS[name] ?? []]),
       );
-      const response = await callApi<Result>("event.get_tables", requested, batchRefs);
+      const response = (await callApi("event.get_tables", requested, batchRefs)) as Result;
       for (const name of classes)
         for (const record of decodeRecords(response.tables, name))
           loaded.get(name)!.set(record.ref, record);

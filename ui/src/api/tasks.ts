@@ -1,5 +1,6 @@
 // Runs API calls as tasks and reports their errors. Callers need not wait, because running tasks are displayed.
 
+import type { Callable, ObjectCall, ParametersOf, TaskMethod } from "./methods";
 import { signal } from "@preact/signals";
 import { showFieldError, submittedForm } from "../field-errors";
 import { errorMessage } from "./lazy-errors";
@@ -131,19 +132,19 @@ export const labelOf = (task: Task): string => task.name_label.replace("Async.",
 export const methodOf = (task: Task): string => (task.is_client_managed ? "" : labelOf(task));
 
 /** Run an API method as a task and wait for it. If it fails, show an error banner that begins with `title`. */
-export async function runAndReport(
+export async function runAndReport<M extends TaskMethod>(
   title: string,
-  method: string,
-  ...parameters: unknown[]
+  method: M,
+  ...parameters: ParametersOf<M>
 ): Promise<void> {
   await reportFailure(title, runTask(method, ...parameters));
 }
 
 /** Call an idempotent API method without a task. If it fails, show an error banner that begins with `title`. */
-export async function callAndReport(
+export async function callAndReport<M extends Callable>(
   title: string,
-  method: string,
-  ...parameters: unknown[]
+  method: M,
+  ...parameters: ParametersOf<M>
 ): Promise<void> {
   await reportFailure(title, call(method, ...parameters));
 }
@@ -155,8 +156,24 @@ export async function callAndReport(
  * must not be executed twice must therefore be a task. Rejects with an ApiError if the task fails
  * or is cancelled.
  */
-export async function runTask(method: string, ...parameters: unknown[]): Promise<string> {
-  return waitForTask(await call<Ref>(`Async.${method}`, ...parameters));
+export async function runTask<M extends TaskMethod>(
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<string> {
+  return waitForTask(await startTask(method, ...parameters));
+}
+
+/** Like `runTask`, for a call from a table of actions. `more` are optional parameters that follow. */
+export const runTaskOn = (ref: Ref, { method, parameters }: ObjectCall, ...more: string[]) =>
+  (runTask as (...call: unknown[]) => Promise<string>)(method, ref, ...parameters, ...more);
+
+/** Start an API method as a task, and return the task. */
+export function startTask<M extends TaskMethod>(
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<Ref> {
+  // The Async form has the same parameters, which the type checker cannot derive for every M at once.
+  return (call as (...call: unknown[]) => Promise<Ref>)(`Async.${method}`, ...parameters);
 }
 
 export const isInProgress = ({ status }: Task): boolean =>

@@ -64,7 +64,7 @@ async function uploadOnce(
   query: Record<string, string>,
   body: Blob | string,
 ): Promise<Ref> {
-  const task = await call<Ref>("task.create", title, "");
+  const task = await call("task.create", title, "");
   const taskResult = waitForTask(task);
   const parameters = new URLSearchParams({
     ...query,

@@ -1,6 +1,7 @@
 // The XenAPI client (JSON-RPC). It maintains the session and switches to a new leader without reloading the web UI.
 
 import { signal } from "@preact/signals";
+import type { Callable, ParametersOf, ResultOf } from "./methods";
 
 /** An error returned by the pool: a XenAPI error code and its parameters. */
 export class ApiError extends Error {
@@ -137,8 +138,8 @@ export function forgetPassword(): void {
 /** Fetch the list of masters for each new session, because any of them may become the leader. */
 session.subscribe((ref) => {
   if (!ref) return;
-  void post<Record<string, { address: string }>>("pool.get_masters", [ref]).then(
-    (known) => (masters.value = Object.values(known).map((master) => originOf(master.address))),
+  void post("pool.get_masters", [ref]).then(
+    (known) => (masters.value = Object.values(known).map((master) => originOf(master.address!))),
     () => undefined, // the session has expired; the next session repeats the request
   );
 });
@@ -149,7 +150,7 @@ let permissionsLoad: Promise<unknown> | undefined;
 
 session.subscribe((ref) => {
   if (!ref) return;
-  permissionsLoad = post<string[]>("session.get_rbac_permissions", [ref, ref]).then(
+  permissionsLoad = post("session.get_rbac_permissions", [ref, ref]).then(
     (names) => (permittedMethods.value = names.length > 0 ? new Set(names) : null),
     () => undefined, // the session has expired; the next session repeats the request
   );
@@ -199,7 +200,10 @@ export async function changePassword(old: string, next: string): Promise<void> {
  * next leader, unless the call could then be executed twice. While the connection is lost, the call
  * waits; it gives up after REQUEST_TIMEOUT_MS. Throws ApiError or UnreachableError.
  */
-export async function call<T>(method: string, ...parameters: unknown[]): Promise<T> {
+export async function call<M extends Callable>(
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<ResultOf<M>> {
   await assertQueryPermitted(method);
   const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), {
     key: newKey(),
@@ -207,7 +211,7 @@ export async function call<T>(method: string, ...parameters: unknown[]): Promise
   for (;;) {
     while (connection.peek() === "lost" && !deadline.aborted) await sleep(RETRY_DELAY_MS);
     try {
-      return await callWithDeadline<T>(deadline, method, ...parameters);
+      return await callWithDeadline(deadline, method, ...parameters);
     } catch (error) {
       if (deadline.aborted || !canRetry(method, error)) throw error;
       await sleep(RETRY_DELAY_MS);
@@ -242,15 +246,15 @@ function canRetry(method: string, error: unknown): boolean {
  * at `deadline`. An expired session is renewed, which may wait for the user to log in, and the call
  * is repeated.
  */
-export async function callWithDeadline<T>(
+export async function callWithDeadline<M extends Callable>(
   deadline: Deadline,
-  method: string,
-  ...parameters: unknown[]
-): Promise<T> {
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<ResultOf<M>> {
   for (;;) {
     const sessionRef = await currentSession();
     try {
-      return await post<T>(method, [sessionRef, ...parameters], deadline);
+      return await post(method, [sessionRef, ...parameters], deadline);
     } catch (error) {
       if (!(error instanceof ApiError && error.code === "SESSION_INVALID")) throw error;
       renewal ??= renewSession(sessionRef).finally(() => (renewal = null));
@@ -263,26 +267,26 @@ export async function callWithDeadline<T>(
  * Call an API method in the given session instead of the web UI's own. The call is not retried, and
  * the session is not renewed.
  */
-export function callInSession<T>(
+export function callInSession<M extends Callable>(
   sessionRef: string,
-  method: string,
-  ...parameters: unknown[]
-): Promise<T> {
-  return post<T>(method, [sessionRef, ...parameters]);
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<ResultOf<M>> {
+  return post(method, [sessionRef, ...parameters]);
 }
 
 /**
  * Call an API method on the pool's state at `moment`; "" means the present. A past state is read
  * through a temporary session from session.create_historical.
  */
-export async function callAt<T>(
+export async function callAt<M extends Callable>(
   moment: string,
-  method: string,
-  ...parameters: unknown[]
-): Promise<T> {
-  if (!moment) return call<T>(method, ...parameters);
-  const pastSession = await call<string>("session.create_historical", moment);
-  const result = await callInSession<T>(pastSession, method, ...parameters);
+  method: M,
+  ...parameters: ParametersOf<M>
+): Promise<ResultOf<M>> {
+  if (!moment) return call(method, ...parameters);
+  const pastSession = await call("session.create_historical", moment);
+  const result = await callInSession(pastSession, method, ...parameters);
   void callInSession(pastSession, "session.logout");
   return result;
 }
@@ -357,11 +361,11 @@ function nextSession(): Promise<string> {
 }
 
 /** Send one JSON-RPC request to the current master, without retries. Throws ApiError or UnreachableError. */
-async function post<T>(
-  method: string,
+async function post<M extends Callable>(
+  method: M,
   params: unknown[],
   deadline: Deadline = AbortSignal.timeout(REQUEST_TIMEOUT_MS),
-): Promise<T> {
+): Promise<ResultOf<M>> {
   let reply: { result?: unknown; error?: { message: string; data?: string[] } };
   try {
     const response = await fetch(`${server.peek()}/jsonrpc`, {
@@ -380,5 +384,5 @@ async function post<T>(
     throw new UnreachableError();
   }
   if (reply.error) throw new ApiError(reply.error.message, reply.error.data ?? []);
-  return reply.result as T;
+  return reply.result as ResultOf<M>;
 }

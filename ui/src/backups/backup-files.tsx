@@ -10,7 +10,7 @@ import { useDialog } from "../dialog";
 import { formatMoment } from "../time";
 import { formatBytes } from "../model/view";
 
-interface Entry {
+type Entry = {
   name: string;
   kind: "volume" | "directory" | "file" | "link" | "other" | "truncated";
   size: number;
@@ -18,7 +18,7 @@ interface Entry {
   modified: number;
   /** A remark to display with the entry, or "". */
   about: string;
-}
+};
 
 interface Props {
   backup: VmBackup;

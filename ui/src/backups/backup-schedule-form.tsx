@@ -46,14 +46,14 @@ const CHECK_TIMEOUT_S = 60;
  * cannot. A schedule without a time may have a read-only store. `secrets` are stored only during the check.
  */
 async function checkTarget(
-  { target, time }: Schedule,
+  { target = "", time }: Schedule,
   name: string,
-  secrets: object,
+  secrets: Record<string, string>,
 ): Promise<void> {
   const hasSecrets = Object.keys(secrets).length > 0;
   try {
     if (hasSecrets) await call("pool.set_backup_secrets", CHECK_SECRETS, secrets);
-    const task = await call<string>("Async.VM_backup.check_target", target, name, !time);
+    const task = await call("Async.VM_backup.check_target", target, name, !time);
     const hasFinished = waitForTask(task).then(() => true);
     if (await Promise.race([hasFinished, sleep(CHECK_TIMEOUT_S * 1000)])) return;
     void call("task.cancel", task).catch(() => undefined);
@@ -98,7 +98,7 @@ export function ScheduleForm({
     const secrets = Object.fromEntries(
       Object.keys(SECRETS)
         .filter((key) => lookUp(entered, key))
-        .map((key) => [key, lookUp(entered, key)]),
+        .map((key) => [key, lookUp(entered, key)!]),
     );
     for (const key of Object.keys(SECRETS)) delete entered[key];
     const targetId = targetSrs.find((sr) => srName(sr) === entered.target)?.uuid ?? entered.target!;
@@ -120,7 +120,7 @@ export function ScheduleForm({
     const changes = Object.fromEntries(
       Object.entries(formValues).filter(([key, value]) => value !== (lookUp(original, key) ?? "")),
     );
-    const update = { target: saved.target, ...changes };
+    const update = { target: saved.target ?? targetId, ...changes };
     if (!(await confirmEdit("pool.set_backup_schedule", pool.value!.ref, update, scheduleName)))
       return;
     if (changes.target || Object.keys(secrets).length > 0) {

@@ -470,10 +470,10 @@ async function withChosenPoint(row: Row, run: (point: RestorePoint) => Promise<v
 async function takeOver(schedule: string): Promise<void> {
   const title = "Take over backup store";
   await runTask("VM_backup.scan", schedule);
-  const { foreign, expiring } = await call<{ foreign: number; expiring: number }>(
-    "VM_backup.preview_take_over",
-    schedule,
-  );
+  const { foreign, expiring } = (await call("VM_backup.preview_take_over", schedule)) as {
+    foreign: number;
+    expiring: number;
+  };
   const detail =
     `The ${schedule ? `schedule ${schedule}` : "unnamed schedule"} will own the backups of all VMs in its store, ` +
     `including ${foreign} of other pools or schedules. Its next scheduled run will delete up to ${expiring} backups.`;

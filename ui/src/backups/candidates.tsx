@@ -7,11 +7,11 @@ import { formatMoment } from "../time";
 import { backupTime, restorePointsOf, type RestorePoint } from "./restore-points";
 
 /** An entry of VM_backup.get_candidates. */
-interface Candidate {
+type Candidate = {
   schedule: string;
   restore_point: string;
   reason: string;
-}
+};
 
 const describe = ({ made, record, writer, lost, isDiskless, damage }: RestorePoint) =>
   [
@@ -29,7 +29,7 @@ export async function chooseCandidate(
   uuid: string,
   name: string,
 ): Promise<RestorePoint | undefined> {
-  const candidates = await call<Candidate[]>("VM_backup.get_candidates", uuid);
+  const candidates = (await call("VM_backup.get_candidates", uuid)) as Candidate[];
   const points = restorePointsOf(uuid).filter(({ made, record }) =>
     candidates.some((each) => each.restore_point === made && each.schedule === record.schedule),
   );

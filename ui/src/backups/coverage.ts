@@ -17,8 +17,7 @@ const selectable = computed(() => guests.value.map((vm) => `${vm.ref}${vm.tags.j
 export function useScheduledVms(): Map<string, Set<Ref>> | undefined {
   const schedules = pool.value?.backup_schedules ?? {};
   const isKnown = !pastRecords.value && isPermitted(METHOD);
-  const fetchVms = async (name: string) =>
-    [name, new Set(await call<Ref[]>(METHOD, name))] as const;
+  const fetchVms = async (name: string) => [name, new Set(await call(METHOD, name))] as const;
   return useQuery(
     async () =>
       isKnown ? new Map(await Promise.all(Object.keys(schedules).map(fetchVms))) : undefined,
@@ -32,7 +31,7 @@ export type Selection = Record<"tags" | "VMs" | "excluded_VMs", string>;
 export function useSelectedVms(selection: Selection): Set<Ref> | undefined {
   const key = JSON.stringify(selection);
   const result = useQuery(
-    async () => ({ key, vms: new Set(await call<Ref[]>(METHOD, "", selection)) }),
+    async () => ({ key, vms: new Set(await call(METHOD, "", selection)) }),
     [key, selectable.value, connection.value],
   );
   return result?.key === key ? result.vms : undefined;

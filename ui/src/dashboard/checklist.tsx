@@ -1,5 +1,6 @@
 // The first-run checklist, which the dashboard shows until all steps are done or the user hides it.
 
+import type { Permission } from "../api/methods";
 import { signal } from "@preact/signals";
 import { hasDetails, pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
@@ -10,7 +11,7 @@ import { guests, hosts, isCreating, linkTo, pool, type Route } from "../model/vi
 import { Meter } from "../severity";
 import { hasPassed } from "../validation/outcomes";
 
-interface Step {
+type Step = {
   title: string;
   detail: string;
   isDone: boolean;
@@ -19,8 +20,8 @@ interface Step {
   /** The view in which the step is done. */
   to?: Route;
   /** For a step that is done in a dialog: the API method that it requires, and the function that opens the dialog. */
-  action?: { method: string; run: () => unknown };
-}
+  action?: { method: Permission; run: () => unknown };
+};
 
 function steps(): Step[] {
   const {

@@ -36,7 +36,7 @@ function useIdle(): boolean {
 /** The status and the tiles come first. The trends and cards need further code and records, and must not delay input. */
 export function Dashboard() {
   const polled = useQuery(
-    () => call<Record<string, Master>>("pool.get_masters"),
+    () => call("pool.get_masters") as Promise<Record<string, Master>>,
     [],
     POLL_INTERVAL_MS,
   );

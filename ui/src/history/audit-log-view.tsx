@@ -48,7 +48,7 @@ export function Activity() {
   const withReads = !!reads || category === "data-access";
   // Take the user names from the event log, because users in the masters' password files are not subjects of the pool.
   const events = useQuery(
-    () => call<LogEvent[]>("event.get_log", { limit: "1000", bookkeeping: "false" }),
+    () => call("event.get_log", { limit: "1000", bookkeeping: "false" }) as Promise<LogEvent[]>,
     [],
   );
   const actors = [...new Set([actor, ...(events ?? []).map((event) => event.actor)])]

@@ -124,13 +124,13 @@ export function AuditLog({ filter }: { filter: Filter }) {
 }
 
 /** One entry of the audit log: related events, and the event that gives the entry its time and actor. */
-export interface Entry {
+export type Entry = {
   events: LogEvent[];
   event: LogEvent;
   time: Date;
   /** "failure" or "denied" if the action did not succeed. */
   refusal?: string;
-}
+};
 
 export const entriesOf = (all: LogEvent[]): Entry[] =>
   groupEvents(all).map((events) => {

@@ -15,7 +15,7 @@ import { EventList } from "./audit-log";
 import { showDialog } from "../dialog";
 
 /** An event that led to a state. If the event log has no such event, only `state` and `advice` are set. */
-interface StateReason extends Partial<LogEvent> {
+type StateReason = Partial<LogEvent> & {
   state: string;
   advice: string;
   topic?: string;
@@ -24,7 +24,7 @@ interface StateReason extends Partial<LogEvent> {
   /** `state` without the object's name, which the panel or card already shows, and without its time. */
   short_state?: string;
   short_state_time?: string;
-}
+};
 
 /** A value that changes with the conditions of any host. */
 const conditionsKey = computed(() =>
@@ -48,7 +48,7 @@ interface Props {
 export function Explanation({ of, stateKey, topics, isOpen }: Props) {
   const moment = route.value.moment ?? "";
   const all = useQuery(
-    () => callAt<StateReason[]>(moment, "event.get_reasons", of),
+    () => callAt(moment, "event.get_reasons", of) as Promise<StateReason[]>,
     [of, moment, stateKey, statusesKey.value, conditionsKey.value],
   );
   const reasons = all

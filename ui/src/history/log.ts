@@ -3,7 +3,7 @@
 import { POLL_TIMEOUT_MS, LONG_POLL_S } from "../api/live";
 import { call, callWithDeadline } from "../api/xenapi";
 
-export interface LogEvent {
+export type LogEvent = {
   sequence: string;
   /** ISO 8601. */
   time: string;
@@ -33,8 +33,8 @@ export interface LogEvent {
   /** The event's fields, as JSON. */
   detail: string;
   /** Set by `fetchMainEventsBefore`: the steps of the event's action have not been loaded. */
-  lacksSteps?: boolean;
-}
+  lacksSteps?: "true";
+};
 
 /** Return an event's fields, or none if they are not valid JSON. */
 export function detailOf<Fields>({ detail }: LogEvent): Partial<Fields> {
@@ -71,7 +71,7 @@ export async function fetchEventsBefore(
   criteria: Filter = {},
 ): Promise<LogEvent[]> {
   const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
-  return call<LogEvent[]>("event.get_log", filter);
+  return call("event.get_log", filter) as Promise<LogEvent[]>;
 }
 
 /**
@@ -80,19 +80,19 @@ export async function fetchEventsBefore(
  */
 export const fetchMainEventsBefore: typeof fetchEventsBefore = (sequence, limit, criteria) =>
   fetchEventsBefore(sequence, limit, { ...criteria, steps: "false" }).then(
-    (events) => events.map((event) => ({ ...event, lacksSteps: true })),
+    (events) => events.map((event) => ({ ...event, lacksSteps: "true" as const })),
     () => fetchEventsBefore(sequence, limit, criteria),
   );
 
 /** Return the last `limit` events of one type since a time, oldest first. */
 export const fetchEventsOfType = (type: string, since: Date, limit: number) =>
-  call<LogEvent[]>("event.get_log", {
+  call("event.get_log", {
     type,
     since: since.toISOString(),
     before: LATEST_SEQUENCE,
     limit: String(limit),
     bookkeeping: "true",
-  });
+  }) as Promise<LogEvent[]>;
 
 const neverAborted = new AbortController().signal;
 
@@ -115,7 +115,7 @@ export async function fetchEventsAfter(
     wait: String(LONG_POLL_S),
   };
   const deadline = AbortSignal.any([abortSignal, AbortSignal.timeout(POLL_TIMEOUT_MS)]);
-  return callWithDeadline<LogEvent[]>(deadline, "event.get_log", filter);
+  return callWithDeadline(deadline, "event.get_log", filter) as Promise<LogEvent[]>;
 }
 
 /** Return whether an event concerns only disk chain internals: the creation of a base image, or a rebase. */

@@ -46,7 +46,7 @@ async function loadMoment(moment: string): Promise<void> {
   }
   isTimelineOpen.value = true;
   try {
-    const session = await call<string>("session.create_historical", moment);
+    const session = await call("session.create_historical", moment);
     const { tables, sequence, loadRemaining } = await loadHistoricalRecords(session, abortSignal);
     const event = await findSignificantEvent(String(sequence + 1));
     // The user has selected another point in time meanwhile, for example by dragging the slider.

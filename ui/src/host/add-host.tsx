@@ -23,7 +23,7 @@ export async function addHost(): Promise<void> {
       isNotice: true,
     }));
   }
-  const token = await call<string>("pool.create_join_token");
+  const token = await call("pool.create_join_token");
   const detail = (
     <>
       <p>

@@ -15,7 +15,7 @@ const LIST = "host.get_balance_recommendations";
 const APPLY = "host.apply_balance_recommendation";
 
 /** An entry of host.get_balance_recommendations. It has either `VM` and `destination`, or `obstacle`. */
-interface Recommendation {
+type Recommendation = {
   host: Ref;
   percent: string;
   minutes: string;
@@ -23,7 +23,7 @@ interface Recommendation {
   destination?: Ref;
   destination_percent?: string;
   obstacle?: string;
-}
+};
 
 const hostName = (ref: Ref = "") => records.host.value.get(ref)?.name_label ?? "";
 const vmName = (ref: Ref = "") => records.vm.value.get(ref)?.name_label ?? "";
@@ -56,13 +56,13 @@ export function Recommendations() {
   const finished = useSignal(0);
   const isApplying = useSignal(false);
   const isShown = !pastRecords.value && isPermitted(LIST);
-  const query = async () => (isShown ? call<Recommendation[]>(LIST) : []);
+  const query = async () => (isShown ? (call(LIST) as Promise<Recommendation[]>) : []);
   const rows = useQuery(query, [isShown, finished.value], REFRESH_INTERVAL_MS);
   if (!isShown || !rows?.length) return null;
 
   async function apply({ VM, destination }: Recommendation) {
     isApplying.value = true;
-    await runAndReport(`Migrate ${vmName(VM)}`, APPLY, VM, destination).finally(
+    await runAndReport(`Migrate ${vmName(VM)}`, APPLY, VM!, destination!).finally(
       () => (isApplying.value = false),
     );
     finished.value += 1;

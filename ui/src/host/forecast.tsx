@@ -16,7 +16,7 @@ const CONSEQUENCES = {
 } as const;
 
 /** An entry of pool.ha_get_forecast. The pool's entry has the first three keys, and a VM's entry the others. */
-export interface ForecastEntry {
+export type ForecastEntry = {
   status?: "none" | "ok" | "at-risk" | "failed";
   time?: string;
   /** One assumption per line. */
@@ -28,10 +28,11 @@ export interface ForecastEntry {
   is_boot_assumed?: string;
   risk?: "stays-down" | "delayed" | "misses-objective";
   risk_case?: string;
-}
+};
 
 /** Return the last daily forecast, keyed by the references of the pool and its VMs. */
-export const fetchForecast = () => call<Record<Ref, ForecastEntry>>("pool.ha_get_forecast");
+export const fetchForecast = () =>
+  call("pool.ha_get_forecast") as Promise<Record<Ref, ForecastEntry>>;
 
 /** Describe the outcome for a VM. A time applies only if the VM was on this host at the time of the forecast. */
 function describeOutcome(

@@ -1,5 +1,6 @@
 // The Logs tab of a host: the recent log of one of its services. Each request is recorded in the audit log.
 
+import { call } from "../api/xenapi";
 import { useSignal } from "@preact/signals";
 import { LogText } from "../log-text";
 import type { HostView } from "../model/view";
@@ -20,11 +21,11 @@ export function LogsTab({ host }: { host: HostView }) {
   const obstacle = whyNoReports(host);
   if (obstacle) return <p class="detail">Service logs are not shown. {obstacle}</p>;
   return (
-    <HostReport<string>
+    <HostReport
       title="Service log"
       host={host}
-      method="host.get_service_log"
-      parameters={[service.value]}
+      fetch={() => call("host.get_service_log", host.ref, service.value)}
+      input={service.value}
       controls={
         <select
           aria-label="Service"

@@ -3,7 +3,7 @@
 import { useLayoutEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure, runAndReport, callAndReport } from "../api/tasks";
+import { reportFailure, callAndReport, runTaskOn } from "../api/tasks";
 import { silenceAction } from "../alerts/silence";
 import { Charts } from "../charts/charts";
 import { AuditLog } from "../history/audit-log";
@@ -297,13 +297,7 @@ function PlanPreview({ host, plan: shown }: { host: HostView; plan: Plan }) {
                 title={unplaced.length > 0 ? "Some VMs cannot be migrated." : ""}
                 onClick={() => {
                   close();
-                  void runAndReport(
-                    title,
-                    action.method,
-                    host.ref,
-                    ...action.parameters,
-                    ...disks.parameter,
-                  );
+                  void reportFailure(title, runTaskOn(host.ref, action, ...disks.parameter));
                 }}
               >
                 {action.label} now

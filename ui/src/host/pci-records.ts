@@ -2,7 +2,7 @@
 
 import { signal } from "@preact/signals";
 import { errorFormatters } from "../api/errors";
-import { byName, type Ref } from "../api/records";
+import { byName, fieldsOf, type FieldOf, type Kind, type RecordOf, type Ref } from "../api/records";
 import { decodeRecords, type ClassName, type Result } from "../api/tables";
 import { call } from "../api/xenapi";
 import { lookUp } from "../untrusted";
@@ -10,50 +10,50 @@ import { useQuery } from "../use-query";
 
 const POLL_INTERVAL_MS = 5_000;
 
-const EMPTY_PCI = {
-  host: "",
-  pci_id: "",
-  vendor_id: "",
-  vendor_name: "",
-  device_id: "",
-  device_name: "",
-  driver_name: "",
-  iommu_group: -1,
-  physical_function_id: "",
-  dependencies: [] as Ref[],
-  is_present: true,
-  passthrough_enabled: false,
-  PCI_group: "",
-  attached_VMs: [] as Ref[],
-  obstacle: "",
-  obstacle_address: "",
-  obstacle_user: "",
-};
+const PCI_FIELDS = fieldsOf("PCI", [
+  "host",
+  "pci_id",
+  "vendor_id",
+  "vendor_name",
+  "device_id",
+  "device_name",
+  "driver_name",
+  "iommu_group",
+  "physical_function_id",
+  "dependencies",
+  "is_present",
+  "passthrough_enabled",
+  "PCI_group",
+  "attached_VMs",
+  "obstacle",
+  "obstacle_address",
+  "obstacle_user",
+]);
+const GROUP_FIELDS = fieldsOf("PCI_group", ["uuid", "name_label", "PCIs"]);
 
-export type Pci = typeof EMPTY_PCI & { ref: Ref };
-
-export interface PciGroup {
-  ref: Ref;
-  uuid: string;
-  name_label: string;
-  PCIs: Ref[];
-}
+export type Pci = RecordOf<"PCI", (typeof PCI_FIELDS)[number]>;
+export type PciGroup = RecordOf<"PCI_group", (typeof GROUP_FIELDS)[number]>;
 
 /** Return some fields of the objects `refs`, or of all objects of the class. */
-export async function fetchRecords<T>(name: string, fields: string[], refs?: Ref[]): Promise<T[]> {
+export async function fetchRecords<K extends Kind, Field extends FieldOf<K>>(
+  kind: K,
+  fields: Field[],
+  refs?: Ref[],
+): Promise<RecordOf<K, Field>[]> {
   if (refs?.length === 0) return [];
-  const { tables } = await call<Result>("event.get_tables", { [name]: fields }, refs ?? []);
-  return decodeRecords(tables, name as ClassName) as T[];
+  const name = kind.toLowerCase();
+  const { tables } = (await call("event.get_tables", { [name]: fields }, refs ?? [])) as Result;
+  return decodeRecords(tables, name as ClassName) as RecordOf<K, Field>[];
 }
 
 /** Return the functions `refs`, or all functions of the pool, in the order of their addresses. */
 export const fetchDevices = async (refs?: Ref[]): Promise<Pci[]> =>
-  (await fetchRecords<Pci>("pci", Object.keys(EMPTY_PCI), refs)).sort(
+  (await fetchRecords("PCI", PCI_FIELDS, refs)).sort(
     (a, b) => Number(a.pci_id > b.pci_id) - Number(a.pci_id < b.pci_id),
   );
 
 export const fetchGroups = async (): Promise<PciGroup[]> =>
-  (await fetchRecords<PciGroup>("pci_group", ["uuid", "name_label", "PCIs"])).sort(byName);
+  (await fetchRecords("PCI_group", GROUP_FIELDS)).sort(byName);
 
 const changeCount = signal(0);
 

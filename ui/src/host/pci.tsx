@@ -2,7 +2,6 @@
 
 import { useSignal } from "@preact/signals";
 import { pastRecords } from "../api/live";
-import type { Ref } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { Boundary } from "../boundary";
@@ -41,9 +40,7 @@ async function fetchGroupsWithMembers() {
 }
 
 function Devices({ host }: { host: HostView }) {
-  const devices = usePciQuery(host.ref, () =>
-    call<Ref[]>("host.get_PCIs", host.ref).then(fetchDevices),
-  );
+  const devices = usePciQuery(host.ref, () => call("host.get_PCIs", host.ref).then(fetchDevices));
   const found = usePciQuery(NULL_REF, fetchGroupsWithMembers, GROUPS_POLL_INTERVAL_MS);
   const showsAll = useSignal(false);
   if (!devices || !found) return null;

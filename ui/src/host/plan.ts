@@ -1,5 +1,6 @@
 // Computes where a host's VMs would go if the host failed, were evacuated, or were removed from the pool.
 
+import type { ObjectCall } from "../api/methods";
 import { errorMessageForCode } from "../api/errors";
 import type { Master, Pool, Ref, Vm } from "../api/records";
 import { reportError, runTask } from "../api/tasks";
@@ -7,7 +8,15 @@ import { call, ApiError, NULL_REF, sleep } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { hosts, pool, type HostView } from "../model/view";
 import { lookUp } from "../untrusted";
-import { plan, type LocalDisks, type Plan, type RemovalImpact } from "./shown-plan";
+import {
+  plan,
+  type Copy,
+  type Loss,
+  type MoveDisks,
+  type LocalDisks,
+  type Plan,
+  type RemovalImpact,
+} from "./shown-plan";
 
 /** The actions that evacuate a host: the button label, the API method, its parameters after the host, and a description. */
 export const EVACUATION_ACTIONS = {
@@ -30,7 +39,7 @@ export const EVACUATION_ACTIONS = {
     parameters: ["migrate", false],
     description: "Migrates all VMs to other hosts, then shuts down the host.",
   },
-};
+} satisfies Record<string, ObjectCall & { label: string; description: string }>;
 
 /**
  * Compute a plan for a host and store it in `plan`, which displays it. Errors are shown in a
@@ -41,7 +50,7 @@ export const EVACUATION_ACTIONS = {
 export async function computePlan(
   kind: Plan["kind"],
   host: HostView,
-  moveDisks = kind === "removal" ? "all" : "running",
+  moveDisks: MoveDisks = kind === "removal" ? "all" : "running",
 ): Promise<void> {
   try {
     const isDown = kind === "failure" || !host.live;
@@ -78,12 +87,12 @@ async function fetchRemovalImpact(
   { ref, uuid, live }: HostView,
   disks: LocalDisks,
 ): Promise<RemovalImpact | undefined> {
-  const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
+  const machines = (await call("pool.get_machines", pool.value!.ref)) as Pool["machines"];
   const machine = lookUp(machines, uuid);
   if (!machine) return undefined;
-  if (live && (await call<boolean>("pool.get_ha_enabled", pool.value!.ref)))
+  if (live && (await call("pool.get_ha_enabled", pool.value!.ref)))
     machine.needed ||= await fetchHaBlocker(ref, disks);
-  const masters = await call<Record<string, Master>>("pool.get_masters");
+  const masters = (await call("pool.get_masters")) as Record<string, Master>;
   const isMaster = (entry?: Master) =>
     entry !== undefined && (entry.log_store_state !== "none" || entry.state !== "unreachable");
   if (!isMaster(lookUp(masters, machine.name))) return { needed: machine.needed, warning: "" };
@@ -126,14 +135,15 @@ const NO_LOCAL_DISKS: LocalDisks = {
 async function fetchLocalDisks(
   kind: Plan["kind"],
   { ref, live }: HostView,
-  moveDisks: string,
+  moveDisks: MoveDisks,
 ): Promise<LocalDisks> {
-  const disks = { ...NO_LOCAL_DISKS, parameter: [moveDisks] };
+  const disks: LocalDisks = { ...NO_LOCAL_DISKS, parameter: [moveDisks] };
   try {
     if (live && (kind === "removal" || kind === "evacuate"))
-      disks.hasOthers = (await call<unknown[]>("host.preview_removal", ref, "running")).length > 0;
-    if (kind === "removal") disks.losses = await call("host.preview_removal", ref, moveDisks);
-    disks.copies = await call("host.preview_evacuation", ref, moveDisks);
+      disks.hasOthers = (await call("host.preview_removal", ref, "running")).length > 0;
+    if (kind === "removal")
+      disks.losses = (await call("host.preview_removal", ref, moveDisks)) as Loss[];
+    disks.copies = (await call("host.preview_evacuation", ref, moveDisks)) as Copy[];
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
     if (error.code === "MESSAGE_METHOD_UNKNOWN" && kind !== "removal") return NO_LOCAL_DISKS;
@@ -205,9 +215,10 @@ const RESTART_PROBLEMS: Record<string, string> = {
 /** Return where each VM of a host would restart if the host failed, or why it would not. */
 async function fetchFailoverPlan(host: HostView): Promise<Placements> {
   const vms = host.vms.map((vm) => vm.ref);
-  const result = await call<
-    Record<Ref, { host?: Ref; reason?: string; error_code?: string; awaits_confirmation?: string }>
-  >("pool.ha_compute_vm_failover_plan", [host.ref], vms);
+  const result = (await call("pool.ha_compute_vm_failover_plan", [host.ref], vms)) as Record<
+    Ref,
+    { host?: Ref; reason?: string; error_code?: string; awaits_confirmation?: string }
+  >;
   return new Map(
     Object.entries(result).map(([vm, { host, reason, error_code, awaits_confirmation }]) => {
       const problem =
@@ -228,13 +239,9 @@ async function fetchFailoverPlan(host: HostView): Promise<Placements> {
 /** Return where an evacuation would migrate each VM of a host, or why the VM cannot be migrated. */
 export async function fetchEvacuationPlan(
   host: HostView,
-  ...moveDisks: string[]
+  ...moveDisks: [MoveDisks?]
 ): Promise<Placements> {
-  const result = await call<Record<Ref, string[]>>(
-    "host.retrieve_wlb_evacuate_recommendations",
-    host.ref,
-    ...moveDisks,
-  );
+  const result = await call("host.retrieve_wlb_evacuate_recommendations", host.ref, ...moveDisks);
   return new Map(
     Object.entries(result).map(([vm, [code = "", ...parameters]]) => {
       const destination =

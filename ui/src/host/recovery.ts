@@ -35,9 +35,9 @@ export async function confirmHypervisorRestart({ ref, name_label: name }: HostVi
 export async function confirmFence({ ref, name_label: name }: HostView): Promise<void> {
   const title = `Fence ${name}`;
   // If the pool does not respond, the fencing fails too, and the dialog shows that error.
-  const quorum = await call<{ warning: string }>("pool.ha_compute_quorum_loss", 0, [ref]).catch(
-    () => ({ warning: "" }),
-  );
+  const quorum = await (
+    call("pool.ha_compute_quorum_loss", 0, [ref]) as Promise<{ warning: string }>
+  ).catch(() => ({ warning: "" }));
   const detail =
     "Fence the host only if restarting libvirtd has not helped. The fencing cannot be withdrawn. " +
     "Without a fence device, the host stops its protected VMs after the HA timeout. A fence " +

@@ -126,7 +126,7 @@ async function removeHost(host: HostView, disks: LocalDisks): Promise<void> {
   else if (!(await confirmDeclareDead(host, `Declare ${host.name_label} permanently dead`))) return;
   // A guest may have stopped before it was copied, or a disk may have been created since the preview.
   const shown = idsOf(disks.losses);
-  const losses = await call<Loss[]>("host.preview_removal", host.ref, "none", shown);
+  const losses = (await call("host.preview_removal", host.ref, "none", shown)) as Loss[];
   const title = `Remove ${host.name_label} with further losses`;
   const detail = <Losses losses={losses} />;
   const dialog = { title, detail, confirmLabel: "Remove", isDestructive: true };

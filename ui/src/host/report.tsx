@@ -6,7 +6,7 @@ import type { ComponentChildren } from "preact";
 import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
-import { ApiError, call } from "../api/xenapi";
+import { ApiError } from "../api/xenapi";
 import { Icon } from "../icon";
 import type { HostView } from "../model/view";
 import { TextWithCode } from "../text-with-code";
@@ -22,9 +22,9 @@ export function whyNoReports(host: HostView): string {
 interface Props<Result> {
   title: string;
   host: HostView;
-  method: string;
-  /** The method's parameters after the host. */
-  parameters?: string[];
+  fetch: () => Promise<Result>;
+  /** The value on which the result depends, apart from the host. */
+  input?: string;
   controls?: ComponentChildren;
   children: (result: Result) => ComponentChildren;
 }
@@ -33,16 +33,16 @@ interface Props<Result> {
 export function HostReport<Result>({
   title,
   host,
-  method,
-  parameters = [],
+  fetch,
+  input,
   controls,
   children,
 }: Props<Result>) {
   const attempt = useSignal(0);
-  const key = [host.ref, attempt.value, ...parameters].join(" ");
+  const key = [host.ref, attempt.value, input].join(" ");
   const response = useQuery<{ key: string; result?: Result; problem?: string }>(
     () =>
-      call<Result>(method, host.ref, ...parameters).then(
+      fetch().then(
         (result) => ({ key, result }),
         (error) => ({ key, problem: describe(error) }),
       ),

@@ -1,5 +1,6 @@
 // The plan that is previewed. It is separate from its computation, which is not part of the initial download.
 
+import type { Enums } from "../api/records";
 import { signal } from "@preact/signals";
 import type { Ref, Vm } from "../api/records";
 
@@ -12,26 +13,28 @@ export interface RemovalImpact {
 }
 
 /** An entry of host.preview_removal, SR.preview_forget or VM.preview_revert. */
-export interface Loss {
+export type Loss = {
   id: string;
   text: string;
-}
+};
 
 /** Return the parameter `confirmed` of the call whose losses the user has seen. */
 export const idsOf = (losses: Loss[]): string[] => losses.map(({ id }) => id);
 
+export type MoveDisks = Enums["moved_disks"];
+
 /** An entry of host.preview_evacuation. Only a copy has a `host`, and a `size` in bytes. */
-export interface Copy {
+export type Copy = {
   action: "copy" | "eject";
   text: string;
   host: Ref;
   size: string;
-}
+};
 
 /** The effects of an evacuation or a removal on the host's local disks. */
 export interface LocalDisks {
   /** The parameter `move_disks` for the call. It is empty if the leader cannot move disks. */
-  parameter: string[];
+  parameter: [] | [MoveDisks];
   copies: Copy[];
   losses: Loss[];
   /** Whether the host's local storage holds more than the disks of its running VMs. */

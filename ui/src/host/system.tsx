@@ -1,5 +1,6 @@
 // The System tab of a host: the findings of `vmpool doctor`, package updates, hardware and software versions.
 
+import { call } from "../api/xenapi";
 import { records } from "../api/live";
 import { PropertyList } from "../panel";
 import { formatBytes, linkTo, type HostView, srName } from "../model/view";
@@ -7,12 +8,12 @@ import { TextWithCode } from "../text-with-code";
 import { HostReport, whyNoReports } from "./report";
 import { type PackageStatus, Updates } from "./updates";
 
-interface Finding {
+type Finding = {
   level: "ok" | "warning" | "error";
   text: string;
   /** How to fix the problem. Absent if no action is needed. */
   advice?: string;
-}
+};
 
 export function SystemTab({ host }: { host: HostView }) {
   const nics = [...records.pif.value.values()].filter(
@@ -52,10 +53,18 @@ export function SystemTab({ host }: { host: HostView }) {
         <p class="detail">Diagnostics and updates are not shown. {obstacle}</p>
       ) : (
         <>
-          <HostReport<Finding[]> title="Diagnostics" host={host} method="host.get_findings">
+          <HostReport
+            title="Diagnostics"
+            host={host}
+            fetch={() => call("host.get_findings", host.ref) as Promise<Finding[]>}
+          >
             {(findings) => <Findings findings={findings} />}
           </HostReport>
-          <HostReport<PackageStatus> title="Updates" host={host} method="host.get_package_status">
+          <HostReport
+            title="Updates"
+            host={host}
+            fetch={() => call("host.get_package_status", host.ref) as Promise<PackageStatus>}
+          >
             {(status) => <Updates status={status} />}
           </HostReport>
         </>

@@ -10,10 +10,10 @@ import { lookUp } from "../untrusted";
 const POLL_INTERVAL_MS = 1_000;
 
 /** `state` is "unresponsive" or "recovering". `text` also has the countdown to a failover, and is only displayed. */
-interface HostStatus {
+type HostStatus = {
   state: string;
   text: string;
-}
+};
 
 const statuses = signal<Record<Ref, HostStatus>>({});
 const hasUnresponsiveHost = computed(() =>
@@ -26,9 +26,9 @@ effect(() => {
   let timer: ReturnType<typeof setTimeout> | undefined;
   async function poll() {
     // Without a response the countdown is unknown, and is not shown.
-    const result = await call<Record<Ref, HostStatus>>("host.get_unresponsive_hosts").catch(
-      () => ({}),
-    );
+    const result = await (
+      call("host.get_unresponsive_hosts") as Promise<Record<Ref, HostStatus>>
+    ).catch(() => ({}));
     if (!isActive) return;
     statuses.value = result;
     timer = setTimeout(poll, POLL_INTERVAL_MS);

@@ -75,7 +75,7 @@ async function fetchFreeMemory(): Promise<void> {
   if (++memoryRequests > 1) return;
   while (memoryRequests > 0) {
     const served = memoryRequests;
-    const free = await call<Record<string, number>>("pool.get_free_memory").catch(() => ({}));
+    const free = await call("pool.get_free_memory").catch(() => ({}));
     if (JSON.stringify(free) !== JSON.stringify(freeMemory.peek())) freeMemory.value = free;
     await sleep(RETRY_DELAY_MS);
     memoryRequests -= served;

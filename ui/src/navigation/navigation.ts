@@ -4,14 +4,14 @@ import { computed, signal } from "@preact/signals";
 import type { IconName } from "../icon";
 import { route, type ViewName } from "../model/view";
 
-interface Entry {
+type Entry = {
   view: ViewName;
   label: string;
   icon: IconName;
   /** The view's page of the documentation. */
   docs: string;
   startsGroup?: string;
-}
+};
 
 export const NAVIGATION: Entry[] = [
   {

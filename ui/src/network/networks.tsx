@@ -223,7 +223,7 @@ function RetryButtons({ network, pifs }: { network: Network; pifs: Pif[] }) {
 
 /** Reject if a network has interfaces. The pool is asked, because those of snapshots may not have been loaded. */
 async function assertUnused(network: Network): Promise<void> {
-  const vifs = await call<Ref[]>("network.get_VIFs", network.ref);
+  const vifs = await call("network.get_VIFs", network.ref);
   if (vifs.length > 0) throw new ApiError("NETWORK_CONTAINS_VIF", vifs);
 }
 

@@ -13,7 +13,7 @@ export function useFaultTolerance(): FaultTolerance | undefined {
   const record = pool.value;
   const found = useQuery(
     // An outdated statement is worse than none.
-    () => call<FaultTolerance>("pool.get_fault_tolerance").catch(() => undefined),
+    () => (call("pool.get_fault_tolerance") as Promise<FaultTolerance>).catch(() => undefined),
     [
       record?.ha_enabled,
       record?.ha_paused_until,

@@ -168,7 +168,7 @@ function HaActions({
 function QuorumWarning({ failures }: { failures: number }) {
   const live = hosts.value.filter((host) => host.live).length;
   const impact = useQuery(
-    () => call<{ warning: string }>("pool.ha_compute_quorum_loss", failures, []),
+    () => call("pool.ha_compute_quorum_loss", failures, []) as Promise<{ warning: string }>,
     [failures, live],
     QUORUM_POLL_INTERVAL_MS,
   );

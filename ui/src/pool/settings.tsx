@@ -32,7 +32,11 @@ const MASTER_STATE_LABELS: Record<string, string> = { leads: "leader", follows: 
 
 export function PoolSettings() {
   const masters =
-    useQuery(() => call<Record<string, Master>>("pool.get_masters"), [], POLL_INTERVAL_MS) ?? {};
+    useQuery(
+      () => call("pool.get_masters") as Promise<Record<string, Master>>,
+      [],
+      POLL_INTERVAL_MS,
+    ) ?? {};
   const tolerance = useFaultTolerance();
   useEffect(watchDetails, []);
   return (

@@ -49,7 +49,7 @@ export function Shutdown() {
 }
 
 async function fetchTiebreakers(): Promise<Tiebreakers> {
-  const machines = await call<Pool["machines"]>("pool.get_machines", pool.value!.ref);
+  const machines = (await call("pool.get_machines", pool.value!.ref)) as Pool["machines"];
   return new Map(
     Object.entries(machines)
       .filter(([uuid]) => !hosts.value.some((host) => host.uuid === uuid))
@@ -61,7 +61,7 @@ async function fetchTiebreakers(): Promise<Tiebreakers> {
 async function requestTiebreakerShutdown(): Promise<string[]> {
   await call("pool.shutdown_machines");
   for (const deadline = Date.now() + CONFIRMATION_TIMEOUT_MS; ; await sleep(POLL_INTERVAL_MS)) {
-    const pending = Object.keys(await call<object>("pool.get_machine_shutdowns", pool.value!.ref));
+    const pending = Object.keys(await call("pool.get_machine_shutdowns", pool.value!.ref));
     if (pending.length === 0 || Date.now() > deadline) return pending;
   }
 }

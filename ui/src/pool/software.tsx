@@ -181,7 +181,7 @@ function UpdateProgress({
 }: {
   update: Record<string, string>;
 }) {
-  const set = (value: object) =>
+  const set = (value: Record<string, string>) =>
     reportFailure("Update the pool", call("pool.set_software_update", pool.value!.ref, value));
   return (
     <>

@@ -3,7 +3,6 @@
 
 import { Form } from "../form";
 import { pastRecords, records } from "../api/live";
-import type { Ref } from "../api/records";
 import { role } from "../api/role";
 import { reportFailure } from "../api/tasks";
 import { call, originOf } from "../api/xenapi";
@@ -42,8 +41,8 @@ interface Invitation {
  * none. The token is valid for ACCOUNT_VALIDITY_DAYS.
  */
 async function invite(own: string, other: string, hours: number): Promise<void> {
-  const masters = await call<Record<string, { address: string }>>("pool.get_masters");
-  const [replicator] = await call<Ref[]>("role.get_by_name_label", "replicator");
+  const masters = (await call("pool.get_masters")) as Record<string, { address: string }>;
+  const [replicator] = await call("role.get_by_name_label", "replicator");
   const account = {
     server: Object.values(masters)
       .map(({ address }) => originOf(address))
@@ -57,7 +56,7 @@ async function invite(own: string, other: string, hours: number): Promise<void> 
       hours ? String(hours) : "",
     ),
     known_as: other,
-    authority: await call<string>("pool.get_ca_certificates"),
+    authority: await call("pool.get_ca_certificates"),
   };
   const invitation: Invitation = { name: own, account };
   const detail =

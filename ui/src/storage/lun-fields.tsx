@@ -10,12 +10,12 @@ import { formatBytes, hosts } from "../model/view";
 import { Notice } from "../severity";
 
 /** A result of SR.probe_ext. It is complete if it names a LUN, and otherwise names an iSCSI target. */
-export interface ProbeResult {
+export type ProbeResult = {
   configuration: Record<string, string>;
   complete: boolean;
   sr?: { uuid: string };
   extra_info: Record<string, string>;
-}
+};
 
 interface Props {
   type: string;
@@ -62,9 +62,9 @@ export function LunFields({ type, isIscsi, host, onPick }: Props) {
     clear({ keepsTargets: "targetIQN" in config });
     const current = searches.value;
     isBusy.value = true;
-    const results = await call<ProbeResult[]>("SR.probe_ext", host, config, type, {}).catch(
-      errorMessage,
-    );
+    const results = await (
+      call("SR.probe_ext", host, config, type, {}) as Promise<ProbeResult[]>
+    ).catch(errorMessage);
     if (current !== searches.value) return;
     isBusy.value = false;
     if (typeof results === "string") error.value = results;

@@ -187,7 +187,9 @@ async function preferAsDefault(sr: Ref): Promise<void> {
 
 /** Return the probe result for a location. If the probe fails or the type has none, SR.create reports any error. */
 async function probe({ type, config }: Location, host: Ref): Promise<ProbeResult | undefined> {
-  return (await call<ProbeResult[]>("SR.probe_ext", host, config, type, {}).catch(() => []))[0];
+  return (
+    await (call("SR.probe_ext", host, config, type, {}) as Promise<ProbeResult[]>).catch(() => [])
+  )[0];
 }
 
 /** Introduce an SR, connect the hosts, and scan it. If the first host cannot connect, the SR is forgotten again. */
@@ -203,7 +205,7 @@ async function reattach(
   try {
     for (const host of targetHosts)
       pbds.push(await runTask("PBD.create", { host, SR: sr, device_config: config }));
-    await runTask("PBD.plug", pbds[0]);
+    await runTask("PBD.plug", pbds[0]!);
   } catch (error) {
     await runTask("SR.forget", sr);
     throw error;

@@ -1,7 +1,7 @@
 // The storage panel: the disks, usage and actions of one SR.
 
 import { hasDetails, records } from "../api/live";
-import type { Pbd, Ref, Sr } from "../api/records";
+import type { Ref, Sr } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportFailure, reportError, runAndReport, callAndReport, runTask } from "../api/tasks";
 import { call, callAt } from "../api/xenapi";
@@ -103,7 +103,7 @@ export function srActions(sr: Sr): ObjectAction[] {
         label: "Set as default",
         icon: "check",
         run: () =>
-          callAndReport(`Set ${name} as default`, "pool.set_default_SR", pool.value?.ref, sr.ref),
+          callAndReport(`Set ${name} as default`, "pool.set_default_SR", pool.value!.ref, sr.ref),
       },
     { label: "Rename", icon: "edit", run: () => rename("SR", sr) },
     canRelocate(sr) && {
@@ -143,7 +143,7 @@ function disconnectedHosts(sr: Sr) {
 async function connect(sr: Sr, host: Ref): Promise<void> {
   const pbds = pbdsOf(sr.ref);
   const existingPbd = pbds.find((pbd) => pbd.host === host)?.ref;
-  const fetchConfig = async () => (await call<Pbd>("PBD.get_record", pbds[0]!.ref)).device_config;
+  const fetchConfig = async () => (await call("PBD.get_record", pbds[0]!.ref)).device_config;
   await runTask(
     "PBD.plug",
     existingPbd ??
@@ -174,7 +174,7 @@ async function forget(sr: Sr): Promise<void> {
       isNotice: true,
     }));
   }
-  const losses = await call<Loss[]>("SR.preview_forget", sr.ref);
+  const losses = (await call("SR.preview_forget", sr.ref)) as Loss[];
   if (
     !(await showDialog({
       title: `Disconnect ${srName(sr)}`,
@@ -287,7 +287,7 @@ const Share = ({ bytes, of }: { bytes: number; of: Sr }) => (
 function Usage({ sr }: { sr: Sr }) {
   const reason = permissionError("SR.get_usage");
   const usageAt = async (moment: string) =>
-    reason ? undefined : callAt<UsageEntry[]>(moment, "SR.get_usage", sr.ref);
+    reason ? undefined : (callAt(moment, "SR.get_usage", sr.ref) as Promise<UsageEntry[]>);
   const used = useQuery(
     () => usageAt("").catch((error) => void reportError(`Load usage of ${srName(sr)}`, error)),
     [sr.physical_utilisation],

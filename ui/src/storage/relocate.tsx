@@ -24,7 +24,7 @@ function addressOf({ target, hosts, server, serverpath, location }: Pbd["device_
 
 /** Ask for the new location, and relocate the SR. The pool decides whether that is safe. */
 export async function relocate(sr: Sr): Promise<void> {
-  const old = (await call<Pbd>("PBD.get_record", pbdsOf(sr.ref)[0]!.ref)).device_config;
+  const old = (await call("PBD.get_record", pbdsOf(sr.ref)[0]!.ref)).device_config;
   const { key, label, value } = addressOf(old);
   const secretKey = old.chapuser ? "chappassword" : old.user ? "key" : "";
   const secret = createRef<HTMLInputElement>();

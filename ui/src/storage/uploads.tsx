@@ -52,7 +52,7 @@ async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
 /** Return the pool's notes on imported VMs by reference, such as the networks that it has created. */
 async function fetchImportNotes(): Promise<Map<Ref, { body: string }>> {
   const query = `field "name" = "${VM_IMPORTED}"`;
-  const notes = await call<Record<Ref, { body: string }>>("message.get_all_records_where", query);
+  const notes = await call("message.get_all_records_where", query);
   return new Map(Object.entries(notes));
 }
 

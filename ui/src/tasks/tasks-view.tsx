@@ -215,7 +215,7 @@ const JOB_COLUMNS: Column<Job>[] = [
 ];
 
 function JobQueue() {
-  const jobs = useQuery(() => call<Job[]>("task.get_jobs"), [], POLL_INTERVAL_MS);
+  const jobs = useQuery(() => call("task.get_jobs") as Promise<Job[]>, [], POLL_INTERVAL_MS);
   if (pastRecords.value) return <p>The job queue is not available in the history.</p>;
   if (!isPermitted("task.get_jobs")) return <p>{permissionError("task.get_jobs")}</p>;
   const empty = (

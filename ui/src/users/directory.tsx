@@ -1,5 +1,6 @@
 // The card for the pool's LDAP directory or Active Directory.
 
+import type { Records } from "../api/records";
 import { useSignal } from "@preact/signals";
 import type { ComponentChildren } from "preact";
 import { pastRecords } from "../api/live";
@@ -16,11 +17,10 @@ import { hosts, pool } from "../model/view";
 import { lookUp } from "../untrusted";
 
 /** The directory settings, which every host record has. They contain neither the password nor the CA certificate. */
-interface Settings {
-  external_auth_type: string;
-  external_auth_service_name: string;
-  external_auth_configuration: Record<string, string>;
-}
+type Settings = Pick<
+  Records["host"],
+  "external_auth_type" | "external_auth_service_name" | "external_auth_configuration"
+>;
 
 const TYPES = { LDAP: "LDAP", AD: "Active Directory" };
 const ADVANCED_FIELDS = {
@@ -33,11 +33,8 @@ const ADVANCED_FIELDS = {
 
 export function Directory() {
   const changeCount = useSignal(0);
-  const host = hosts.value[0]?.ref;
-  const settings = useQuery(
-    () => call<Settings>("host.get_record", host),
-    [host, changeCount.value],
-  );
+  const host = hosts.value[0]?.ref ?? "";
+  const settings = useQuery(() => call("host.get_record", host), [host, changeCount.value]);
   if (!settings || pastRecords.value) return null;
   const {
     external_auth_type: type,
@@ -122,7 +119,7 @@ function DirectoryForm({
   const config = type.value === saved.external_auth_type ? saved.external_auth_configuration : {};
 
   function submit(values: FormValues) {
-    const { domain = "", ...entered } = Object.fromEntries(values);
+    const { domain = "", ...entered } = Object.fromEntries(values) as Record<string, string>;
     return runAction(
       call("pool.enable_external_auth", pool.value!.ref, entered, domain, type.value).then(onSaved),
     );

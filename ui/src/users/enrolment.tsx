@@ -31,16 +31,16 @@ export function EnrolSteps({
 
   async function begin(values: FormValues) {
     secret.value = await prompt.attempt(
-      callInSession<Secret>(
+      callInSession(
         sessionRef,
         "session.begin_totp_enrolment",
         withCode(values, "password"),
-      ),
+      ) as Promise<Secret>,
     );
   }
 
   async function confirm(values: FormValues) {
-    codes.value = await callInSession<string[]>(
+    codes.value = await callInSession(
       sessionRef,
       "session.confirm_totp_enrolment",
       values.text("confirmation").replace(/\s/g, ""),
@@ -142,10 +142,10 @@ export function EnrolSteps({
   );
 }
 
-export interface Secret {
+export type Secret = {
   secret: string;
   qr_code: string;
-}
+};
 
 export function EnrolDialog() {
   const dialog = useRef<HTMLDialogElement>(null);

@@ -56,11 +56,11 @@ export function LoginDialog() {
       if (error instanceof EnrolmentRequired) {
         enrolment.value = {
           ref: error.ref,
-          secret: await callInSession<Secret>(
+          secret: (await callInSession(
             error.ref,
             "session.begin_totp_enrolment",
             values.text("password"),
-          ),
+          )) as Secret,
         };
         return;
       }

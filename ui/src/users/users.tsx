@@ -63,7 +63,7 @@ export function UsersView() {
   const roles = useSignal<Roles>({});
   useEffect(() => {
     const lookups = Object.keys(ROLES).map(
-      async (name) => [name, (await call<Ref[]>("role.get_by_name_label", name))[0]!] as const,
+      async (name) => [name, (await call("role.get_by_name_label", name))[0]!] as const,
     );
     reportFailure(
       "Load roles",
@@ -112,7 +112,7 @@ export function UsersView() {
 /** Return whether the user is a local account. The pool stores no other passwords. */
 function useHasPoolPassword(): boolean | undefined {
   const ref = session.value;
-  const subject = useQuery(() => callInSession<Ref>(ref, "session.get_subject", ref), [ref]);
+  const subject = useQuery(() => callInSession(ref, "session.get_subject", ref), [ref]);
   return subject === NULL_REF ? false : records.subject.value.get(subject ?? "")?.has_password;
 }
 
@@ -395,7 +395,7 @@ export function issueToken(
   replicaKeepHours = "",
 ): Promise<string> {
   const expiry = new Date(Date.now() + days * DAY_MS).toISOString().replace(/-|\.\d+/g, "");
-  return call<string>("subject.create_token", name, role, expiry, scope, replicaKeepHours);
+  return call("subject.create_token", name, role, expiry, scope, replicaKeepHours);
 }
 
 async function createToken(name: string, role: Ref, days: number, scope: string[]): Promise<void> {

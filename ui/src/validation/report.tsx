@@ -66,7 +66,7 @@ export function LastReport() {
   const summary = JSON.stringify(pool.value?.last_validation);
   const response = useQuery<{ json?: string; error?: string }>(
     () =>
-      call<string>("pool.get_validation").then(
+      call("pool.get_validation").then(
         (json) => ({ json }),
         (error) => ({ error: errorMessage(error) }),
       ),

@@ -57,9 +57,9 @@ export function Groups() {
 export function AddGroup() {
   function submit(values: FormValues, close: () => void) {
     const record = {
-      name_label: values.get("name"),
+      name_label: values.text("name"),
       name_description: "",
-      placement: values.get("placement"),
+      placement: values.text("placement") as VmGroup["placement"],
     };
     return reportFailure(
       `Add group ${record.name_label}`,

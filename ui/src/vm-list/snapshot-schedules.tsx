@@ -107,7 +107,7 @@ function Actions({ vmss }: { vmss: Vmss }) {
       }))
     )
       return;
-    for (const vm of await call<string[]>("VMSS.get_VMs", vmss.ref))
+    for (const vm of await call("VMSS.get_VMs", vmss.ref))
       await call("VM.set_snapshot_schedule", vm, NULL_REF);
     await runTask("VMSS.destroy", vmss.ref);
   }
@@ -144,7 +144,7 @@ function Actions({ vmss }: { vmss: Vmss }) {
  * if all seven days are checked, and otherwise weekly.
  */
 function recordOf(form: FormData) {
-  const [hour, min] = String(form.get("time")).split(":");
+  const [hour = "", min = ""] = String(form.get("time")).split(":");
   const days = form.getAll("day");
   const frequency = form.has("hourly")
     ? "hourly"
@@ -153,15 +153,17 @@ function recordOf(form: FormData) {
       : "weekly";
   return {
     time_zone: String(form.get("time_zone")),
-    name_label: form.get("name"),
+    name_label: String(form.get("name")),
     retained_snapshots: Number(form.get("keep")),
     type: form.has("memory") ? "checkpoint" : "snapshot",
     frequency,
-    schedule: { hourly: { min }, daily: { hour, min }, weekly: { hour, min, days: days.join() } }[
-      frequency
-    ],
+    schedule: {
+      ...(frequency !== "hourly" && { hour }),
+      min,
+      ...(frequency === "weekly" && { days: days.join() }),
+    },
     enabled: form.has("enabled"),
-  };
+  } satisfies Partial<Vmss>;
 }
 
 /**
@@ -197,18 +199,16 @@ function ScheduleForm({
       Object.entries(record.schedule!).every(([key, value]) =>
         matchesSavedValue(value, lookUp(original.schedule, key)),
       );
-    const edited = Object.entries(record).filter(([field, value]) =>
-      field === "schedule" ? !isTimeUnchanged : String(value) !== String(lookUp(original, field)),
-    );
-    const isRetentionChanged = edited.some(([field]) => field === "retained_snapshots");
+    const isRetentionChanged = record.retained_snapshots !== original.retained_snapshots;
     if (
       isRetentionChanged &&
       !(await confirmEdit("VMSS.set_retained_snapshots", original.ref, record.retained_snapshots))
     )
       return;
     const changes = new Changes();
-    for (const [field, value] of edited)
-      changes.set("VMSS", original.ref, field, lookUp(original, field), value);
+    for (const field of Object.keys(record) as (keyof typeof record)[])
+      if (field !== "schedule" || !isTimeUnchanged)
+        changes.set("VMSS", original.ref, field, original[field], record[field]);
     await changes.send();
     close();
   }

@@ -1,9 +1,10 @@
 // VM power actions. Each action runs as a task, so the web UI does not need to wait for it.
 
+import type { ObjectCall, Permission } from "../api/methods";
 import { pastRecords } from "../api/live";
 import { permissionError } from "../api/role";
-import { isFullyLoaded, type PowerState, type Vm } from "../api/records";
-import { reportFailure, runAndReport } from "../api/tasks";
+import { isFullyLoaded, type Enums, type PowerState, type Vm } from "../api/records";
+import { reportFailure, runTaskOn } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { activityOf, type HostView } from "../model/view";
 import type { IconName } from "../icon";
@@ -12,20 +13,20 @@ import { lookUp } from "../untrusted";
 
 const loadMigration = registerPreload(() => import("./migration"));
 
-export interface Action {
+type Operation = Enums["vm_operations"];
+
+export type Action = ObjectCall & {
   label: string;
   icon: IconName;
   /** The operation's name in XenAPI's allowed_operations. */
-  operation: string;
-  method: string;
-  parameters: unknown[];
+  operation: OfferedOperation;
   /** The power states in which the action is offered. */
   states: PowerState[];
   /** The effect on the guest's users. An action that has one requires confirmation. */
   disruption?: string;
   /** Whether the guest loses unsaved data. */
   isDestructive?: boolean;
-}
+};
 
 export const START_ACTIONS: Action[] = [
   {
@@ -97,7 +98,7 @@ export async function performAction(vm: Vm, action: Action): Promise<void> {
     );
   if (detail && !(await showDialog({ title, detail, confirmLabel: action.label, isDestructive })))
     return;
-  await runAndReport(title, action.method, vm.ref, ...action.parameters);
+  await reportFailure(title, runTaskOn(vm.ref, action));
 }
 
 /**
@@ -144,27 +145,32 @@ export function shutdownActionFor(vm: Vm): Action | undefined {
   return appliesTo(vm, action) && !whyUnavailable(vm, action.operation) ? action : undefined;
 }
 
-/** Return the API method of an operation. Most methods have the operation's name. */
-const methodFor = (operation: string) =>
-  lookUp(
-    {
-      changing_static_range: "VM.set_memory",
-      changing_VCPUs_live: "VM.set_VCPUs_number_live",
-      migrate_send: "VM.pool_migrate",
-      export: "http/get_export",
-      make_into_template: "VM.set_is_a_template",
-    },
-    operation,
-  ) ?? `VM.${operation}`;
+/** The permissions of the operations whose methods have other names. */
+const PERMISSIONS = {
+  changing_static_range: "VM.set_memory",
+  changing_VCPUs_live: "VM.set_VCPUs_number_live",
+  migrate_send: "VM.pool_migrate",
+  export: "http/get_export",
+  make_into_template: "VM.set_is_a_template",
+} as const satisfies Partial<Record<Operation, Permission>>;
+type NamedLikeMethod<O = Operation> = O extends Operation
+  ? `VM.${O}` extends Permission
+    ? O
+    : never
+  : never;
+export type OfferedOperation = NamedLikeMethod | keyof typeof PERMISSIONS;
+
+export const permissionFor = (operation: OfferedOperation): Permission =>
+  lookUp(PERMISSIONS, operation) ?? `VM.${operation as NamedLikeMethod}`;
 
 /**
  * Return why an operation is not possible now: the history is shown, the user's role forbids it, it
  * is blocked, the VM is busy, or its power state is wrong. Returns "" if it is possible, or if it
  * is permitted and the VM's allowed operations have not been loaded yet.
  */
-export function whyUnavailable(vm: Vm, operation: string): string {
+export function whyUnavailable(vm: Vm, operation: OfferedOperation): string {
   if (pastRecords.value) return "The history is read-only.";
-  const denial = permissionError(methodFor(operation));
+  const denial = permissionError(permissionFor(operation));
   if (denial) return denial;
   if (!isFullyLoaded(vm) || vm.allowed_operations.includes(operation)) return "";
   if (lookUp(vm.blocked_operations, operation))

@@ -5,14 +5,20 @@ import { errorMessage } from "../api/errors";
 import { pastRecords } from "../api/live";
 import { isPermitted } from "../api/role";
 import type { Ref, Vm } from "../api/records";
-import { runTask, guardUnload } from "../api/tasks";
+import { runTask, runTaskOn, guardUnload } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList, Select, type Option } from "../form";
 import { protectVm } from "./changes";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { compareNames, formatCount, pluralize, hosts, formatNames } from "../model/view";
-import { COMMON_ACTIONS, START_ACTIONS, type Action } from "./actions";
+import {
+  COMMON_ACTIONS,
+  START_ACTIONS,
+  permissionFor,
+  type OfferedOperation,
+  type Action,
+} from "./actions";
 import { FORCED_ACTIONS, MENU_ACTIONS } from "./menu-actions";
 import { DeletedObjects, uninstalledObjects, uninstallVm, type DisksByVm } from "./deletion";
 import { confirmMigrations, runMigration } from "./migration";
@@ -92,7 +98,7 @@ async function performBulkAction(action: Action, vms: Vm[]): Promise<void> {
     }))
   )
     return;
-  await runBulk(action.label, vms, (vm) => runTask(action.method, vm.ref, ...action.parameters));
+  await runBulk(action.label, vms, (vm) => runTaskOn(vm.ref, action));
 }
 
 /** The text that was typed for each bulk action that has failed for some VMs. The next attempt starts with it. */
@@ -199,8 +205,8 @@ export function BulkActions({ listed }: { listed: Vm[] }) {
   const vms = listed.filter((vm) => selectedRefs.value.has(vm.ref));
   if (vms.length === 0 && results.value.length === 0) return null;
   const unprotected = vms.filter((vm) => vm.ha_restart_priority !== "restart");
-  const eligibleVms = (operation: string) =>
-    isPermitted(`VM.${operation}`)
+  const eligibleVms = (operation: OfferedOperation) =>
+    isPermitted(permissionFor(operation))
       ? vms.filter((vm) => vm.allowed_operations.includes(operation))
       : [];
   const renderButtons = (actions: Action[]) =>

@@ -1,8 +1,9 @@
 // Creates and modifies VMs, and adds devices to them.
 
+import type { ParametersOf } from "../api/methods";
 import { Changes, changesOf } from "../api/changes";
-import type { Ref, Vm } from "../api/records";
-import { runTask, completeOrUndo, showNotice, waitForTask } from "../api/tasks";
+import type { Records, Ref, Vm } from "../api/records";
+import { runTask, completeOrUndo, showNotice, startTask, waitForTask } from "../api/tasks";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { pool } from "../model/view";
 import { lookUp } from "../untrusted";
@@ -57,8 +58,10 @@ export const createVm = (desired: NewVm, onTask: (task: Ref) => void): Promise<R
  * the task fails. The installation is therefore repeated if a leader change has failed it, at most LEADER_CHANGES_MAX
  * times. `onTask` receives the task of each attempt.
  */
-export const installVm = (parameters: unknown[], onTask?: (task: Ref) => void): Promise<Ref> =>
-  runInstallation("VM.install", parameters, onTask);
+export const installVm = (
+  parameters: ParametersOf<"VM.install">,
+  onTask?: (task: Ref) => void,
+): Promise<Ref> => runInstallation("VM.install", parameters, onTask);
 
 /** Return the template of a catalog image, which the pool downloads to `sr` if necessary. */
 export const downloadImage = (
@@ -68,13 +71,13 @@ export const downloadImage = (
   onTask: (task: Ref) => void,
 ): Promise<Ref> => runInstallation("VM.download_image", [name, sr || NULL_REF, refresh], onTask);
 
-async function runInstallation(
-  method: string,
-  parameters: unknown[],
+async function runInstallation<M extends "VM.install" | "VM.download_image">(
+  method: M,
+  parameters: ParametersOf<M>,
   onTask?: (task: Ref) => void,
 ): Promise<Ref> {
   for (let changes = 0; ; changes++) {
-    const task = await call<Ref>(`Async.${method}`, ...parameters);
+    const task = await startTask(method, ...parameters);
     onTask?.(task);
     try {
       return await waitForTask(task);
@@ -87,7 +90,7 @@ async function runInstallation(
 }
 
 /** Return the parameters of VM.install. */
-function installParameters(desired: NewVm): unknown[] {
+function installParameters(desired: NewVm): ParametersOf<"VM.install"> {
   const record = {
     name_label: desired.name,
     name_description: desired.description,
@@ -211,7 +214,7 @@ const device = {
 };
 
 /** Return the VBD record of a bootable CD drive that contains an ISO. */
-export const cdDriveRecord = (vm: Ref, iso: Ref) => ({
+export const cdDriveRecord = (vm: Ref, iso: Ref): Partial<Records["VBD"]> => ({
   ...device,
   VM: vm,
   VDI: iso,
@@ -225,12 +228,12 @@ export const cdDriveRecord = (vm: Ref, iso: Ref) => ({
  * is hot-plugged if the VM is running. If attaching fails, the disk is destroyed.
  */
 export async function addDisk(vm: Vm, gib: number, sr: Ref): Promise<void> {
-  const [number = ""] = await call<string[]>("VM.get_allowed_VBD_devices", vm.ref);
+  const [number = ""] = await call("VM.get_allowed_VBD_devices", vm.ref);
   const disk = {
     SR: sr,
     name_label: `${vm.name_label} disk ${number}`,
     virtual_size: Math.round(gib * GIB),
-    type: "user",
+    type: "user" as const,
   };
   const vdi = await runTask("VDI.create", {
     ...disk,
@@ -256,15 +259,19 @@ export const attachDisk = (vm: Vm, vdi: Ref): Promise<void> =>
 
 /** Add a network interface to a VM. The pool generates an empty `mac`. */
 export async function addNetwork(vm: Vm, network: Ref, mac: string): Promise<void> {
-  const [slot = "0"] = await call<string[]>("VM.get_allowed_VIF_devices", vm.ref);
+  const [slot = "0"] = await call("VM.get_allowed_VIF_devices", vm.ref);
   await addDevice(vm, "VIF", { VM: vm.ref, network, device: slot, MAC: mac });
 }
 
 /** Create a device, and hot-plug it if the VM runs. One for which the guest has no free slot is kept for the next start. */
-export async function addDevice(vm: Vm, kind: "VBD" | "VIF", record: object): Promise<void> {
+export async function addDevice<K extends "VBD" | "VIF">(
+  vm: Vm,
+  kind: K,
+  record: Partial<Records[K]>,
+): Promise<void> {
   const changes = new Changes();
-  const created = changes.add(`${kind}.create`, record);
-  if (vm.power_state === "Running") changes.add(`${kind}.plug`, created);
+  const created = changes.add<"VBD.create" | "VIF.create">(`${kind}.create`, record);
+  if (vm.power_state === "Running") changes.add<"VBD.plug" | "VIF.plug">(`${kind}.plug`, created);
   await changes.apply().catch((error: unknown) => {
     if (!(error instanceof ApiError && error.code === "VM_PCI_BUS_FULL")) throw error;
     showNotice(

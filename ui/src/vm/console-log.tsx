@@ -7,7 +7,7 @@ import { reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { LogText } from "../log-text";
 
-export const fetchConsoleLog = (vm: string) => call<string>("VM.get_console_log", vm);
+export const fetchConsoleLog = (vm: string) => call("VM.get_console_log", vm);
 
 /** Each request is recorded in the audit log, so the text is not refreshed automatically. */
 export function ConsoleLog({ vm }: { vm: string }) {

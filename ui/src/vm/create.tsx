@@ -35,12 +35,12 @@ const IMAGE_DISK_GIB = 10;
 const IMAGE_PREFIX = "image:";
 
 /** An entry of VM.get_images. `template` is "" until the image has been downloaded. */
-interface CatalogImage {
+type CatalogImage = {
   name: string;
   description: string;
   user: string;
   template: Ref;
-}
+};
 
 export function CreateVm() {
   const dialog = useDialog(() => (isCreating.value = false));
@@ -84,7 +84,7 @@ export function CreateVm() {
   );
   useEffect(watchDetails, []);
   useEffect(() => {
-    call<CatalogImage[]>("VM.get_images").then(
+    (call("VM.get_images") as Promise<CatalogImage[]>).then(
       (entries) => (catalog.value = entries),
       (error) => (catalogError.value = errorMessage(error)),
     );
@@ -149,7 +149,7 @@ export function CreateVm() {
       // The place of the next VM depends on the memory that this one takes.
       if (names.length > 1) await start;
     }
-    const uuid = vm && (await call<string>("VM.get_uuid", vm));
+    const uuid = vm && (await call("VM.get_uuid", vm));
     stopIfCancelled();
     if (uuid) navigate({ vm: uuid, tab: iso ? "console" : "" });
   }
@@ -290,8 +290,8 @@ function firstDiskSize(template: Vm | undefined): number {
 
 /** Return whether the disk of a catalog image is in an SR. The records of a new image may not have arrived yet. */
 async function isStoredIn(template: Ref, sr: Ref): Promise<boolean> {
-  const [vbd] = await call<Ref[]>("VM.get_VBDs", template);
-  return (await call<Ref>("VDI.get_SR", await call<Ref>("VBD.get_VDI", vbd))) === sr;
+  const [vbd] = await call("VM.get_VBDs", template);
+  return (await call("VDI.get_SR", await call("VBD.get_VDI", vbd!))) === sr;
 }
 
 /** A warning if a new VM would get the name of an existing one. */

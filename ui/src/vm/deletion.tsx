@@ -24,7 +24,7 @@ export type DisksByVm = Map<Ref, Ref[]>;
 
 /** Return the objects that `uninstallVm` deletes. */
 export const uninstalledObjects = async (vm: Ref): Promise<DisksByVm> =>
-  new Map(Object.entries(await call<Record<Ref, Ref[]>>("VM.get_uninstalled_objects", vm)));
+  new Map(Object.entries(await call("VM.get_uninstalled_objects", vm)));
 
 /** Ask whether to delete a template or snapshot with the listed objects, and do so. `remark` precedes the list. */
 export async function confirmAndDelete(vm: Ref, title: string, remark = ""): Promise<void> {
@@ -80,7 +80,7 @@ export async function uninstallVm(vm: Ref, confirmed: DisksByVm): Promise<void> 
 
 /** Return an object's name, or undefined if it is gone. A failing getter would be logged as a scoped user's denial. */
 async function fetchName(kind: "task" | "vdi", ref: Ref): Promise<string | undefined> {
-  const { tables } = await call<Result>("event.get_tables", { [kind]: ["name_label"] }, [ref]);
+  const { tables } = (await call("event.get_tables", { [kind]: ["name_label"] }, [ref])) as Result;
   return decodeRecords(tables, kind)[0]?.name_label;
 }
 

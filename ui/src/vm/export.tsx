@@ -1,7 +1,7 @@
 // Exports a VM or one of its disks as a download. A running VM is exported from a temporary snapshot.
 
 import { records } from "../api/live";
-import type { Ref, Vbd, Vm } from "../api/records";
+import type { Ref, Vm } from "../api/records";
 import { reportFailure, runTask, waitForTask } from "../api/tasks";
 import { download } from "../api/transfers";
 import { call } from "../api/xenapi";
@@ -47,7 +47,7 @@ async function runExport(vm: Vm, device: string): Promise<void> {
     : vm.ref;
   try {
     const vdi = device && (await diskOf(ref, device));
-    const task_id = await call<Ref>("task.create", `Export ${vm.name_label}`, "");
+    const task_id = await call("task.create", `Export ${vm.name_label}`, "");
     await (device
       ? download("export_raw_vdi", {
           vdi,
@@ -63,7 +63,7 @@ async function runExport(vm: Vm, device: string): Promise<void> {
 }
 
 async function diskOf(vm: Ref, device: string): Promise<Ref> {
-  const refs = await call<Ref[]>("VM.get_VBDs", vm);
-  const vbds = await Promise.all(refs.map((ref) => call<Vbd>("VBD.get_record", ref)));
+  const refs = await call("VM.get_VBDs", vm);
+  const vbds = await Promise.all(refs.map((ref) => call("VBD.get_record", ref)));
   return vbds.find(({ userdevice }) => userdevice === device)?.VDI ?? "";
 }

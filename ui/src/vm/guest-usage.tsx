@@ -13,9 +13,8 @@ const SIZE_PREFIX = "fs_size_";
 
 /** Return the VM's latest metrics by name. The map is empty if its host does not respond. */
 async function fetchLatest(vm: Vm): Promise<Map<string, number>> {
-  const sources = await call<{ name_label: string; value: number }[]>(
-    "VM.get_data_sources",
-    vm.ref,
+  const sources = await (
+    call("VM.get_data_sources", vm.ref) as Promise<{ name_label: string; value: number }[]>
   ).catch(() => []);
   return new Map(sources.map(({ name_label, value }) => [name_label, value]));
 }

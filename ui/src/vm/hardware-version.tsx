@@ -17,7 +17,7 @@ const POLL_INTERVAL_MS = 60_000;
 export function HardwareVersion({ vm }: { vm: Vm }) {
   const version = vm.platform[KEY] || "1";
   const latest =
-    useQuery(() => call<string>("VM.get_latest_hardware_version"), [], POLL_INTERVAL_MS) ?? version;
+    useQuery(() => call("VM.get_latest_hardware_version"), [], POLL_INTERVAL_MS) ?? version;
   const isUpgradable =
     Number(version) < Number(latest) &&
     vm.power_state === "Halted" &&

@@ -3,7 +3,7 @@
 import { lookUp } from "../untrusted";
 import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
-import type { Ref, Vm } from "../api/records";
+import type { Vm } from "../api/records";
 import { runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
@@ -32,7 +32,7 @@ export function HostReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
     const seconds = (name: string) => Math.round(MINUTE_S * Number(form.get(name)));
     const [host, sr] =
       destination === CURRENT_DESTINATION
-        ? [NULL_REF, await call<Ref>("SR.get_by_uuid", original.sr)]
+        ? [NULL_REF, await call("SR.get_by_uuid", original.sr!)]
         : [destination, NULL_REF];
     const changes = new Changes();
     for (const key of original.state

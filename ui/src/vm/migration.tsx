@@ -22,7 +22,7 @@ const ISO_INSERTED = "ISO_INSERTED";
 errorFormatters.set(ISO_INSERTED, ([isos]) => `Select “Eject ${isos}”, or choose another host.`);
 
 /** An entry in the result of VM.get_migration_plan. */
-interface Step {
+type Step = {
   action: "copy" | "eject";
   VDI: Ref;
   name_label: string;
@@ -30,7 +30,7 @@ interface Step {
   SR_name_label?: string;
   size?: string;
   snapshot?: string;
-}
+};
 
 /** The input of the dialog. Without `sr`, the pool chooses. `ejected` are the ISOs that the user has agreed to eject. */
 interface Choice {
@@ -39,14 +39,14 @@ interface Choice {
   ejected?: Ref[];
 }
 
-const optionsFor = (sr?: Ref) => (sr ? { sr } : { move_disks: "true" });
+const optionsFor = (sr?: Ref): Record<string, string> => (sr ? { sr } : { move_disks: "true" });
 const stepsOf = (plan: Step[], action: Step["action"]) => plan.filter((x) => x.action === action);
 
 export const runMigration = (vm: Vm, { host, sr }: Choice) =>
   runTask("VM.pool_migrate", vm.ref, host, optionsFor(sr));
 
 const fetchPlan = (vm: Vm, { host, sr }: Choice): Promise<Step[]> =>
-  call<Step[]>("VM.get_migration_plan", vm.ref, host, optionsFor(sr));
+  call("VM.get_migration_plan", vm.ref, host, optionsFor(sr)) as Promise<Step[]>;
 
 /** Migrate a VM that was dropped on a host. The dialog opens only if disks would be copied or ejected. */
 export async function migrateTo(vm: Vm, host: Ref): Promise<void> {

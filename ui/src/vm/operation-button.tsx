@@ -8,11 +8,11 @@ import { pastRecords } from "../api/live";
 import type { Vm } from "../api/records";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
-import { whyUnavailable } from "./actions";
+import { whyUnavailable, type OfferedOperation } from "./actions";
 
 interface Props {
   vm: Vm;
-  operation: string;
+  operation: OfferedOperation;
   onClick?: () => void;
   class?: string;
   label?: string;

@@ -2,10 +2,10 @@
 //
 // These fields are not part of the records that the web UI watches, because they are needed for one VM at a time.
 
-import type { Changes } from "../api/changes";
+import type { Changes, KeyPath, Settable } from "../api/changes";
 import type { ComponentChildren } from "preact";
 import { pastRecords } from "../api/live";
-import type { Ref, Vm } from "../api/records";
+import type { Records, Ref, Vm } from "../api/records";
 import { call, callAt, connection } from "../api/xenapi";
 import { Field, Select, type FormValues } from "../form";
 import { hosts, route } from "../model/view";
@@ -13,11 +13,11 @@ import { Badge } from "../severity";
 import { useQuery } from "../use-query";
 import { lookUp } from "../untrusted";
 
-export type VmRecord = Record<string, unknown>;
+export type VmRecord = Records["VM"];
 
 interface VmOption {
   /** The record's field, or FIELD:KEY for an entry of a map. Errors name the option in the same way. */
-  name: string;
+  name: Settable<"VM"> | KeyPath<"VM">;
   label: string;
   /** The labels of the values, beginning with the default. Without choices or a kind, the value is a number. */
   choices?: Record<string, string>;
@@ -184,10 +184,10 @@ export function useVmRecords(vm: Vm): { current: VmRecord; booted?: VmRecord } |
   const fetchRecords = async () => {
     const hasBooted = vm.power_state !== "Halted" && !pastRecords.peek();
     const booted = hasBooted
-      ? call<VmRecord>("VM.get_boot_record", vm.ref).catch(() => undefined)
+      ? call("VM.get_boot_record", vm.ref).catch(() => undefined)
       : undefined;
     return {
-      current: await callAt<VmRecord>(moment, "VM.get_record", vm.ref),
+      current: await callAt(moment, "VM.get_record", vm.ref),
       booted: await booted,
     };
   };
@@ -287,11 +287,17 @@ export function addOptions(changes: Changes, vm: Ref, original: VmRecord, form: 
     const { name } = option;
     const text = form.text(name);
     if (!form.has(name) || text === optionValue(option, original)) continue;
-    const [field, key] = name.split(":") as [string, string?];
-    const shown = lookUp(original, field);
+    const [field, key] = name.split(":") as [Settable<"VM">, string?];
+    const shown = original[field];
     if (key) {
       const value = option.kind === "hosts" ? hostUuids(text) : text;
-      changes.setKey("VM", vm, name, lookUp(shown as Record<string, string>, key), value);
+      changes.setKey(
+        "VM",
+        vm,
+        name as KeyPath<"VM">,
+        lookUp(shown as Record<string, string>, key),
+        value,
+      );
     } else changes.set("VM", vm, field, shown, typeof shown === "boolean" ? text === "true" : text);
   }
 }

@@ -1,9 +1,10 @@
 // The VM panel: status, actions and tabs.
 
+import type { Permission } from "../api/methods";
 import { signal, useSignal } from "@preact/signals";
 import { useLayoutEffect } from "preact/hooks";
 import { hasDetails, pastRecords } from "../api/live";
-import type { Ref, Vm } from "../api/records";
+import type { Vm } from "../api/records";
 import { permissionError } from "../api/role";
 import { reportError, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
@@ -24,6 +25,7 @@ import {
   appliesTo,
   START_ACTIONS,
   moveActionFor,
+  type OfferedOperation,
   type Action,
   whyUnavailable,
   whyNotEditable,
@@ -58,7 +60,7 @@ const POLL_INTERVAL_MS = 5_000;
 
 /** The operation that starts a VM on a chosen host, by power state. */
 const MOVES: Partial<
-  Record<Vm["power_state"], { label: string; verb: string; operation: string }>
+  Record<Vm["power_state"], { label: string; verb: string; operation: OfferedOperation }>
 > = {
   Halted: { label: "Start on host", verb: "Start", operation: "start_on" },
   Suspended: { label: "Resume on host", verb: "Resume", operation: "resume_on" },
@@ -93,14 +95,14 @@ const closeHostDialog = () => {
   isChoosingHost.value = false;
 };
 
-type VmAction = ObjectAction & { vm: Vm; operation?: string };
+type VmAction = ObjectAction & { vm: Vm; operation?: OfferedOperation };
 
 /** Return the actions of a VM's panel. Those that open a form require the panel to be open. */
 export function vmActions(vm: Vm): VmAction[] {
   const move = MOVES[vm.power_state];
   const migration = vm.power_state === "Running" ? "pool_migrate" : "migrate_send";
   const action = (
-    operation: string,
+    operation: OfferedOperation,
     label: string,
     icon: IconName,
     run: (vm: Vm) => unknown,
@@ -186,7 +188,7 @@ function Actions({ vm }: { vm: Vm }) {
 }
 
 /** `allowed_operations` omits "clone" and "export" for a running VM, which `method` handles through a snapshot. */
-const whyNotLive = (vm: Vm, operation: string, method: string): string =>
+const whyNotLive = (vm: Vm, operation: OfferedOperation, method: Permission): string =>
   pastRecords.value || lookUp(vm.blocked_operations, operation)
     ? whyUnavailable(vm, operation)
     : permissionError(method);
@@ -243,7 +245,7 @@ async function confirmAndRemove(vm: Vm): Promise<void> {
  */
 function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
   const accepted = useQuery(
-    () => call<Ref[]>("VM.get_possible_hosts", vm.ref),
+    () => call("VM.get_possible_hosts", vm.ref),
     [vm.ref],
     POLL_INTERVAL_MS,
   );

@@ -1,7 +1,7 @@
 // The PCI devices on a VM's Devices tab: those that its settings request, and those that its guest has.
 
 import { Changes } from "../api/changes";
-import type { Ref, Vm } from "../api/records";
+import type { Records, Ref, Vm } from "../api/records";
 import { reportFailure } from "../api/tasks";
 import { Boundary } from "../boundary";
 import { showDialog } from "../dialog";
@@ -29,11 +29,7 @@ const GROUPS_KEY = "pci-groups";
 const ADDRESSES_KEY = "pci";
 const OFFERED_ADDRESSES_MAX = 500;
 
-interface Settings {
-  PCI_bus: string;
-  other_config: Record<string, string>;
-  attached_PCIs: Ref[];
-}
+type Settings = Pick<Records["VM"], "PCI_bus" | "other_config" | "attached_PCIs">;
 
 /** A requested device: `value` is an address, or the UUID of a group. */
 interface Request {
@@ -42,8 +38,7 @@ interface Request {
 }
 
 async function fetchSettings(vm: Ref): Promise<Settings> {
-  const fields = ["PCI_bus", "other_config", "attached_PCIs"];
-  const [settings] = await fetchRecords<Settings>("vm", fields, [vm]);
+  const [settings] = await fetchRecords("VM", ["PCI_bus", "other_config", "attached_PCIs"], [vm]);
   return settings ?? { PCI_bus: "", other_config: {}, attached_PCIs: [] };
 }
 

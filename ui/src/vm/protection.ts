@@ -32,7 +32,9 @@ async function poll(at: string, abortSignal: AbortSignal): Promise<void> {
   await sleep(0); // The effect must not depend on the signals that the call reads.
   for (let isFirst = true; !abortSignal.aborted && (isFirst || !at); isFirst = false) {
     if (isFirst || document.visibilityState === "visible") {
-      const found = await callAt<Protections>(at, "VM.get_protections").catch(() => undefined);
+      const found = await (callAt(at, "VM.get_protections") as Promise<Protections>).catch(
+        () => undefined,
+      );
       const isNew = found && JSON.stringify(found) !== JSON.stringify(protections.peek());
       if (isNew && !abortSignal.aborted) protections.value = found;
     }
@@ -61,7 +63,7 @@ export function protectionOf(vm: Vm, known = protections.value) {
 /** Like `protectionOf`, but queries only this VM. Undefined until the result has arrived. */
 export function useProtection(vm: Vm) {
   const known = useQuery(
-    () => callAt<Protections>(moment.peek(), "VM.get_protections", [vm.ref]),
+    () => callAt(moment.peek(), "VM.get_protections", [vm.ref]) as Promise<Protections>,
     [vm.ref, vm.ha_restart_priority, moment.value],
     moment.value ? undefined : POLL_INTERVAL_MS,
   );

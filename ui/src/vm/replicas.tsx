@@ -103,8 +103,8 @@ async function isReplica({ uuid, replicates, VBDs }: Vm): Promise<boolean> {
   if (!replicates || replicates === uuid) return !!replicates;
   // The web UI does not load the disks of snapshots in advance.
   for (const vbd of VBDs) {
-    const vdi = await call<string>("VBD.get_VDI", vbd);
-    if (vdi !== NULL_REF && (await call<boolean>("VDI.get_is_a_snapshot", vdi))) return false;
+    const vdi = await call("VBD.get_VDI", vbd);
+    if (vdi !== NULL_REF && (await call("VDI.get_is_a_snapshot", vdi))) return false;
   }
   return true;
 }
@@ -230,7 +230,7 @@ export function DataProtectionSummary() {
   const moment = route.value.moment ?? "";
   const pollCount = Math.floor(now.value / POLL_INTERVAL_MS);
   useEffect(() => {
-    void callAt<ProtectionEntry[]>(moment, "VM.get_all_protection_statuses").then(
+    void (callAt(moment, "VM.get_all_protection_statuses") as Promise<ProtectionEntry[]>).then(
       (result) => (all.value = result),
       () => undefined,
     ); // the header reports a lost connection

@@ -1,5 +1,6 @@
 // The form that sets up, edits and stops the replication of a VM to another pool.
 
+import type { ParametersOf } from "../api/methods";
 import { lookUp } from "../untrusted";
 import { Changes } from "../api/changes";
 import { useSignal } from "@preact/signals";
@@ -25,9 +26,9 @@ export function SiteReplicationForm({ vm, onDone }: { vm: Vm; onDone: () => void
   async function save(form: FormData) {
     const keep = ["last", "daily", "weekly", "monthly"].map((name) => Number(form.get(name)));
     while (keep.length > 2 && keep.at(-1) === 0) keep.pop();
-    const parameters = [
+    const parameters: ParametersOf<"VM.replicate_to_pool"> = [
       vm.ref,
-      form.get("site"),
+      String(form.get("site")),
       Math.round(MINUTE_S * Number(form.get("every"))),
       keep,
     ];

@@ -19,7 +19,7 @@ export const requestFailover = (
   vm: Vm,
   action: FailoverAction,
   replicaTime: string,
-): Promise<void> => call<void>("VM.request_failover", vm.ref, action, replicaTime);
+): Promise<void> => call("VM.request_failover", vm.ref, action, replicaTime);
 
 /** Return the times of the complete local replicas of another pool's VM, newest first. */
 export function replicaTimes(vm: Vm, vms: ReadonlyMap<Ref, Vm>): string[] {

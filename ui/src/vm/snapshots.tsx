@@ -1,7 +1,7 @@
 // The Snapshots tab of a VM: take, revert to, clone and delete snapshots.
 
 import { records } from "../api/live";
-import type { PowerState, Vm } from "../api/records";
+import type { Vm } from "../api/records";
 import { reportFailure, reportError, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
@@ -132,7 +132,7 @@ export function Snapshots({ vm }: { vm: Vm }) {
 async function revert(vm: Vm, snapshot: Vm): Promise<void> {
   const title = `Revert ${vm.name_label} to ${snapshot.name_label}`;
   const isOff = vm.power_state === "Halted";
-  const detached = await call<Loss[]>("VM.preview_revert", snapshot.ref);
+  const detached = (await call("VM.preview_revert", snapshot.ref)) as Loss[];
   const detail = (
     <>
       <p>{!isOff && "The VM will be powered off. "}All changes since the snapshot will be lost.</p>
@@ -156,7 +156,7 @@ async function revert(vm: Vm, snapshot: Vm): Promise<void> {
   await runTask("VM.revert", snapshot.ref, idsOf(detached));
   if (!input.choice) return;
   // A revert to a snapshot with memory leaves the VM suspended, unless it has dropped the memory.
-  const isSuspended = (await call<PowerState>("VM.get_power_state", vm.ref)) === "Suspended";
+  const isSuspended = (await call("VM.get_power_state", vm.ref)) === "Suspended";
   await runTask(isSuspended ? "VM.resume" : "VM.start", vm.ref, false, false);
 }
 

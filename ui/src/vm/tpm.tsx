@@ -1,13 +1,13 @@
 // A VM's virtual TPM, which Windows 11 requires. It can be added or removed only while the VM is halted.
 
-import type { Ref, Vm } from "../api/records";
+import type { Vm } from "../api/records";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { useQuery } from "../use-query";
 
 export function Tpm({ vm }: { vm: Vm }) {
-  const tpms = useQuery(() => call<Ref[]>("VM.get_VTPMs", vm.ref), [vm]);
+  const tpms = useQuery(() => call("VM.get_VTPMs", vm.ref), [vm]);
   if (!tpms) return null;
   const blocker = vm.power_state === "Halted" ? "" : "Shut down the VM first.";
   const [tpm] = tpms;
@@ -24,7 +24,7 @@ export function Tpm({ vm }: { vm: Vm }) {
         isDestructive: true,
       })
     )
-      await runTask("VTPM.destroy", tpm);
+      await runTask("VTPM.destroy", tpm!);
   }
 
   return (
