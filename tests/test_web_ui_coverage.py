@@ -276,7 +276,6 @@ CONFIRMATIONS: Final = {
 WITHOUT_CONFIRMATION: Final = {
     "alerts/alert-rows.tsx message.destroy_many": "It dismisses one alert, which the user has read.",
     "storage/new-sr.tsx SR.forget": "It removes an SR that could not be connected.",
-    "vm/changes.ts VDI.destroy": "It removes a new disk that could not be attached.",
     "vm/drive.tsx VBD.eject": "The ISO is kept.",
 }
 

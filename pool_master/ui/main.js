@@ -1,1 +1,1 @@
-import"./chunk-HDYJIRKK.js";
+import"./chunk-USD2JD3E.js";

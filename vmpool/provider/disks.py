@@ -8,8 +8,7 @@ guest has none until it has moved, so the state also has the UUIDs of the VBDs.
 from dataclasses import dataclass
 from typing import Final
 
-from pool_master.core.schema.default_records import OWNER, PLAIN_VBD, disk_record
-from vmpool.client.errors import ApiError, OperationError, undo_on_error
+from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL
 from vmpool.client.uninstallation import (
@@ -116,11 +115,8 @@ def ownership(disks: Disks) -> State:
 
 def add_disk(session: Session, vm: str, *, device: str, size_gib: int, sr: str) -> str:
     """Create a disk for a VM, and return its VBD, which is not plugged yet."""
-    name = f"{session.call('VM.get_name_label', vm)} disk {device}"
-    vdi = session.run("VDI.create", disk_record(name, sr, size_gib * GIB))
-    with undo_on_error(session.run, "VDI.destroy", vdi):
-        vbd = {"VM": vm, "VDI": vdi, "userdevice": device, "other_config": {OWNER: ""}}
-        return session.run("VBD.create", PLAIN_VBD | vbd)
+    vdi = session.run("VM.add_disk", vm, sr, size_gib * GIB, "", device, False)
+    return str(session.call("VDI.get_VBDs", vdi)[0])
 
 
 def uninstall_with_own_disks(session: Session, vm: str, state: State) -> None:

@@ -280,7 +280,7 @@ class ShellCallHandler(Protocol):
 
 
 class InstallHandler(Protocol):
-    """The interface for VM.install and VM.download_image, which shell/transfers implements."""
+    """The interface for VM.install and similar methods, which shell/transfers implements."""
 
     async def check(self, caller: Caller, request: Any, services: LeaderServices) -> None:
         """Raise the error with which the installation would be refused now, except a conflict."""

@@ -25,6 +25,7 @@ from pool_master.core.schema.marshal import to_wire
 from pool_master.core.schema.streaming import collect
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
+from pool_master.core.vm.installation.added_disk import ADD_DISK
 from pool_master.core.vm.installation.images import DOWNLOAD_IMAGE
 from pool_master.core.vm.installation.request import INSTALL
 from pool_master.core.vm.interrupted_transfers import installation_task
@@ -91,7 +92,7 @@ TASK_RECHECK_INTERVAL_S: Final = 30.0
 # A host learns of a change with its next lease renewal, and confirms it with the following one.
 HOSTS_INFORMED_TIMEOUT_S: Final = 5.0
 ASYNC_PREFIX: Final = "Async."
-_INSTALLING_METHODS: Final = (INSTALL, DOWNLOAD_IMAGE)
+_INSTALLING_METHODS: Final = (INSTALL, ADD_DISK, DOWNLOAD_IMAGE)
 # The methods of kind SHELL that would fail, or take effect twice, if a retry were executed.
 NON_IDEMPOTENT_SHELL_METHODS: Final = (
     *_INSTALLING_METHODS,

@@ -19,6 +19,7 @@ from typing import Final
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.rules.access.rights import pool_wide_role
 from pool_master.core.state.pool import Pool
+from pool_master.core.vm.installation.added_disk import ADD_DISK
 from pool_master.core.vm.installation.images import (
     DOWNLOAD_IMAGE,
     CatalogEntry,
@@ -40,6 +41,7 @@ from pool_master.shell.http.outbound import (
     open_download,
 )
 from pool_master.shell.transfers.access import ClientTask, TransferAccess
+from pool_master.shell.transfers.added_disk import DiskAdditions
 from pool_master.shell.transfers.checksums import (
     CHECKSUM_FILE_BYTES_MAX,
     VerifiedFile,
@@ -203,4 +205,8 @@ def _may_manage_all_vms(role: Role | None) -> bool:
 
 def install_handlers(access: TransferAccess, catalog_file: str = "") -> dict[str, InstallHandler]:
     """Return the handlers of the methods that run as installations, for `Api.installers`."""
-    return {INSTALL: Installations(access), DOWNLOAD_IMAGE: ImageDownloads(access, catalog_file)}
+    return {
+        INSTALL: Installations(access),
+        ADD_DISK: DiskAdditions(access),
+        DOWNLOAD_IMAGE: ImageDownloads(access, catalog_file),
+    }

@@ -55,6 +55,7 @@ from pool_master.core.vm.installation.partitions import HEAD_BYTES, with_detecte
 from pool_master.core.vm.installation.plan import (
     SEED,
     NewDisk,
+    Origin,
     Plan,
     call_id,
     copies_on_other_hosts,
@@ -100,6 +101,7 @@ from shared.xenapi.refs import NULL_TASK, TaskRef, VmRef
 
 UPLOAD_POLL_INTERVAL_S: Final = 0.5
 _NO_OBSERVATION: Final = StorageObservation(physical_size=0, physical_utilisation=0)
+_Acceptance = StorageOperationAccepted | ev.MoveAccepted | ev.DeviceOperationAccepted
 Result = TypeVar("Result")
 
 
@@ -162,7 +164,8 @@ async def run_installer(
 async def _install(installer: "Installer", request: InstallVm) -> None:
     plan, image = await installer.retry(partial(_prepare, installer, request))
     disk_steps = steps.disk_steps(plan)
-    installer.step_count = len(disk_steps) + len(steps.vm_steps(plan)) + 1
+    if not plan.uploads:
+        installer.step_count = len(disk_steps) + len(steps.vm_steps(plan)) + 1
     await installer.commit_each(plan, disk_steps)
     if image:
         await write_raw_image(installer.caller, plan.vdi(plan.disks[-1]), image)
@@ -273,16 +276,26 @@ class Installer:
         Raises:
             XenApiError: one of the calls would be refused.
         """
-        draft = Draft(self.caller.pool, self._context(""))
-        calls = _DraftCalls(self.caller, draft, plan)
-        for step in steps.all_steps(plan):
-            step(calls)
-            calls.assume_success()
+        calls = self.rehearse(plan, steps.all_steps(plan))
         if plan.options.assert_can_start:
             calls.call("options.assert_can_start", "VM.start", plan.vm, False, False)
-        return draft.pool
+        return calls.pool
 
-    async def commit_each(self, plan: Plan, pending: Iterable[steps.Step]) -> None:
+    def rehearse(self, plan: Origin, pending: Iterable[steps.Step]) -> steps.Calls:
+        """Make the steps on a fork of the pool, or raise the error of a refused call."""
+        calls = _DraftCalls(self.caller, Draft(self.caller.pool, self._context("")), plan)
+        for step in pending:
+            step(calls)
+            calls.assume_success()
+        return calls
+
+    async def record(self, ref: str) -> None:
+        """Add an object to those that are removed if the task fails."""
+        await self._commit(
+            lambda draft: draft.add(*record_new_objects(draft.pool, self.task, [ref]))
+        )
+
+    async def commit_each(self, plan: Origin, pending: Iterable[steps.Step]) -> None:
         """Commit one step after the other, and wait for the operation of each.
 
         Raises:
@@ -292,13 +305,13 @@ class Installer:
             self._steps_done += 1
             events = await self._commit(partial(self._decide_step, plan, step))
             for each in events:
-                if isinstance(each.event, StorageOperationAccepted | ev.MoveAccepted):
+                if isinstance(each.event, _Acceptance):
                     await self.caller.wait_for_success(each.event.task)
 
-    def _decide_step(self, plan: Plan, step: steps.Step, draft: Draft) -> None:
+    def _decide_step(self, plan: Origin, step: steps.Step, draft: Draft) -> None:
         step(_DraftCalls(self.caller, draft, plan))
         draft.add(*record_new_objects(draft.pool, self.task, new_objects(draft.events)))
-        if self.step_count and not plan.uploads:
+        if self.step_count:
             draft.add(ev.TaskUpdated(task=self.task, progress=self._steps_done / self.step_count))
 
     async def finish(
@@ -415,7 +428,7 @@ class _DraftCalls:
 
     caller: TransferCaller
     draft: Draft
-    plan: Plan
+    plan: Origin
     _started: list[TaskRef] = field(default_factory=list)
 
     @property

@@ -74,23 +74,30 @@ export class Changes {
     return this.calls.length > 0 ? runTask("pool.apply_changes", ...this.parameters, force) : "";
   }
 
-  /** Send the changes. If a VM could then not start, ask whether to make them anyway, and otherwise reject. */
-  async apply(): Promise<string> {
-    try {
-      return await this.send();
-    } catch (error) {
-      const isInsisting =
-        error instanceof ApiError &&
-        error.code === "VM_WOULD_NOT_START" &&
-        (await showDialog({
-          title: "VM cannot start",
-          detail: errorMessage(error),
-          confirmLabel: "Change anyway",
-          isDestructive: true,
-        }));
-      if (!isInsisting) throw error;
-      return this.send(true);
-    }
+  /** Send the changes, and ask the user if a VM could then not start. */
+  apply(): Promise<string> {
+    return withForceIfInsisting((force) => this.send(force));
+  }
+}
+
+/** Call `send`. If a VM could then not start, ask whether to call it again with `force`, and otherwise reject. */
+export async function withForceIfInsisting(
+  send: (force: boolean) => Promise<string>,
+): Promise<string> {
+  try {
+    return await send(false);
+  } catch (error) {
+    const isInsisting =
+      error instanceof ApiError &&
+      error.code === "VM_WOULD_NOT_START" &&
+      (await showDialog({
+        title: "VM cannot start",
+        detail: errorMessage(error),
+        confirmLabel: "Change anyway",
+        isDestructive: true,
+      }));
+    if (!isInsisting) throw error;
+    return send(true);
   }
 }
 

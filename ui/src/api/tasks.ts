@@ -97,22 +97,6 @@ export async function reportFailure(title: string, action: Promise<unknown>): Pr
   );
 }
 
-/**
- * Run `complete` to finish setting up a new object. If that fails, call `undo` to remove the
- * object, and rethrow the original error. A failure of `undo` is ignored.
- */
-export async function completeOrUndo(
-  undo: () => Promise<unknown>,
-  complete: () => Promise<unknown>,
-): Promise<void> {
-  try {
-    await complete();
-  } catch (error) {
-    await undo().catch(() => undefined);
-    throw error;
-  }
-}
-
 let pendingActions = 0;
 
 /** Wait for an action that the browser drives. Until it finishes, closing the browser tab requires confirmation. */

@@ -1,9 +1,9 @@
 // Creates and modifies VMs, and adds devices to them.
 
 import type { ParametersOf } from "../api/methods";
-import { Changes, changesOf } from "../api/changes";
+import { Changes, changesOf, withForceIfInsisting } from "../api/changes";
 import type { Records, Ref, Vm } from "../api/records";
-import { runTask, completeOrUndo, showNotice, startTask, waitForTask } from "../api/tasks";
+import { runTask, showNotice, startTask, waitForTask } from "../api/tasks";
 import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { pool } from "../model/view";
 import { lookUp } from "../untrusted";
@@ -223,29 +223,11 @@ export const cdDriveRecord = (vm: Ref, iso: Ref): Partial<Records["VBD"]> => ({
   bootable: true,
 });
 
-/**
- * Create a disk of `gib` GiB in `sr`, named after the VM and its device number, and attach it. It
- * is hot-plugged if the VM is running. If attaching fails, the disk is destroyed.
- */
-export async function addDisk(vm: Vm, gib: number, sr: Ref): Promise<void> {
-  const [number = ""] = await call("VM.get_allowed_VBD_devices", vm.ref);
-  const disk = {
-    SR: sr,
-    name_label: `${vm.name_label} disk ${number}`,
-    virtual_size: Math.round(gib * GIB),
-    type: "user" as const,
-  };
-  const vdi = await runTask("VDI.create", {
-    ...disk,
-    sharable: false,
-    read_only: false,
-    other_config: {},
-  });
-  await completeOrUndo(
-    () => runTask("VDI.destroy", vdi),
-    () => attachDisk(vm, vdi),
-  );
-}
+/** Create a disk of `gib` GiB in `sr`, and attach it. It is hot-plugged if the VM is running. */
+export const addDisk = (vm: Vm, gib: number, sr: Ref): Promise<unknown> =>
+  withForceIfInsisting((force) =>
+    runTask("VM.add_disk", vm.ref, sr, Math.round(gib * GIB), "", "", true, force),
+  ).catch(noteFullBus("VBD"));
 
 export const attachDisk = (vm: Vm, vdi: Ref): Promise<void> =>
   addDevice(vm, "VBD", {
@@ -272,11 +254,15 @@ export async function addDevice<K extends "VBD" | "VIF">(
   const changes = new Changes();
   const created = changes.add<"VBD.create" | "VIF.create">(`${kind}.create`, record);
   if (vm.power_state === "Running") changes.add<"VBD.plug" | "VIF.plug">(`${kind}.plug`, created);
-  await changes.apply().catch((error: unknown) => {
+  await changes.apply().catch(noteFullBus(kind));
+}
+
+function noteFullBus(kind: "VBD" | "VIF") {
+  return (error: unknown) => {
     if (!(error instanceof ApiError && error.code === "VM_PCI_BUS_FULL")) throw error;
     showNotice(
       kind === "VBD" ? "Disk added" : "Interface added",
       "The guest has no free hot-plug slot. The device will be attached at the VM's next start.",
     );
-  });
+  };
 }

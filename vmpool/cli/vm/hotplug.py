@@ -6,19 +6,17 @@ no free slot is kept for the next start.
 """
 
 from collections.abc import Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext
 from typing import Annotated, Any, Final
 
 import typer
 
-from pool_master.core.schema.default_records import OWNER, PLAIN_VBD
+from pool_master.core.schema.default_records import PLAIN_VBD
 from shared.storage.disk_names import guest_device_name
 from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 from vmpool.cli.vm.devices import describe_limit
 from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm
 from vmpool.client.devices import deferred_if_bus_full
-from vmpool.client.disks import provisional_disk
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
 from vmpool.client.interfaces import default_network
 from vmpool.client.lookup import find
@@ -38,6 +36,7 @@ from vmpool.client.uninstallation import uninstalled_objects
 
 Record = dict[str, Any]
 # The device classes, each with its name in messages and the command that removes such a device.
+_NUMBER_FIELDS: Final = {"VBD": "userdevice", "VIF": "device"}
 DEVICE_KINDS: Final = {"VBD": ("disk", "detach-disk"), "VIF": ("NIC", "remove-nic")}
 # The command that makes a VM in each of these power states ready for a change of its devices.
 PREPARATIONS: Final = {"Paused": "unpause", "Suspended": "resume"}
@@ -96,18 +95,14 @@ def add_disk(
     with pool_session(context) as client:
         record = _changeable_vm(client, vm)
         device = _free_device(client, record, "VBD")
-        source: AbstractContextManager[str]
         if vdi:
-            source = nullcontext(find(client, "VDI", vdi))
+            settings = PLAIN_VBD | {"userdevice": device, "VDI": find(client, "VDI", vdi)}
+            vbd = _add_device(client, terminal, record, "VBD", settings, force=force)
         else:
-            label = name or f"{record['name_label']} disk {device}"
             sr_ref = find(client, "SR", sr) if sr else _sr_of_first_disk(client, record)
-            source = provisional_disk(client, label, size_bytes, sr=sr_ref, other_config=None)
-        settings = PLAIN_VBD | {"userdevice": device, "other_config": {} if vdi else {OWNER: ""}}
-        with source as disk:
-            vbd = _add_device(
-                client, terminal, record, "VBD", settings | {"VDI": disk}, force=force
-            )
+            call = ("VM.add_disk", record["ref"], sr_ref, size_bytes, name, device, True, force)
+            vbd = _run_addition(client, terminal, record, "VBD", number=device, call=call)
+        disk = client.call("VBD.get_VDI", vbd)
         added = client.call("VDI.get_record", disk)
         state = {"currently_attached": client.call("VBD.get_currently_attached", vbd)}
     terminal.print_json({"ref": disk, "uuid": added["uuid"], "VBD": vbd, "device": device} | state)
@@ -462,12 +457,25 @@ def _add_device(
         changes.add("VIF.set_disconnected", new, True)
     if vm["power_state"] == "Running":
         changes.add(f"{kind}.plug", new)
+    number = settings[_NUMBER_FIELDS[kind]]
+    return _run_addition(client, terminal, vm, kind, number=number, call=changes.call)
+
+
+def _run_addition(
+    client: PoolClient,
+    terminal: Terminal,
+    vm: Record,
+    kind: str,
+    *,
+    number: str,
+    call: tuple[Any, ...],
+) -> str:
+    """Run the API call that adds the VBD or VIF with this number, and return its reference."""
     label = f"Adding a {DEVICE_KINDS[kind][0]} to {vm['name_label']}"
     with deferred_if_bus_full(terminal):
-        run_command_task(client, terminal, *changes.call, label=label)
-    field = "userdevice" if kind == "VBD" else "device"
+        run_command_task(client, terminal, *call, label=label)
     devices = _devices(client, client.call("VM.get_record", vm["ref"]), kind)
-    return next((str(x["ref"]) for x in devices if x[field] == settings[field]), NULL)
+    return next((str(x["ref"]) for x in devices if x[_NUMBER_FIELDS[kind]] == number), NULL)
 
 
 def _remove_device(

@@ -248,7 +248,7 @@ ADVICE: Final[dict[str, str]] = {
         "first."
     ),
     "VDI_READONLY": "{1} is read-only.",
-    "INSTALLATION_INTERRUPTED": "the leader changed, so the VM was not created: try again.",
+    "INSTALLATION_INTERRUPTED": "the leader changed before the VM or disk was complete: try again.",
     "TASK_CANCELLED": "the task was cancelled.",
     "UNKNOWN_BOOTLOADER": "no host has the boot loader {2}. Set PV_bootloader to pygrub, or clear it.",
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",

@@ -89,20 +89,29 @@ class NewDisk:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
-    """Everything that one installation creates.
+class Origin:
+    """What the calls of one installation have in common.
 
     Attributes:
-        identity: the ID from which the IDs of the installation's calls are derived.
-        selectors: the scope selectors that match the tags and the folder in `record`.
+        identity: the ID from which the IDs of the calls are derived.
+        selectors: the scope selectors that match the tags and the folder of a new VM.
+    """
+
+    identity: str
+    selectors: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan(Origin):
+    """Everything that the installation of a VM creates.
+
+    Attributes:
         provisioned: the attributes of the disks that VM.provision creates.
         changed: the field and the entry for each changed disk of the template, by device number.
     """
 
-    identity: str
     template: VmRef
     record: Mapping[str, Any]
-    selectors: tuple[str, ...]
     disks: tuple[NewDisk, ...]
     provisioned: tuple[dict[str, str], ...]
     changed: Mapping[str, tuple[str, DiskEntry]]

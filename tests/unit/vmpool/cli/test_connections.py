@@ -22,7 +22,7 @@ OTHER_SERVERS = {
     "cli/vm/login",
     "importing/snapshot_reader",
 }
-POOL_CLIENT = {"client/connections", "client/pool_client"}
+POOL_CLIENT = {"client/api_methods", "client/connections", "client/pool_client"}
 
 
 def test_no_other_command_opens_a_connection_of_its_own() -> None:

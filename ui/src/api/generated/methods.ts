@@ -103,7 +103,8 @@ export interface Methods {
   "pool.set_site_account": [[name: string, value: Record<string, string>], void, false];
   "pool.get_site_account": [[name: string], Record<string, string>, false];
   "pool.get_ca_certificates": [[], string, true];
-  "pool.eject": [[host: Ref, move_disks?: Enums["moved_disks"]], void, true];
+  "pool.eject": [[host: Ref, move_disks?: Enums["moved_disks"], confirmed?: ReadonlyArray<string>],
+    void, true];
   "pool.eject_machine": [[uuid: string], void, true];
   "pool.report_ejection": [[task: Ref, progress: number, step: string], void, true];
   "pool.set_machines": [[self: Ref, value: Record<string, Record<string, string>>], void, true];
@@ -229,7 +230,7 @@ export interface Methods {
   "pool.get_update_sync_enabled": [[self: Ref], boolean, false];
   "host.create": [[uuid: string, name_label: string, name_description?: string, hostname?: string,
     address?: string], Ref, true];
-  "host.destroy": [[self: Ref], void, true];
+  "host.destroy": [[self: Ref, confirmed?: ReadonlyArray<string>], void, true];
   "host.enable": [[host: Ref], void, true];
   "host.disable": [[host: Ref, auto_enable?: boolean, allow_overcommit?: boolean], void, true];
   "host.compute_free_memory": [[host: Ref], number, true];
@@ -246,8 +247,8 @@ export interface Methods {
     boolean, move_disks?: Enums["moved_disks"]], void, true];
   "host.preview_evacuation": [[self: Ref, move_disks: Enums["moved_disks"]], Record<string,
     string>[], true];
-  "host.preview_removal": [[self: Ref, move_disks: Enums["moved_disks"]], Record<string, string>[],
-    true];
+  "host.preview_removal": [[self: Ref, move_disks: Enums["moved_disks"], confirmed?:
+    ReadonlyArray<string>], Record<string, string>[], true];
   "host.get_vms_which_prevent_evacuation": [[self: Ref, move_disks?: Enums["moved_disks"]],
     Record<string, string[]>, true];
   "host.retrieve_wlb_evacuate_recommendations": [[self: Ref, move_disks?: Enums["moved_disks"]],
@@ -598,6 +599,8 @@ export interface Methods {
     ReadonlyArray<Record<string, string>>, CDs?: ReadonlyArray<Ref>, VIFs?:
     ReadonlyArray<Record<string, string>>, options?: Record<string, string>, cloud_init?:
     Record<string, string>], Ref, true];
+  "VM.add_disk": [[self: Ref, SR: Ref, virtual_size: number, name_label?: string, userdevice?:
+    string, plug?: boolean, force?: boolean], Ref, true];
   "VM.get_images": [[], Record<string, string>[], true];
   "VM.download_image": [[name: string, SR?: Ref, refresh?: boolean], Ref, true];
   "VM.snapshot": [[vm: Ref, new_name: string, ignore_vdis?: ReadonlyArray<Ref>, ignore_vusbs?:
@@ -607,7 +610,8 @@ export interface Methods {
     resumable?: boolean, ignore_vdis?: ReadonlyArray<Ref>], Ref, true];
   "VM.complete_working_snapshot": [[self: Ref], void, true];
   "VM.checkpoint": [[vm: Ref, new_name: string], Ref, true];
-  "VM.revert": [[snapshot: Ref], void, true];
+  "VM.revert": [[snapshot: Ref, confirmed?: ReadonlyArray<string>], void, true];
+  "VM.preview_revert": [[snapshot: Ref], Record<string, string>[], true];
   "VM.accept_disk_loss": [[self: Ref, userdevices: ReadonlyArray<string>], void, true];
   "VM.cancel_departure": [[vm: Ref], void, true];
   "VM.add_replica": [[snapshot: Ref, new_name: string, disks: Record<string, Ref>], Ref, true];
@@ -632,6 +636,7 @@ export interface Methods {
   "VM.retain_replica": [[self: Ref, seconds: number], void, true];
   "VM.clone_replica": [[self: Ref, new_name: string], Ref, true];
   "VM.promote_replica": [[self: Ref], void, true];
+  "VM.fail_over_site": [[self: Ref, is_planned: boolean], void, true];
   "VM.get_all_protection_statuses": [[], Record<string, string>[], true];
   "VM.get_protections": [[vms?: ReadonlyArray<Ref>], Record<string, string[]>, true];
   "VM.set_is_default_template": [[vm: Ref, value: boolean], void, true];
@@ -1277,8 +1282,9 @@ export interface Methods {
   "SR.create": [[host: Ref, device_config: Record<string, string>, physical_size: number,
     name_label: string, name_description: string, type: string, content_type: string, shared:
     boolean, sm_config: Record<string, string>], Ref, true];
-  "SR.forget": [[sr: Ref], void, true];
-  "SR.preview_forget": [[sr: Ref], Record<string, string>[], true];
+  "SR.forget": [[sr: Ref, confirmed?: ReadonlyArray<string>], void, true];
+  "SR.preview_forget": [[sr: Ref, confirmed?: ReadonlyArray<string>], Record<string, string>[],
+    true];
   "SR.destroy": [[sr: Ref], void, true];
   "SR.scan": [[sr: Ref], void, true];
   "SR.update": [[sr: Ref], void, true];

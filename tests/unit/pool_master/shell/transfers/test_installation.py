@@ -1,4 +1,4 @@
-"""VM.install creates a complete VM, or leaves nothing (I55)."""
+"""VM.install creates a complete VM, and VM.add_disk an attached disk, or they leave nothing (I55)."""
 
 import asyncio
 import json
@@ -7,11 +7,14 @@ from collections.abc import Callable, Iterator
 from email import message_from_bytes
 from itertools import product
 from typing import Any, Final
+from unittest.mock import Mock
 
 import pytest
 
+from host_agent.shell.simulated import actions
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import events as ev
+from pool_master.core.log.storage_events import StorageOperationAccepted, VdiCreated
 from pool_master.core.vm.installation import steps
 from pool_master.shell.http.calls import Call
 from pool_master.shell.log.writer import Commit
@@ -20,6 +23,7 @@ from pool_master.shell.transfers.http import IMPORT_PATH
 from shared.protocol.codec import encode
 from shared.protocol.requests.transfer import CHUNK_BYTES_MAX
 from shared.xenapi.enums import Role
+from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.installation import UPLOAD_IDLE_TIMEOUT_S, UPLOADS_COMPLETE_KEY, UPLOADS_KEY
 from shared.xenapi.refs import NULL
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
@@ -378,13 +382,18 @@ def test_a_disk_that_another_vm_has_had_is_never_removed(
     assert vdi in objects(teams)
 
 
-def kill_leader_at(teams: Teams, is_due: Callable[[ev.RecordedEvent], bool], values: Any) -> str:
+def kill_leader_at(
+    teams: Teams,
+    is_due: Callable[[ev.RecordedEvent], bool],
+    values: Any,
+    method: str = "Async.VM.install",
+) -> str:
     """Start an installation, kill the master at the event that is due, and return the task."""
     cluster, due = teams.pool.cluster, asyncio.Event()
     listen(teams, lambda recorded: due.set() if is_due(recorded) else None)
 
     async def run() -> None:
-        call = Call(method="Async.VM.install", parameters=[teams.pool._ref, *values])
+        call = Call(method=method, parameters=[teams.pool._ref, *values])
         sending = asyncio.ensure_future(cluster.send_call(cluster.addresses[0], call))
         await due.wait()
         cluster.kill_master(cluster.masters[0])
@@ -394,7 +403,7 @@ def kill_leader_at(teams: Teams, is_due: Callable[[ev.RecordedEvent], bool], val
     teams.pool.run(run())
     teams.pool.call("host.get_all")
     teams.pool._ref = teams.pool.run(teams.pool._login("root", "", "2.21", "tests"))
-    return str(teams.pool.call("task.get_by_name_label", "Async.VM.install")[0])
+    return str(teams.pool.call("task.get_by_name_label", method)[0])
 
 
 def test_a_vm_is_complete_or_absent_after_a_kill_of_the_leader_at_any_step(teams: Teams) -> None:
@@ -436,3 +445,58 @@ def test_an_incomplete_vm_cannot_start(teams: Teams) -> None:
     listen(teams, look)
     install(teams, default_template(teams), cloud_init=CLOUD_INIT)
     assert set(states) == {(True, False), (False, True)}
+
+
+def test_add_disk_gives_a_scoped_users_guest_the_disk(teams: Teams) -> None:
+    anna = teams.user("anna", Role.VM_ADMIN, WEB)
+    anna.call("VM.start", teams.web, False, False)
+
+    disk = anna.call("VDI.get_record", anna.call("VM.add_disk", teams.web, teams.pool.sr, MIB))
+
+    (vbd,) = (anna.call("VBD.get_record", x) for x in disk["VBDs"])
+    assert (vbd["VM"], vbd["currently_attached"]) == (teams.web, True)
+    assert disk["name_label"].endswith(f" disk {vbd['userdevice']}")
+    assert anna.refusal("VM.add_disk", teams.db, teams.pool.sr, MIB)[0] == "HANDLE_INVALID"
+
+
+def test_add_disk_finds_a_refused_vbd_before_it_creates_the_disk(teams: Teams) -> None:
+    events: list[Any] = []
+    vm = next(ref for ref, x in teams.pool.records("VM").items() if x["is_control_domain"])
+    listen(teams, lambda recorded: events.append(recorded.event))
+    with pytest.raises(Refused):
+        teams.pool.call("VM.add_disk", vm, teams.pool.sr, MIB)
+    assert not any(isinstance(x, VdiCreated | ev.TaskCreated) for x in events)
+
+
+def test_add_disk_deletes_a_disk_that_the_guest_refuses(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    teams.pool.call("VM.start", teams.web, False, False)
+    before = objects(teams)
+    monkeypatch.setattr(actions, "_with_disk", Mock(side_effect=OperationNotAllowed("no")))
+    with pytest.raises(Refused, match="OPERATION_NOT_ALLOWED"):
+        teams.pool.call("VM.add_disk", teams.web, teams.pool.sr, MIB)
+    assert objects(teams) == before
+
+
+def test_add_disk_leaves_no_disk_after_a_kill_of_the_leader(teams: Teams) -> None:
+    before, values = objects(teams), [teams.web, teams.pool.sr, MIB]
+    task = kill_leader_at(
+        teams, lambda x: isinstance(x.event, StorageOperationAccepted), values, "Async.VM.add_disk"
+    )
+    assert ended(teams, task)["error_info"] == ["INSTALLATION_INTERRUPTED"]
+    assert objects(teams) == before
+
+
+def test_add_disk_on_a_second_hosts_local_storage_needs_force(teams: Teams) -> None:
+    call = teams.pool.call
+    first, second, *_ = (
+        call("SR.create", host, {"location": f"/own{i}"}, "0", "own", "", "file", "", False, {})
+        for i, host in enumerate(teams.pool.records("host"))
+    )
+    call("VM.add_disk", teams.web, first, MIB)
+    before = objects(teams)
+    with pytest.raises(Refused, match="VM_WOULD_NOT_START"):
+        call("VM.add_disk", teams.web, second, MIB)
+    assert objects(teams) == before
+    assert call("VM.add_disk", teams.web, second, MIB, "", "", True, True) in objects(teams)

@@ -1,1 +1,0 @@
-import{ma as t,wa as o}from"./chunk-HDYJIRKK.js";var m=10;function e({vms:r}){return r.length>0?o("p",{children:o("strong",{children:t(r,m)})}):null}export{e as a};

@@ -1,1 +1,0 @@
-import{Ab as a,Kb as n}from"./chunk-HDYJIRKK.js";async function s(t,{ref:r,name_label:e}){let o={label:"Name",value:e};await n({title:e?`Rename ${e}`:"Set name",confirmLabel:"Rename",text:o,run:m=>a(`${t}.set_name_label`,r,m.text)})}export{s as a};

@@ -1,1 +1,0 @@
-import{M as o,O as d,P as i,d as t,rb as s}from"./chunk-HDYJIRKK.js";var r=new Set;function n(e){t(()=>{!o.value||r.has(e)||(r.add(e),i(e,[...d.keys()]).catch(f=>s("Load the devices of snapshots",f)).finally(()=>r.delete(e)))},[o.value])}export{n as a};

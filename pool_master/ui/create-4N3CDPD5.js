@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-QFZ5QBSR.js";import"./chunk-USOWJ343.js";import"./chunk-6JBEFQ73.js";import"./chunk-DP3VEJVX.js";import"./chunk-RZLXL4DO.js";import"./chunk-A4U2LPTF.js";import"./chunk-HDYJIRKK.js";export{o as CreateVm,m as images,r as isos};

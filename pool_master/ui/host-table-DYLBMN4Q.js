@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-K3NKSFKK.js";import"./chunk-DUV4IG5F.js";import"./chunk-4HMU6PCN.js";import"./chunk-TQVYWFEP.js";import"./chunk-VGRENEDF.js";import"./chunk-HGGETEO3.js";import"./chunk-HDYJIRKK.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-4IHNWZIG.js";import"./chunk-U6GOCGSS.js";import"./chunk-DP3VEJVX.js";import"./chunk-RZLXL4DO.js";import"./chunk-HDYJIRKK.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
