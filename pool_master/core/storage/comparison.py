@@ -24,7 +24,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.rules.image_candidates import COMPARISON_ATTEMPTS, guests_with_images
 from pool_master.core.rules.names import sr_name
 from pool_master.core.rules.storage.disks import layers_of
-from pool_master.core.rules.storage.lineage import in_lineage
+from pool_master.core.rules.storage.lineage import in_lineage, lineage_of
 from pool_master.core.rules.storage.unknown_disks import BASE_COPY, names_to_skip
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
@@ -133,6 +133,7 @@ class _Comparison:
             if (below := self._backing(name)) is not None:
                 self._children.setdefault(below, []).append(name)
         self._detach_unused_overlays()
+        self._former_disks = self._find_former_disks()
         # The VDI of each image with a complete chain, as far as the steps have come.
         self._refs = {"": NULL_VDI}
 
@@ -163,6 +164,27 @@ class _Comparison:
             elif name in opened and not (others or is_disk or child in self._children):
                 del self._children[name]
 
+    def _find_former_disks(self) -> dict[str, VdiRef]:
+        """Return the disks whose image is gone, by the childless base that was once that image.
+
+        The SR may have returned to an older copy in the lost part of the log. The guest has then
+        written to that base again.
+        """
+        disks = (x for x in self._known.values() if x.managed and not x.is_a_snapshot)
+        return {
+            base.location: disk.ref
+            for disk in disks
+            if disk.is_unverified and disk.location not in self._images
+            for base in layers_of(self._pool, disk)[1:]
+            if base.location in self._images and base.location not in self._children
+            if lineage_of(base) == lineage_of(disk)
+        }
+
+    def _is_disk_again(self, image: Vdi) -> bool:
+        """Return whether a base image can be the disk that it was before a snapshot."""
+        is_possible = self._is_storage_older or image.location in self._former_disks
+        return is_possible and not image.managed and image.location not in self._children
+
     def _forget_above(self, name: str) -> None:
         waiting = self._children.pop(name, [])
         for child in waiting:
@@ -188,17 +210,20 @@ class _Comparison:
         """Return the events for an image whose backing files have all been recorded."""
         name, vdi = image.location, self._known.get(image.location)
         parent, is_base = self._refs[self._backing(name) or ""], name in self._children
-        # In an older copy of the SR, a base image can be the disk that it was before a snapshot.
-        is_disk_again = self._is_storage_older and not is_base and vdi and not vdi.managed
+        is_disk_again = vdi is not None and self._is_disk_again(vdi)
         if vdi is None or is_disk_again or (is_base and (vdi.managed or vdi.is_incomplete)):
             created = self._created(image, parent=parent, is_base=is_base)
             if not is_base and image_mark(MarkKind.IMPORT, name) in self._marks:
                 created = with_changes(created, is_incomplete=True)
             self._refs[name] = created.vdi
-            return [created, *([] if vdi is None else [_displace(vdi, created)])]
+            events: list[ev.Event] = [created, *([] if vdi is None else [_displace(vdi, created)])]
+            if not self._is_storage_older and (disk := self._former_disks.get(name)):
+                # The base may also be left over from a disk that was deleted.
+                events.append(rev.VdisDoubted(vdis=(disk,), doubt=Doubt.RIVALS))
+            return events
         self._refs[name] = vdi.ref
         self.found_count += vdi.restore_result is RestoreResult.FOUND
-        events: list[ev.Event] = []
+        events = []
         if not vdi.is_unverified:
             return events
         if vdi.parent != parent:
@@ -250,7 +275,7 @@ class _Comparison:
         if not vdi.managed or vdi.restore_result is RestoreResult.FOUND:
             return [sev.VdiForgotten(vdi=vdi.ref)]
         below = () if vdi.is_a_snapshot else layers_of(self._pool, vdi)[1:]
-        bases = (x for x in below if not self._is_storage_older or x.location in self._children)
+        bases = (x for x in below if not self._is_disk_again(x))
         parent = next((self._refs[x.location] for x in bases if x.location in self._refs), NULL_VDI)
         is_recorded = (vdi.missing, vdi.is_incomplete, vdi.parent) == (True, False, parent)
         return [] if is_recorded else [rev.VdiImageLost(vdi=vdi.ref, parent=parent)]

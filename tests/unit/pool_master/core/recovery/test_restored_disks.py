@@ -644,3 +644,16 @@ def test_the_disks_of_an_unknown_guest_are_released_when_it_stops(*, has_host_di
         pool.lost.and_given(ev.VmHalted(vm=clone, reason="shut down"))
         pool.report_inventory(1)
     assert len(pool.settle().report("leftover")) == 1
+
+
+def test_a_base_that_has_become_the_disk_again_is_offered_instead_of_deleted() -> None:
+    """The lost part of the log has accepted a copy of the SR from before a live snapshot."""
+    pool = RewoundPool().start()
+    earlier = pool.disk().location
+    pool.snapshot()
+    toggle_power(pool)
+    pool.back_up().lost = RewoundPool().example
+    pool.restore()
+    assert_blocked(pool)
+    choose(pool, *candidates(pool))
+    assert pool.chains() == [[earlier]]
