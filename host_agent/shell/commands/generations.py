@@ -83,7 +83,8 @@ async def advance_generations(host: Host, pending: PendingCommand) -> None:
         case st.ScanStorage() | st.ExportDisk() | msg.AttachDisk():
             pass
         case msg.ShutdownDomain() | msg.DestroyDomain() | msg.SuspendDomain():
-            await generations.wait_briefly([generations.advance_after_stop(*pending.domain)])
+            stop = generations.advance_after_stop(*pending.domain)
+            await generations.wait_briefly([stop, *map(generations.advance, used)])
         case msg.DetachDisk():
             await generations.wait_briefly([generations.advance_srs_of(command.vm_uuid)])
         case _:

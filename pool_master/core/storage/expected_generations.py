@@ -50,7 +50,8 @@ def _used_srs(pool: Pool, operation: HostOperationRecord, action: msg.HostAction
         case st.CreateDisks() | st.CopyLiveDisks() | st.SnapshotLiveDisks():
             storages = [x for spec in action.specs for x in (spec.storage, spec.source_storage)]
         case (
-            st.ScanStorage()
+            msg.SuspendDomain()
+            | st.ScanStorage()
             | st.DeleteDisk()
             | st.ResizeDisk()
             | st.MergeImages()

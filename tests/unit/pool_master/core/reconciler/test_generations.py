@@ -29,7 +29,7 @@ from shared.protocol.sr_generations import (
 from shared.protocol.storage import RELOCATION_CAPABILITY
 from shared.xenapi.refs import HostRef
 from tests.support.controllers import active_alerts, run_until_stable
-from tests.support.facts import HOST, HOST_2, VM, VM_UUID, host_described
+from tests.support.facts import HOST, HOST_2, POOL, VM, VM_UUID, host_described
 from tests.support.rewound_pool import RewoundPool
 from tests.support.spec import Example, given
 from tests.support.storage import SR, SR_UUID, VDI, disk_observation, storage_observation
@@ -154,6 +154,14 @@ def test_a_command_names_the_generation_that_its_host_must_find() -> None:
     site.example.when_called("VM.start", VM, False, False).then_apply()
     ((_, command),) = plan_all_commands(site.example.pool)
     assert [(x.storage.sr_uuid, x.number) for x in command.generations] == [(SR_UUID, 2)]
+
+
+def test_a_guests_memory_is_not_saved_into_an_older_copy() -> None:
+    site = Site().start()
+    site.example.when_called("pool.set_default_SR", POOL, SR).then_apply()
+    site.example.when_called("VM.suspend", VM).then_apply()
+    ((_, command),) = plan_all_commands(site.example.pool)
+    assert [x.storage.sr_uuid for x in command.generations] == [SR_UUID]
 
 
 def test_a_reading_that_an_advance_has_overtaken_is_no_rollback() -> None:
