@@ -91,6 +91,7 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.probes import Probe
 from host_agent.shell.ports.watchdog import Watchdog
 from host_agent.shell.qemu.processes import guest_images, guest_mounts, shared_mounts
+from host_agent.shell.qemu.variable_copies import VariableCopies
 from host_agent.shell.reports.host_facts import publish_facts
 from host_agent.shell.reports.storage_watch import GuestFiles
 from host_agent.shell.request_router import RequestRouter, serving_requests
@@ -270,7 +271,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
                 *loops,
                 *(partial(watch, agent.request_inventory) for watch in backends.watches),
                 partial(agent.shares.run, agent.repeat_first_inventory),
-                *(*backends.background_loops, *more),
+                *(*backends.background_loops, *more, *_firmware_loops(agent, backends)),
                 *_incoming_migration_loops(config, agent, backends),
             ],
         )
@@ -402,6 +403,15 @@ def _open_collector(
         yield MetricsCollector(
             backends.meter, archive, agent.report_free_memory, filesystems=agent.filesystems.current
         )
+
+
+def _firmware_loops(agent: Agent, backends: Backends) -> list[Loop]:
+    """Return the loop that copies the guests' UEFI variables, unless the host is simulated."""
+    if (versions := backends.nvram_versions) is None:
+        return []
+    hypervisor, store = backends.hypervisor, backends.vtpms
+    copies = VariableCopies(hypervisor, store, agent.lease, versions=versions, srs_of=agent.srs_of)
+    return [copies.run]
 
 
 def _incoming_migration_loops(config: AgentConfig, agent: Agent, backends: Backends) -> list[Loop]:

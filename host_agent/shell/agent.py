@@ -98,6 +98,7 @@ from shared.protocol.messages import (
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
+from shared.protocol.vtpm import INCOMING_VTPM
 from shared.xenapi.errors import XenApiError
 
 HYPERVISOR_RETRY_DELAY_S: Final = 1.0
@@ -172,7 +173,7 @@ class Agent:
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
         scripts = ["post-install"] if config.postinstall_directory else []
-        self.capabilities = [*scripts, GENERATIONS_CAPABILITY]
+        self.capabilities = [*scripts, GENERATIONS_CAPABILITY, INCOMING_VTPM]
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files
@@ -189,6 +190,7 @@ class Agent:
         self._power, self._may_stop, self.foreign = power, anyio.Event(), foreign
         self._storage, self._volumes = storage, GuestVolumes(storage, hypervisor.cleanups)
         self._generations = self._create_generations()
+        self.srs_of = self._generations.srs_of
         self._runner, self._coordinator = self._create_command_runner(storage, luns), coordinator
         self._lun_watch = LunWatch(luns, self.request_inventory) if luns else None
         self._add_probes()

@@ -33,6 +33,7 @@ from host_agent.shell.ports.storage import Storage
 from host_agent.shell.power import SYSTEMD, Power, machine_power
 from host_agent.shell.qemu.console_logs import ConsoleLogs
 from host_agent.shell.qemu.consoles import LocalConsoles
+from host_agent.shell.qemu.firmware import nvram_versions
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.system_disk import SystemDisks, state_directories
 from host_agent.shell.qemu.vtpm_store import VtpmStore
@@ -98,6 +99,8 @@ class Backends:
     # None if the host is simulated.
     query_qemu: Callable[[], Awaitable[QemuHost]] | None = None
     has_vtpm_state: Callable[[str], bool] = lambda _: False
+    # None if the host is simulated.
+    nvram_versions: Callable[[], dict[str, int]] | None = None
     virtualization: Callable[[], Virtualization] = Virtualization
     # Stops or reboots the host.
     power: Power = Power()
@@ -143,14 +146,13 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
     from host_agent.shell.storage.volumes import PoolStorage  # noqa: PLC0415
 
-    settings = _libvirt_settings(config)
-    hypervisor, luns, lvm = LibvirtHypervisor(settings), MachineLuns(), LvmCommands()
+    hypervisor, luns, lvm = LibvirtHypervisor(_libvirt_settings(config)), MachineLuns(), LvmCommands()
     ceph = CephHost(CephClients(PoolStorage(hypervisor).tool), hypervisor.inventory)
     coordinator = PoolCoordinator(luns, lvm, ceph)
     groups = VolumeGroups(lvm, luns, coordinator, cleanups=hypervisor.cleanups)
     lvm_vtpms, ceph_vtpms = LvmVtpms(groups), CephVtpms(PoolStorage(hypervisor))
     hypervisor.vtpms.store.volumes |= {SrDriver.LVM: lvm_vtpms, SrDriver.CEPH: ceph_vtpms}
-    console_log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
+    log_path = hypervisor.console_logs.path if uses_migration_proxy(config) else None
     frames = _frame_filter(config, partial(hypervisor.on_libvirt, list_taps))
     return Backends(
         hypervisor=hypervisor,
@@ -179,9 +181,10 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         ceph_tool=PoolStorage(hypervisor).tool,
         drift=DriftWatch(Path(config.data_dir), hypervisor, frames) if frames else None,
         power=machine_power(config.power_command),
-        migration_checks=MigrationChecker(hypervisor, console_log_path).check,
+        migration_checks=MigrationChecker(hypervisor, log_path).check,
         query_qemu=hypervisor.query_qemu,
         has_vtpm_state=hypervisor.vtpms.is_tracked,
+        nvram_versions=partial(nvram_versions, config.hypervisor_uri),
         virtualization=lambda: hypervisor.virtualization,
     )
 

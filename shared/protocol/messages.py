@@ -74,6 +74,7 @@ from shared.protocol.usb import DetachUsb as DetachUsb
 from shared.protocol.usb import UsbDevice as UsbDevice
 from shared.protocol.vtpm import VTPM_STATE as VTPM_STATE
 from shared.protocol.vtpm import DiscardVtpm as DiscardVtpm
+from shared.protocol.vtpm import StoreIncomingVtpm as StoreIncomingVtpm
 from shared.storage.luns import LunPath
 from shared.xenapi.enums import OnCrashBehaviour, OnNormalExit, VmTrigger
 
@@ -136,6 +137,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         vm_ref: The VM's reference, which owns its console log.
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
         has_vtpm_state: The TPM has had state, so that the start fails if no copy is found.
+        vtpm_incarnation_min: The start also fails if the copy is from before this incarnation.
         drive_numbers: For an adopted VM, the `userdevice` of each drive by its name.
     """
 
@@ -177,6 +179,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     vm_ref: str = ""
     vtpm_storage: StorageConfig | None = None
     has_vtpm_state: bool = False
+    vtpm_incarnation_min: int = 0
     drive_numbers: dict[str, int] = field(default_factory=dict)
 
 
@@ -336,6 +339,7 @@ HostAction = (
     | CommitResume
     | DiscardImage
     | DiscardVtpm
+    | StoreIncomingVtpm
     | DumpDomain
     | StorageAction
     | ConnectNetwork

@@ -67,7 +67,7 @@ class GenerationReading(Struct, frozen=True, kw_only=True, omit_defaults=True):
 class GenerationRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A host's request for the expected generations of SRs, which is also its way to report one.
 
-    It concerns the SR `sr_uuid`, the SRs that the VM `stopped_vm` could write to, or else all SRs
+    It concerns the SR `sr_uuid`, the SRs that the VM `stopped_vm` can write to, or else all SRs
     that the host has plugged.
 
     Attributes:

@@ -63,6 +63,7 @@ class CopyVtpm(Struct, frozen=True, kw_only=True):
     Attributes:
         has_state: The source has had state, so that a missing copy is an error.
         incarnation: The target's last incarnation, whose late copies must not replace the new one.
+        incarnation_min: A copy of the source from before this incarnation counts as missing.
     """
 
     source: str
@@ -71,6 +72,7 @@ class CopyVtpm(Struct, frozen=True, kw_only=True):
     target_storage: StorageConfig | None = None
     has_state: bool = False
     incarnation: int = 0
+    incarnation_min: int = 0
 
 
 class DiskConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):

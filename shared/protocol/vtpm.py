@@ -4,7 +4,7 @@ In each message, `storage` is the shared SR that holds the state. It is None if 
 hosts' VTPM directory. An SR that the host has not plugged has only its UUID, and no type.
 """
 
-from typing import Final
+from typing import ClassVar, Final
 
 from msgspec import Struct
 
@@ -15,14 +15,20 @@ from shared.protocol.storage import StorageConfig
 VTPM: Final = "vtpm"
 # The capability of hosts that support VTPMs, and whose VTPM directory is local.
 LOCAL_VTPM: Final = "local-vtpm"
+# The capability of hosts that execute `StoreIncomingVtpm`.
+INCOMING_VTPM: Final = "incoming-vtpm"
 
 
 class ReadVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
-    """Request the state of a VM's TPM. With `has_state`, a missing copy is an error."""
+    """Request the state of a VM's TPM. With `has_state`, a missing copy is an error.
+
+    A copy from before `incarnation_min` counts as missing.
+    """
 
     vm_uuid: str
     storage: StorageConfig | None = None
     has_state: bool = False
+    incarnation_min: int = 0
 
 
 class WriteVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):
@@ -52,6 +58,17 @@ class DiscardVtpm(Action, frozen=True, kw_only=True):
 
     storage: StorageConfig | None = None
     is_copy: bool = False
+
+
+class StoreIncomingVtpm(Action, frozen=True, kw_only=True):
+    """Store the TPM state of a migrated guest, which waits paused for CommitMigration.
+
+    The command succeeds without an observation if the guest has not arrived.
+    """
+
+    needs_lease: ClassVar[bool] = True
+
+    storage: StorageConfig | None = None
 
 
 # The incarnation in commands that remove a VTPM's state; no domain has it.

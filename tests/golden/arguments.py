@@ -60,6 +60,7 @@ VM_ARGUMENTS: Final[tuple[args.VmArguments, ...]] = (
         above={_VDI: _NEW},
         activates_disks=True,
         vtpm_target="sr",
+        awaits_vtpm=True,
     ),
     args.Outgoing(
         ticket="secret",

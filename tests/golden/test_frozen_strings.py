@@ -23,7 +23,7 @@ FROZEN: Final = {
         *("control domain", "control domain metrics", "without memory", "Scheduled snapshots"),
         *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
         *("until {}", " since {}", "failover forecast {:.6f} {:.6f}", "cleanup"),
-        "consumer secret",
+        *("consumer secret", "{}/replica", "UEFI variables"),
     ),
     "# Key of stored data: do not reword.": (
         # Codes in `blocked_operations`.
@@ -51,8 +51,8 @@ FROZEN: Final = {
         "log mark",
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
-        # The subdirectory of an SR with TPM state.
-        "tpm",
+        # The subdirectory of an SR with TPM state, and the target of state that leaves its SR.
+        *("tpm", "host"),
     ),
     "# Format of backups: do not reword.": (),
     "# Value that guests see: do not reword.": ("vmpool-disk-{}",),

@@ -56,6 +56,7 @@ from shared.protocol.messages import (
     DomainState,
     MigrateDomain,
     MoveDisk,
+    StoreIncomingVtpm,
 )
 from shared.protocol.storage import DiskConfig, StorageConfig
 from shared.xenapi.errors import (
@@ -322,6 +323,17 @@ def _switch_of(vm_uuid: str) -> Cleanup:
 
 def _control_for(host: Host, pending: PendingCommand) -> CommandControl:
     return CommandControl(partial(host.on_progress, pending.command), lambda: pending.must_stop)
+
+
+@command_handler
+async def _(host: Host, pending: PendingCommand, store: StoreIncomingVtpm) -> Result:
+    try:
+        return await host.hypervisor.store_incoming_vtpm(*pending.domain, store.storage)
+    except HypervisorUnavailable:
+        if not (pending.must_stop or pending.has_destroy_queued):
+            raise
+    await host.hypervisor.destroy(*pending.domain)
+    return None
 
 
 @command_handler

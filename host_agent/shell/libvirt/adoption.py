@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import libvirt
+import structlog
 from msgspec.structs import replace
 
 from host_agent.core.domains.adoption import (
@@ -58,6 +59,8 @@ _STAT_BLOCK: Final = 512
 
 Call = Callable[[Callable[[LibvirtConnection], Any]], Awaitable[Any]]
 
+log = structlog.get_logger(__name__)
+
 
 def find_domains(connection: Any, request: FindDomains) -> DomainsFound:
     """Describe one page of the host's domains, in UUID order, as candidates for adoption.
@@ -99,7 +102,12 @@ async def adopt_domain(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> D
     """
     if config.has_vtpm:
         await _store_tpm_state(call, config, vtpms)
-    await call(lambda link: link.on_libvirt(lambda libvirt: _adopt(libvirt, config)))
+    try:
+        await call(lambda link: link.on_libvirt(lambda libvirt: _adopt(libvirt, config)))
+    except (OperationNotAllowed, VmBadPowerState):
+        if config.has_vtpm:
+            await _discard_tpm_copy(config, vtpms)
+        raise
     if config.has_vtpm:
         await vtpms.run_in_thread(
             vtpms.on_guest_arrived, config.vm_uuid, config.incarnation, config.vtpm_storage
@@ -110,6 +118,13 @@ async def adopt_domain(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> D
             config.vm_uuid, expected=(PowerState.RUNNING,), actual=PowerState.HALTED
         )
     return status
+
+
+async def _discard_tpm_copy(config: DomainConfig, vtpms: LocalVtpms) -> None:
+    try:
+        await vtpms.run_in_thread(vtpms.discard_foreign_state, config.vm_uuid, config.vtpm_storage)
+    except OSError as error:
+        log.warning("vtpm.copy_left", vm=config.vm_uuid, why=str(error))
 
 
 async def _store_tpm_state(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> None:

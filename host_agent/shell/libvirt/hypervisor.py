@@ -57,7 +57,7 @@ from host_agent.shell.libvirt.holds import Holds
 from host_agent.shell.libvirt.hotplug import bring_dimms_online, bring_online
 from host_agent.shell.libvirt.image_chains import restore_caches
 from host_agent.shell.libvirt.jobs import MIGRATION_OUT, SAVES_MEMORY
-from host_agent.shell.libvirt.local_vtpms import create_local_vtpms
+from host_agent.shell.libvirt.local_vtpms import FINAL_COPY_TIMEOUT_S, create_local_vtpms
 from host_agent.shell.libvirt.memory_progress import (
     ProgressQuery,
     restored_fraction,
@@ -122,6 +122,7 @@ from host_agent.shell.qemu.processes import (
 )
 from host_agent.shell.qemu.stop_proofs import GuestFate, GuestProcesses
 from host_agent.shell.qemu.system_disk import SystemDisks
+from host_agent.shell.qemu.variable_copies import with_copied_variables
 from shared.hardware.accelerator import (
     FIRST_PROBE_TIMEOUT_S,
     PROBE_TIMEOUT_S,
@@ -479,6 +480,7 @@ class LibvirtHypervisor:
             await in_sr_thread(srs, assert_bootable, config, self._settings.kernel_directory)
             if config.uefi is None:
                 first_disk = await in_sr_thread(srs, bootable_disk_index, config.disks)
+        config = await with_copied_variables(self.vtpms.store, config)
         emulation = await self._emulation_with_log(vm_uuid, config.vm_ref)
         if wants_grub(config):
             image = await asyncio.to_thread(install_grub_image, self._settings.uri)
@@ -516,7 +518,11 @@ class LibvirtHypervisor:
         status = await self._call_vm(vm_uuid, lambda libvirt: libvirt.domain_status(vm_uuid))
         if status is not None and status.is_active:
             return  # The start is a repetition.
-        prepare = partial(self.vtpms.prepare_start, has_state=config.has_vtpm_state)
+        prepare = partial(
+            self.vtpms.prepare_start,
+            has_state=config.has_vtpm_state,
+            incarnation_min=config.vtpm_incarnation_min,
+        )
         try:
             await self.vtpms.run_in_thread(
                 prepare, vm_uuid, config.incarnation, config.vtpm_storage
@@ -971,6 +977,22 @@ class LibvirtHypervisor:
         return await self._call_vm(
             vm_uuid, lambda libvirt: libvirt.migration_status(vm_uuid, incarnation)
         )
+
+    async def store_incoming_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> DomainObservation | None:
+        """Store the TPM state of a migrated guest, and return its domain if it has arrived."""
+        async with self._lock(vm_uuid):
+            status = await self._call_vm(vm_uuid, lambda libvirt: libvirt.domain_status(vm_uuid))
+            if status is None or not status.is_up(incarnation):
+                return None
+            try:
+                async with asyncio.timeout(FINAL_COPY_TIMEOUT_S):
+                    store = self.vtpms.store_arrived
+                    await self.vtpms.run_in_thread(store, vm_uuid, incarnation, storage)
+            except OSError as error:
+                raise HypervisorUnavailable(f"the TPM state cannot be stored: {error}") from error
+            return status.observation
 
     async def settle_incoming(
         self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None

@@ -45,6 +45,7 @@ from shared.process.files import fsync_path
 from shared.process.threads import PartitionedThreads
 from shared.protocol.cleanups import Cleanup, CleanupKind
 from shared.protocol.storage import StorageConfig
+from shared.protocol.vtpm import ReadVtpm
 
 SYNC_INTERVAL_S: Final = 1.0
 # How long the report of a guest's stop or arrival waits for a copy if storage does not respond.
@@ -194,6 +195,7 @@ class LocalVtpms:
         storage: StorageConfig | None = None,
         *,
         has_state: bool = False,
+        incarnation_min: int = 0,
     ) -> None:
         """Copy the VM's latest TPM state from the store to swtpm's directory, before a start.
 
@@ -203,11 +205,18 @@ class LocalVtpms:
 
         Raises:
             OSError: the state cannot be read or written, or the VM has since started elsewhere.
-                With `has_state`, missing state is an error too.
+                With `has_state`, so is state that is missing, or from before `incarnation_min`.
         """
         self.copy_and_remove(vm_uuid)
         generation = incarnation * GENERATIONS_PER_INCARNATION
-        latest, contents = self.store.latest(vm_uuid, storage, has_state=has_state)
+        latest, contents = self.store.current(
+            ReadVtpm(
+                vm_uuid=vm_uuid,
+                storage=storage,
+                has_state=has_state,
+                incarnation_min=incarnation_min,
+            )
+        )
         if latest > generation:
             raise FileExistsError(
                 errno.EEXIST, "the TPM state belongs to a later start of the VM", vm_uuid
@@ -236,6 +245,27 @@ class LocalVtpms:
         is_local = is_running or file.exists()
         contents = _read_durably(file) if is_local else self.store.latest(vm_uuid, storage)[1]
         self.store.write(vm_uuid, incarnation * GENERATIONS_PER_INCARNATION, contents, storage)
+
+    def discard_foreign_state(self, vm_uuid: str, storage: StorageConfig | None) -> None:
+        """Undo `store_foreign_state` after a failed adoption, if the domain has its own state.
+
+        Raises:
+            OSError: the copy cannot be deleted.
+        """
+        if self._state_path(vm_uuid).exists() and not self.is_tracked(vm_uuid):
+            self.store.remove(vm_uuid, storage)
+
+    def store_arrived(self, vm_uuid: str, incarnation: int, storage: StorageConfig | None) -> None:
+        """Call `on_guest_arrived` for a guest that has not resumed yet, and store its state.
+
+        Raises:
+            OSError: the state is not in the store afterwards.
+        """
+        self.on_guest_arrived(vm_uuid, incarnation, storage)
+        self.copy(vm_uuid)
+        read = ReadVtpm(vm_uuid=vm_uuid, storage=storage, incarnation_min=incarnation)
+        if not self.store.current(read)[1]:
+            raise OSError("swtpm has not written the state of the migrated guest")
 
     def on_guest_arrived(
         self, vm_uuid: str, incarnation: int, storage: StorageConfig | None = None

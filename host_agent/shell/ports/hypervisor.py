@@ -598,6 +598,19 @@ class Hypervisor(Protocol):
         """Return the state of the incarnation's migration on this host."""
         ...
 
+    async def store_incoming_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> DomainObservation | None:
+        """Store the TPM state of a migrated guest in `storage`, without resuming the guest.
+
+        Returns:
+            The domain, or None if the incarnation has not arrived completely.
+
+        Raises:
+            HypervisorUnavailable: the state cannot be stored now.
+        """
+        ...
+
     async def settle_incoming(
         self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:

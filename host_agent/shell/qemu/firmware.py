@@ -9,6 +9,7 @@ receives its NVRAM with its memory, and until then the file is the firmware's te
 
 import json
 import os
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any, Final
@@ -16,6 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 import structlog
 
+from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.firmware.efi_variables import (
     export_variables,
     has_platform_key,
@@ -39,6 +41,7 @@ _NVRAM_DIRECTORIES: Final = {
     "/system": Path("/var/lib/libvirt/qemu/nvram"),
     "/session": Path("~/.config/libvirt/qemu/nvram"),
 }
+_NVRAM_SUFFIX: Final = "_VARS.fd"
 _certificates = CertificateCache()
 
 
@@ -150,6 +153,16 @@ def read_nvram(uri: str, name: str) -> str:
     return export_variables(image)
 
 
+def nvram_versions(uri: str) -> dict[str, int]:
+    """Return the time of the last change of each guest's NVRAM file, by its VM's UUID."""
+    directory, versions = _nvram_directory(uri), {}
+    for path in directory.glob(f"{NAME_PREFIX}*{_NVRAM_SUFFIX}") if directory else ():
+        with suppress(FileNotFoundError):
+            vm_uuid = path.name.removeprefix(NAME_PREFIX).removesuffix(_NVRAM_SUFFIX)
+            versions[vm_uuid] = path.stat().st_mtime_ns
+    return versions
+
+
 def link_nvram(uri: str, name: str, pool_name: str, *, file: str) -> None:
     """Hard-link the NVRAM file of the adopted domain `name` under vmpool's `pool_name`.
 
@@ -191,4 +204,4 @@ def _nvram_directory(uri: str) -> Path | None:
 
 
 def _nvram_path(directory: Path, name: str) -> Path:
-    return directory / f"{name}_VARS.fd"
+    return directory / f"{name}{_NVRAM_SUFFIX}"

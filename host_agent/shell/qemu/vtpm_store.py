@@ -10,6 +10,7 @@ Safety: only the copy with the highest generation is read, so the writes of a st
 effect. The state unlocks the guest's encrypted disks. It is therefore sent only to a master that
 requests it, and never in a report. Every start leaves a copy, if only an empty one. If a TPM that
 has had state has no copy at all, its state is therefore lost, and is not replaced with a new TPM.
+The pool records the incarnation of the last start, so a copy from before it is not used either.
 
 The argument `storage` selects the shared SR that holds a VM's copies, or with None the host's VTPM
 directory (docs/design/guests.md#tpm-state). An SR without files has a volume for each VM, with the
@@ -64,6 +65,17 @@ class VtpmStateMissingError(OSError):
             f"the state is missing in {location}; after a failed migration, try again when its "
             "source host is live; otherwise restore the state from a snapshot or a backup, or call "
             "VTPM.destroy and VTPM.create for a new TPM, which cannot unlock encrypted disks"
+        )
+
+
+class VtpmStateOutdatedError(OSError):
+    """The only copy of a TPM's state is from before the VM's last boot."""
+
+    def __init__(self, vm_uuid: str) -> None:
+        super().__init__(
+            "the stored state is older than the VM's last boot; bring the current storage back, "
+            "revert to a snapshot, or accept that newer keys are lost with "
+            f"`vmpool vm-accept-older-tpm vm={vm_uuid}`"
         )
 
 
@@ -175,6 +187,19 @@ class VtpmStore:
             raise VtpmStateMissingError(storage)
         return generation, contents
 
+    def current(self, read: ReadVtpm) -> tuple[int, bytes]:
+        """Return the result of `latest`, without state that is older than the VM's last boot.
+
+        Raises:
+            OSError: as `latest`, or the TPM has had state, and its copy is outdated.
+        """
+        generation, contents = self.latest(read.vm_uuid, read.storage, has_state=read.has_state)
+        if self._is_simulated or generation >= read.incarnation_min * GENERATIONS_PER_INCARNATION:
+            return generation, contents
+        if read.has_state:
+            raise VtpmStateOutdatedError(read.vm_uuid)
+        return generation, b""
+
     def write(
         self, vm_uuid: str, generation: int, contents: bytes, storage: StorageConfig | None = None
     ) -> None:
@@ -207,8 +232,13 @@ class VtpmStore:
             OSError: the state cannot be copied, or a move finds later state in its target.
         """
         generation, contents = self.latest(copy.target, copy.target_storage)
-        source_generation, state = self.latest(
-            copy.source, copy.source_storage, has_state=copy.has_state
+        source_generation, state = self.current(
+            ReadVtpm(
+                vm_uuid=copy.source,
+                storage=copy.source_storage,
+                has_state=copy.has_state,
+                incarnation_min=copy.incarnation_min,
+            )
         )
         if copy.source == copy.target:
             if generation > source_generation + 1 or (contents and not state):
@@ -247,8 +277,7 @@ class VtpmStore:
             return VtpmResponse(error="this host has no directory for VTPM state")
         try:
             if isinstance(request, ReadVtpm):
-                _, contents = self.latest(vm_uuid, storage, has_state=request.has_state)
-                return VtpmResponse(contents=contents)
+                return VtpmResponse(contents=self.current(request)[1])
             latest, _ = self.latest(vm_uuid, storage)
             generation = _replacement_generation(latest, request.incarnation)
             self.write(vm_uuid, generation, request.contents, storage)

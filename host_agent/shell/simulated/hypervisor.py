@@ -718,6 +718,16 @@ class SimulatedHypervisor:
             return MigrationStatus.UNDECIDED
         return MigrationStatus.UNDER_WAY if domain.moves_to else MigrationStatus.HERE
 
+    async def store_incoming_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> DomainObservation | None:
+        """Return the incarnation if it has arrived completely. Simulated TPMs have no state."""
+        await self._simulate_call("store_incoming_vtpm")
+        domain = self._fabric.get(self._host, vm_uuid)
+        if domain is None or domain.comes_from or domain.config.incarnation != incarnation:
+            return None
+        return self._observation(domain) if domain.domid >= 0 else None
+
     async def settle_incoming(
         self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:

@@ -146,6 +146,10 @@ class SrGenerations:
             self._stops[vm_uuid] = incarnation, self.advance_srs_of(vm_uuid)
         return self._stops[vm_uuid][1]
 
+    async def srs_of(self, vm_uuid: str) -> list[StorageConfig]:
+        """Ask the leader for the SRs to which a guest of this host writes."""
+        return [x.storage for x in await self._ask(GenerationRequest(stopped_vm=vm_uuid))]
+
     async def wait_briefly(self, jobs: Iterable[Job]) -> None:
         """Wait until the jobs are done, or ADVANCE_TIMEOUT_S old."""
         for job in list(jobs):

@@ -452,8 +452,8 @@ def _(
     if isinstance(record, Vm) and record.catalog_checksum and not record_now.config.is_a_template:
         # A guest may now change the disk.
         record_now = with_changes(record_now, catalog_image="", catalog_checksum="")
-    if isinstance(record, Vm) and record.last_pci_claims:
-        record_now = without_withdrawn_claims(record_now)
+    if isinstance(record, Vm):
+        record_now = _without_outdated_state(record_now, event)
     touched = pool.put(record_now)
     if event.object_class in {"SR", "network"} and event.field == "name_label":
         # The texts of conditions contain these names.
@@ -463,6 +463,13 @@ def _(
     if isinstance(record, Vm) and event.field == "is_a_template" and not value:
         touched += _record_install_time(pool, record, recorded)
     return touched + _touched_by_protection_change(pool, record, record_now)
+
+
+def _without_outdated_state(vm: Vm, edit: ev.Event) -> Vm:
+    """Return an edited VM without the PCI claims and unreported UEFI variables that the edit ends."""
+    if isinstance(edit, ev.FieldSet) and edit.field == "NVRAM":
+        vm = with_changes(vm, unreported_incarnation=0)
+    return without_withdrawn_claims(vm) if vm.last_pci_claims else vm
 
 
 def _touched_by_protection_change(pool: Pool, before: object, after: object) -> Touched:

@@ -71,6 +71,10 @@ def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> T
         operation = with_changes(
             operation, arguments=with_changes(old.arguments, migrate_command=event.migrate_command)
         )
+    if event.has_stored_vtpm and isinstance(old.arguments, args.DiskMigration):
+        operation = with_changes(
+            operation, arguments=with_changes(old.arguments, awaits_vtpm=False)
+        )
     if vm is not None and old.kind is VmOperation.HARD_SHUTDOWN:
         # The shutdown waited for a reboot or a migration, and now stops whichever domain remains.
         operation = with_changes(operation, incarnation=vm.incarnation)

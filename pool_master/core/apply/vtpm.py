@@ -44,6 +44,12 @@ def _(pool: Pool, _event: vev.VtpmInitialized, _recorded: RecordedEvent, vtpm: V
 
 
 @applies
+def _(pool: Pool, event: vev.VtpmRollbackAccepted, _recorded: RecordedEvent) -> Touched:
+    vtpms = [pool.vtpms[ref] for ref in event.vtpms if ref in pool.vtpms]
+    return [x for vtpm in vtpms for x in pool.put(with_changes(vtpm, incarnation_min=0))]
+
+
+@applies
 def _(pool: Pool, event: vev.VtpmMoved, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
     return pool.put(with_changes(vtpm, sr_uuid=event.sr_uuid))
 
@@ -59,12 +65,15 @@ def _(pool: Pool, event: vev.VtpmCopyAbandoned, recorded: RecordedEvent, vm: Vm)
 
 @applies
 def _(pool: Pool, event: vev.VtpmStateStranded, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
-    return pool.put(with_changes(vtpm, stranded_on=event.host, stranded_for=event.destination))
+    stranded = with_changes(vtpm, stranded_on=event.host, stranded_for=event.destination)
+    return pool.put(with_changes(stranded, stranded_sr=event.sr_uuid))
 
 
 @applies
 def _(pool: Pool, _event: vev.VtpmStateRecovered, _recorded: RecordedEvent, vtpm: Vtpm) -> Touched:
-    return pool.put(with_changes(vtpm, stranded_on=NULL_HOST, stranded_for=NULL_HOST))
+    return pool.put(
+        with_changes(vtpm, stranded_on=NULL_HOST, stranded_for=NULL_HOST, stranded_sr="")
+    )
 
 
 @applies
@@ -91,6 +100,7 @@ def _(pool: Pool, event: vev.VtpmStateRetained, recorded: RecordedEvent) -> Touc
         heir_incarnation=heir.last_incarnation if heir else 0,
         snapshot=event.snapshot,
         was_stranded=stranded_source(pool, event.vm_uuid, event.host) != NULL_HOST,
+        is_unverified=event.is_unverified,
     )
     pool.stale_domains[retained.key] = retained
     return []

@@ -22,6 +22,8 @@ from pool_master.core.rules.hardware.vtpms import (
     has_shared_vtpm_state,
     has_vtpm_state,
     hosts_with_vtpms,
+    target_sr_uuid,
+    vtpm_incarnation_min,
     vtpm_sr_of,
 )
 from pool_master.core.rules.host_conditions import reachable_hosts
@@ -182,7 +184,25 @@ def destroy_vtpms(pool: Pool, vm: Vm) -> list[ev.Event]:
     destroyed = (vev.VtpmDestroyed(vtpm=ref, host=candidates[0]) for ref in vm.VTPMs if candidates)
     others = candidates[1:] if has_local_vtpm(pool, vm) and has_vtpm_state(pool, vm) else ()
     unlocated = (vev.VtpmCopyAbandoned(vm=vm.ref, host=host) for host in others)
-    return [*copies, *unlocated, *destroyed]
+    return [*copies, *unlocated, *abandon_stranded_vtpm(pool, vm), *destroyed]
+
+
+def abandon_stranded_vtpm(pool: Pool, vm: Vm) -> list[ev.Event]:
+    """Return the event that deletes the copy that a failed live migration has left, if any."""
+    vtpm = next((pool.vtpms[ref] for ref in vm.VTPMs if ref in pool.vtpms), None)
+    if vtpm is None or vtpm.stranded_on == NULL_HOST:
+        return []
+    return abandon_vtpm_copy(pool, vm, vtpm.stranded_sr, writer=vtpm.stranded_on)
+
+
+@call(command, of="VM", role=Role.VM_ADMIN)
+def accept_older_tpm(vm: Vm) -> list[ev.Event]:
+    """vmpool extension: let a VM continue with stored TPM state from before its last boot.
+
+    Hosts refuse such state, which an older copy of a disk or share can bring back. Keys that the
+    guest has created since are lost.
+    """
+    return [vev.VtpmRollbackAccepted(vtpms=vm.VTPMs)] if vm.VTPMs else []
 
 
 def _hosts_with_state(pool: Pool, vm: Vm) -> list[HostRef]:
@@ -205,6 +225,7 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
             source_storage=storage,
             target_storage=vtpm_storage(pool, vm, operation.host, arguments.vtpm_target),
             has_state=has_vtpm_state(pool, vm),
+            incarnation_min=vtpm_incarnation_min(pool, vm),
         )
     if isinstance(arguments, args.Snapshot) and arguments.working_snapshot and vm.lost_disks:
         return None  # The state may have vanished too, which must not prevent the backup.
@@ -217,6 +238,7 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
                 pool, vtpm_sr_of(pool, vm), operation.host, derive(operation.identity, "VTPM")
             ),
             has_state=has_vtpm_state(pool, vm),
+            incarnation_min=vtpm_incarnation_min(pool, vm),
         )
     if isinstance(arguments, args.Revert) and (snapshot := pool.vms[arguments.snapshot]).VTPMs:
         # A checkpoint's memory image includes the state, but the guest may never be resumed.
@@ -225,11 +247,18 @@ def vtpm_copy_action(pool: Pool, operation: StorageOperationRecord) -> CopyVtpm 
             source=snapshot.uuid,
             target=vm.uuid,
             source_storage=vtpm_storage(pool, snapshot, operation.host),
-            target_storage=storage,
+            target_storage=vtpm_storage(
+                pool, vm, operation.host, reverted_vtpm_target(pool, vm, snapshot)
+            ),
             has_state=is_halted and has_vtpm_state(pool, snapshot),
             incarnation=vm.last_incarnation,
         )
     return None
+
+
+def reverted_vtpm_target(pool: Pool, vm: Vm, snapshot: Vm) -> str:
+    """Return the UUID of the shared SR to which a revert takes local TPM state, or "" if it stays."""
+    return vtpm_sr_of(pool, snapshot) if has_local_vtpm(pool, vm) else ""
 
 
 def create_snapshot_vtpm(
@@ -254,14 +283,14 @@ def create_snapshot_vtpm(
 def switch_vtpm(
     pool: Pool, vm: Vm, target: str, *, writer: HostRef, dead_host: HostRef = NULL_HOST
 ) -> list[ev.Event]:
-    """Return the events that switch the VM's VTPM to the SR `target`, and delete the old copy.
+    """Return the events that switch the VM's VTPM to the location `target`, and delete the old copy.
 
     There are none if `target` is "". See `abandon_vtpm_copy` for the other arguments.
     """
     if not target or not vm.VTPMs:
         return []
     return [
-        vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=target),
+        vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=target_sr_uuid(target)),
         *abandon_vtpm_copy(pool, vm, vtpm_sr_of(pool, vm), writer=writer, dead_host=dead_host),
     ]
 
@@ -279,10 +308,11 @@ def abandon_vtpm_copy(
     """Return the event that makes a host delete an unused copy of the VM's TPM state.
 
     Args:
-        sr_uuid: the SR that holds the copy, or "" for the VTPM directory of `writer`.
+        sr_uuid: the SR that holds the copy. "" and HOST_DIRECTORY are the directory of `writer`.
         writer: the host that has copied the state. It is preferred, because it may still do so.
         dead_host: a host that has just been declared dead.
     """
+    sr_uuid = target_sr_uuid(sr_uuid)
     hosts = [writer, *(hosts_with_vtpms(pool, (), sr_uuid) if sr_uuid else ())]
     hosts = [x for x in hosts if x != dead_host and pool.is_reachable(x)] or [writer]
     if hosts[0] not in pool.hosts:

@@ -18,6 +18,7 @@ from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.rules.hardware.vtpms import target_sr_uuid
 from pool_master.core.rules.networks.pifs import DESTROY, UNPLUG
 from pool_master.core.rules.networks.vifs import nic_settings_events
 from pool_master.core.rules.scheduling.affinity import effective_host, is_migrating
@@ -103,7 +104,9 @@ def _expected_swaps(pool: Pool, move: Move) -> list[ev.Event]:
     events += (sev.VdisSwapped(vdi=vdi, other=copy) for vdi, copy in move.copies.items())
     for step in move.steps:
         if isinstance(step, VtpmStep) and step.sr_uuid and (vm := pool.vms.get(step.vm)):
-            events += (vev.VtpmMoved(vtpm=x, sr_uuid=step.sr_uuid) for x in vm.VTPMs)
+            events += (
+                vev.VtpmMoved(vtpm=x, sr_uuid=target_sr_uuid(step.sr_uuid)) for x in vm.VTPMs
+            )
     return events
 
 

@@ -25,8 +25,14 @@ class VtpmInitialized(Event, frozen=True, kw_only=True):
     vtpm: VtpmRef
 
 
+class VtpmRollbackAccepted(Event, frozen=True, kw_only=True):
+    """A user has accepted that these VTPMs continue with state from before their last boot."""
+
+    vtpms: tuple[VtpmRef, ...]
+
+
 class VtpmMoved(Event, frozen=True, kw_only=True):
-    """The VTPM's state has moved to the SR with this UUID, together with disks of its VM."""
+    """The VTPM's state has moved with its VM's disks, to this SR or with "" to a host's directory."""
 
     vtpm: VtpmRef
     sr_uuid: str
@@ -44,11 +50,15 @@ class VtpmCopyAbandoned(Event, frozen=True, kw_only=True):
 
 
 class VtpmStateStranded(Event, frozen=True, kw_only=True):
-    """A failed live migration has moved the VM's disks, but its TPM state may be only on `host`."""
+    """A failed live migration has moved the VM's disks, and `host` keeps a copy of its TPM state.
+
+    `sr_uuid` names the SR that holds the copy, or is "" for the host's directory.
+    """
 
     vtpm: VtpmRef
     host: HostRef
     destination: HostRef = NULL_HOST
+    sr_uuid: str = ""
 
 
 class VtpmStateRecovered(Event, frozen=True, kw_only=True):
@@ -69,16 +79,19 @@ class VtpmStateRetained(Event, frozen=True, kw_only=True):
 
     Either a failover has given the state to `heir`, to whose UUID the leader copies it. Or the
     leader copies the state of `snapshot` there, for the replica that will have this UUID.
+
+    With `is_unverified`, the pool was restored, and the heir may have got the state already.
     """
 
     host: HostRef
     vm_uuid: str
     heir: VmRef = NULL_VM
     snapshot: VmRef = NULL_VM
+    is_unverified: bool = False
 
 
 class VtpmStateReleased(Event, frozen=True, kw_only=True):
-    """The host must delete retained TPM state, unless a new replica owns it now (`is_in_use`)."""
+    """The host must delete retained TPM state, unless a VTPM may own it (`is_in_use`)."""
 
     host: HostRef
     vm_uuid: str

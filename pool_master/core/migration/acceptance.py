@@ -12,6 +12,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.placement import HostRequirements, host_error, requirements_of
 from pool_master.core.rules.hardware.compatibility import compatibility_error
+from pool_master.core.rules.hardware.vtpms import target_sr_uuid
 from pool_master.core.rules.networks.migration_network import NETWORK, migration_route
 from pool_master.core.rules.storage.disks import attach_error
 from pool_master.core.schema.datamodel import EMPTY_MAP
@@ -120,11 +121,11 @@ def check_destination(
     """Raise a XenAPI error unless the VM can migrate to `host` now, with these `options`.
 
     `srs` are the SRs that the VM needs at the destination, if they differ from its current SRs.
-    `vtpm_target` is the UUID of the SR to which its TPM state moves with the disks, if any.
+    `vtpm_target` is the location to which its TPM state moves with the disks, if any.
     """
     needs = None if srs is None else replace(requirements_of(pool, vm), srs=srs)
     if needs is not None and vtpm_target:
-        needs = replace(needs, vtpm_sr=vtpm_target)
+        needs = replace(needs, vtpm_sr=target_sr_uuid(vtpm_target))
     if error := destination_error(
         pool, vm, host, is_forced=is_forced(options), needs=needs, network=options.get(NETWORK, "")
     ):

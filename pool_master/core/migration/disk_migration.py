@@ -35,6 +35,7 @@ from pool_master.core.rules.hardware.vtpms import (
     has_local_vtpm,
     has_shared_vtpm_state,
     local_host_of,
+    target_sr_uuid,
     vtpm_error,
     vtpm_sr_of,
 )
@@ -85,6 +86,7 @@ from pool_master.core.storage.vdi import created_vdi, guard_vdi, validate_disk_s
 from pool_master.core.vm.operations import accept
 from pool_master.core.vm.suspend import cpu_error
 from shared.protocol.codec import EPOCH
+from shared.protocol.vtpm import INCOMING_VTPM
 from shared.xenapi.enums import (
     PowerState,
     Role,
@@ -524,7 +526,7 @@ def _vtpm_steps(pool: Pool, vm: Vm, host: HostRef, targets: dict[VdiRef, SrRef])
         if target or source != host:
             assert_no_obsolete_vtpm_state(pool, owner, host)
             assert_no_stranded_vtpm(pool, owner, host)
-            if error := vtpm_error(pool, owner, host, after, target):
+            if error := vtpm_error(pool, owner, host, after, target_sr_uuid(target)):
                 raise error
             steps.append(VtpmStep(vm=owner.ref, source=source, sr_uuid=target))
     return steps
@@ -683,9 +685,15 @@ def _srs_of(vdis: list[tuple[Vdi, SrRef]]) -> list[SrRef]:
 
 
 def _live_vtpm_target(pool: Pool, vm: Vm, host: HostRef, moves: DiskMoves) -> str:
-    """Return the UUID of the SR to which a running VM's TPM state moves, or "" if it stays."""
+    """Return the location to which a running VM's TPM state moves, or "" if it stays."""
     srs = _disk_srs(pool, vm, {vbd.config.VDI: sr for vbd, sr in moves})
-    return choose_vtpm_target(pool, vm, srs, [vm.resident_on, host]) if moves else ""
+    writers = [host] if _stores_incoming_vtpms(pool, vm, host) else [vm.resident_on, host]
+    return choose_vtpm_target(pool, vm, srs, writers) if moves else ""
+
+
+def _stores_incoming_vtpms(pool: Pool, vm: Vm, host: HostRef) -> bool:
+    """Return whether `host` can store the TPM state that arrives with the VM's guest."""
+    return host != vm.resident_on and INCOMING_VTPM in pool.hosts[host].capabilities
 
 
 def _accept_live_move(
@@ -720,6 +728,8 @@ def _accept_live_move(
         parent = bases[vdi.ref].replica if bases else NULL_VDI
         created.append(_record_incomplete_disk(pool, disk, vm, parent))
     _guard_live_plan(pool, context, vm, host, moves)
+    vtpm_target = _live_vtpm_target(pool, vm, host, moves)
+    moves_vtpm = bool(vtpm_target) or has_local_vtpm(pool, vm)
     activates_disks = host != vm.resident_on and needs_activation(pool, vm.ref)
     accepted = accept(
         vm,
@@ -733,7 +743,8 @@ def _accept_live_move(
             returns=result_ref,
             above={vdi: images.source for vdi, images in bases.items()},
             activates_disks=activates_disks,
-            vtpm_target=_live_vtpm_target(pool, vm, host, moves),
+            vtpm_target=vtpm_target,
+            awaits_vtpm=moves_vtpm and _stores_incoming_vtpms(pool, vm, host),
         ),
     )
     return [*created, with_changes(accepted, destination=host)]
@@ -749,7 +760,7 @@ def _guard_live_plan(pool: Pool, context: Context, vm: Vm, host: HostRef, moves:
     disks = [successor_disk(context, vdi_in(pool, x), sr, n) for n, (x, sr) in enumerate(moves)]
     moved = [*expected_disks(disks), *(sev.VdiMoved(vdi=x.source, to=x.vdi) for x in disks)]
     if vtpm_target := _live_vtpm_target(pool, vm, host, moves):
-        moved.append(vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=vtpm_target))
+        moved.append(vev.VtpmMoved(vtpm=vm.VTPMs[0], sr_uuid=target_sr_uuid(vtpm_target)))
     # A replicated VM can still restart on its former host, because its replication is reversed.
     guard_migration_failover_plan(pool, vm, host, context, disks=() if vm.replication else moved)
 

@@ -29,10 +29,10 @@ Safety:
 - The VM switches to the new disks only when its guest has run, or may have run, on the destination.
   Until then, the old disks contain all writes.
 - The old disks are deleted only after the new disks have been observed in use.
-- TPM state that moves with the disks is written to both locations during MOVE. The VM switches to
-  the new location together with the disks (docs/design/guests.md#tpm-state). Local TPM state stays
-  on the source until the guest has been observed on the destination, or the leader has copied it
-  (stranded_vtpms.py).
+- If TPM state moves with the disks, COMMIT begins with a command that only stores it. Until that
+  result is in the log, the guest cannot have run, and a failure leaves the VM its old disks. Within
+  one host, and to a host without that command, the source writes to both locations during MOVE.
+  The old copy stays as long as the old disks are needed (stranded_vtpms.py).
 - After a rollback, the new disks are deleted. If no host has access to their SR, the first host
   that regains access deletes them.
 
@@ -58,6 +58,7 @@ from pool_master.core.rules.domains import (
     translate_error,
 )
 from pool_master.core.rules.hardware.compatibility import qemu_version
+from pool_master.core.rules.hardware.vtpms import HOST_DIRECTORY, has_local_vtpm
 from pool_master.core.rules.storage.disks import (
     backing_locations,
     destination_vdis,
@@ -74,6 +75,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.disk_configs import (
     disk_config,
     drives_to_eject,
@@ -92,6 +94,7 @@ from shared.protocol.messages import (
     IncomingVmPermit,
     MigrateDomain,
     MoveDisk,
+    StoreIncomingVtpm,
 )
 from shared.protocol.migration import mirrored_disks
 from shared.protocol.storage import CreateDisks, DiskConfig, DiskSpec, SpaceExhausted
@@ -261,7 +264,7 @@ def _send_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction | None:
     The result is None if the guest stays on its host and no disk moves.
     """
     disks = _destination_disks(pool, operation, vm)
-    target = _vtpm_target(operation)
+    target = "" if _awaits_vtpm(operation) else _vtpm_target(operation)
     vtpm = vtpm_storage(pool, vm, vm.resident_on, target) if target else None
     if operation.destination == vm.resident_on:
         if not disks:
@@ -298,9 +301,14 @@ def empty_destinations(disks: tuple[DiskConfig, ...]) -> dict[str, str]:
 
 
 def _vtpm_target(operation: Operation) -> str:
-    """Return the UUID of the SR to which the VM's TPM state moves, or "" if it stays."""
+    """Return the location to which the VM's TPM state moves, or "" if it stays."""
     arguments = operation.arguments
     return arguments.vtpm_target if isinstance(arguments, args.DiskMigration) else ""
+
+
+def _awaits_vtpm(operation: Operation) -> bool:
+    """Return whether the destination has yet to store the TPM state, and so has not run the guest."""
+    return isinstance(operation.arguments, args.DiskMigration) and operation.arguments.awaits_vtpm
 
 
 def _shared_base_locations(pool: Pool, operation: Operation, vm: Vm) -> dict[str, str]:
@@ -336,10 +344,13 @@ def migrate_action_to(destination: Host, route: args.MigrationRoute | None = Non
 
 
 def _commit_action(pool: Pool, operation: Operation, vm: Vm) -> HostAction:
+    storage = vtpm_storage(pool, vm, operation.destination, _vtpm_target(operation))
+    if _awaits_vtpm(operation):
+        return StoreIncomingVtpm(storage=storage)
     return CommitMigration(
         moves_disks=bool(destination_vdis(operation)),
         disks=disks_in_ceph(pool, operation, vm),
-        vtpm_storage=vtpm_storage(pool, vm, operation.destination, _vtpm_target(operation)),
+        vtpm_storage=storage,
     )
 
 
@@ -398,6 +409,8 @@ def _handle_result(
             return [advance_operation(operation, vm.resident_on)]
         case Phase.MOVE:
             return _handle_send_result(pool, operation, vm, result)
+        case Phase.COMMIT if _awaits_vtpm(operation):
+            return _handle_store_result(pool, operation, vm, result)
         case Phase.COMMIT:
             return _handle_commit_result(pool, operation, vm, result)
 
@@ -428,6 +441,8 @@ def _handle_send_result(
     if not pool.may_run(vm.ref, operation.destination):
         # The guest has left the source, but the destination has been declared dead with all its
         # guests.
+        if _awaits_vtpm(operation):
+            return _halt_on_old_disks(pool, operation, vm)
         lost = switch_to_new_disks(pool, operation, is_lost=True)
         return [*_halt_lost_guest(pool, operation, vm, have_disks_moved=True), *lost]
     return [advance_operation(operation, operation.destination)]
@@ -468,6 +483,24 @@ def roll_back_migration(
     ]
 
 
+def _handle_store_result(
+    pool: Pool, operation: Operation, vm: Vm, result: CommandResult
+) -> list[ev.Event]:
+    """Return the events for the destination's result of the command that stores the TPM state."""
+    advanced = advance_operation(operation, operation.destination)
+    if isinstance(result, CommandFailed):
+        return [advanced]
+    if result.observation is None:
+        return _halt_on_old_disks(pool, operation, vm)
+    return [with_changes(advanced, has_stored_vtpm=True)]
+
+
+def _halt_on_old_disks(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
+    """Return the events for a guest that has left the source, and has never run on the destination."""
+    halted = _halt_lost_guest(pool, operation, vm, have_disks_moved=False)
+    return [*halted, *_discard_new_disks(pool, operation)]
+
+
 def _handle_commit_result(
     pool: Pool, operation: Operation, vm: Vm, result: CommandResult
 ) -> list[ev.Event]:
@@ -492,11 +525,10 @@ def _handle_commit_result(
         return [advance_operation(operation, operation.destination)]
     if observation is None or not is_active:
         # A guest that ran on the destination before it stopped has written to the new disks.
-        has_run = observation is not None
-        disks = (
-            switch_to_new_disks(pool, operation) if has_run else _discard_new_disks(pool, operation)
-        )
-        return [*_halt_lost_guest(pool, operation, vm, have_disks_moved=has_run), *disks]
+        if observation is None:
+            return _halt_on_old_disks(pool, operation, vm)
+        halted = _halt_lost_guest(pool, operation, vm, have_disks_moved=True)
+        return [*halted, *switch_to_new_disks(pool, operation)]
     media = inaccessible_media(pool, vm.ref, [operation.destination])
     migrated = ev.VmMigrated(
         vm=vm.ref,
@@ -564,7 +596,8 @@ def _halt_lost_guest(
 
 
 def _strand_local_vtpm(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event]:
-    return [] if _vtpm_target(operation) else strand_vtpm(pool, vm, operation.destination)
+    stays_local = has_local_vtpm(pool, vm) and not _vtpm_target(operation)
+    return strand_vtpm(pool, vm, operation.destination) if stays_local else []
 
 
 # --- Host failures and cleanup
@@ -574,7 +607,8 @@ def _handle_host_loss(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
     """Return the events that fail a migration whose current host was declared dead.
 
     Before the commit point, the new disks and any instance on the destination are removed. After
-    it, the VM switches to the new disks, and is halted unless it already resides on the dead host.
+    it, the VM is halted unless it already resides on the dead host. It switches to the new disks if
+    its guest may have run there.
     """
     host = operation.host
     if not is_migration_committed(operation):
@@ -584,14 +618,17 @@ def _handle_host_loss(pool: Pool, operation: Operation, vm: Vm) -> list[ev.Event
         ]
         return fail_on_host_loss(pool, operation, vm, *cleanup)
     failed = ev.TaskFailed(task=operation.task, error_info=(HostOffline.code, host))
-    cleanup = switch_to_new_disks(pool, operation, is_lost=True)
     if vm.resident_on == host:
-        return [failed, *cleanup]
+        return [failed, *switch_to_new_disks(pool, operation, is_lost=True)]
     # The guest had already left the source, so it was on the dead host.
-    cleanup += _strand_local_vtpm(pool, operation, vm)
+    if may_have_run := not _awaits_vtpm(operation):
+        cleanup = switch_to_new_disks(pool, operation, is_lost=True)
+        cleanup += _strand_local_vtpm(pool, operation, vm)
+    else:
+        cleanup = _discard_new_disks(pool, operation, dead_host=host)
     halted = ev.VmHalted(vm=vm.ref, reason="lost in migration")
     released = release_waiting(
-        pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=True
+        pool, operation, vm, vm.resident_on, is_gone=True, have_disks_moved=may_have_run
     )
     return [halted, failed, *cleanup, *released, *mark_destination_stale(pool, operation, vm)]
 
@@ -623,10 +660,14 @@ def _discard_new_disks(
     events = delete_images(
         pool, list(destination_vdis(operation)), operation.task, lost_host=dead_host
     )
-    if (target := _vtpm_target(operation)) and phase_of(operation) is not Phase.PREPARE:
-        vm = pool.vms[operation.vm]
-        writer = vm.resident_on
-        return [*events, *abandon_vtpm_copy(pool, vm, target, writer=writer, dead_host=dead_host)]
+    vm, target, phase = pool.vms[operation.vm], _vtpm_target(operation), phase_of(operation)
+    if phase is Phase.COMMIT and vm.resident_on != operation.destination:
+        writer, has_copy = operation.destination, bool(target) or has_local_vtpm(pool, vm)
+    else:
+        is_written = phase is not Phase.PREPARE and not _awaits_vtpm(operation)
+        writer, has_copy = vm.resident_on, bool(target) and is_written
+    if has_copy:
+        events += abandon_vtpm_copy(pool, vm, target, writer=writer, dead_host=dead_host)
     return events
 
 
@@ -645,6 +686,9 @@ def switch_to_new_disks(
     if target := _vtpm_target(operation):
         vm, dead_host = pool.vms[operation.vm], operation.destination if is_lost else NULL_HOST
         vtpm = switch_vtpm(pool, vm, target, writer=vm.resident_on, dead_host=dead_host)
+        if is_lost and target == HOST_DIRECTORY:
+            # The old disks need the old copy if the destination never returns.
+            vtpm = [vtpm[0], *strand_vtpm(pool, vm, operation.destination)]
     return [*moved, *vtpm, *([] if is_lost else delete_images(pool, list(vdis), operation.task))]
 
 

@@ -20,6 +20,7 @@ from pool_master.core.hosts.adoption import undo_adoption
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.restore_events import DiskRecordsOutdated, GuestImagesReported
+from pool_master.core.protection.host_replication.vtpms import retain_after_restore
 from pool_master.core.reconciler.inventory import reconcile_inventory
 from pool_master.core.rules.access.rollback import access_rollback_alert
 from pool_master.core.rules.domains import is_domain_active, started_event
@@ -70,6 +71,7 @@ def decide_pool_restore(
             evidence=evidence,
         )
     ]
+    events += retain_after_restore(pool)
     if backup_owner and pool.vm_backups:
         events.append(_disowned_backups_alert(pool, backup_owner))
     for task in pool.tasks.values():

@@ -32,6 +32,7 @@ from pool_master.core.log import restore_events as rev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
+from pool_master.core.protection.host_replication.vtpms import follow_replica_image
 from pool_master.core.recovery.restore_report import describe_decision
 from pool_master.core.rules.alerts import active_alert, active_alerts, resolve
 from pool_master.core.rules.calls import call
@@ -271,6 +272,8 @@ def _adopt(pool: Pool, disk: Vdi, image: Vdi, context: Context) -> list[ev.Event
     draft, is_other = Draft(pool, context), image.ref != disk.ref
     draft.add(*_mark_complete(image))
     if is_other:
+        for vm in owners_of(pool, disk):
+            draft.add(*follow_replica_image(pool, vm, disk, image))
         draft.add(sev.VdisSwapped(vdi=disk.ref, other=image.ref))
         draft.add(*(set_state(x.ref, "replicates", "") for x in owners_of(pool, image)))
         for vm in owners_of(pool, disk):

@@ -138,7 +138,9 @@ class DiskMigration(Arguments, frozen=True):
         above: for each source disk, the backing image whose content the destination already has as
             a backing image. Only the data above it is copied.
         activates_disks, route: as in `Migration`.
-        vtpm_target: the UUID of the SR to which the TPM state moves, or "" if it stays.
+        vtpm_target: the UUID of the SR to which the TPM state moves, HOST_DIRECTORY, or "" if it
+            stays.
+        awaits_vtpm: the destination has yet to store the TPM state, before it resumes the guest.
     """
 
     options: StringMap = field(default_factory=dict)
@@ -148,6 +150,7 @@ class DiskMigration(Arguments, frozen=True):
     route: MigrationRoute | None = None
     activates_disks: bool = False
     vtpm_target: str = ""
+    awaits_vtpm: bool = False
 
 
 class Outgoing(Arguments, frozen=True):

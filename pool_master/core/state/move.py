@@ -51,7 +51,8 @@ class SendStep(_Step, frozen=True, kw_only=True):
 class VtpmStep(_Step, frozen=True, kw_only=True):
     """Copy the TPM state of a VM or snapshot from the host `source` to the move's destination.
 
-    `sr_uuid` names the SR that receives the state, or is "" for that host's VTPM directory.
+    `sr_uuid` names the SR that receives the state. For that host's VTPM directory, it is "", or
+    HOST_DIRECTORY if the state leaves an SR.
     """
 
     vm: VmRef

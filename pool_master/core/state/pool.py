@@ -140,6 +140,8 @@ class StaleDomain(Struct, frozen=True, gc=False):
     snapshot: VmRef = NULL_VM
     # A failed migration has given the host the heir's disks, but perhaps not their TPM state.
     was_stranded: bool = False
+    # The pool was restored, and does not know whether the heir has got the TPM state.
+    is_unverified: bool = False
 
     @property
     def is_retained(self) -> bool:

@@ -34,10 +34,14 @@ class Vtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     sr_uuid: str = ""
     # State has been stored, so that a missing copy is an error instead of a new TPM.
     has_state: bool = False
+    # The guest's last boot, which has stored the state. Hosts refuse a copy from before it.
+    incarnation_min: int = 0
     # The source of a failed live migration, which may have the only copy (stranded_vtpms.py).
     stranded_on: HostRef = NULL_HOST
     # The destination of that migration.
     stranded_for: HostRef = NULL_HOST
+    # The UUID of the shared SR in which the source has left its copy, or "" for its directory.
+    stranded_sr: str = ""
 
 
 INERT_VTPM_FIELDS: Final = (

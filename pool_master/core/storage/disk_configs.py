@@ -4,7 +4,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from pool_master.core.rules.hardware.vtpms import find_vtpm_sr, vtpms_of
+from pool_master.core.rules.hardware.vtpms import (
+    find_vtpm_sr,
+    has_vtpm_state,
+    target_sr_uuid,
+    vtpm_incarnation_min,
+    vtpms_of,
+)
 from pool_master.core.rules.networks.vifs import nics_on
 from pool_master.core.rules.storage.disks import (
     backing_locations,
@@ -24,6 +30,7 @@ from pool_master.core.state.vm import Vm
 from shared.limits.ranges import SPACE_RESERVE_RANGE
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.storage import DiskConfig, DiskSpec, StorageConfig
+from shared.protocol.vtpm import ReadVtpm
 from shared.storage.disk_names import boot_image
 from shared.storage.luns import CHAP_PASSWORD, CHAP_SECRET, CHAP_USER
 from shared.storage.sr_types import QCOW2, RAW
@@ -55,10 +62,22 @@ def storage_config(pool: Pool, ref: SrRef, host: HostRef) -> StorageConfig | Non
 def vtpm_storage(pool: Pool, vm: Vm, host: HostRef, target: str = "") -> StorageConfig | None:
     """Return the SR that holds the VM's TPM state, or None if no SR does.
 
-    With `target`, the result is the SR with that UUID, to which the state moves.
+    With `target`, the result is the location to which the state moves.
     """
     vtpm = next((pool.vtpms[ref] for ref in vtpms_of(pool, vm) if ref in pool.vtpms), None)
-    return None if vtpm is None else vtpm_sr_config(pool, target or vtpm.sr_uuid, host, vtpm.uuid)
+    if vtpm is None:
+        return None
+    return vtpm_sr_config(pool, target_sr_uuid(target or vtpm.sr_uuid), host, vtpm.uuid)
+
+
+def vtpm_read(pool: Pool, vm: Vm, host: HostRef) -> ReadVtpm:
+    """Return the request with which the host reads the current TPM state of a VM or snapshot."""
+    return ReadVtpm(
+        vm_uuid=vm.uuid,
+        storage=vtpm_storage(pool, vm, host),
+        has_state=has_vtpm_state(pool, vm),
+        incarnation_min=vtpm_incarnation_min(pool, vm),
+    )
 
 
 def vtpm_sr_config(pool: Pool, sr_uuid: str, host: HostRef, vtpm_uuid: str) -> StorageConfig | None:

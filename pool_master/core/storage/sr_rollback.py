@@ -7,9 +7,11 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import generation_events as gev
 from pool_master.core.log.context import Context
+from pool_master.core.log.vtpm_events import VtpmRollbackAccepted
 from pool_master.core.rules.alerts import active_alerts, resolve
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.formatting import join_truncated
+from pool_master.core.rules.hardware.vtpms import shares_vtpms
 from pool_master.core.rules.managed_state import set_state
 from pool_master.core.rules.names import has_text, sr_name
 from pool_master.core.rules.storage.disks import srs_of_vm, vms_of_vdi
@@ -51,7 +53,19 @@ def accept_rollback(pool: Pool, sr: Sr) -> list[ev.Event]:
             "memory expects, which destroys file systems; stop these VMs, if necessary with "
             "`vmpool vm stop VM --force`"
         )
-    return [*_reset_replications(pool, sr, vms), gev.SrRollbackAccepted(sr=sr.ref)]
+    accepted = gev.SrRollbackAccepted(sr=sr.ref)
+    return [*_reset_replications(pool, sr, vms), *_accept_older_vtpms(pool, sr, vms), accepted]
+
+
+def _accept_older_vtpms(pool: Pool, sr: Sr, vms: list[Vm]) -> list[ev.Event]:
+    """Return the event that accepts the TPM state in the SR, and in a VTPM directory within it."""
+    has_directory, own = shares_vtpms(pool) and sr.shared, {vm.ref for vm in vms}
+    refs = tuple(
+        x.ref
+        for x in pool.vtpms.values()
+        if (x.sr_uuid == sr.uuid if x.sr_uuid else has_directory or x.VM in own)
+    )
+    return [VtpmRollbackAccepted(vtpms=refs)] if refs else []
 
 
 def _reset_replications(pool: Pool, sr: Sr, vms: list[Vm]) -> Iterator[ev.Event]:

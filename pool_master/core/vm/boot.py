@@ -30,7 +30,7 @@ from pool_master.core.rules.hardware.rtc import platform_at_boot
 from pool_master.core.rules.hardware.sizes import memory_limit, resize_events, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
 from pool_master.core.rules.hardware.virtual_hardware import uefi_config
-from pool_master.core.rules.hardware.vtpms import has_vtpm_state
+from pool_master.core.rules.hardware.vtpms import has_vtpm_state, vtpm_incarnation_min
 from pool_master.core.rules.networks.vifs import network_error, nics_on
 from pool_master.core.rules.scheduling.affinity import is_migrating
 from pool_master.core.rules.storage.disks import (
@@ -39,6 +39,7 @@ from pool_master.core.rules.storage.disks import (
     device_names,
     disks_of,
     media_error,
+    srs_of_vm,
     vdi_in,
 )
 from pool_master.core.rules.storage.lost_disks import lost_disk_error
@@ -50,16 +51,21 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm, generation_uuid
 from pool_master.core.state.with_changes import with_changes
-from pool_master.core.storage.disk_configs import boot_images, disk_configs, vtpm_storage
+from pool_master.core.storage.disk_configs import (
+    boot_images,
+    disk_configs,
+    storage_without_login,
+    vtpm_storage,
+)
 from pool_master.core.vm.metadata_cache import with_metadata_cache, without_metadata_cache
 from pool_master.core.vm.operations import accept, cancel_preempted, host_for_operation
 from pool_master.core.vm.resizing import postponed_size_alert, size_for_reboot
 from pool_master.core.vm.saga import Saga, fail_on_host_loss
 from pool_master.core.vm.shutdown import SHUTDOWN_TIMEOUT_S
 from shared.protocol.codec import EPOCH
-from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain
+from shared.protocol.messages import DomainConfig, RestartDomain, StartDomain, UefiConfig
 from shared.protocol.requests.found_domains import HARDWARE
-from shared.xenapi.enums import OnNormalExit, Role, VmOperation
+from shared.xenapi.enums import OnNormalExit, PowerState, Role, VmOperation
 from shared.xenapi.errors import (
     HaOperationWouldBreakFailoverPlan,
     PciDeviceUnavailable,
@@ -350,8 +356,9 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         has_vtpm=bool(vm.VTPMs),
         vtpm_storage=vtpm_storage(pool, vm, operation.host),
         has_vtpm_state=has_vtpm_state(pool, vm),
+        vtpm_incarnation_min=vtpm_incarnation_min(pool, vm),
         adopts=isinstance(operation.arguments, args.Adoption),
-        uefi=uefi_config(vm, host),
+        uefi=_uefi_config(pool, vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),
         cpu=common_cpu(host, pool.hosts.values()),
         hyperv=common_enlightenments(vm, pool.hosts.values()),
@@ -362,6 +369,16 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         addresses=boot_addresses(pool, vm),
         drive_numbers=_drive_numbers(pool, vm) if config.platform.get(HARDWARE) else {},
     )
+
+
+def _uefi_config(pool: Pool, vm: Vm, host: Host) -> UefiConfig | None:
+    """Return `uefi_config`, with the SRs in which a failed host may have left newer variables."""
+    uefi = uefi_config(vm, host)
+    if uefi is None or not vm.unreported_incarnation or vm.power_state is not PowerState.HALTED:
+        return uefi
+    refs = dict.fromkeys(srs_of_vm(pool, vm.ref, with_media=False))
+    srs = tuple(filter(None, (storage_without_login(pool, ref, host.ref) for ref in refs)))
+    return with_changes(uefi, copy_srs=srs, copy_incarnation=vm.unreported_incarnation)
 
 
 def _drive_numbers(pool: Pool, vm: Vm) -> dict[str, int]:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
-from pool_master.core.devices.vtpm import abandon_vtpm_copy
+from pool_master.core.devices.vtpm import abandon_vtpm_copy, reverted_vtpm_target, switch_vtpm
 from pool_master.core.ha.overcommit import guard_failover_plan
 from pool_master.core.ha.planner import is_protected
 from pool_master.core.ha.settled_pool import expected_disks
@@ -331,7 +331,9 @@ def complete_revert(
     role = role_of_task(pool, operation.task)
     events = _revert_records(pool, vm, snapshot, operation.identity, disks, role=role)
     former = local_host_of(pool, vm)
-    if has_local_vtpm(pool, vm) and snapshot.VTPMs and former != operation.host:
+    if target := reverted_vtpm_target(pool, vm, snapshot):
+        events += switch_vtpm(pool, vm, target, writer=former)
+    elif has_local_vtpm(pool, vm) and snapshot.VTPMs and former != operation.host:
         events += abandon_vtpm_copy(pool, vm, "", writer=former)
     for number, source in enumerate(disks):
         old = pool.vdis.get(pool.vdis[source].snapshot_of)

@@ -10,11 +10,10 @@ from typing import Any, Final
 
 from pool_master.core.api.accounts.session import Session
 from pool_master.core.devices.vtpm import VtpmGetContents, VtpmSetContents, vtpm_host_and_vm
-from pool_master.core.rules.hardware.vtpms import has_vtpm_state
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.changed_blocks import VdiListChangedBlocks, plan_changed_blocks
-from pool_master.core.storage.disk_configs import vtpm_storage
+from pool_master.core.storage.disk_configs import vtpm_read, vtpm_storage
 from pool_master.core.storage.nbd import VdiGetNbdInfo, plan_snapshot_export
 from pool_master.shell.hosts.queries import REQUEST_TIMEOUT_S, HostQueries
 from pool_master.shell.sessions.sessions import Sessions
@@ -34,7 +33,7 @@ from shared.protocol.requests.transfer import (
     ReadChangedBlocks,
     TransferResponse,
 )
-from shared.protocol.vtpm import ReadVtpm, VtpmRequest, VtpmResponse, WriteVtpm
+from shared.protocol.vtpm import VtpmRequest, VtpmResponse, WriteVtpm
 from shared.storage.drivers.ceph import diff_timeout_s
 from shared.xenapi.errors import (
     CannotContactHost,
@@ -103,7 +102,7 @@ async def handle_vtpm_call(
         )
         await send_vtpm_request(hosts, host, write)
         return None
-    read = ReadVtpm(vm_uuid=vm.uuid, storage=storage, has_state=has_vtpm_state(pool, vm))
+    read = vtpm_read(pool, vm, host.ref)
     return base64.b64encode(await send_vtpm_request(hosts, host, read)).decode()
 
 

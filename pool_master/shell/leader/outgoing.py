@@ -36,7 +36,7 @@ from pool_master.core.devices.vtpm import choose_vtpm_host
 from pool_master.core.log import events as ev
 from pool_master.core.log.events import Actor, ActorKind
 from pool_master.core.rules.access.protected_settings import role_of_task
-from pool_master.core.rules.hardware.vtpms import vtpm_sr_of
+from pool_master.core.rules.hardware.vtpms import vtpm_incarnation_min, vtpm_sr_of
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.rules.storage.disks import srs_of_vm
 from pool_master.core.state import arguments as args
@@ -301,7 +301,12 @@ class OutgoingVms:
         sr_uuid = vtpm_sr_of(pool, vm) if vm else ""
         host = choose_vtpm_host(pool, srs_of_vm(pool, migration_request.vm), sr_uuid)
         storage = vtpm_sr_config(pool, sr_uuid, host.ref, sent.vtpm.uuid)
-        request = ReadVtpm(vm_uuid=sent.uuid, storage=storage, has_state=sent.vtpm.has_state)
+        request = ReadVtpm(
+            vm_uuid=sent.uuid,
+            storage=storage,
+            has_state=sent.vtpm.has_state,
+            incarnation_min=vtpm_incarnation_min(pool, vm) if vm else 0,
+        )
         contents = await send_vtpm_request(self._hosts, host, request)
         vtpm = replace(sent.vtpm, contents=contents, has_state=bool(contents))
         return replace(migration_request, sent=replace(sent, vtpm=vtpm))

@@ -26,11 +26,10 @@ from pool_master.core.protection.host_replication.vtpms import (
     pending_vtpm_copy,
 )
 from pool_master.core.reconciler.commands import fail_awaiting_operations
-from pool_master.core.rules.hardware.vtpms import has_vtpm_state
 from pool_master.core.rules.lookup import host_of
 from pool_master.core.state.move import Move, VtpmStep
 from pool_master.core.state.pool import Pool, StaleDomain
-from pool_master.core.storage.disk_configs import vtpm_storage
+from pool_master.core.storage.disk_configs import vtpm_read, vtpm_storage
 from pool_master.shell.api.disk_calls import send_vtpm_request
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.log.writer import Proposal, Writer
@@ -75,12 +74,13 @@ class VtpmTransfers:
 
     async def _recover(self, stranded: StrandedVtpm) -> None:
         """Copy stranded state to the host of the VM's disks if it has none, and record that."""
-        (vtpm, vm, host, has_state), pool = stranded, self._writer.pool
-        read, send = ReadVtpm(vm_uuid=vm.uuid), partial(send_vtpm_request, self._hosts)
+        (vtpm, vm, host, has_state, oldest), pool = stranded, self._writer.pool
+        read = ReadVtpm(vm_uuid=vm.uuid, incarnation_min=oldest)
+        send = partial(send_vtpm_request, self._hosts)
         context = self._writer.context(f"vtpm/{vtpm.ref}/{pool.sequence}", "migration")
         try:
-            contents = await send(host_of(pool, vtpm.stranded_on), read)
-            is_needed = contents and has_state and not await send(host_of(pool, host), read)
+            contents = await send(host_of(pool, vtpm.stranded_on), read) if has_state else b""
+            is_needed = contents and not await send(host_of(pool, host), read)
             if is_needed and stranded not in recoverable_vtpms(pool):
                 return  # A revert may be writing other state.
             if is_needed:
@@ -99,11 +99,16 @@ class VtpmTransfers:
 
     async def _resolve(self, entry: StaleDomain, copy: VtpmCopy | None) -> None:
         """Make the copy that a retained entry needs, if any, and record the outcome."""
-        failure = await self._try_copy(copy) if copy else None
+        failure, was_written = None, False
+        try:
+            if copy is not None:
+                was_written = await copy_vtpm_state(self._writer.pool, self._hosts, copy)
+        except XenApiError as error:
+            failure = error
         context = self._writer.context(f"vtpm/{entry.found}/{self._writer.pool.sequence}", LABEL)
 
         def decide(pool: Pool) -> list[Event]:
-            events = decide_vtpm_entry(pool, entry, failure, context)
+            events = decide_vtpm_entry(pool, entry, failure, context, was_written=was_written)
             if events or failure is None:
                 return events
             return fail_awaiting_operations(pool, entry, failure, context)
@@ -117,20 +122,6 @@ class VtpmTransfers:
             await asyncio.sleep(FAILED_COPY_DELAY_S)
         self._running.discard(entry.key)
         self._is_changed.set()
-
-    async def _try_copy(self, copy: VtpmCopy) -> XenApiError | None:
-        pool, read = self._writer.pool, ReadVtpm(vm_uuid=copy.source_uuid, has_state=copy.has_state)
-        try:
-            contents = await send_vtpm_request(self._hosts, host_of(pool, copy.source), read)
-            if copy.may_be_lost and not contents:
-                return None
-            write = WriteVtpm(
-                vm_uuid=copy.destination_uuid, contents=contents, incarnation=copy.incarnation
-            )
-            await send_vtpm_request(self._hosts, host_of(pool, copy.destination), write)
-        except XenApiError as error:
-            return error
-        return None
 
     async def _execute(self, move: Move, step: VtpmStep) -> None:
         failure: XenApiError | None = None
@@ -158,11 +149,31 @@ class VtpmTransfers:
         if (vm := pool.vms.get(step.vm)) is None or not vm.VTPMs:
             return  # A user has deleted the snapshot.
         source, destination = host_of(pool, step.source), host_of(pool, move.destination)
-        storage = vtpm_storage(pool, vm, source.ref)
         target = vtpm_storage(pool, vm, destination.ref, step.sr_uuid)
-        read = ReadVtpm(vm_uuid=vm.uuid, storage=storage, has_state=has_vtpm_state(pool, vm))
-        contents = await send_vtpm_request(self._hosts, source, read)
+        contents = await send_vtpm_request(self._hosts, source, vtpm_read(pool, vm, source.ref))
         write = WriteVtpm(
             vm_uuid=vm.uuid, contents=contents, storage=target, incarnation=vm.last_incarnation
         )
         await send_vtpm_request(self._hosts, destination, write)
+
+
+async def copy_vtpm_state(pool: Pool, hosts: HostQueries, copy: VtpmCopy) -> bool:
+    """Make a copy, and return whether that has written any state.
+
+    Raises:
+        XenApiError: a host does not respond, or cannot access the state.
+    """
+    send = partial(send_vtpm_request, hosts)
+    read = ReadVtpm(vm_uuid=copy.source_uuid, has_state=copy.has_state)
+    contents = await send(host_of(pool, copy.source), read)
+    if copy.may_be_lost and not contents:
+        return False
+    destination, uuid = host_of(pool, copy.destination), copy.destination_uuid
+    if copy.keeps_from is not None and await send(
+        destination, ReadVtpm(vm_uuid=uuid, incarnation_min=copy.keeps_from)
+    ):
+        return False
+    await send(
+        destination, WriteVtpm(vm_uuid=uuid, contents=contents, incarnation=copy.incarnation)
+    )
+    return True

@@ -151,6 +151,7 @@ async def test_a_failed_adoption_leaves_the_tpm_state_and_a_halted_domain_keeps_
             await hypervisor.start(colliding, paused=True)
         assert not hypervisor.vtpms.is_tracked(found.uuid)
         assert tpm_state_file(found.uuid).read_bytes() == state
+        assert VtpmStore(str(tmp_path)).latest(found.uuid) == (0, b"")
 
         await hypervisor.start(wanted, paused=True)
         await hypervisor.destroy(found.uuid, 7)

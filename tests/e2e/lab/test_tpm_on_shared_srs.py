@@ -8,12 +8,14 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 
 import pytest
 import XenAPI
 
 from deploy.lab.ceph import POOL, Ceph
 from deploy.lab.network import LabNetwork
+from shared.xenapi.varstored import decode_variables, encode_variables
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.lab.power_cuts import MISSED_S_MAX, unplugged
 from tests.e2e.lab.tpm_state import secrets_of
@@ -229,6 +231,54 @@ def test_a_local_tpm_fails_over_with_its_replica_and_back(
     uuids = {x["uuid"] for x in api.VM.get_all_records().values()}
     files = partial(stage.pool.data.glob, "host*/**/vtpm/*-*")
     until(lambda: {x.stem for x in files()} <= uuids, what="no copy is left")
+
+
+def test_a_running_vm_takes_its_tpm_out_of_an_sr_that_its_new_host_lacks(stage: LabPool) -> None:
+    api, second = stage.api, stage.hosts["host2"]
+    directories = [stage.lab.shared / name for name in ("only-first", "only-second")]
+    for directory in directories:
+        directory.mkdir()
+    old, new = (
+        api.SR.create(second, {"location": str(x)}, "0", x.name, "", "file", "user", is_shared, {})
+        for x, is_shared in zip(directories, (True, False), strict=True)
+    )
+    pbds = {api.PBD.get_host(x): x for x in api.SR.get_PBDs(old)}
+    until(lambda: all(map(api.PBD.get_currently_attached, pbds.values())), what="it is plugged")
+    api.PBD.unplug(pbds[second])
+    tpm = TpmGuest.create(stage, old)
+    tpm.start_on("host1")
+    api.VM.migrate_send(tpm.guest.vm, {"host": second}, True, {tpm.disk: new}, {}, {}, {})
+    tpm.verify_on("host2")
+    tpm.wait_for_copies("vtpm")
+    api.VM.hard_shutdown(tpm.guest.vm)
+    tpm.start_on("host2")
+    api.VM.hard_shutdown(tpm.guest.vm)
+
+
+@pytest.mark.usefixtures("srs")
+def test_uefi_variables_that_only_the_sr_has_survive_a_power_cut(stage: LabPool) -> None:
+    api, before = stage.api, set(stage.disks.glob("tpm/*"))
+    firmware = {"HVM_boot_policy": "BIOS order", "HVM_boot_params": {"firmware": "uefi"}}
+    vm = stage.guest("uefi", PV_kernel="", PV_args="", **firmware).vm
+    plugged(api, vm, a_disk(api, stage.sr))
+    api.VM.start_on(vm, stage.hosts["host1"], False, False)
+
+    def copies() -> set[Path]:
+        return set(stage.disks.glob("tpm/[!.]*")) - before
+
+    (copy,) = until(copies, what="the firmware's changes are copied", timeout_s=120.0)
+    with unplugged(stage, 0):
+        pass
+    until(lambda: api.VM.get_power_state(vm) == "Halted", what="it is halted", timeout_s=120.0)
+    # The host's own file has survived this power cut, so make the copy differ from it.
+    first, *others = decode_variables(copy.read_text())
+    copy.write_text(encode_variables([first, *others, first._replace(name="OnlyInTheSr")]))
+    api.VM.start_on(vm, stage.hosts["host2"], False, False)
+    until(lambda: copies() - {copy}, what="the new host has taken the copy over", timeout_s=60.0)
+    api.VM.hard_shutdown(vm)
+    stored = decode_variables(api.VM.get_NVRAM(vm)["EFI-variables"])
+    assert "OnlyInTheSr" in [x.name for x in stored]
+    until(lambda: not copies(), what="the copy is deleted")
 
 
 def test_a_tpm_moves_with_the_disk_of_a_running_vm_and_survives_a_power_cut(

@@ -473,6 +473,13 @@ class WorldHypervisor(SimulatedHypervisor):
         await super().discard_vtpm(vm_uuid, storage, is_copy=is_copy)
         self._vtpms.stores[self._host].remove(vm_uuid)
 
+    async def store_incoming_vtpm(
+        self, vm_uuid: str, incarnation: int, storage: StorageConfig | None
+    ) -> DomainObservation | None:
+        if seen := await super().store_incoming_vtpm(vm_uuid, incarnation, storage):
+            self._vtpms.save(self._host, vm_uuid, incarnation)
+        return seen
+
     async def settle_incoming(
         self, vm_uuid: str, incarnation: int, vtpm_storage: StorageConfig | None = None
     ) -> DomainObservation | None:

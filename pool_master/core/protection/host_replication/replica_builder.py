@@ -14,6 +14,7 @@ Safety:
 """
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
@@ -21,7 +22,7 @@ from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.protection.host_replication.failover import create_replica
 from pool_master.core.protection.host_replication.vtpms import (
     create_replica_vtpm,
-    replica_context,
+    replica_identity,
     request_vtpm_copy,
 )
 from pool_master.core.rules.hardware.vtpms import has_local_vtpm
@@ -73,10 +74,11 @@ def next_replica_step(
         if copy.content != disk.uuid:
             yield from _send_disk(pool, vm, replication, (disk, copy), context)
             return
-    if has_local_vtpm(pool, snapshot) and not replication.has_vtpm_copy:
-        yield from request_vtpm_copy(pool, replication, snapshot)
+    has_vtpm = has_local_vtpm(pool, snapshot)
+    if has_vtpm and (events := request_vtpm_copy(pool, replication, snapshot)) is not None:
+        yield from events
     else:
-        context = replica_context(snapshot, context)
+        context = replace(context, command_id=replica_identity(pool, replication, snapshot))
         yield from _complete_replica(pool, vm, replication, snapshot, context)
 
 

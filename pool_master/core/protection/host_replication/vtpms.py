@@ -19,12 +19,14 @@ Safety:
 - No host gets a command for an heir before its state has arrived (reconciler/commands.py).
 - State is never copied to a UUID under which the host has yet to hand over or delete other state.
 - Every copy has a VTPM or an entry from before its first write, so that a host finally deletes it.
+- A restored pool cannot know which copies were made after its backup. It copies state only to an
+  heir that has none, and deletes only what it has copied. A replica's UUID derives from the name of
+  its first image, so the pool also finds the state of a replica that is newer than its backup.
 
 See docs/design/guests.md#tpm-state.
 """
 
 from collections.abc import Iterator
-from dataclasses import replace
 from typing import Final, NamedTuple
 
 from pool_master.core.devices.vtpm import create_clone_vtpm, destroy_vtpms
@@ -37,19 +39,31 @@ from pool_master.core.rules.hardware.vtpms import (
     has_local_vtpm,
     has_vtpm_state,
     local_host_of,
+    local_host_of_sr,
     stranded_source,
+    vtpm_incarnation_min,
 )
-from pool_master.core.rules.storage.disks import hosts_with_access, srs_of_vm
+from pool_master.core.rules.storage.disks import (
+    disks_of,
+    hosts_with_access,
+    srs_of_vm,
+    vdi_in,
+    vms_of_vdi,
+)
+from pool_master.core.rules.storage.lineage import was_created_as_replica
 from pool_master.core.state.derived import Index
 from pool_master.core.state.pool import Pool, StaleDomain, stale_key
 from pool_master.core.state.protection.host_replication import CopyingReplication
+from pool_master.core.state.storage import Vdi
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import created_vm
 from shared.protocol.vtpm import VTPM_STATE
 from shared.xenapi.errors import OperationNotAllowed, SrHasNoPbds, XenApiError
-from shared.xenapi.refs import NULL_HOST, HostRef, derive
+from shared.xenapi.refs import NULL_HOST, HostRef, VdiRef, derive
 
+# Seed of derived IDs: do not reword.
+_REPLICA_IDENTITY: Final = "{}/replica"
 _RETAINED: Final = Index[StaleDomain]("stale_domains", lambda x: x.is_retained)
 
 
@@ -57,7 +71,8 @@ class VtpmCopy(NamedTuple):
     """A copy of TPM state between the VTPM directories of two hosts, or within one.
 
     `has_state` is as in `ReadVtpm`, and `incarnation` as in `WriteVtpm`. If the state `may_be_lost`
-    and the source has none, the copy succeeds without a write, so the state stays missing.
+    and the source has none, the copy succeeds without a write, so the state stays missing. With
+    `keeps_from`, there is no write either if the destination has state of that incarnation or later.
     """
 
     source: HostRef
@@ -67,35 +82,50 @@ class VtpmCopy(NamedTuple):
     has_state: bool
     incarnation: int = 0
     may_be_lost: bool = False
+    keeps_from: int | None = None
 
 
 # --- New replicas
 
 
-def replica_context(snapshot: Vm, context: Context) -> Context:
-    """Return the context that creates the snapshot's replica, whose UUID is thus known in advance."""
-    return replace(context, command_id=_replica_identity(snapshot))
+def replica_identity(pool: Pool, replication: CopyingReplication, snapshot: Vm) -> str:
+    """Return the ID of the command that creates the replica, once all its disks exist."""
+    first = _first_disk(pool, snapshot)
+    return _identity(pool.vdis[replication.copies[first]].location if first else snapshot.uuid)
 
 
-def _replica_identity(snapshot: Vm) -> str:
-    return f"{snapshot.uuid}/replica"
+def _first_disk(pool: Pool, vm: Vm) -> VdiRef | None:
+    return next((vbd.config.VDI for vbd in disks_of(pool, vm)), None)
 
 
-def _replica_uuid(snapshot: Vm) -> str:
-    return derive(_replica_identity(snapshot), "VM")
+def _identity(image_name: str) -> str:
+    return _REPLICA_IDENTITY.format(image_name)
 
 
-def request_vtpm_copy(pool: Pool, replication: CopyingReplication, snapshot: Vm) -> list[ev.Event]:
-    """Return the event that makes the leader copy the snapshot's TPM state for its replica.
+def request_vtpm_copy(
+    pool: Pool, replication: CopyingReplication, snapshot: Vm
+) -> list[ev.Event] | None:
+    """Return the events that make the leader copy the snapshot's TPM state for its replica.
 
-    There is none while the copy is in progress, or while a failed copy is being deleted.
+    There are none while the copy is in progress, or while a failed copy is being deleted. The result
+    is None once the copy is complete.
 
     Raises:
         SrHasNoPbds: no host has access to the replica's SR.
     """
+    uuid = derive(replica_identity(pool, replication, snapshot), "VM")
+    for entry in _RETAINED.find(pool):
+        if entry.snapshot == snapshot.ref and entry.vm_uuid != uuid:
+            # The first disk was sent again since the copy.
+            again = with_changes(replication, has_vtpm_copy=False)
+            return [
+                vev.VtpmStateReleased(host=entry.host, vm_uuid=entry.vm_uuid),
+                ev.VmReplicationAdvanced(vm=snapshot.snapshot_of, replication=again),
+            ]
+    if replication.has_vtpm_copy:
+        return None
     if not (hosts := hosts_with_access(pool, [replication.sr])):
         raise SrHasNoPbds(replication.sr)
-    uuid = _replica_uuid(snapshot)
     if stale_key(hosts[0], uuid, VTPM_STATE) in pool.stale_domains:
         return []
     return [vev.VtpmStateRetained(host=hosts[0], vm_uuid=uuid, snapshot=snapshot.ref)]
@@ -145,12 +175,58 @@ def exchange_vtpms(pool: Pool, vm: Vm, replica: Vm, context: Context) -> list[ev
     ]
 
 
+# --- Restored pools
+
+
+def retain_after_restore(pool: Pool) -> list[ev.Event]:
+    """Return the events that keep the heirs' entries, which a restore would forget."""
+    entries = (x for x in _RETAINED.find(pool) if x.heir in pool.vms)
+    return [_retain_unverified(x.host, x.vm_uuid, pool.vms[x.heir]) for x in entries]
+
+
+def follow_replica_image(pool: Pool, vm: Vm, disk: Vdi, image: Vdi) -> list[ev.Event]:
+    """Return the events that give a restored VM the TPM state of a replica whose image it adopts.
+
+    `pool` is the state before `disk` adopts `image`. A replica that the pool knows gets the VM's
+    state, as in a failover.
+    """
+    former, new = local_host_of(pool, vm), local_host_of_sr(pool, image.config.SR)
+    if not has_local_vtpm(pool, vm) or new in (former, NULL_HOST):
+        return []
+    owners = (pool.vms[ref] for ref in sorted(vms_of_vdi(pool, image.ref)))
+    if replica := next((x for x in owners if x.replicates and x.VTPMs), None):
+        back = [] if former == NULL_HOST else [_retain_unverified(former, vm.uuid, replica)]
+        return [_retain_unverified(new, replica.uuid, vm), *back]
+    is_unknown = was_created_as_replica(image) and not vms_of_vdi(pool, image.ref)
+    if is_unknown and disk.ref == _first_disk(pool, vm):
+        return [_retain_unverified(new, derive(_identity(image.location), "VM"), vm)]
+    return []
+
+
+def _retain_unverified(host: HostRef, vm_uuid: str, heir: Vm) -> ev.Event:
+    return vev.VtpmStateRetained(host=host, vm_uuid=vm_uuid, heir=heir.ref, is_unverified=True)
+
+
+def _is_verified(pool: Pool, entry: StaleDomain) -> bool:
+    """Return whether the pool knows the hosts of the entry's heir and of its former owner."""
+    vms = filter(None, (pool.vms.get(entry.heir), pool.vm_of_uuid(entry.vm_uuid)))
+    disks = (vdi_in(pool, vbd) for vm in vms for vbd in disks_of(pool, vm))
+    return not (entry.is_unverified and any(x.is_unverified for x in disks))
+
+
+def _has_moved_on(pool: Pool, entry: StaleDomain, heir: Vm) -> bool:
+    """Return whether the heir has left the host, or the former owner has returned to it."""
+    former = pool.vm_of_uuid(entry.vm_uuid)
+    has_returned = former is not None and local_host_of(pool, former) == entry.host
+    return has_returned or local_host_of(pool, heir) != entry.host
+
+
 # --- The leader's copies
 
 
 def due_vtpm_entries(pool: Pool) -> list[StaleDomain]:
     """Return the retained entries whose state can be copied now, or is no longer needed."""
-    retained = _RETAINED.find(pool)
+    retained = (x for x in _RETAINED.find(pool) if _is_verified(pool, x))
     return [x for x in retained if _owner_of(pool, x) is None or pending_vtpm_copy(pool, x)]
 
 
@@ -158,6 +234,8 @@ def _owner_of(pool: Pool, entry: StaleDomain) -> Vm | None:
     """Return the entry's heir, or its snapshot that is being replicated. None means it is obsolete."""
     owner = pool.vms.get(entry.heir) or pool.vms.get(entry.snapshot)
     if owner is None or not owner.VTPMs:
+        return None
+    if entry.is_unverified and _has_moved_on(pool, entry, owner):
         return None
     return owner if owner.ref == entry.heir or _replication_of(pool, owner) else None
 
@@ -180,22 +258,32 @@ def pending_vtpm_copy(pool: Pool, entry: StaleDomain) -> VtpmCopy | None:
     if not pool.is_reachable(host) or stale_key(host, owner.uuid, VTPM_STATE) in pool.stale_domains:
         return None
     copy = VtpmCopy(host, entry.vm_uuid, host, owner.uuid, has_state, entry.heir_incarnation)
+    if entry.is_unverified:
+        oldest = vtpm_incarnation_min(pool, owner)
+        return copy._replace(has_state=False, may_be_lost=True, keeps_from=oldest)
     if entry.was_stranded and stranded_source(pool, entry.vm_uuid, host) not in pool.hosts:
         return copy._replace(has_state=False, may_be_lost=True)  # No other host will supply it.
     return copy
 
 
 def decide_vtpm_entry(
-    pool: Pool, entry: StaleDomain, error: XenApiError | None, context: Context
+    pool: Pool,
+    entry: StaleDomain,
+    error: XenApiError | None,
+    context: Context,
+    *,
+    was_written: bool = False,
 ) -> list[ev.Event]:
     """Return the events that follow the `pending_vtpm_copy` of an entry, or release an obsolete one.
 
     The failed copy for a replica is deleted, and the replication repeats it. State that has failed
-    to reach its heir stays retained, and the leader tries again.
+    to reach its heir stays retained, and the leader tries again. `was_written` means that the copy
+    has stored state.
     """
     if pool.stale_domains.get(entry.key) != entry:
         return []
-    released = vev.VtpmStateReleased(host=entry.host, vm_uuid=entry.vm_uuid)
+    is_in_use = entry.is_unverified and not was_written
+    released = vev.VtpmStateReleased(host=entry.host, vm_uuid=entry.vm_uuid, is_in_use=is_in_use)
     if (owner := _owner_of(pool, entry)) is None:
         return [released]
     if (replication := _replication_of(pool, owner)) is None:

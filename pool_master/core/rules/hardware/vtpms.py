@@ -21,6 +21,9 @@ from shared.protocol.vtpm import LOCAL_VTPM, VTPM, VTPM_STATE
 from shared.xenapi.errors import OperationNotAllowed, VmIncompatibleWithThisHost, XenApiError
 from shared.xenapi.refs import NULL_HOST, NULL_SR, NULL_VM, HostRef, PbdRef, SrRef, VtpmRef
 
+# The target of state that leaves a shared SR for the VTPM directory of its VM's new host.
+# Key of stored data: do not reword.
+HOST_DIRECTORY: Final = "host"
 _STATE_BY_HEIR: Final = Index[StaleDomain]("stale_domains", lambda x: x.heir != NULL_VM and x.heir)
 
 
@@ -41,6 +44,16 @@ def vtpm_sr_of(pool: Pool, vm: Vm) -> str:
 def has_vtpm_state(pool: Pool, vm: Vm) -> bool:
     """Return whether the VM's TPM has had state, which hosts must therefore find."""
     return any(pool.vtpms[ref].has_state for ref in vtpms_of(pool, vm) if ref in pool.vtpms)
+
+
+def vtpm_incarnation_min(pool: Pool, vm: Vm) -> int:
+    """Return the incarnation before which every copy of the VM's TPM state is outdated, or 0."""
+    return next((pool.vtpms[ref].incarnation_min for ref in vm.VTPMs if ref in pool.vtpms), 0)
+
+
+def target_sr_uuid(target: str) -> str:
+    """Return `Vtpm.sr_uuid` for state in this result of `choose_vtpm_target`."""
+    return "" if target == HOST_DIRECTORY else target
 
 
 def stranded_source(pool: Pool, vm_uuid: str, destination: HostRef) -> HostRef:
@@ -70,11 +83,12 @@ def choose_vtpm_target(pool: Pool, vm: Vm, srs: Sequence[SrRef], hosts: Sequence
     """Return the UUID of the SR to which the TPM state moves with the VM's disks, or "" if it stays.
 
     The state stays in a shared VTPM directory, and in an SR that still holds a disk. Otherwise it
-    moves to the first shared SR of the disks that all `hosts` have plugged.
+    moves to the first shared SR of the disks that all `hosts` have plugged. Without one, the result
+    is HOST_DIRECTORY if none of them can access the state's SR.
 
     Args:
         srs: the SRs of the VM's disks after the move.
-        hosts: the hosts that execute the move.
+        hosts: the hosts that write to the target.
 
     Raises:
         OperationNotAllowed: a host has yet to delete an earlier copy, which may be in that SR.
@@ -83,6 +97,8 @@ def choose_vtpm_target(pool: Pool, vm: Vm, srs: Sequence[SrRef], hosts: Sequence
     if not vm.VTPMs or (find_vtpm_sr(pool, current) in srs if current else shares_vtpms(pool)):
         return ""
     target = _first_shared_sr(pool, srs, hosts, all)
+    if not target and hosts and not any(can_access_vtpm_sr(pool, x, current) for x in hosts):
+        target = HOST_DIRECTORY
     if target:
         assert_no_obsolete_vtpm_state(pool, vm)
     return target
@@ -112,7 +128,10 @@ def assert_vtpm_state_arrived(pool: Pool, vm: Vm) -> None:
 
 def awaited_vtpm_state(pool: Pool, vm: Vm) -> StaleDomain | None:
     """Return the state that a failover has given to the VM, while it is stored under another UUID."""
-    return next(iter(_STATE_BY_HEIR.find(pool, vm.ref)), None) if vm.VTPMs else None
+    entries = _STATE_BY_HEIR.find(pool, vm.ref) if vm.VTPMs else ()
+    return next(
+        (x for x in entries if not x.is_unverified or x.host == local_host_of(pool, vm)), None
+    )
 
 
 def _first_shared_sr(
@@ -163,8 +182,13 @@ def has_local_vtpm(pool: Pool, vm: Vm) -> bool:
 
 def local_host_of(pool: Pool, vm: Vm) -> HostRef:
     """Return the host of the VM's first local disk, which has its local TPM state, or NULL_HOST."""
-    srs = (vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm))
-    pbds = (x for sr in srs if not pool.srs[sr].shared for x in pool.linked_refs("SR.PBDs", sr))
+    hosts = (local_host_of_sr(pool, vdi_in(pool, vbd).config.SR) for vbd in disks_of(pool, vm))
+    return next((host for host in hosts if host != NULL_HOST), NULL_HOST)
+
+
+def local_host_of_sr(pool: Pool, sr: SrRef) -> HostRef:
+    """Return the host of an SR that is not shared, or NULL_HOST."""
+    pbds = () if pool.srs[sr].shared else pool.linked_refs("SR.PBDs", sr)
     return next((pool.pbds[PbdRef(ref)].host for ref in pbds), NULL_HOST)
 
 

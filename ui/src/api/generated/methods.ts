@@ -641,6 +641,7 @@ export interface Methods {
   "VM.get_protections": [[vms?: ReadonlyArray<Ref>], Record<string, string[]>, true];
   "VM.set_is_default_template": [[vm: Ref, value: boolean], void, true];
   "VM.get_console_log": [[self: Ref], string, false];
+  "VM.accept_older_tpm": [[vm: Ref], void, true];
   "VM.get_data_sources": [[self: Ref], object[], true];
   "VM.query_data_source": [[self: Ref, data_source: string], number, true];
   "VM.set_ha_restart_priority": [[self: Ref, value: string], void, true];

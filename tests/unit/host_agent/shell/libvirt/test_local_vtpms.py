@@ -465,3 +465,27 @@ def test_the_state_follows_to_another_directory_of_an_sr_that_has_not_moved(tmp_
     (tmp_path / SR_MARKER).write_text("sr")
     VtpmStore(str(tmp_path / "vtpm"), location_file).write(VM_UUID, 1, b"keys")
     assert VtpmStore(str(tmp_path / "other"), location_file).latest(VM_UUID) == (1, b"keys")
+
+
+def test_an_arriving_guest_replaces_a_leftover_copy_or_is_refused(hosts: tuple[Host, Host]) -> None:
+    first, second = hosts
+    first.vtpms.store.write(VM_UUID, 1, b"leftover")
+    second.write(b"")
+    with pytest.raises(OSError, match="has not written"):
+        second.vtpms.store_arrived(VM_UUID, 2, None)
+    second.write(b"migrated")
+    second.vtpms.store_arrived(VM_UUID, 2, None)
+    assert first.vtpms.store.latest(VM_UUID)[1] == b"migrated"
+
+
+@pytest.mark.parametrize("has_own_state", [True, False])
+def test_a_failed_adoption_deletes_its_copy_unless_that_is_the_only_one(
+    hosts: tuple[Host, Host], has_own_state: bool
+) -> None:
+    host = hosts[0]
+    host.write(b"foreign")
+    host.vtpms.store_foreign_state(VM_UUID, 1, None, is_running=False)
+    if not has_own_state:
+        host.file.unlink()
+    host.vtpms.discard_foreign_state(VM_UUID, None)
+    assert host.vtpms.store.latest(VM_UUID)[1] == (b"" if has_own_state else b"foreign")

@@ -265,7 +265,7 @@ def test_local_state_stays_on_the_source_until_the_guest_has_arrived(has_arrived
     number = migrate_to_local_sr(example)
     assert discarded_copies(example) == []
     example.when_done(number, domain_observation() if has_arrived else None).then_apply()
-    assert discarded_copies(example) == ([(HOST, "")] if has_arrived else [])
+    assert discarded_copies(example) == [(HOST if has_arrived else HOST_2, "")]
 
 
 def test_a_revert_on_the_former_host_restores_the_local_state_there() -> None:
