@@ -26,7 +26,8 @@ class OwningJob(Struct, frozen=True, gc=False):
 
     Attributes:
         purpose: The kind of job.
-        id: The UUID of the backup store, replica or host under test, or of the job's task.
+        id: The UUID of the backup store, replica or host under test, of the disk that is
+            converted, or of the job's task.
     """
 
     purpose: JobPurpose

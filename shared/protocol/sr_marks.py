@@ -15,7 +15,7 @@ from shared.protocol.storage import StorageConfig
 # A scan reports at most this many.
 MARKS_MAX: Final = 20_000
 # A mark is also a part of a file name, of an LVM tag and of a key in Ceph.
-_MARK: Final = re.compile(r"[a-z]{1,16}\.[0-9a-f-]{36}(\.[0-9a-f]{1,12})?")
+_MARK: Final = re.compile(r"[a-z]{1,16}\.[0-9a-f-]{36}")
 
 
 # Key of stored data: do not reword.
@@ -23,7 +23,6 @@ class MarkKind(StrEnum):
     """The meaning of a mark."""
 
     IMPORT = "import"  # An import into the image has begun, and has not succeeded.
-    CONVERSION = "conversion"  # The image's last import was a part of its VM's conversion.
     DEPARTURE = "departure"  # The VM has begun to migrate to another pool.
 
 
@@ -32,24 +31,14 @@ def is_mark(text: str) -> bool:
     return _MARK.fullmatch(text) is not None
 
 
-def import_id(task_ref: str) -> str:
-    """Return the ID of the import with this task."""
-    return task_ref[-12:]
-
-
-def image_mark(kind: MarkKind, location: str, detail: str = "") -> str:
+def image_mark(kind: MarkKind, location: str) -> str:
     """Return a mark of the image with this name."""
-    return ".".join(filter(None, (kind, location.partition(".")[0], detail)))
+    return f"{kind}.{location.partition('.')[0]}"
 
 
 def departure_mark(vm_ref: str) -> str:
     """Return the mark of a VM that leaves the pool. A VM that returns has another reference."""
     return f"{MarkKind.DEPARTURE}.{vm_ref.rpartition(':')[2]}"
-
-
-def is_about_image(mark: str, location: str) -> bool:
-    """Return whether the mark belongs to the image with this name."""
-    return mark.split(".")[1] == location.partition(".")[0]
 
 
 class SetMark(Struct, frozen=True, kw_only=True, tag=True):

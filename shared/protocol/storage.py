@@ -398,7 +398,6 @@ class ImportDisk(Action, frozen=True, kw_only=True):
             parent, it must be one of these.
         is_disposable: Another host sends the data, and the pool deletes the disk after a failure.
             A qcow2 delta is then written while it arrives, instead of being staged in a file.
-        conversion_id: Identifies the import in the SR, if it is a part of its VM's conversion.
     """
 
     needs_lease: ClassVar[bool] = True
@@ -410,7 +409,6 @@ class ImportDisk(Action, frozen=True, kw_only=True):
     content: str = "raw"
     holds: tuple[str, ...] = ()
     is_disposable: bool = False
-    conversion_id: str = ""
 
 
 class BaseDisk(Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -192,6 +192,7 @@ class JobPurpose(StrEnum):
     """
 
     BOOT_TEST = "boot_test"
+    CONVERSION = "conversion"
     RESTORE = "restore"
     VALIDATION = "validation"
 

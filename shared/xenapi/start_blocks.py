@@ -82,7 +82,9 @@ class ImportBlock(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class ConversionBlock:
-    """The state of an unfinished `vmpool vm convert`.
+    """The state that an unfinished `vmpool vm convert` of release 0.3.0 has left.
+
+    A revert to `snapshot` removes the block.
 
     Attributes:
         run: The ID of the command that owns the block.

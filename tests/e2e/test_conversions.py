@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from pool_master.core.schema.default_records import OWNED_BOOT_VBD, disk_record
+from shared.xenapi.start_blocks import ConversionBlock, with_conversion_block
 from tests.e2e.maintenance import target_of
 from tests.support.cli import vmpool
 from tests.support.conversions import (
@@ -29,10 +30,11 @@ from tests.support.conversions import (
 )
 from tests.support.linux.small_guest import prepare_helper_vm
 from tests.support.ovf import disk, ovf
-from tests.support.pool import RunningPool, running_pool
-from vmpool.client.disks import default_sr, destroy_with_disks, disks_of
+from tests.support.pool import RunningPool, running_pool, until
+from vmpool.client.disks import default_sr, disks_of
 from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.interfaces import default_network
+from vmpool.client.output.advice import explain
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress
 from vmpool.client.transfers import IMPORT_PATH, upload
@@ -74,7 +76,7 @@ def convert(client: PoolClient, vm: str, tmp_path: Path, monkeypatch: pytest.Mon
 
 def crash_between_uploads(convert: Callable[[], str]) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(conversion._Conversion, "undo", lambda _: None)
+        patch.setattr(conversion._Conversion, "discard_clones", lambda _: None)
         before_step(patch, STEPS["between uploads"], lambda: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             convert()
@@ -90,6 +92,7 @@ def test_a_conversion_keeps_its_snapshot_and_the_users_blocks(
     assert (state_of(client, vm), state_of(client, snapshot)) == (CONVERTED, UNCHANGED)
     assert client.call("VM.get_blocked_operations", vm) == blocks
     assert len(client.call("VM.get_snapshots", vm)) == 2
+    await_no_clones(client)
 
 
 @pytest.mark.nightly
@@ -102,74 +105,57 @@ def test_a_raw_disk_is_converted(client: PoolClient, vm: str, convert: Any) -> N
     assert state_of(client, vm) == ("virtio", 3 * ["new"])
 
 
-def test_a_vm_that_has_run_since_a_crash_is_not_reverted(
-    client: PoolClient, vm: str, convert: Any
-) -> None:
-    crash_between_uploads(convert)
-    client.call("VM.remove_from_blocked_operations", vm, "start")
-    client.call("VM.start", vm, False, False)
-    with pytest.raises(OperationError, match=r"is running .* shut it down"):
-        convert()
-    client.call("VM.hard_shutdown", vm)
-    with pytest.raises(OperationError, match="it fails"):
-        convert(FAIL)
-    assert state_of(client, vm) == ("sata", ["new", "old"])
-    assert client.call("VM.get_blocked_operations", vm) == {}
+def await_no_clones(client: PoolClient) -> None:
+    def find_clones() -> list[Any]:
+        disks = client.call("VDI.get_all_records").values()
+        return [x for x in disks if x["job"].get("purpose") == "conversion"]
+
+    until(lambda: not find_clones(), what="the clones are deleted")
 
 
-@pytest.mark.nightly
-def test_a_vm_that_was_resumed_since_a_crash_is_not_reverted(
-    client: PoolClient, vm: str, convert: Any
-) -> None:
-    client.call("VM.start", vm, False, False)
-    checkpoint = client.call("VM.checkpoint", vm, "earlier")
-    client.call("VM.hard_shutdown", vm)
-    crash_between_uploads(convert)
-    client.call("VM.revert", checkpoint)
-    client.call("VM.resume", vm, False, False)
-    client.call("VM.hard_shutdown", vm)
-    disks = disks_of(client, vm)
-    convert()
-    assert disks_of(client, vm) == disks
-
-
-def test_data_that_is_written_during_a_conversion_is_not_reverted(
-    client: PoolClient, vm: str, convert: Any, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("step", ["virt-v2v", "swap"])
+def test_data_that_is_written_during_a_conversion_is_kept(
+    client: PoolClient, vm: str, convert: Any, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     second = disks_of(client, vm, writable_only=True)[1]
     write = partial(
         upload, client, IMPORT_PATH, BytesIO(NEW), lambda *_: None, size=len(NEW), vdi=second
     )
-    before_step(monkeypatch, STEPS["record"], write)
-    with pytest.raises((OperationError, ApiError)) as failure:
+    before_step(monkeypatch, STEPS[step], write)
+    with pytest.raises((OperationError, ApiError), match="its disks have changed"):
         convert()
     assert state_of(client, vm) == ("sata", ["old", "new"])
-    assert failure.match("disk 2 has changed")
-    assert client.call("VM.get_blocked_operations", vm) == {}
+    await_no_clones(client)
 
 
-def test_a_vm_that_could_not_be_reverted_is_refused(
-    client: PoolClient, vm: str, convert: Any
+@pytest.mark.parametrize("advice", [0, 1], ids=["revert", "keep"])
+def test_a_vm_that_release_0_3_0_has_partly_converted_stays_blocked(
+    own_pool: RunningPool, client: PoolClient, vm: str, convert: Any, advice: int
 ) -> None:
-    client.call("VM.add_to_blocked_operations", vm, "reverting", "never")
-    with pytest.raises(OperationError, match="remove reverting"):
+    snapshot = client.call("VM.get_uuid", client.call("VM.snapshot", vm, "before-conversion"))
+    block = ConversionBlock(run="a", last_start="1", snapshot=snapshot)
+    client.call("VM.set_blocked_operations", vm, with_conversion_block({"copy": "no"}, block))
+    with pytest.raises(OperationError, match="may be partly converted") as refusal:
         convert()
-
-
-def test_a_vm_without_its_snapshot_stays_blocked_until_the_user_accepts_it(
-    own_pool: RunningPool, client: PoolClient, vm: str, convert: Any
-) -> None:
-    crash_between_uploads(convert)
-    destroy_with_disks(client, client.call("VM.get_snapshots", vm))
-    with pytest.raises(OperationError, match="its snapshot is gone") as refusal:
-        convert()
-    assert not {"start", "start_on", "clone", "copy", "snapshot", "export"} & {
-        *client.call("VM.get_allowed_operations", vm)
-    }
-    assert "migrate_send" in client.call("VM.get_blocked_operations", vm)
-    vmpool(own_pool, *re.findall("`vmpool (.*)`", str(refusal.value))[0].split())
+    assert "start" not in client.call("VM.get_allowed_operations", vm)
+    vmpool(own_pool, *re.findall("`vmpool (.*?)`", str(refusal.value))[advice].split())
     convert()
     assert state_of(client, vm) == CONVERTED
+    assert client.call("VM.get_blocked_operations", vm) == {"copy": "no"}
+
+
+def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update(
+    client: PoolClient, vm: str, convert: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse() -> None:
+        raise ApiError(["MESSAGE_METHOD_UNKNOWN", "Async.VDI.clone_for_conversion"])
+
+    before_step(monkeypatch, STEPS["first clone"], refuse)
+    before = client.call("VM.get_record", vm)
+    with pytest.raises(ApiError) as refusal:
+        convert()
+    assert "Finish the update" in explain(refusal.value)
+    assert client.call("VM.get_record", vm) == before
 
 
 @pytest.mark.nightly
@@ -298,6 +284,5 @@ def test_an_unconvertible_guest_gets_advice(
     (tmp_path / "vm.ovf").write_bytes(ovf("".join(map(disk, names, range(2))), disks=names))
     done = vmpool(own_pool, "vm", "import", str(tmp_path / "vm.ovf"), "--convert", code=1)
     assert error in " ".join(done.stderr.split())
-    assert "was not changed" in done.stderr
     ref = client.call("VM.get_by_uuid", done.stdout.strip())
     assert client.call("VM.get_blocked_operations", ref) == {}

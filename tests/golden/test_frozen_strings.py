@@ -39,7 +39,9 @@ FROZEN: Final = {
         *(".vmpool-hosts", "vmpool-hosts"),
         # The generation and the marks in an SR, and the block that a mark causes.
         *("vmpool-generation", ".vmpool-mark.", "vmpool.generation.", "vmpool.mark."),
-        *("SR generation", "import", "conversion", "departure", "DEPARTED:"),
+        *("SR generation", "import", "departure", "DEPARTED:"),
+        # The start of the content ID that shows a disk to be unchanged during its conversion.
+        "cccccccc-cccc",
         # The assumptions of a stored failover forecast.
         *("masters", "degraded-masters", "degraded-hosts", "unresponsive-hosts", "fence-devices"),
         *("disk-locks", "storage-on-machine", "external-storage", "boot-time", "ready-port"),

@@ -42,16 +42,15 @@ report("info", "This guest has virtio drivers installed.")
 """
 # Each step is the nth call of an API method or a function.
 STEPS: Final = {
-    "block": "VM.set_blocked_operations 1",
+    "first clone": "Async.VDI.clone_for_conversion 1",
+    "second clone": "Async.VDI.clone_for_conversion 2",
     "snapshot": "Async.VM.snapshot 1",
     "export": "VDI.get_nbd_info 1",
     "virt-v2v": "sandbox_command 1",
-    "record": "VM.set_blocked_operations 2",
     "first upload": "_send 1",
     "between uploads": "task.create 2",
     "second upload": "_send 2",
-    "devices": "VM.set_platform 1",
-    "unblock": "VM.set_blocked_operations 3",
+    "swap": "Async.VM.complete_conversion 1",
 }
 
 

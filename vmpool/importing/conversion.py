@@ -5,36 +5,31 @@ can die between any two of them.
 
 Mechanism (docs/design/storage.md#imports-from-other-hypervisors):
 
-1. Block the VM, and take a snapshot.
-2. Convert the guest on local overlays of the snapshot (overlays.py). The VM is still unchanged.
-3. Record the snapshot in the block. Upload the overlays, and set the device types.
-4. Remove the block.
+1. Let the pool clone each writable disk, and take a snapshot.
+2. Convert the guest on local overlays of the snapshot (overlays.py).
+3. Upload the overlays into the clones.
+4. Let the pool swap the clones in and set the device types, in one call.
 
-Safety: the block is the only state. It is written in one call, and survives a revert. If it names a
-snapshot, the VM may be partly converted, and is reverted before the block is removed. The exception
-is a VM that a user has unblocked and started, because a revert would lose its new data. A new run
-takes the block over, and a run that has lost the block changes nothing more.
+Safety: the VM is unchanged until the last call, which the pool refuses if the VM's disks have changed
+since step 1. The pool also deletes the clones, so nothing needs to be undone.
 """
 
 import os
-import time
-from collections.abc import Callable
-from contextlib import ExitStack, suppress
-from dataclasses import replace
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import IO, Any, Final, TypeVar
 
 from shared.storage.disk_images import QCOW2_DELTA
 from shared.xenapi.start_blocks import (
-    ConversionBlock,
     decode_start_block,
     find_conversion_block,
     with_conversion_block,
 )
 from vmpool.client.disks import disks_of, snapshots_of
-from vmpool.client.errors import ApiError, ClientError, OperationError
+from vmpool.client.errors import ApiError, ClientError, OperationError, ignore_deleted
 from vmpool.client.pool_client import NULL, PoolClient
-from vmpool.client.progress import Notice, Progress, transfer_progress
+from vmpool.client.progress import Progress, transfer_progress
 from vmpool.client.retry import retry_on_leader_change
 from vmpool.client.tasks import run_task
 from vmpool.client.transfers import IMPORT_PATH, upload
@@ -43,9 +38,6 @@ from vmpool.importing.overlays import ConvertedGuest, SourceDisk, check_tools, c
 from vmpool.importing.snapshot_reader import export_snapshot
 
 SNAPSHOT_NAME: Final = "before-conversion"
-# The wait for the operations that a failed run has left on the VM and its disks.
-IDLE_TIMEOUT_S: Final = 180.0
-POLL_INTERVAL_S: Final = 0.2
 _NOTES_MAX: Final = 32
 T = TypeVar("T")
 
@@ -55,8 +47,7 @@ def convert_vm(
 ) -> str:
     """Convert a halted VM's guest, and return the snapshot of its previous state.
 
-    An interrupted earlier conversion is undone first. After an error, the VM is unchanged, or it
-    stays blocked until the next call. `progress` is told which. The user's own blocks remain.
+    After an error, the VM is unchanged, unless the response to the last call was lost.
     If the caller has a `snapshot` of the VM's current state, no other one is taken.
 
     Raises:
@@ -66,41 +57,16 @@ def convert_vm(
     """
     run = _Conversion(client, progress, vm)
     run.check_halted()
-    run.recover()
+    run.check_old_block()
     request = converter_request(client, vm, options)
     run.check_disks()
     check_tools()
     try:
         return run.convert(request, options, snapshot)
-    except BaseException as error:
-        client.disconnect()  # Ctrl-C may have left a response unread.
-        run.undo()
-        if isinstance(error, OperationError):
-            raise OperationError(f"{run.name} cannot be converted: {error}") from error
-        raise
-
-
-def await_idle(client: PoolClient, vm: str) -> None:
-    """Wait for the VM's operations, and cancel unfinished uploads, whose disks a revert leaks."""
-    deadline = time.monotonic() + IDLE_TIMEOUT_S
-    while True:
-        disks = (client.call("VDI.get_record", x) for x in disks_of(client, vm))
-        uploads = [task for x in disks if x["missing"] for task in x["current_operations"]]
-        if not uploads and not client.call("VM.get_current_operations", vm):
-            return
-        if time.monotonic() > deadline:
-            raise OperationError(
-                f"{client.call('VM.get_name_label', vm)} is busy: see `vmpool task list`"
-            )
-        for task in uploads:
-            with suppress(ApiError):
-                client.call("task.cancel", task)
-        time.sleep(POLL_INTERVAL_S)
-
-
-class _Superseded(OperationError):
-    def __init__(self) -> None:
-        super().__init__("another conversion has taken it over, or its block was removed")
+    except OperationError as error:
+        raise OperationError(f"{run.name} cannot be converted: {error}") from error
+    finally:
+        run.discard_clones()
 
 
 class _Conversion:
@@ -108,7 +74,7 @@ class _Conversion:
 
     def __init__(self, client: PoolClient, progress: Progress, vm: str) -> None:
         self._client, self._progress, self._vm = client, progress, vm
-        self._id = os.urandom(4).hex()
+        self._clones: list[str] = []
         self.name = self._call("VM.get_name_label", vm)
 
     def check_halted(self) -> None:
@@ -122,53 +88,68 @@ class _Conversion:
         for reason in filter(decode_start_block, vm["blocked_operations"].values()):
             raise ApiError(["OPERATION_BLOCKED", self._vm, reason])
 
-    def check_disks(self) -> None:
-        """Raise an `OperationError` unless the VM has disks that can be written and reverted."""
-        if "reverting" in self._call("VM.get_blocked_operations", self._vm):
+    def check_old_block(self) -> None:
+        """Raise an `OperationError` if release 0.3.0 may have left the VM partly converted."""
+        blocked = self._call("VM.get_blocked_operations", self._vm)
+        if (block := find_conversion_block([blocked.get("start", "")])) and block.snapshot:
             raise OperationError(
-                f"{self.name} could not be reverted after a failure (OPERATION_BLOCKED): first "
-                "remove reverting from its blocked-operations"
+                f"{self.name} may be partly converted. Run `vmpool vm revert {block.snapshot}`, which "
+                "also undoes later changes, and repeat the conversion. If that snapshot is gone, "
+                "restore or import the VM again. To keep the VM as it is, run `vmpool "
+                f"vm-param-remove uuid={self._call('VM.get_uuid', self._vm)} "
+                "param-name=blocked-operations param-key=start`"
             )
-        if not (disks := disks_of(self._client, self._vm, writable_only=True)):
+
+    def check_disks(self) -> None:
+        """Raise an `OperationError` unless the VM has a writable disk."""
+        if not disks_of(self._client, self._vm, writable_only=True):
             raise OperationError(f"{self.name} has no writable disk: attach the system's disk")
-        for ref in disks:
-            if len((disk := self._call("VDI.get_record", ref))["VBDs"]) > 1:
-                raise OperationError(
-                    f"{self.name} shares {disk['name_label']} with another VM: detach that disk "
-                    "until the conversion has ended"
-                )
 
     def convert(self, request: dict[str, Any], options: ConversionOptions, snapshot: str) -> str:
         """Perform all steps, and return the snapshot."""
-        block = ConversionBlock(run=self._id, last_start=self._last_start())
-        self._set_block(block, expected=None)
-        self._await_idle()
+        clones = {x: self._clone(x) for x in disks_of(self._client, self._vm, writable_only=True)}
+        self._remove_old_block()
         snapshot = snapshot or self._take_snapshot()
-        saved = disks_of(self._client, snapshot, writable_only=True)
-        disks = dict(map(self._source, saved))
+        saved = [
+            self._call("VDI.get_record", x) | {"ref": x}
+            for x in disks_of(self._client, snapshot, writable_only=True)
+        ]
+        if {disk["snapshot_of"] for disk in saved} != clones.keys():
+            raise OperationError("its disks have changed: repeat the command")
+        targets = [clones[disk["snapshot_of"]] for disk in saved]
         with ExitStack() as stack:
             with self._progress.track_task(f"Converting {self.name}") as meter:
+                sources = [*map(self._source, saved, targets)]
                 overlays = converted_overlays(
-                    [*disks.values()], request, drivers=options.drivers, meter=meter
+                    sources, request, drivers=options.drivers, meter=meter
                 )
                 guest = stack.enter_context(overlays)
-            self._check_unchanged(block, [*disks])
-            self.check_disks()
-            writing = replace(block, snapshot=self._call("VM.get_uuid", snapshot))
-            self._set_block(writing, expected=block)
-            for number, (vdi, overlay) in enumerate(zip(disks, guest.overlays, strict=True), 1):
-                is_written = self._upload(vdi, overlay, f"Writing disk {number} of {self.name}")
-                self._check_unchanged(writing, [*disks])
-                if not is_written:
-                    # VM.revert would also delete what someone else has written to this disk.
-                    self._revert_disks(saved[: number - 1])
-                    self._set_block(block, expected=writing)
-                    raise OperationError(f"its disk {number} has changed: repeat the command")
-        platform = self._call("VM.get_platform", self._vm) | guest.device_types
-        self._call("VM.set_platform", self._vm, platform)
-        self._set_block(None, expected=writing)
+            for number, (vdi, overlay) in enumerate(zip(targets, guest.overlays, strict=True), 1):
+                self._upload(vdi, overlay, f"Writing disk {number} of {self.name}")
+        types = (guest.device_types[key] for key in ("disk_type", "nic_type"))
+        call = ("VM.complete_conversion", self._vm, targets, *types)
+        run_task(self._client, self._progress, *call, label=f"Completing {self.name}")
+        self._clones.clear()
         self._report(guest)
         return snapshot
+
+    def discard_clones(self) -> None:
+        """Delete the clones of a failed run, which would stay until the VM's disks change."""
+        if self._clones:
+            self._client.disconnect()  # Ctrl-C may have left a response unread.
+        for clone in self._clones:
+            with suppress(ClientError):
+                self._client.call("Async.VDI.destroy", clone)
+
+    def _clone(self, disk: str) -> str:
+        call, label = ("VDI.clone_for_conversion", disk), f"Cloning a disk of {self.name}"
+        self._clones.append(run_task(self._client, self._progress, *call, label=label).value)
+        return self._clones[-1]
+
+    def _remove_old_block(self) -> None:
+        blocked = self._call("VM.get_blocked_operations", self._vm)
+        if find_conversion_block(blocked.values()):
+            self._call("VM.set_blocked_operations", self._vm, with_conversion_block(blocked, None))
 
     def _take_snapshot(self) -> str:
         """Take a snapshot with a name that no other snapshot of the VM has."""
@@ -180,43 +161,37 @@ class _Conversion:
         self._progress.notify(f"The snapshot {name} stays until you delete it.")
         return snapshot
 
-    def _source(self, saved: str) -> tuple[str, SourceDisk]:
-        """Export a snapshot's disk. Return the VM's corresponding disk, and the export."""
-        record = self._call("VDI.get_record", saved)
+    def _source(self, saved: dict[str, Any], clone: str) -> SourceDisk:
+        """Export the snapshot's disk with this record, whose overlay will be written to `clone`."""
         # The pool can compare the contents only of disks that share a backing image.
-        is_twin = record["parent"] == self._call("VDI.get_parent", record["snapshot_of"]) != NULL
-        return record["snapshot_of"], SourceDisk(
-            export=self._retry(partial(export_snapshot, self._client, saved)),
-            size=int(record["virtual_size"]),
-            base=record["uuid"] if is_twin else "",
+        with self._needing(clone):
+            is_twin = saved["parent"] == self._call("VDI.get_parent", clone) != NULL
+        return SourceDisk(
+            export=self._retry(partial(export_snapshot, self._client, saved["ref"])),
+            size=int(saved["virtual_size"]),
+            base=saved["uuid"] if is_twin else "",
         )
 
-    def _check_unchanged(self, block: ConversionBlock, disks: list[str]) -> None:
-        if self._block() != block:
-            raise _Superseded
-        self.check_halted()
-        current = disks_of(self._client, self._vm, writable_only=True)
-        if self._last_start() != block.last_start or current != disks:
-            raise OperationError("it has run, or its disks have changed: repeat the command")
-
-    def _upload(self, vdi: str, overlay: IO[bytes], label: str) -> bool:
-        """Write an overlay. Return False if the disk no longer has the snapshot's content."""
+    def _upload(self, clone: str, overlay: IO[bytes], label: str) -> None:
         size = overlay.seek(0, os.SEEK_END)
         overlay.seek(0)
         send = partial(upload, self._client, IMPORT_PATH, overlay)
-        try:
-            with transfer_progress(self._progress, label) as meter:
-                send(meter, size=size, vdi=vdi, format=QCOW2_DELTA)
-        except ApiError as error:
-            if error.code != "VDI_CONTENT_ID_MISMATCH":
-                raise
-            return False
-        return True
+        with self._needing(clone), transfer_progress(self._progress, label) as meter:
+            send(meter, size=size, vdi=clone, format=QCOW2_DELTA)
 
-    def _revert_disks(self, saved: list[str]) -> None:
-        for number, disk in enumerate(saved, 1):
-            label = f"Reverting disk {number} of {self.name}"
-            run_task(self._client, self._progress, "VDI.revert", disk, label=label)
+    @contextmanager
+    def _needing(self, clone: str) -> Iterator[None]:
+        """Explain an error of the block that is due to the pool's deletion of the clone."""
+        try:
+            yield
+        except ApiError as error:
+            with ignore_deleted(clone):
+                if "destroy" not in self._call("VDI.get_current_operations", clone).values():
+                    raise
+            raise OperationError(
+                "it has run, its disks have changed, or another conversion has begun: repeat the "
+                "command"
+            ) from error
 
     def _report(self, guest: ConvertedGuest) -> None:
         for kind, prefix in (("warning", "virt-v2v: "), ("note", "")):
@@ -228,77 +203,6 @@ class _Conversion:
                 name=self.name, **guest.device_types
             )
         )
-
-    # --- recovery
-
-    def recover(self) -> None:
-        """Take over the block of an earlier run, if there is one, and undo that run."""
-        if block := self._block():
-            self._progress.notify(f"An earlier conversion of {self.name} has not finished.")
-            self._roll_back(block)
-
-    def undo(self) -> None:
-        """Undo this run after a failure, and report the VM's state."""
-        try:
-            if (block := self._block()) and block.run == self._id:
-                self._roll_back(block)
-        except ClientError as error:
-            self._progress.notify(
-                f"{self.name} stays blocked, because the conversion cannot be undone now ({error}). "
-                "Run `vmpool vm convert` for it again.",
-                Notice.WARNING,
-            )
-
-    def _roll_back(self, found: ConversionBlock) -> None:
-        """Revert the VM if it may be partly converted, and remove the block."""
-        snapshots = {x["uuid"]: x["ref"] for x in snapshots_of(self._client, self._vm)}
-        snapshot = snapshots.get(found.snapshot)
-        if found.snapshot and not snapshot and self._block("start"):
-            raise OperationError(
-                f"{self.name} may be partly converted, and its snapshot is gone. Restore or import "
-                "it again. To keep it as it is, run `vmpool vm-param-remove "
-                f"uuid={self._call('VM.get_uuid', self._vm)} param-name=blocked-operations "
-                "param-key=start`, and repeat the conversion"
-            )
-        # This also renews any entry that a user has removed, so the VM cannot start from now on.
-        self._set_block(block := replace(found, run=self._id), expected=found)
-        outcome = "was not changed"
-        if found.snapshot:
-            self._await_idle()
-            outcome = "is not reverted, because it has run since, or its snapshot is gone"
-            if snapshot and self._last_start() == block.last_start:
-                label = f"Reverting {self.name}"
-                run_task(self._client, self._progress, "VM.revert", snapshot, label=label)
-                outcome = "is back in its state before the conversion"
-        self._set_block(None, expected=block)
-        self._progress.notify(f"{self.name} {outcome}.")
-
-    def _await_idle(self) -> None:
-        self._retry(partial(await_idle, self._client, self._vm))
-
-    # --- the pool's state
-
-    def _block(self, operation: str = "") -> ConversionBlock | None:
-        """Return the conversion's block on this operation, or by default on any."""
-        blocked = self._call("VM.get_blocked_operations", self._vm)
-        return find_conversion_block(x for key, x in blocked.items() if operation in {"", key})
-
-    def _set_block(self, new: ConversionBlock | None, *, expected: ConversionBlock | None) -> None:
-        def attempt() -> None:
-            blocked = self._client.call("VM.get_blocked_operations", self._vm)
-            if find_conversion_block(blocked.values()) not in {expected, new}:
-                raise _Superseded
-            self._client.call(
-                "VM.set_blocked_operations", self._vm, with_conversion_block(blocked, new)
-            )
-
-        self._retry(attempt)
-
-    def _last_start(self) -> str:
-        # Unlike start_time, this also changes when a checkpoint is resumed.
-        metrics = self._call("VM.get_metrics", self._vm)
-        time_of_start = self._call("VM_metrics.get_last_updated", metrics)
-        return "".join(filter(str.isdecimal, str(time_of_start)))
 
     def _call(self, method: str, *parameters: Any) -> Any:
         """Make a call that is safe to repeat after a leader change."""

@@ -10,7 +10,6 @@ from shared.protocol.sr_marks import (
     MarkResult,
     SetMark,
     image_mark,
-    is_about_image,
     is_mark,
 )
 from shared.protocol.storage import ImportDisk, StorageConfig
@@ -28,12 +27,9 @@ async def marking_import(storage: Storage, action: ImportDisk) -> AsyncIterator[
     if sr.kind.has_isos or not is_mark(incomplete):
         yield
         return
-    conversion = image_mark(MarkKind.CONVERSION, action.location, action.conversion_id)
-    wanted = [incomplete, *([conversion] if action.conversion_id and is_mark(conversion) else [])]
     try:
-        before = await _marks_of(storage, sr, action.location)
-        for mark in (x for x in wanted if x not in before):
-            await storage.set_mark(sr, mark, is_set=True)
+        if not (was_marked := incomplete in await storage.read_marks(sr)):
+            await storage.set_mark(sr, incomplete, is_set=True)
     except (XenApiError, OSError) as error:
         failure = error if isinstance(error, XenApiError) else SrBackendFailure("", "", str(error))
         raise DiskUntouched(failure.wire_code, *failure.parameters) from error
@@ -41,23 +37,17 @@ async def marking_import(storage: Storage, action: ImportDisk) -> AsyncIterator[
         yield
     except DiskUntouched:
         with suppress(XenApiError, OSError):  # A surplus mark only causes a question.
-            for mark in (x for x in wanted if x not in before):
-                await storage.set_mark(sr, mark, is_set=False)
+            if not was_marked:
+                await storage.set_mark(sr, incomplete, is_set=False)
         raise
-    for mark in dict.fromkeys((*before, incomplete)):
-        if mark != conversion:
-            await storage.set_mark(sr, mark, is_set=False)
+    await storage.set_mark(sr, incomplete, is_set=False)
 
 
 async def remove_marks(storage: Storage, sr: StorageConfig, location: str) -> None:
-    """Remove the marks of a deleted image. They have no effect if that fails."""
+    """Remove the mark of a deleted image. It has no effect if that fails."""
     with suppress(XenApiError, OSError):
-        for mark in await _marks_of(storage, sr, location):
+        if (mark := image_mark(MarkKind.IMPORT, location)) in await storage.read_marks(sr):
             await storage.set_mark(sr, mark, is_set=False)
-
-
-async def _marks_of(storage: Storage, sr: StorageConfig, location: str) -> list[str]:
-    return [mark for mark in await storage.read_marks(sr) if is_about_image(mark, location)]
 
 
 class MarkRequests:

@@ -31,7 +31,6 @@ from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
-from shared.protocol.sr_marks import import_id
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
 
@@ -94,7 +93,6 @@ def _(pool: Pool, event: ev.StorageOperationAccepted, recorded: RecordedEvent) -
     is_cancellable = bool(event.new_disks) or event.kind in _TRANSFERS
     touched = begin_task(pool, event, recorded, is_cancellable=is_cancellable)
     if event.kind is StorageTask.IMPORT and (vdi := pool.vdis.get(event.vdi)) is not None:
-        vdi = with_changes(vdi, last_import=import_id(event.task))
         pool.put(with_changes(vdi, missing=True, is_incomplete=True, is_pristine=False, content=""))
     if any(new_disk.is_temporary for new_disk in event.new_disks):
         _record_overlay_attempt(pool, event.vdi)

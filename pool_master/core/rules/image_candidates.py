@@ -46,7 +46,6 @@ UNRELATED_CANDIDATES_MAX: Final = 100
 _DOUBTS: Final = {
     Doubt.RIVALS: "another image may have had its current data",
     Doubt.IMPORT: "an import into it has failed, so it may be partly overwritten",
-    Doubt.CONVERSION: "its VM was converted after the pool backup, and may be partly converted",
 }
 
 

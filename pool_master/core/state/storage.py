@@ -219,7 +219,6 @@ class Doubt(StrEnum):
 
     RIVALS = "rivals"  # another image or disk was in question, even if it has gone since
     IMPORT = "import"  # an import that the log does not know has failed
-    CONVERSION = "conversion"  # a conversion that the log does not know has written to it
 
 
 class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -235,11 +234,11 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         content: the UUID of the imported image, as long as the disk has not been written to.
         is_deep: an alert has reported that the disk's chain has too many images.
         is_temporary: the pool deletes the disk as soon as no move holds it. It is a snapshot that was
-            taken only to give its source a new overlay, or has an unused image of a move.
+            taken only to give its source a new overlay, or has an unused image of a move. A
+            conversion holds its clones too (rules/storage/conversion_clones.py).
         is_unverified: the pool was restored, and this may not be the disk's current image. The disk
             cannot be used (I47).
         doubt: the reason why a person must choose the image of this unverified disk.
-        last_import: identifies the last import that has begun, as in a mark of the SR.
     """
 
     ref: VdiRef
@@ -253,7 +252,6 @@ class Vdi(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     is_temporary: bool = False
     is_unverified: bool = False
     doubt: Doubt | None = None
-    last_import: str = ""
     restore_result: RestoreResult | None = None
     merge_retry: MergeRetry | None = None
     uuid: Annotated[str, runtime("unique identifier/object reference")]

@@ -34,6 +34,7 @@ from pool_master.core.rules.capacity.impairments import usage_of
 from pool_master.core.rules.host_conditions import is_stalled, storage_usage
 from pool_master.core.rules.internal_errors import contain_errors
 from pool_master.core.rules.replica_queries import is_disk_of_replica
+from pool_master.core.rules.storage.conversion_clones import unchanged_original
 from pool_master.core.rules.storage.disks import (
     LAYERS_MAX,
     children_of,
@@ -181,14 +182,16 @@ def decide_merges(pool: Pool, context: Context, *, follows: VdiRef = NULL_VDI) -
 def _is_garbage(pool: Pool, image: Vdi, context: Context) -> bool:
     """Return whether an image is a leftover that can be deleted now.
 
-    A leftover is a temporary disk without VBDs or a move, or an unmanaged image whose merge or
-    deletion has failed. It must certainly have no children, and its retry delay must have passed.
+    A leftover is a temporary disk without VBDs, a move or a conversion, or an unmanaged image whose
+    merge or deletion has failed.
+
+    It must certainly have no children, and its retry delay must have passed.
     """
     is_unneeded = not vbds_of_vdi(pool, image.ref) if image.is_temporary else image.merge_retry
     is_unused = bool(is_unneeded) and not children_of(pool, image.ref)
     return (
         is_unused
-        and not is_image_held(pool, image)
+        and not (is_image_held(pool, image) or unchanged_original(pool, image))
         and not may_have_unknown_child(pool, image)
         and is_retry_due(pool, image, context.now)
     )

@@ -88,16 +88,13 @@ def compare_sr(
 
 def _doubt_marked_disks(pool: Pool, sr: Sr, marks: list[str]) -> list[ev.Event]:
     """Return the events for the disks whose marks reveal an import that the log does not know."""
-    # By the mark without its last part, the ID of its import.
-    ids = {".".join(x.split(".")[:2]): "".join(x.split(".")[2:]) for x in marks}
-    doubted: dict[Doubt, list[VdiRef]] = {}
-    for vdi in (pool.vdis[VdiRef(ref)] for ref in pool.linked_refs("SR.VDIs", sr.ref)):
-        conversion = ids.get(image_mark(MarkKind.CONVERSION, vdi.location), vdi.last_import)
-        if vdi.is_unverified and conversion != vdi.last_import:
-            doubted.setdefault(Doubt.CONVERSION, []).append(vdi.ref)
-        elif vdi.is_unverified and image_mark(MarkKind.IMPORT, vdi.location) in ids:
-            doubted.setdefault(Doubt.IMPORT, []).append(vdi.ref)
-    return [rev.VdisDoubted(vdis=tuple(refs), doubt=doubt) for doubt, refs in doubted.items()]
+    marked, disks = set(marks), (pool.vdis[VdiRef(x)] for x in pool.linked_refs("SR.VDIs", sr.ref))
+    doubted = tuple(
+        x.ref
+        for x in disks
+        if x.is_unverified and image_mark(MarkKind.IMPORT, x.location) in marked
+    )
+    return [rev.VdisDoubted(vdis=doubted, doubt=Doubt.IMPORT)] if doubted else []
 
 
 class _Comparison:

@@ -16,6 +16,7 @@ from pool_master.core.rules.access.managed_copies import assert_disk_writable
 from pool_master.core.rules.access.replicator import IMPORT_DISK, assert_replicator_access
 from pool_master.core.rules.lookup import task_of, vdi_of
 from pool_master.core.rules.replica_queries import is_disk_of_replica, replica_reserve_error
+from pool_master.core.rules.storage.conversion_clones import is_clone_id
 from pool_master.core.rules.storage.disks import (
     assert_available,
     backing_locations,
@@ -23,7 +24,6 @@ from pool_master.core.rules.storage.disks import (
     common_layer,
     hosts_with_access,
     is_related,
-    vms_of_vdi,
 )
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state import arguments as args
@@ -54,7 +54,6 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NULL_HOST, NULL_TASK, NULL_VDI, HostRef, TaskRef, VdiRef
-from shared.xenapi.start_blocks import find_conversion_block
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -313,8 +312,6 @@ def _import_disk(pool: Pool, operation: StorageOperationRecord) -> ImportDisk | 
     if vdi is None or storage is None:
         return None
     assert isinstance(arguments, args.Transfer)
-    vms = (pool.vms[ref] for ref in vms_of_vdi(pool, vdi.ref))
-    is_converted = any(find_conversion_block(x.config.blocked_operations.values()) for x in vms)
     return ImportDisk(
         storage=storage,
         location=vdi.location,
@@ -323,7 +320,6 @@ def _import_disk(pool: Pool, operation: StorageOperationRecord) -> ImportDisk | 
         content=arguments.content,
         holds=tuple(arguments.holds.split()),
         is_disposable=arguments.is_disposable,
-        conversion_id=vdi.last_import if is_converted else "",
     )
 
 
@@ -394,7 +390,7 @@ def content_ids(pool: Pool, vdi: Vdi) -> tuple[str, ...]:
     siblings = children_of(pool, vdi.parent) if vdi.is_pristine else ()
     twins = [twin for ref in siblings if (twin := pool.vdis[VdiRef(ref)]).is_pristine]
     known = (vdi.content, *(name for twin in twins for name in (twin.uuid, twin.content)))
-    return tuple(dict.fromkeys(" ".join(known).split()))
+    return tuple(dict.fromkeys(x for x in " ".join(known).split() if not is_clone_id(x)))
 
 
 def _on_transfer_failed(

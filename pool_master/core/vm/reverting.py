@@ -77,6 +77,7 @@ from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
 from shared.xenapi.errors import OperationNotAllowed, TaskCancelled, VmBadPowerState, XenApiError
 from shared.xenapi.refs import NULL_SR, VdiRef, VmRef
+from shared.xenapi.start_blocks import find_conversion_block, with_conversion_block
 
 
 @call(operation, operation=VmOperation.REVERT, role=Role.VM_POWER_ADMIN, errors=("SR_FULL",))
@@ -417,6 +418,12 @@ def _revert_records(
         ),
         is_a_template=current.is_a_template,
     )
+    block = find_conversion_block(current.blocked_operations.values())
+    if block is not None and block.snapshot == snapshot.uuid:
+        unblocked = with_conversion_block(current.blocked_operations, None)
+        config = with_changes(
+            config, blocked_operations={VmOperation(x): unblocked[x] for x in unblocked}
+        )
     config, dropped = drop_forbidden(role, config, current)
     config, clamped = clamp_record("VM", config)
     adjustments = [*dropped, *clamped]

@@ -19,7 +19,7 @@ async def check_labels(storage: Storage, sr: StorageConfig) -> None:
     assert await storage.replace_generation(sr, first, second) == second
     for late in (("", first), (first, a_stamp(8))):
         assert await storage.replace_generation(sr, *late) == second
-    mark = image_mark(MarkKind.CONVERSION, new_name(), "0123456789ab")
+    mark = image_mark(MarkKind.IMPORT, new_name())
     for is_set in (True, True, False, False):
         await storage.set_mark(sr, mark, is_set=is_set)
         assert await storage.read_marks(sr) == [mark] * is_set

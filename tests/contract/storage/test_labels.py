@@ -88,13 +88,12 @@ async def test_an_image_is_marked_from_the_start_of_an_import_until_a_success(
     async with an_sr(MEMORY, tmp_path) as (storage, sr):
         name = new_name()
 
-        async def kinds_after(error: Exception | None, conversion_id: str = "") -> list[str]:
+        async def kinds_after(error: Exception | None) -> list[str]:
             action = ImportDisk(
                 storage=sr,
                 location=name,
                 format="qcow2",
                 size=1,
-                conversion_id=conversion_id,
                 is_disposable=is_disposable,
             )
             with suppress(DiskUntouched, OSError):
@@ -106,5 +105,4 @@ async def test_an_image_is_marked_from_the_start_of_an_import_until_a_success(
         assert await kinds_after(DiskUntouched("X")) == []
         assert await kinds_after(OSError()) == ["import"]
         assert await kinds_after(DiskUntouched("X")) == ["import"]
-        assert await kinds_after(None, "0a") == ["conversion"]
         assert await kinds_after(None) == []

@@ -1,4 +1,4 @@
-"""Whichever process dies during a conversion, the VM is unchanged, converted or blocked (I58)."""
+"""Whichever process dies during a conversion, the VM is unchanged or converted (I58)."""
 
 import os
 import signal
@@ -47,7 +47,7 @@ def stopped_before(
 
 
 @pytest.mark.parametrize(("victim", "step"), CASES)
-def test_a_partly_converted_vm_is_blocked_and_the_next_call_converts_it(
+def test_no_death_leaves_a_partly_converted_vm_or_a_clone(
     cluster: RunningCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: str, step: str
 ) -> None:
     conversions.use_script(monkeypatch, conversions.write_script(tmp_path))
@@ -74,12 +74,7 @@ def test_a_partly_converted_vm_is_blocked_and_the_next_call_converts_it(
         code = command.wait(COMMAND_TIMEOUT_S)
     cluster.wait_for_hosts()
     with open_client(target) as client:
-        if blocked := client.call("VM.get_blocked_operations", vm):
-            assert {"start", "start_on"} <= blocked.keys()
-            assert code
-            assert victim != "sigterm"
-        else:
-            assert state_of(client, vm) == (UNCHANGED if code else CONVERTED)
+        assert state_of(client, vm) == (UNCHANGED if code else CONVERTED)
         snapshot = convert_vm(client, BackgroundProgress(), vm, ConversionOptions())
         assert state_of(client, snapshot) == (UNCHANGED if code else CONVERTED)
         assert state_of(client, vm) == CONVERTED

@@ -16,8 +16,9 @@ from vmpool.client.disks import existing_vms, restore_tpm
 from vmpool.client.errors import OperationError
 from vmpool.client.tasks import run_task
 from vmpool.client.uninstallation import uninstall
-from vmpool.importing.conversion import await_idle, convert_vm
+from vmpool.importing.conversion import convert_vm
 from vmpool.importing.overlays import check_tools
+from vmpool.importing.vmware.pool_copy import await_idle
 from vmpool.importing.vmware.vm_import import VmImport
 
 

@@ -35,7 +35,7 @@ from vmpool.client.errors import (
 from vmpool.client.progress import Notice
 from vmpool.client.retry import retry_on_leader_change
 from vmpool.client.tasks import run_task
-from vmpool.importing.conversion import await_idle, convert_vm
+from vmpool.importing.conversion import convert_vm
 from vmpool.importing.options import converter_request
 from vmpool.importing.overlays import check_tools
 from vmpool.importing.vmware.boot_test import remove_clone
@@ -47,7 +47,7 @@ from vmpool.importing.vmware.obstacles import (
 from vmpool.importing.vmware.original import Original, Status
 from vmpool.importing.vmware.passes import PassResult, run_pass
 from vmpool.importing.vmware.plan import Cutover, ImportPhase, ImportState, StateFile
-from vmpool.importing.vmware.pool_copy import PoolIndex, is_held, new_token
+from vmpool.importing.vmware.pool_copy import PoolIndex, await_idle, is_held, new_token
 from vmpool.importing.vmware.session import Session, VmwareFault
 from vmpool.importing.vmware.vm_import import VmImport
 

@@ -5,7 +5,9 @@ the import's block, and must never have run. A lost or outdated state file thus 
 """
 
 import os
+import time
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -20,18 +22,18 @@ from vmpool.client.disks import (
     create_disk,
     destroy_with_disks,
     disk_vbds,
+    disks_of,
     ensure_destroyed,
     existing_vms,
     restore_tpm,
     snapshots_of,
 )
-from vmpool.client.errors import OperationError
+from vmpool.client.errors import ApiError, OperationError
 from vmpool.client.installation import Installation
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
 from vmpool.client.tables import Records, read_tables
 from vmpool.client.tasks import run_task
-from vmpool.importing.conversion import await_idle
 from vmpool.importing.vms import import_vms
 from vmpool.importing.vmware.hardware import Disk
 from vmpool.importing.vmware.plan import ImportState, StateFile, TrackedDisk
@@ -44,6 +46,27 @@ _VM_FIELDS: Final = (
     "power_state",
     "is_a_template",
 )
+# The wait for the operations that a failed run has left on the VM and its disks.
+IDLE_TIMEOUT_S: Final = 180.0
+POLL_INTERVAL_S: Final = 0.2
+
+
+def await_idle(client: PoolClient, vm: str) -> None:
+    """Wait for the VM's operations, and cancel unfinished uploads, whose disks a revert leaks."""
+    deadline = time.monotonic() + IDLE_TIMEOUT_S
+    while True:
+        disks = (client.call("VDI.get_record", x) for x in disks_of(client, vm))
+        uploads = [task for x in disks if x["missing"] for task in x["current_operations"]]
+        if not uploads and not client.call("VM.get_current_operations", vm):
+            return
+        if time.monotonic() > deadline:
+            raise OperationError(
+                f"{client.call('VM.get_name_label', vm)} is busy: see `vmpool task list`"
+            )
+        for task in uploads:
+            with suppress(ApiError):
+                client.call("task.cancel", task)
+        time.sleep(POLL_INTERVAL_S)
 
 
 class PoolIndex:
@@ -140,7 +163,7 @@ class PoolCopy:
         keys = {VMWARE_SOURCE: self._mark(), NIC_NAMES: "", **new["other_config"]}
         counts = ["VCPUs_max", "VCPUs_at_startup"]
         settings = {
-            # The disks have been reverted. A later conversion must not return to an older pass.
+            # The disks have been reverted, so they are not partly converted.
             "blocked_operations": with_conversion_block(old["blocked_operations"], None),
             "other_config": old["other_config"] | keys,
             "platform": kept | {"secureboot": "false"} | changed,

@@ -5,6 +5,7 @@ For each class, one predicate both refuses calls and fills `allowed_operations`.
 
 from typing import Final
 
+from pool_master.core.rules.storage.conversion_clones import unchanged_original
 from pool_master.core.rules.storage.deletion_protection import vdi_protection_error
 from pool_master.core.rules.storage.disks import (
     children_of,
@@ -164,7 +165,11 @@ def _disk_error(  # noqa: PLR0911 - one return per case
         return VdiInUse(vdi.ref, operation)
     if error := _use_error(pool, vdi, operation):
         return error
-    if operation in _MODIFYING and (error := leftover_error(vdi)):
+    if (
+        operation in _MODIFYING
+        and (error := leftover_error(vdi))
+        and not unchanged_original(pool, vdi)
+    ):
         return error
     if operation in _MODIFYING and vdi.config.read_only and not is_upload:
         return VdiReadonly(vdi.ref)

@@ -612,6 +612,8 @@ export interface Methods {
   "VM.checkpoint": [[vm: Ref, new_name: string], Ref, true];
   "VM.revert": [[snapshot: Ref, confirmed?: ReadonlyArray<string>], void, true];
   "VM.preview_revert": [[snapshot: Ref], Record<string, string>[], true];
+  "VM.complete_conversion": [[self: Ref, clones: ReadonlyArray<Ref>, disk_type: string, nic_type:
+    string], void, true];
   "VM.accept_disk_loss": [[self: Ref, userdevices: ReadonlyArray<string>], void, true];
   "VM.cancel_departure": [[vm: Ref], void, true];
   "VM.add_replica": [[snapshot: Ref, new_name: string, disks: Record<string, Ref>], Ref, true];
@@ -1391,6 +1393,7 @@ export interface Methods {
   "PBD.set_other_config": [[self: Ref, value: Record<string, string>], void, false];
   "PBD.add_to_other_config": [[self: Ref, key: string, value: string], void, false];
   "PBD.remove_from_other_config": [[self: Ref, key: string], void, false];
+  "VDI.clone_for_conversion": [[vdi: Ref], Ref, true];
   "VDI.create": [[args: Partial<Records["VDI"]>], Ref, true];
   "VDI.create_for_job": [[args: Partial<Records["VDI"]>, purpose: Enums["job_purpose"], job_id:
     string], Ref, true];

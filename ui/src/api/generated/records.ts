@@ -15,7 +15,7 @@ export interface Enums {
     "vm_start" | "vm_resume" | "vm_migrate" | "apply_updates" | "enable";
   import_mode: "import" | "restore" | "preserve" | "check" | "validation";
   ip_configuration_mode: "None" | "DHCP" | "Static";
-  job_purpose: "boot_test" | "restore" | "validation";
+  job_purpose: "boot_test" | "conversion" | "restore" | "validation";
   moved_disks: "default" | "none" | "running" | "all";
   network_default_locking_mode: "unlocked" | "disabled";
   network_operations: "attaching";

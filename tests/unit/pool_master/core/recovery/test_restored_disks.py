@@ -14,26 +14,22 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log import vtpm_events as vev
 from pool_master.core.log.context import Context
 from pool_master.core.log.generation_events import SrRollbackDetected
-from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.image_candidates import is_found
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.rules.storage import lineage
 from pool_master.core.rules.storage.disks import disks_of, hosts_with_sr
-from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.host_replication import IdleReplication
 from pool_master.core.state.sr_generation import SrRollback
-from pool_master.core.state.storage import NewDisk, StorageTask
+from pool_master.core.state.storage import NewDisk
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import comparison
-from pool_master.core.storage.operations import begin_storage
 from pool_master.core.vm.interrupted_transfers import TRANSFER_METHOD, decide_transfer_cleanup
 from shared.protocol.codec import EPOCH
 from shared.protocol.sr_marks import MarkKind, departure_mark, image_mark
-from shared.protocol.storage import DiskObservation, ImportDisk
+from shared.protocol.storage import DiskObservation
 from shared.storage.disk_names import boot_image
 from shared.xenapi.enums import PowerState, VmOperation
 from shared.xenapi.refs import SrRef, VdiRef, VmRef, VtpmRef, derive
-from shared.xenapi.start_blocks import ConversionBlock, with_conversion_block
 from tests.support.controllers import active_alerts, run_until_stable
 from tests.support.facts import GIB, HOST_2, OTHER_VM, OTHER_VM_UUID, VM, task, vm_created
 from tests.support.rewound_pool import LOCAL_SR, SECOND_SR, RewoundPool
@@ -327,36 +323,13 @@ def test_a_doubt_outlasts_the_other_candidate(
     assert_is_current(pool)
 
 
-@pytest.mark.parametrize(
-    ("kind", "detail", "reason"),
-    [(MarkKind.IMPORT, "", "has failed"), (MarkKind.CONVERSION, "0a", "partly converted")],
-)
-def test_an_import_after_the_backup_needs_a_choice(
-    kind: MarkKind, detail: str, reason: str
-) -> None:
+def test_an_import_after_the_backup_needs_a_choice() -> None:
     pool = RewoundPool().back_up()
-    pool.marks[SR] = [image_mark(kind, pool.disk().location, detail)]
+    pool.marks[SR] = [image_mark(MarkKind.IMPORT, pool.disk().location)]
     assert_blocked(pool.restore())
-    assert reason in decisions(pool)[0]
+    assert "has failed" in decisions(pool)[0]
     choose(pool, pool.disk().uuid)
     assert_is_current(pool)
-
-
-def test_a_conversion_that_the_backup_knows_needs_no_choice() -> None:
-    blocked = with_conversion_block({}, ConversionBlock(run="a", last_start="1", snapshot="b"))
-    pool = RewoundPool()
-    pool.example.when_called("VM.set_blocked_operations", VM, blocked).then_apply()
-    arguments = args.Transfer(content="raw")
-    begun = begin_storage("i", "import", StorageTask.IMPORT, host=HOST_2, sr=SR, vdi=VDI)
-    pool.example.and_given(with_changes(begun, arguments=arguments))
-    ((_, command),) = plan_commands(pool.example.pool, [begun.task])
-    assert isinstance(command.action, ImportDisk)
-    assert command.action.conversion_id
-    complete = sev.VdiMeasured(vdi=VDI, virtual_size=GIB, physical_utilisation=0)
-    pool.example.and_given(complete, ev.TaskSucceeded(task=begun.task))
-    mark = image_mark(MarkKind.CONVERSION, pool.disk().location, command.action.conversion_id)
-    pool.marks[SR] = [mark]
-    assert_is_current(pool.back_up().restore())
 
 
 def test_a_found_disk_whose_import_has_failed_is_incomplete() -> None:
