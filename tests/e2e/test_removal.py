@@ -251,6 +251,12 @@ def test_the_web_ui_shows_a_removals_effects_progress_and_remaining_steps(
     plan.get_by_label("Also move halted VMs").click()
     plan.get_by_text("The pool will lose:").wait_for()
     plan.get_by_text("the unattached disk").wait_for()
+    late = new_disk(xenapi, sr=homes["host2"])
+    plan.get_by_role("button", name="Remove now").click()
+    page.get_by_text("not confirmed the loss of the unattached disk").first.wait_for()
+    xenapi.VDI.destroy(late)
+    page.get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Remove…").click()
     plan.get_by_role("button", name="Remove now").click()
 
     (asked,) = until(lambda: removals(client), what="the removal is requested")

@@ -27,6 +27,7 @@ from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.tags import ResticSnapshot, backup_from_tags, disk_tags, encode_tags
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
+from vmpool.cli.backup import maintenance
 from vmpool.cli.backup.command import app
 from vmpool.cli.backup.maintenance import select_for_deletion
 
@@ -150,6 +151,18 @@ def test_nothing_is_deleted_from_the_store_of_a_schedule_without_its_pool(
     back_up(BackedUpVm(store), OLD, OLD)
     result = CliRunner().invoke(app, [*words, "--from", store.name])
     assert "may have pinned" in str(result.exception)
+    assert days(store) == [1, 2]
+
+
+def test_a_backup_that_is_pinned_during_the_confirmation_is_not_deleted(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/nowhere")
+    back_up(BackedUpVm(store), *2 * [Owner(OLD.pool)])
+    first = store.listing().items[0]
+    monkeypatch.setattr(maintenance, "confirm", lambda *_, **__: store.pin(first, is_pinned=True))
+    words = ["destroy", "db1", "--restore-point", first.made, "--from", store.name]
+    assert "pinned" in str(CliRunner().invoke(app, words).exception)
     assert days(store) == [1, 2]
 
 

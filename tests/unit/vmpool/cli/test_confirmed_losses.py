@@ -13,6 +13,7 @@ from vmpool.cli.commands import host, sr
 from vmpool.cli.pool import removal
 from vmpool.cli.vm import snapshot_clone
 from vmpool.client.errors import ApiError
+from vmpool.client.local_disks import ids_of
 from vmpool.client.output.advice import explain
 
 RELEASE_0_3_0: Final = {
@@ -101,6 +102,19 @@ def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update
     with pytest.raises(ApiError, match="preview") as refused:
         run()
     assert "Finish the update" in explain(refused.value)
+
+
+def test_a_working_snapshot_that_is_taken_after_the_preview_needs_no_confirmation(
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    prepare(client, monkeypatch, "host remove")
+    removal_of = (client.teams.thief_ref, "running")
+    confirmed = ids_of(client.call("host.preview_removal", *removal_of))
+    client.call("VM.create_working_snapshot", client.teams.web, "backup", client.teams.thief.uuid)
+    assert len(client.call("host.preview_removal", *removal_of, confirmed)) == 1
+    client.call("Async.pool.eject", *removal_of, confirmed)
+    client.pool.wait(1.0)
+    assert client.pool.cluster.masters[0].pool.ejection_of(client.teams.thief.uuid)
 
 
 def test_a_killed_removal_forgets_the_host_completely_or_not_at_all(

@@ -65,6 +65,18 @@ def test_a_stalled_failover_does_not_revert_a_vm_that_has_run_meanwhile() -> Non
         assert disks == [teams.disk_of(vm)]
 
 
+def test_the_other_pool_cannot_prevent_a_failover_with_a_protected_disk() -> None:
+    with two_teams() as teams:
+        run = prepare(client := SimulatedClient(teams))
+        protected = {**NEW_VM, "blocked_operations": {"destroy": "precious"}}
+        client.call("VM.prepare_replica", UUID, protected, "attic", False)
+        disks = {x: {"size": NEW_DISK["virtual_size"]} for x in "01"}
+        client.call("VM.set_replica_disks", vm := client.call("VM.get_by_uuid", UUID), disks)
+        assert len(client.call("VM.preview_revert", *client.call("VM.get_snapshots", vm))) == 1
+        run()
+        assert client.call("VM.get_blocked_operations", vm) == {"destroy": "precious"}
+
+
 def test_an_old_leader_is_noticed_before_the_first_change() -> None:
     with two_teams() as teams:
         run = prepare(client := SimulatedClient(teams))

@@ -51,6 +51,7 @@ from tests.support.storage import (
     VBD,
     VDI,
     an_sr,
+    plugged_on,
     record,
     vbd_created,
     vdi_created,
@@ -589,6 +590,27 @@ def test_reverse_replication_is_incremental_and_keeps_the_newer_data() -> None:
     assert kept.config.name_label.startswith("vm until ")
     (vbd,) = example.pool.linked_refs("VM.VBDs", kept.ref)
     assert example.pool.vdis[example.pool.vbds[VbdRef(vbd)].config.VDI].config.SR == SR
+
+
+def test_replication_turns_to_the_sr_of_a_disk_that_the_failover_has_exchanged() -> None:
+    """The first disk is shared and kept, so its replica is not where the VM's former data is."""
+    example, local = ordered(), SrRef(derive_ref("local", "SR"))
+    example.and_given(
+        *(*an_sr(1, sr=local), *plugged_on(2), vdi_created(OTHER_VDI, sr=local)),
+        vbd_created(OTHER_VBD, vdi=OTHER_VDI, userdevice="1"),
+    )
+    go_on(example)
+    (replica,) = replicas_of(example.pool, example.vm())
+    example.and_given(
+        *(vm_created(OTHER_VM, OTHER_VM_UUID), vbd_created(SECOND, vm=OTHER_VM)),
+        *(ev.VmHalted(vm=VM, reason="lost"), ev.HostDeclaredDead(host=HOST, evidence="no lease")),
+    )
+    go_on(example.when_called("VM.fail_over", replica.ref).then_apply())
+    assert record(example, "VM", VM)["replication"]["sr"] == example.pool.srs[local].uuid
+    example.when_called("VBD.destroy", SECOND).then_apply()
+    example.and_given(vm_started(host=HOST_2, incarnation=2), ev.HostBecameLive(host=HOST))
+    told = go_on(example.after(EVERY))
+    assert [x.base is not None for x in told if isinstance(x, ExportDisk)] == [False, True]
 
 
 def test_a_vm_that_moves_back_right_after_a_failover_gets_no_replica_without_a_date() -> None:
