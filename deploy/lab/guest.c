@@ -246,9 +246,9 @@ static void write_pci(int slot, int offset, uint32_t value) {
 
 /* The legacy virtio interface: a device's I/O ports relative to its base port, and its virtqueue.
    */
-enum { FEATURES = 4, QUEUE_PAGE = 8, QUEUE_LENGTH = 12, QUEUE_SELECT = 14, QUEUE_NOTIFY = 16, STATUS = 18, CONFIG = 20 };
+enum { OFFERED = 0, FEATURES = 4, QUEUE_PAGE = 8, QUEUE_LENGTH = 12, QUEUE_SELECT = 14, QUEUE_NOTIFY = 16, STATUS = 18, CONFIG = 20 };
 enum { RESET_DEVICE = 0, DRIVER_FOUND = 3, DRIVER_OK = 7 };
-enum { DISK_READ = 0, DISK_WRITE = 1, DISK_FLUSH = 4, DISK_GET_ID = 8, FEATURE_FLUSH = 1 << 9 };
+enum { DISK_READ = 0, DISK_WRITE = 1, DISK_FLUSH = 4, DISK_GET_ID = 8, FEATURE_READ_ONLY = 1 << 5, FEATURE_FLUSH = 1 << 9 };
 
 struct descriptor {
     uint32_t address, address_high, size;
@@ -362,6 +362,8 @@ static void use_disk(int slot, char letter, const char *mark, uint32_t tick) {
         print(*sector ? sector : "nothing");
         print("\n");
     }
+    if (in32(disk->io + OFFERED) & FEATURE_READ_ONLY) /* such as the cloud-init disk */
+        return;
     char text[11], *next = sector;
     text[10] = 0;
     while (*mark && *mark != ' ')
