@@ -127,8 +127,8 @@ class _Conversion:
             for number, (vdi, overlay) in enumerate(zip(targets, guest.overlays, strict=True), 1):
                 self._upload(vdi, overlay, f"Writing disk {number} of {self.name}")
         types = (guest.device_types[key] for key in ("disk_type", "nic_type"))
-        call = ("VM.complete_conversion", self._vm, targets, *types)
-        run_task(self._client, self._progress, *call, label=f"Completing {self.name}")
+        arguments, label = (self._vm, targets, *types), f"Completing {self.name}"
+        run_task(self._client, self._progress, "VM.complete_conversion", *arguments, label=label)
         self._clones.clear()
         self._report(guest)
         return snapshot

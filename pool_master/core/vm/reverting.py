@@ -420,7 +420,9 @@ def _revert_records(
     )
     block = find_conversion_block(current.blocked_operations.values())
     if block is not None and block.snapshot == snapshot.uuid:
-        unblocked = with_conversion_block(current.blocked_operations, None)
+        unblocked = with_conversion_block(
+            {str(k): v for k, v in current.blocked_operations.items()}, None
+        )
         config = with_changes(
             config, blocked_operations={VmOperation(x): unblocked[x] for x in unblocked}
         )

@@ -110,7 +110,7 @@ class UsedPool:
             if name != "vault":
                 self.call("VM.hard_shutdown", guest.vm)
             self.admin.vmpool("vm", "failover" if name == "web" else "start", name)
-            wait_until(lambda x=guest, n=boots: x.boot_count() > n, f"{name} has booted")
+            wait_until(lambda: guest.boot_count() > boots, f"{name} has booted")  # noqa: B023
             (first, secret), *later = guest.secrets()
             assert (first, later) == ("sealed", [("unsealed", secret)] * boots), name
 

@@ -199,7 +199,7 @@ def pairwise(candidates: Sequence[Cell], *, is_short: bool = False) -> list[Cell
     return [cell for cell in candidates if cell in chosen]
 
 
-def pairs_of(cell: Cell, *, is_short: bool) -> set[tuple[str, ...]]:
+def pairs_of(cell: Cell, *, is_short: bool) -> set[tuple[str, str]]:
     """Return the pairs of the cell's values. See `pairwise`."""
     omitted = {(str(cell.kind), str(cell.operation))} if is_short else set()
     return set(combinations(map(str, cell), 2)) - omitted

@@ -13,6 +13,7 @@ from host_agent.shell.qemu.firmware import nvram_template
 from host_agent.shell.qemu.variable_copies import VariableCopies, with_copied_variables
 from host_agent.shell.qemu.vtpm_store import VtpmStore
 from pool_master.core.log import events as ev
+from pool_master.core.log.halt_causes import HaltCause
 from pool_master.core.reconciler.commands import plan_commands
 from shared.images.chains import SR_MARKER
 from shared.protocol.storage import StorageConfig
@@ -23,7 +24,7 @@ from tests.support.storage import SR_UUID, an_sr, vbd_created, vdi_created
 
 TEMPLATE = nvram_template(has_secure_boot=True)
 pytestmark = pytest.mark.skipif(TEMPLATE is None, reason="needs OVMF")
-FAILURE = ev.VmHalted(vm=VM, reason="test", cause=ev.HaltCause.HOST_REBOOTED)
+FAILURE = ev.VmHalted(vm=VM, reason="test", cause=HaltCause.HOST_REBOOTED)
 
 
 def variables(count: int) -> str:
