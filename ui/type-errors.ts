@@ -11,7 +11,7 @@ declare const vm: Vm;
 // @ts-expect-error a misspelled method
 call("VM.get_name_lable", vm.ref);
 // @ts-expect-error a misspelled permission
-isPermitted("VM.strat");
+isPermitted("VM.sttart");
 // @ts-expect-error a missing parameter
 runTask("VM.start", vm.ref, false);
 // @ts-expect-error a parameter of another type

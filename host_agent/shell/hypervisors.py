@@ -146,7 +146,11 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
     from host_agent.shell.storage.volumes import PoolStorage  # noqa: PLC0415
 
-    hypervisor, luns, lvm = LibvirtHypervisor(_libvirt_settings(config)), MachineLuns(), LvmCommands()
+    hypervisor, luns, lvm = (
+        LibvirtHypervisor(_libvirt_settings(config)),
+        MachineLuns(),
+        LvmCommands(),
+    )
     ceph = CephHost(CephClients(PoolStorage(hypervisor).tool), hypervisor.inventory)
     coordinator = PoolCoordinator(luns, lvm, ceph)
     groups = VolumeGroups(lvm, luns, coordinator, cleanups=hypervisor.cleanups)

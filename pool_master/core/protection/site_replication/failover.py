@@ -32,7 +32,12 @@ from shared.xenapi.enums import MessageClass, Role, VmOperation
 from shared.xenapi.errors import OperationNotAllowed
 
 
-@call(operation, operation=VmOperation.REVERT, role=Role.POOL_OPERATOR, errors=("SR_FULL",))
+@call(
+    operation,
+    operation=VmOperation.REVERT,
+    role=Role.POOL_OPERATOR,
+    errors=("OPERATION_BLOCKED", "SR_FULL"),
+)
 def fail_over_site(pool: Pool, context: Context, self: Vm, *, is_planned: bool) -> list[ev.Event]:
     """vmpool extension: take over another pool's VM, with the data of this complete replica.
 

@@ -192,7 +192,7 @@ async def test_the_watchdogs_deadline_moves_only_with_a_grant() -> None:
         expected = FencingOptions(last_s=1.0, unbound=GRANT.unbound, device_timeout_s=timeout_s)
         assert (host.left_s, host.options, keeper.host_epoch()) == (22.0, expected, 0)
         refusal = LeaseRefused(term=1, reason="other", protocol=PROTOCOL_VERSION)
-        for reply in (b"garbage", replace(GRANT, protocol=0), refusal, None):
+        for reply in (b"garbage", b"", refusal, None):
             await host.wait(2.0, reply=reply)
         assert (host.left_s, host.replies[1:]) == (14.0, [refusal] * 2)
         assert host.options.kill_at - loop_time() == pytest.approx(AGENT_TIMEOUT_S, abs=1.0)
