@@ -19,6 +19,7 @@ from bench.real_hosts import real_hosts, run, time_call
 from bench.results import BenchmarkResult, median_pair, results_table
 from deploy.lab.network import GUESTS_BRIDGE
 from tests.support.image_mirror import serving_mirror
+from tests.support.ssh_keys import SSH_KEY
 
 ROUNDS: Final = 7
 RATIO_GOAL: Final = 2.0
@@ -29,7 +30,7 @@ def measure_cloud_images(data: Path) -> list[BenchmarkResult]:
     """Return the time of the round with the median ratio; nothing without virt-install."""
     if shutil.which("virt-install") is None:
         return []
-    (key := data / "key.pub").write_text("ssh-ed25519 AAAA bench\n")
+    (key := data / "key.pub").write_text(SSH_KEY)
     with real_hosts(data, "images", hosts=1) as stage, serving_mirror(data / "mirror") as mirror:
         base, uri = stage.disks / "base.qcow2", stage.lab.hosts[0].migrate_uri
         run("qemu-img", "create", "-f", "qcow2", base, "10G")

@@ -116,6 +116,7 @@ from shared.protocol.password_file import PasswordFile, read_password_file
 from shared.tls.certificates import CertificateFiles, ensure_certificate
 from shared.tls.client_proofs import ClientProofs
 from shared.tls.contexts import CRL_NAME, TlsSettings
+from shared.tls.key_pairs import read_chain_as_pem
 from shared.tls.trust import request_pool_certificate
 from shared.xenapi.product import PRODUCT
 
@@ -619,12 +620,12 @@ def _server_certificates(config: MasterConfig, files: CertificateFiles | None) -
     """
     if files is None:
         return ""
-    texts = [files.certificate.read_text()]
+    texts = [read_chain_as_pem(files.certificate)]
     if admin := configured_certificates(config)[1]:
         with contextlib.suppress(OSError, ValueError):
-            texts.insert(0, admin.certificate.read_text())
+            texts.insert(0, read_chain_as_pem(admin.certificate))
     if config.tls_ca_file:
-        texts.append(Path(config.tls_ca_file).read_text())
+        texts.append(read_text_file(Path(config.tls_ca_file)))
     return only_certificates("".join(texts))
 
 
@@ -638,7 +639,7 @@ def _host_ca(config: MasterConfig) -> HostCa:
     ca_file = Path(config.tls_ca_file)
     revoked = ca_file.with_name(CRL_NAME)
     return HostCa(
-        certificate=ca_file.read_text(), revoked=revoked.read_text() if revoked.exists() else ""
+        certificate=read_text_file(ca_file), revoked=revoked.read_text() if revoked.exists() else ""
     )
 
 

@@ -7,7 +7,6 @@ startup with a one-line error.
 
 import json
 import os
-import tomllib
 from collections.abc import Mapping
 from dataclasses import Field, field, fields
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from shared.process.text_files import read_text_file
+from shared.process.documents import read_toml_file
 
 T = TypeVar("T")
 
@@ -76,10 +75,10 @@ def as_toml(values: Mapping[str, object]) -> str:
 
 def _from_file(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(read_text_file(path))
+        return read_toml_file(path)
     except OSError as error:
-        raise ConfigError(f"{path}: cannot be read: {error}") from error
-    except tomllib.TOMLDecodeError as error:
+        raise ConfigError(f"{path}: cannot be read: {error.strerror}") from error
+    except ValueError as error:
         raise ConfigError(f"{path}: not TOML: {error}") from error
 
 

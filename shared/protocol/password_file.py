@@ -15,8 +15,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from shared.process.text_files import read_small_file
 from shared.xenapi.role import Role
 
+FILE_BYTES_MAX: Final = 1 << 20
 LINES_LISTED_MAX: Final = 10
 # Bytes that are not UTF-8, and the NUL bytes of UTF-16.
 _NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")
@@ -72,9 +74,9 @@ def read_password_file(default_user: str, file: Path) -> PasswordFile:
     """Read a password file.
 
     Raises:
-        OSError: the file cannot be read.
+        OSError: the file cannot be read, or is too large.
     """
-    return parse_password_file(default_user, file.read_bytes())
+    return parse_password_file(default_user, read_small_file(file, FILE_BYTES_MAX))
 
 
 def parse_password_file(default_user: str, content: bytes) -> PasswordFile:

@@ -11,6 +11,8 @@ from typing import Any, Final
 import structlog
 
 from shared.tls.certificates import missing_extensions_in_pem
+from shared.tls.key_pairs import load_key_pair
+from shared.tls.pem_files import read_pem_file
 from shared.tls.revocation_check import reject_revoked
 
 RELOAD_POLL_INTERVAL_S: Final = 10.0
@@ -44,7 +46,7 @@ class TlsSettings:
         for file in filter(None, (self.certificate, self.authority)):
             # An unreadable file is reported by the code that loads it.
             with contextlib.suppress(OSError, ValueError):
-                if lacks := missing_extensions_in_pem(Path(file).read_bytes()):
+                if lacks := missing_extensions_in_pem(read_pem_file(Path(file)).encode()):
                     log.warning("tls.certificate_outdated", file=file, lacks=lacks)
 
     def client_context(self) -> ssl.SSLContext | None:
@@ -67,7 +69,7 @@ class TlsSettings:
         if not (self.certificate and self.key):
             return None
         context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        context.load_cert_chain(self.certificate, self.key)
+        load_key_pair(context, Path(self.certificate), Path(self.key))
         # A client that uploads a disk polls for an early rejection, and would mistake a session
         # ticket for the response.
         context.num_tickets = 0
@@ -85,9 +87,10 @@ class TlsSettings:
         """
         if not self.is_mutual:
             return None
+        read_pem_file(Path(self.authority))  # Its errors name the file and the cause.
         context = ssl.create_default_context(purpose, cafile=self.authority)
         context.verify_mode = ssl.CERT_REQUIRED
-        context.load_cert_chain(self.certificate, self.key)
+        load_key_pair(context, Path(self.certificate), Path(self.key))
         self._load_crl(context)
         return context
 
@@ -139,7 +142,7 @@ class TlsSettings:
 
     def _load_into(self, contexts: Iterable[ssl.SSLContext]) -> None:
         for context in contexts:
-            context.load_cert_chain(self.certificate, self.key)
+            load_key_pair(context, Path(self.certificate), Path(self.key))
             if context.verify_mode is ssl.CERT_REQUIRED:
                 context.load_verify_locations(self.authority)
                 self._load_crl(context)
@@ -157,6 +160,7 @@ class _ReloadingContext(ssl.SSLContext):
 
         The context also rejects revoked certificates (`reject_revoked`).
         """
+        read_pem_file(file)  # Its errors name the file and the cause.
         context = cls(ssl.PROTOCOL_TLS_CLIENT)
         context._file, context._loaded_mtime_ns = file, _mtime_ns(file)
         context.verify_flags = ssl.create_default_context(cafile=file).verify_flags

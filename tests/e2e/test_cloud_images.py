@@ -5,7 +5,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import pytest
 
@@ -18,10 +18,9 @@ from tests.support.http_proxy import PASSWORD, USER, recording_proxy
 from tests.support.image_mirror import Mirror, serving_mirror
 from tests.support.input_devices import Mouse
 from tests.support.pool import RunningPool, until
+from tests.support.ssh_keys import SSH_KEY
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
-
-KEY: Final = "ssh-ed25519 AAAA anna"
 
 
 @pytest.fixture
@@ -51,7 +50,17 @@ def test_one_command_downloads_an_image_and_starts_numbered_vms(
     pool: RunningPool, xenapi: Any, mirror: Mirror, image: bytes
 ) -> None:
     path, disks = mirror.publish("rocky-9", image), xenapi.VDI.get_all_records()
-    create = ("vm", "create", "rock", "--image", "rocky-9", "--ssh-key", KEY, "--memory", "256MiB")
+    create = (
+        "vm",
+        "create",
+        "rock",
+        "--image",
+        "rocky-9",
+        "--ssh-key",
+        SSH_KEY,
+        "--memory",
+        "256MiB",
+    )
     path.write_bytes(image[:-1] + b"y")
     assert "has the sha256 checksum" in vmpool(pool, *create, code=1).stderr
     assert_same_disks(xenapi, disks)
@@ -123,7 +132,7 @@ def test_the_form_needs_at_most_five_clicks_from_the_catalog_to_an_ssh_command(
     mouse.press(page.get_by_role("button", name="New VM").first)
     mouse.write(dialog.get_by_label("Name", exact=True), "clicked")
     mouse.choose(dialog.get_by_role("combobox", name="Template"), "Debian 13 (trixie)")
-    mouse.write(dialog.get_by_label("Public SSH keys"), f"{KEY}\n{KEY}2")
+    mouse.write(dialog.get_by_label("Public SSH keys"), f"{SSH_KEY}\n{SSH_KEY}2")
     mouse.write(dialog.get_by_label("Memory (GiB)"), "0.25")
     mouse.write(dialog.get_by_label("IP address"), "192.0.2.9")
     mouse.enter()

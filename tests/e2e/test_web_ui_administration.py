@@ -31,6 +31,7 @@ from tests.support.browser import (
 )
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, polling_in_background, running_pool, until
+from tests.support.ssh_keys import SSH_KEY
 from tests.support.vms import halted_vm
 
 pytestmark = [needs_browser, pytest.mark.nightly]
@@ -222,7 +223,7 @@ def test_a_new_vm_gets_a_larger_copy_of_an_image_and_the_ssh_key(
     dialog = page.get_by_role("dialog")
     dialog.get_by_label("Name", exact=True).fill("cloudy")
     dialog.get_by_label("Install from").select_option(image)
-    dialog.get_by_label("Public SSH key").fill("ssh-ed25519 AAAA anna")
+    dialog.get_by_label("Public SSH key").fill(SSH_KEY)
     dialog.get_by_label("Disk (GiB)").fill("2")
     dialog.get_by_label("CPUs").fill("2")
     dialog.get_by_label("Start after creation").uncheck()

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 
 import orjson
 
+from shared.tls.pem_files import read_pem_file
 from shared.tls.revocation_check import reject_revoked
 from shared.tls.trust import (
     RENEWABLE_ERRORS,
@@ -236,13 +237,17 @@ def _tls_context(target: Target) -> ssl.SSLContext:
         # The user has explicitly passed --insecure.
         return ssl._create_unverified_context()  # noqa: S323
     try:
+        if target.ca_file:
+            read_pem_file(Path(target.ca_file))  # OpenSSL has no size limit, and names no cause.
         # If a CA is given, the system's CAs are not loaded here. See
         # `_SecureConnection._connect_verified`.
         context = ssl.create_default_context(
             cafile=target.ca_file or None, cadata=target.authority or None
         )
     except OSError as error:
-        raise OperationError(f"cannot read --ca-file {target.ca_file}: {error}") from error
+        is_damaged = isinstance(error, ssl.SSLError)
+        reason = "a certificate in it is incomplete or damaged" if is_damaged else error.strerror
+        raise OperationError(f"cannot read --ca-file {target.ca_file}: {reason}") from error
     return reject_revoked(context, target.ca_file) if target.ca_file else context
 
 

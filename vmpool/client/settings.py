@@ -21,8 +21,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
+from shared.process.text_files import TEXT_BYTES_MAX, decode_text, read_small_file
 from shared.protocol.machine_login import MachineLogin
-from shared.protocol.password_file import parse_password_file
+from shared.protocol.password_file import FILE_BYTES_MAX, parse_password_file
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 from vmpool.client.second_factor import SecondFactor
 
@@ -123,13 +124,15 @@ def stored_config(data: Path) -> dict[str, Any]:
         # Check the open file, because the directory's owner can replace it at any time.
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
             owner = os.fstat(file.fileno()).st_uid
-            config = json.load(file) if owner in {0, os.geteuid()} else None
+            is_trusted = owner in {0, os.geteuid()}
+            content = file.read(TEXT_BYTES_MAX) if is_trusted else b"null"
+            config = json.loads(decode_text(content, str(path)))
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, RecursionError) as error:
         reason = "it is a symbolic link: replace it by a copy" if os.path.islink(path) else error
         raise OperationError(f"{path} cannot be read: {reason}") from error
-    if owner not in {0, os.geteuid()}:
+    if not is_trusted:
         raise OperationError(
             f"{path} belongs to another user (uid {owner}): specify the server with --server"
         )
@@ -256,7 +259,7 @@ def _password(
     explicit_file = options.password_file or os.environ.get("VMPOOL_PASSWORD_FILE", "")
     user = str(options.user or config.get("user") or USER_DEFAULT)
     if explicit_file:
-        return _explicit_password(Path(explicit_file), user)
+        return _explicit_password(Path(os.path.expanduser(explicit_file)), user)
     if config.get("password_file"):
         # On a master, the file has root's password, which is wrong for `--user anna`.
         path, owner = data / str(config["password_file"]), str(config.get("user", user))
@@ -293,16 +296,13 @@ def _explicit_password(path: Path, user: str) -> str:
     parsed = parse_password_file(user, content)
     if (password := parsed.password_of(user)) is not None:
         return password
-    if parsed.undecodable:
-        raise OperationError(
-            f"the password file {path} is not UTF-8 text: save it as UTF-8, not UTF-16"
-        )
-    return next(filter(None, content.decode("utf-8-sig").splitlines()), "")
+    with wrap_os_error(f"the password file {path} cannot be read"):
+        return next(filter(None, decode_text(content, str(path)).splitlines()), "")
 
 
 def _read_password_file(path: Path) -> bytes:
     with wrap_os_error(f"the password file {path} cannot be read"):
-        return path.read_bytes()
+        return read_small_file(path, FILE_BYTES_MAX)
 
 
 def _no_pool_message() -> str:

@@ -1,13 +1,11 @@
 """Builds the record for `VM.create` from command-line options, and classifies VM records."""
 
-import json
-import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Final
 
 from pool_master.core.schema.default_records import PLAIN_VM, with_crash_restart
-from shared.process.text_files import read_text_file
+from shared.process.text_files import read_standard_input, read_text_file
 from shared.xenapi import windows
 from vmpool.client.errors import UsageError, wrap_os_error
 
@@ -149,10 +147,12 @@ def read_record(path: str) -> dict[str, Any]:
         OperationError: The file cannot be read.
         UsageError: The content is not a JSON object.
     """
-    with wrap_os_error(f"{path} cannot be read"):
-        text = sys.stdin.read() if path == "-" else read_text_file(Path(path))
+    from shared.process.documents import parse_json
+
+    with wrap_os_error(f"{'standard input' if path == '-' else path} cannot be read"):
+        text = read_standard_input() if path == "-" else read_text_file(Path(path))
     try:
-        record = json.loads(text)
+        record = parse_json(text)
     except ValueError as error:
         raise UsageError(f"{path} is not JSON: {error}") from error
     if not isinstance(record, dict):

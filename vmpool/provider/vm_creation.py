@@ -171,8 +171,10 @@ def _vif_entries(session: Session, template: str, nics: State) -> list[State]:
 
 def _cloud_init(given: State, *, is_cloud_image: object) -> dict[str, str]:
     values = {name: value for name, value in given.items() if value is not None}
+    # OpenTofu's file() keeps a byte order mark, with which cloud-init ignores the data.
     files = {
-        name: values[name].encode() for name in values.keys() & {"user_data", "network_config"}
+        name: values[name].removeprefix("\ufeff").encode()
+        for name in values.keys() & {"user_data", "network_config"}
     }
     defaults: State = {"guest_agent": bool(values or is_cloud_image)}
     return encode_cloud_init(CloudInit(**defaults | values | files))

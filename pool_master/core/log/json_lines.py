@@ -10,8 +10,9 @@ line states. The first invalid line aborts the import.
 
 import base64
 import json
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -27,7 +28,11 @@ from pool_master.core.log.hash_chain import (
     unseal,
     verify_next,
 )
+from shared.process.text_files import NOT_UTF_8
 from shared.protocol.codec import DecodeError, datetime_from_us
+
+# A log record has at most 8 MB, and its readable form can be several times as large.
+LINE_BYTES_MAX: Final = 128 * 1024 * 1024
 
 
 class InvalidExport(Exception):
@@ -122,8 +127,8 @@ def read_export(lines: Iterable[bytes]) -> Iterator[ExportLine]:
         InvalidExport: a line is not a record, differs from its hash, or breaks the chain.
     """
     tail = EMPTY_TAIL
-    for number, line in enumerate(lines, 1):
-        if not line.strip():
+    for number, saved in enumerate(lines, 1):
+        if not (line := saved.removeprefix(BOM_UTF8)).strip():
             continue
         data, stated_hash = _parse_line(line, number)
         verified = verify_next(tail, tail.position + 1, data)
@@ -212,6 +217,8 @@ def _parse_line(line: bytes, number: int) -> tuple[bytes, str]:
         plain = msgspec.json.decode(line)
         return base64.b64decode(plain["data"], validate=True), str(plain["hash"])
     except (msgspec.DecodeError, LookupError, TypeError, ValueError, RecursionError) as error:
+        if number == 1 and b"\0" in line:
+            raise InvalidExport(f"line 1: not a log record, because {NOT_UTF_8}") from error
         if line.startswith(b"{") and not line.endswith((b"}", b"\n")):
             raise InvalidExport(
                 f"line {number}: the file is truncated; export the log again"

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from pool_master.core.vm.installation.images import CatalogEntry, parse_catalog
+from shared.process.documents import read_toml_file
 from shared.xenapi.errors import OperationNotAllowed
 
 
@@ -21,7 +22,7 @@ class Catalog:
 
 
 DEFAULT_CATALOG: Final = Catalog(
-    parse_catalog(Path(__file__).with_name("images.toml").read_text()), is_from_site=False
+    parse_catalog(read_toml_file(Path(__file__).with_name("images.toml"))), is_from_site=False
 )
 
 
@@ -36,7 +37,7 @@ async def read_catalog(site_file: str) -> Catalog:
 
 def _read(path: Path) -> Catalog:
     try:
-        return Catalog(parse_catalog(path.read_text()), is_from_site=True)
+        return Catalog(parse_catalog(read_toml_file(path)), is_from_site=True)
     except FileNotFoundError:
         return DEFAULT_CATALOG
     except (OSError, ValueError) as error:

@@ -16,19 +16,18 @@ import re
 import secrets
 import shutil
 import signal
-import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 import structlog
 
 from shared.messaging.bus import BusUnavailable, KeyValue, WrongLastSequence
 from shared.network.http_proxy import without_proxy_variables
 from shared.process.config import ConfigError
-from shared.process.text_files import read_text_file
+from shared.process.documents import read_toml_file
 
 log = structlog.get_logger(__name__)
 
@@ -262,15 +261,16 @@ def read_devices(path: Path) -> dict[str, FenceAgent]:
         ConfigError: the file is invalid, other users can access it, or an agent is not installed.
     """
     try:
-        if path.stat().st_mode & 0o077:
-            raise ConfigError(
-                f"{path}: contains secrets, but other users can access it; run chmod 600 on it"
-            )
-        tables: dict[str, Any] = tomllib.loads(read_text_file(path))
+        is_exposed = path.stat().st_mode & 0o077
+        tables = {} if is_exposed else read_toml_file(path)
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read: {error}") from error
-    except tomllib.TOMLDecodeError as error:
+    except ValueError as error:
         raise ConfigError(f"{path}: invalid TOML: {error}") from error
+    if is_exposed:
+        raise ConfigError(
+            f"{path}: contains secrets, but other users can access it; run chmod 600 on it"
+        )
     return {host: _parse_device(path, host, table) for host, table in tables.items()}
 
 

@@ -15,7 +15,6 @@ import re
 import smtplib
 import socket
 import ssl
-import tomllib
 from collections.abc import Callable, Mapping, Sequence
 from datetime import time
 from email.message import EmailMessage
@@ -41,7 +40,7 @@ from shared.limits.names import MailAddress, Server, is_mail_address, is_server
 from shared.network.http_proxy import HttpProxy
 from shared.process.config import ConfigError
 from shared.process.control_characters import sanitize_line, sanitize_text
-from shared.process.text_files import read_text_file
+from shared.process.documents import read_toml_file
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import UTC_NAME, load_zone
 from shared.xenapi.errors import ImportFailed
@@ -369,13 +368,13 @@ def read_channels(path: Path) -> dict[str, Channel]:
         ConfigError: the file is unreadable or invalid, or grants access beyond its owner and group.
     """
     try:
-        if path.stat().st_mode & 0o007:
-            raise ConfigError(
-                f"{path}: the file contains secrets, but is accessible to all users; run "
-                "chmod 640 on it"
-            )
-        config = msgspec.convert(tomllib.loads(read_text_file(path)), _Channels)
-    except (OSError, tomllib.TOMLDecodeError, msgspec.ValidationError) as error:
+        is_exposed = path.stat().st_mode & 0o007
+        config = msgspec.convert({} if is_exposed else read_toml_file(path), _Channels)
+    except (OSError, ValueError, msgspec.ValidationError) as error:
         raise ConfigError(f"{path}: {error}") from error
+    if is_exposed:
+        raise ConfigError(
+            f"{path}: the file contains secrets, but is accessible to all users; run chmod 640 on it"
+        )
     found: dict[str, Channel] = {f"mail.{name}": mail for name, mail in config.mail.items()}
     return found | {f"webhook.{name}": webhook for name, webhook in config.webhook.items()}

@@ -20,6 +20,7 @@ from pool_master.config import MasterConfig
 from pool_master.core.state.pool_record import TlsCertificate
 from shared.tls.certificates import CertificateFiles
 from shared.tls.contexts import RELOAD_POLL_INTERVAL_S, TlsSettings
+from shared.tls.key_pairs import load_key_pair, read_chain, read_chain_as_pem
 
 # The API's files from the pool's CA, in the directory of `tls_ca_file`.
 POOL_CERTIFICATE_NAME: Final = "api-certificate.pem"
@@ -32,13 +33,13 @@ def server_context(files: CertificateFiles) -> ssl.SSLContext:
     """Return a server TLS context that requires TLS 1.2 or later, as xapi does."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.load_cert_chain(files.certificate, files.key)
+    load_key_pair(context, files.certificate, files.key)
     return context
 
 
 def read_certificate_info(files: CertificateFiles) -> TlsCertificate:
     """Return the validity period and fingerprints of the server certificate in `files`."""
-    certificate = x509.load_pem_x509_certificates(files.certificate.read_bytes())[0]
+    certificate = read_chain(files.certificate)[0]
     return TlsCertificate(
         not_before=certificate.not_valid_before_utc,
         not_after=certificate.not_valid_after_utc,
@@ -136,7 +137,7 @@ class AdminCertificate:
         """Load the files if the certificate has changed, and log a new error."""
         file = self._files.certificate
         try:
-            pem = file.read_bytes()
+            pem = read_chain_as_pem(file).encode()
             if self._loaded is None or pem != self._loaded.pem:
                 context, info = server_context(self._files), read_certificate_info(self._files)
                 self._loaded, self._error = _Loaded(pem, context, info, *read_names(pem)), ""

@@ -4,12 +4,12 @@ A checksum is a SHA-256 or SHA-512 digest in lower-case hexadecimal. Its length 
 """
 
 import hashlib
-import re
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Final
 
 from pool_master.shell.process.sources import Sources
+from pool_master.shell.transfers.checksum_lists import parse_checksums
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from shared.xenapi.errors import ImportFailed
 
@@ -20,16 +20,17 @@ _ALGORITHMS: Final = {64: "sha256", 128: "sha512"}
 def find_checksum(listing: bytes, file_name: str) -> str:
     """Return the checksum of a file from the output of sha256sum or sha512sum, with or without --tag.
 
-    Other lines, such as comments and a PGP signature, are ignored. No error quotes `listing`.
+    No error quotes `listing`.
 
     Raises:
-        ImportFailed: the file is not listed, or has different checksums of one algorithm.
+        ImportFailed: a line is not understood, or the file is not listed or has different checksums
+            of one algorithm.
     """
-    name = re.escape(file_name.encode())
-    plain = rb"([0-9a-fA-F]{64}|[0-9a-fA-F]{128}) [ *](?:\./)?%s" % name
-    tagged = rb"SHA256 \(%s\) = ([0-9a-fA-F]{64})|SHA512 \(%s\) = ([0-9a-fA-F]{128})" % (name, name)
-    lines = re.findall(rb"^(?:%s|%s)\r?$" % (plain, tagged), listing, re.MULTILINE)
-    found = {b"".join(groups).decode().lower() for groups in lines}
+    try:
+        listed = [x for x in parse_checksums(listing) if x.name == file_name]
+    except ValueError as error:
+        raise ImportFailed(f"the checksum file cannot be used: {error}") from None
+    found = {x.digest for x in listed if x.algorithm in _ALGORITHMS.values()}
     if not found:
         raise ImportFailed(f"the checksum file has no SHA-256 or SHA-512 checksum for {file_name}")
     if len(found) > len({len(each) for each in found}):

@@ -19,6 +19,7 @@ from pool_master.core.rules.hardware.cloud_init import (
     seed_files,
     validate_cloud_init,
 )
+from pool_master.core.rules.hardware.ssh_keys import with_parsed_keys
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
 from pool_master.core.schema.default_records import SEED_VBD
@@ -59,6 +60,7 @@ async def _import(caller: TransferCaller, request: Request) -> None:
     """
     vm = vm_of(caller.pool, VmRef(ref_from_query(caller.pool, request, "VM", "vm")))
     sr, settings = _seed_sr(caller.pool, vm, request), await _read_settings(request)
+    settings = with_parsed_keys(settings)
     validate_cloud_init(settings)
     async with caller.task(task_of_request(request)) as task:
         task.result = value_text(await _attach_seed_disk(caller, task, vm, settings, sr))

@@ -21,12 +21,18 @@ from pool_master.core.vm.installation.plan import NewDisk, Plan, call_id, plan_i
 from pool_master.core.vm.installation.request import InstallVm
 from pool_master.core.vm.installation.steps import disk_steps, finish, vm_steps
 from pool_master.shell.transfers.access import ClientTask, TransferCaller
+from pool_master.shell.transfers.checksum_lists import Manifest, unlisted_file_message
 from pool_master.shell.transfers.import_choices import ImportChoices
 from pool_master.shell.transfers.installation import Installer
 from pool_master.shell.transfers.new_disk import import_new_disk
 from pool_master.shell.transfers.ovf import OvfError, OvfVm
 from pool_master.shell.transfers.ovf_installation import installation_request
-from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
+from pool_master.shell.transfers.ovf_reader import (
+    MANIFEST_SUFFIX,
+    TAR_ERRORS,
+    is_package_file,
+    read_manifest,
+)
 from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from shared.xenapi.errors import ImportFailed
@@ -34,7 +40,6 @@ from shared.xenapi.installation import IMPORT_FILE
 from shared.xenapi.refs import SrRef
 
 OVF_SUFFIX: Final = ".ovf"
-MANIFEST_SUFFIX: Final = ".mf"
 _TEXT_BYTES_MAX: Final = 2 << 20
 # The limit for one member's tar header, including a long name and the map of a sparse file.
 _HEADER_BYTES_MAX: Final = 1 << 20
@@ -63,8 +68,8 @@ class OvaImport:
     _padding: int = 0
     # The limit for the holes of one sparse member, which is the size of the SR.
     _hole_bytes_max: int = 0
-    # By file name: the algorithm and checksum in the manifest, and the hashes computed so far.
-    _expected: dict[str, tuple[str, str]] = field(default_factory=dict)
+    _manifest: Manifest = field(default_factory=Manifest)
+    # By file name, the hashes computed so far.
     _digests: dict[str, dict[str, Any]] = field(default_factory=dict)
 
     async def run(self) -> list[str]:
@@ -99,7 +104,7 @@ class OvaImport:
         await self.task.begin(*refs, *(x.plan.vdi(x.disk) for x in disks))
         installer.task = self.task.ref
         await self._import_disks(disks)
-        self._verify_checksums()
+        self._verify_checksums({each.file for each in disks})
         for plan in plans:
             await installer.commit_each(plan, [*disk_steps(plan), *vm_steps(plan)])
         for plan in plans[:-1]:
@@ -160,8 +165,9 @@ class OvaImport:
 
     async def _hash_stream(self, name: str, content: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
         """Yield `content` unchanged, while computing the checksums of the member `name`."""
-        expected = self._expected.get(name)
-        algorithms = (expected[0],) if expected else () if self._expected else _DEFAULT_ALGORITHMS
+        expected = self._manifest.find(name)
+        unlisted = () if self._manifest else _DEFAULT_ALGORITHMS
+        algorithms = (expected.algorithm,) if expected else unlisted
         digests = {kind: hashlib.new(kind, usedforsecurity=False) for kind in algorithms}
         self._digests[name] = digests
         async for piece in content:
@@ -185,10 +191,10 @@ class OvaImport:
             )
         while (file := await self._next_member()) is not None:
             new = pending.pop(file.name, None)
-            if file.name.lower().endswith(MANIFEST_SUFFIX):
+            if is_package_file(file.name, MANIFEST_SUFFIX):
                 try:
-                    self._expected = await asyncio.to_thread(
-                        read_manifest, await _read_small_file(file)
+                    self._manifest = await asyncio.to_thread(
+                        read_manifest, file.name, await _read_small_file(file)
                     )
                 except OvfError as error:
                     raise ImportFailed(str(error)) from error
@@ -209,12 +215,15 @@ class OvaImport:
         if pending:
             raise ImportFailed(f"{next(iter(pending))} is missing from {self.file.name}")
 
-    def _verify_checksums(self) -> None:
-        """Raise ImportFailed unless all received files in the manifest match their checksums."""
-        for name, (kind, expected) in self._expected.items():
-            if name not in self._digests:
+    def _verify_checksums(self, disks: set[str]) -> None:
+        """Raise ImportFailed unless a manifest lists the `disks`, and the received files match it."""
+        for name, digests in self._digests.items():
+            if (listed := self._manifest.find(name)) is None:
+                if self._manifest and name in disks:
+                    raise ImportFailed(unlisted_file_message(name))
                 continue
-            if (digest := self._digests[name].get(kind)) is None:
+            _, kind, expected = listed
+            if (digest := digests.get(kind)) is None:
                 raise ImportFailed(
                     f"{name} cannot be verified, because its {kind} checksum comes later in the "
                     "archive: import the OVA with `vmpool vm import`"
@@ -232,5 +241,7 @@ async def _read_small_file(file: StreamedFile) -> bytes:
         ImportFailed: the file is larger than _TEXT_BYTES_MAX.
     """
     if file.length > _TEXT_BYTES_MAX:
-        raise ImportFailed(f"{file.name} is too large to be read")
+        raise ImportFailed(
+            f"{file.name} is too large to be read: the limit is {_TEXT_BYTES_MAX >> 20} MiB"
+        )
     return await file.read(file.length)

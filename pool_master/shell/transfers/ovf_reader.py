@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import chain
-from posixpath import normpath
+from posixpath import basename
 from tarfile import TarError
 from typing import Any, Final
 from xml.etree.ElementTree import Element, ParseError
@@ -18,6 +18,7 @@ from xml.etree.ElementTree import Element, ParseError
 import defusedxml.ElementTree
 
 from pool_master.core.schema.adjustment import Adjustment
+from pool_master.shell.transfers.checksum_lists import Manifest
 from pool_master.shell.transfers.ovf import (
     CORES_PER_SOCKET,
     CPU,
@@ -87,9 +88,7 @@ _SECTIONS: Final = (
     "VirtualHardwareSection",
 )
 _PROPERTY: Final = re.compile(r"\$\{(.+)\}")
-# Match one line at a time. On the whole text, many empty lines would cause hours of backtracking.
-_CHECKSUM: Final = re.compile(r"([\w-]+)\s*\((.+?)\)\s*=\s*([0-9a-fA-F]+)")
-_CHECKSUMS: Final = ("md5", "sha1", "sha224", "sha256", "sha384", "sha512")
+MANIFEST_SUFFIX: Final = ".mf"
 # The exceptions that a corrupt tar archive causes. The last two come from a corrupt sparse map.
 TAR_ERRORS: Final = (TarError, ValueError, IndexError)
 # XenCenter writes UTF-8, but declares UTF-16.
@@ -122,22 +121,17 @@ def read_ovf(text: bytes) -> tuple[OvfVm, ...]:
     return tuple(_SystemReader(envelope, system).read_vm() for system in systems)
 
 
-def read_manifest(text: bytes) -> dict[str, tuple[str, str]]:
-    """Parse an OVF manifest, and return (algorithm, hex digest) by file name.
+def is_package_file(path: str, suffix: str) -> bool:
+    """Return whether a file has the suffix, and is not one that macOS adds to archives (._x.ovf)."""
+    return path.lower().endswith(suffix) and not basename(path).startswith("._")
 
-    Both values are in lower case. Malformed lines are ignored.
 
-    Raises:
-        OvfError: an algorithm is not supported.
-    """
-    checksums = {}
-    for line in text.decode(errors="replace").splitlines():
-        if match := _CHECKSUM.fullmatch(line.strip()):
-            kind, name, digest = match.groups()
-            if kind.lower() not in _CHECKSUMS:
-                raise OvfError(f"the manifest uses an unsupported checksum algorithm: {kind}")
-            checksums[normpath(name)] = (kind.lower(), digest.lower())
-    return checksums
+def read_manifest(name: str, content: bytes) -> Manifest:
+    """Parse the manifest with the file name `name`, or raise OvfError."""
+    try:
+        return Manifest(content)
+    except ValueError as error:
+        raise OvfError(f"the manifest {name} cannot be used: {error}") from None
 
 
 def _is_true(text: str | None) -> bool:

@@ -103,7 +103,7 @@ class MatrixPool(PoolWithSan):
             patch = stack.enter_context(pytest.MonkeyPatch.context())
             patch.setattr(os, "environ", environment(self.data))
             patch.setattr(gc, "freeze", lambda: None)
-            patch.setattr(sys, "stdin", io.StringIO())
+            patch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO()))
             stack.enter_context(redirect_stdout(output))
             stack.enter_context(redirect_stderr(errors))
             stack.callback(signal.signal, signal.SIGINT, signal.getsignal(signal.SIGINT))

@@ -16,6 +16,7 @@ from tests.e2e.cluster.checks import cut_power, fabric
 from tests.e2e.provider.stage import CHECKSUM, CONTENT, Managed, Stage, running_stage
 from tests.support.opentofu import Tofu, require_programs, user_environment
 from tests.support.pool import WAIT_TIMEOUT_S, until
+from tests.support.ssh_keys import SSH_KEY
 from vmpool.provider.lifecycle import refresh
 from vmpool.provider.schema import changed
 
@@ -75,7 +76,7 @@ def config(stage: Stage) -> dict[str, Any]:
             "tags": ["web", "shop"],
             "settings": {"balance": "off"},
             "power_state": "running",
-            "cloud_init": {"user_data": USER_DATA, "ssh_keys": ["ssh-ed25519 AAAA anna"]},
+            "cloud_init": {"user_data": USER_DATA, "ssh_keys": [SSH_KEY]},
         },
     }
 

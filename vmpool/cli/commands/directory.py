@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from shared.tls.pem_files import read_pem_file
 from vmpool.client.errors import wrap_os_error
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, read_secret
@@ -75,7 +76,7 @@ def enable(
     The leader tests the settings before it stores them.
     """
     with wrap_os_error(f"--ca-certificate {ca_certificate} cannot be read"):
-        certificate = ca_certificate.read_text(errors="replace") if ca_certificate else ""
+        certificate = read_pem_file(ca_certificate) if ca_certificate else ""
     config = {
         "url": " ".join(url or ()),
         "base": base,

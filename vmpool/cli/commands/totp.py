@@ -8,7 +8,7 @@ import typer
 from vmpool.cli.commands.user import UserName, find_subject
 from vmpool.client.errors import ApiError
 from vmpool.client.options import JsonFlag, pool_session
-from vmpool.client.output.render import Terminal, is_interactive, table
+from vmpool.client.output.render import Terminal, is_interactive, read_input_line, table
 from vmpool.client.pool_client import PoolClient
 
 app = typer.Typer(
@@ -53,7 +53,7 @@ def _confirm_enrolment(client: PoolClient) -> list[str]:
     while True:
         attempts -= 1
         print("Code from the app: ", end="", file=sys.stderr, flush=True)
-        code = "".join(sys.stdin.readline().split())
+        code = "".join(read_input_line().split())
         try:
             return list(client.call("session.confirm_totp_enrolment", code))
         except ApiError as error:

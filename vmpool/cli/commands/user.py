@@ -15,7 +15,7 @@ from shared.xenapi.vm_keys import IN_GROUP, WITH_TAG
 from vmpool.client.changes import Changes
 from vmpool.client.errors import NotFound, UsageError
 from vmpool.client.options import JsonFlag, pool_session
-from vmpool.client.output.render import Terminal, is_interactive, table
+from vmpool.client.output.render import Terminal, is_interactive, read_input_line, table
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.tables import read_tables
 
@@ -254,7 +254,7 @@ def _scope_suffix(scope: list[str] | None) -> str:
 
 def _read_new_password(name: str) -> str:
     if not is_interactive():
-        return sys.stdin.readline().rstrip("\n")
+        return read_input_line()
     password = getpass.getpass(f"New password for {name}: ", stream=sys.stderr)
     if getpass.getpass("Repeat the password: ", stream=sys.stderr) != password:
         raise UsageError("the passwords do not match")

@@ -163,7 +163,7 @@ def _password(plan: "VmwarePlan") -> str:
         password = read_secret(f"Password of {plan.user} at {plan.server}: ")
     else:
         with wrap_os_error("the file with VMware's password cannot be read"):
-            password = read_text_file(Path(plan.password_file)).rstrip("\r\n")
+            password = read_text_file(Path(plan.password_file).expanduser()).rstrip("\r\n")
     if not password:
         raise UsageError("VMware's password is empty: type it, or name a password file")
     return password

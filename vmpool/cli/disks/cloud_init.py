@@ -9,6 +9,7 @@ import msgspec
 import typer
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
+from shared.process.text_files import decode_text, read_small_file, read_text_file
 from shared.xenapi.paths import CLOUD_INIT_PATH
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 from vmpool.client.output.render import Terminal, read_secret
@@ -59,7 +60,8 @@ GuestAgentFlag = Annotated[
         help="Install the QEMU guest agent at the first boot. This is the default with --image.",
     ),
 ]
-_KEY_TYPES: Final = ("ssh-", "ecdsa-", "sk-")
+FILE_BYTES_MAX: Final = 1 << 20
+_GZIP: Final = b"\x1f\x8b"
 # cloud-init ignores user data that starts with none of these prefixes. Other tools that read seed
 # disks have their own formats, so a different prefix causes only a warning.
 USER_DATA_HEADERS: Final = (
@@ -70,7 +72,7 @@ USER_DATA_HEADERS: Final = (
     b"## template:",
     b"content-type:",
     b"mime-version:",
-    b"\x1f\x8b",
+    _GZIP,
 )
 
 
@@ -86,7 +88,7 @@ def read_cloud_init(terminal: Terminal, options: Mapping[str, Any]) -> CloudInit
     settings = CloudInit(
         user_data=_read_file(options["cloud_init"]),
         network_config=_read_file(options["network_config"]),
-        ssh_keys=tuple(_public_key(name) for name in options["ssh_key"] or ()),
+        ssh_keys=tuple(key for each in options["ssh_key"] or () for key in _public_keys(each)),
         user=options["guest_user"],
         password=_read_password() if options["guest_password"] else "",
         address=options["ip"],
@@ -107,21 +109,29 @@ def _read_password() -> str:
 
 
 def _read_file(name: str) -> bytes:
+    """Return a text file as plain UTF-8, and a file that is compressed with gzip unchanged."""
     if not name:
         return b""
     with wrap_os_error(f"cannot read {name}"):
-        return Path(name).expanduser().read_bytes()
+        content = read_small_file(Path(name).expanduser(), FILE_BYTES_MAX)
+        return content if content.startswith(_GZIP) else decode_text(content, name).encode()
 
 
-def _public_key(name: str) -> str:
-    if name.startswith(_KEY_TYPES) and " AAAA" in name:
-        return name.strip()
-    text = _read_file(name).decode(errors="replace").strip()
-    if "PRIVATE KEY" in text or len(text.split()) < 2:
-        raise OperationError(
-            f"{name} is not a public SSH key. The name of a public key file usually ends with .pub"
-        )
-    return text
+def _public_keys(value: str) -> tuple[str, ...]:
+    """Return the keys in a value of --ssh-key, which is a file's name or the text of keys."""
+    from pool_master.core.rules.hardware.ssh_keys import parse_ssh_keys
+
+    is_text = " AAAA" in value or "\n" in value.strip()
+    source = "--ssh-key" if is_text else value
+    with wrap_os_error(f"cannot read {source}"):
+        text = value if is_text else read_text_file(Path(value).expanduser(), FILE_BYTES_MAX)
+    try:
+        if keys := parse_ssh_keys(text):
+            return keys
+        problem = "no key"
+    except ValueError as error:
+        problem = str(error)
+    raise OperationError(f"{source} is not a public SSH key: it contains {problem}")
 
 
 def _warn_of_missing_header(terminal: Terminal, settings: CloudInit) -> None:

@@ -6,10 +6,11 @@ directory.
 """
 
 import codecs
+import glob
 import hashlib
 import io
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from itertools import chain, count, islice, takewhile
@@ -18,18 +19,23 @@ from posixpath import basename, dirname, join, normpath, splitext
 from typing import BinaryIO, Final, Protocol, cast
 from urllib.parse import unquote
 
+from pool_master.shell.transfers.checksum_lists import Checksum, Manifest, unlisted_file_message
 from pool_master.shell.transfers.ovf import OvfDisk, OvfError
-from pool_master.shell.transfers.ovf_reader import TAR_ERRORS, read_manifest
+from pool_master.shell.transfers.ovf_reader import (
+    MANIFEST_SUFFIX,
+    TAR_ERRORS,
+    is_package_file,
+    read_manifest,
+)
+from shared.process.text_files import TEXT_BYTES_MAX
 from shared.storage.disk_images import RAW
 from shared.untrusted.archives import open_untrusted_tar
 from shared.xenapi.errors import ImportFailed
 from vmpool.cli.disks.contents import DiskFile, identify_disk_file
 from vmpool.client.errors import OperationError
 from vmpool.client.input_file import InputFile, open_decompressed, read_chunks, stream_input
-from vmpool.client.transfers import TRANSFER_CHUNK_BYTES
 
 DESCRIPTOR_SUFFIX: Final = ".ovf"
-_DESCRIPTOR_BYTES_MAX: Final = 16 << 20
 
 
 class _PackageFiles(Protocol):
@@ -79,26 +85,23 @@ class OvfPackage:
         OperationError: The package is damaged, or defines no importable VM.
     """
 
-    def __init__(self, files: _PackageFiles, descriptor: str) -> None:
+    def __init__(self, files: _PackageFiles, descriptor: str, manifest: str) -> None:
         # Imported lazily, because it loads the event loop library, which slows down other commands.
         from pool_master.shell.transfers.ovf_sandbox import parse_ovf
 
         self._files = files
         self._directory = dirname(descriptor)
-        self._digests: dict[str, tuple[str, str]] = {}
-        manifest = files.open(splitext(descriptor)[0] + ".mf")
-        if manifest is not None:
-            with manifest:
-                try:
-                    sums = read_manifest(manifest.read(_DESCRIPTOR_BYTES_MAX))
-                except OvfError as error:
-                    raise OperationError(str(error)) from error
-            self._digests = {normpath(join(self._directory, name)): sums[name] for name in sums}
-        self.has_checksums = bool(self._digests)
-        pieces = self._read_verified(basename(descriptor))
+        self._manifest = Manifest()
         try:
-            text = b"".join(islice(pieces, _DESCRIPTOR_BYTES_MAX // TRANSFER_CHUNK_BYTES))
-            self.vms = parse_ovf(basename(descriptor), text)
+            if file := files.open(manifest):
+                with file:
+                    content = _join_small_file(manifest, read_chunks(file))
+                self._manifest = read_manifest(manifest, content)
+            self.has_checksums = bool(self._manifest)
+            name = basename(descriptor)
+            self.vms = parse_ovf(name, _join_small_file(name, self._read_verified(name)))
+        except (OvfError, tarfile.TarError) as error:
+            raise OperationError(str(error)) from error
         except ImportFailed as error:
             raise OperationError(error.parameters[0]) from error
 
@@ -110,9 +113,13 @@ class OvfPackage:
         The manifest's checksum is verified when the image has been read to its end.
 
         Raises:
-            OperationError: The file is missing, or is not an importable image.
+            OperationError: The file is missing from the package or from its manifest, or is not
+                an importable image.
         """
         names = [disk.file] if self._exists(disk.file) else self._chunks_of(disk)
+        for name in filter(self._exists, names) if self._manifest else ():
+            if not any(map(self._checksum, self._candidate_paths(name))):
+                raise OperationError(unlisted_file_message(name))
         content = chain.from_iterable(map(self._read_verified, names))
         with ExitStack() as stack:
             source = stream_input(disk.file, content)
@@ -145,7 +152,7 @@ class OvfPackage:
         member also raises `OperationError`.
         """
         path, file = self._open(name)
-        algorithm, expected = self._digests.get(path, ("sha256", ""))
+        _, algorithm, expected = self._checksum(path) or (name, "sha256", "")
         digest = hashlib.new(algorithm, usedforsecurity=False)
         with file:
             try:
@@ -158,6 +165,9 @@ class OvfPackage:
             raise OperationError(
                 f"{name} is damaged or was modified: its checksum does not match the manifest"
             )
+
+    def _checksum(self, path: str) -> Checksum | None:
+        return self._manifest.find(path.removeprefix(f"{self._directory}/"))
 
     def _open(self, name: str) -> tuple[str, BinaryIO]:
         """Open a file that the descriptor refers to. Return its package path and the file.
@@ -187,6 +197,23 @@ class OvfPackage:
         return [normpath(join(self._directory, each)) for each in (name, unquote(name))]
 
 
+def _join_small_file(name: str, pieces: Iterator[bytes]) -> bytes:
+    """Return the content of a descriptor or manifest. Raise `OperationError` if it is too large."""
+    content = bytearray()
+    for piece in pieces:
+        content += piece
+        if len(content) > TEXT_BYTES_MAX:
+            raise OperationError(f"{name} is larger than the limit of {TEXT_BYTES_MAX >> 20} MiB")
+    return bytes(content)
+
+
+def _find_manifest(descriptor: str, names: Iterable[str]) -> str:
+    """Return the manifest among `names` that is named after the descriptor, or else another one."""
+    own = splitext(descriptor)[0] + MANIFEST_SUFFIX
+    found = [name for name in names if is_package_file(name, MANIFEST_SUFFIX)]
+    return min(found, key=lambda name: name.lower() != own.lower(), default=own)
+
+
 @contextmanager
 def open_package(source: InputFile) -> Iterator[OvfPackage]:
     """Open the package of an OVF descriptor, or of an OVA file that may be compressed.
@@ -199,13 +226,13 @@ def open_package(source: InputFile) -> Iterator[OvfPackage]:
     """
     if is_ovf_descriptor(source):
         path = Path(source.name)
-        yield OvfPackage(_Directory(path.parent), path.name)
+        # The directory may contain other packages, so the manifest must have the same stem.
+        beside = (each.name for each in path.parent.glob(f"{glob.escape(path.stem)}.??"))
+        yield OvfPackage(_Directory(path.parent), path.name, _find_manifest(path.name, beside))
         return
     with open_decompressed(source) as plain, plain.as_seekable() as seekable:
         archive = _Archive(seekable.file)
-        # Skip the AppleDouble files (._x.ovf) that macOS adds.
-        names = [x for x in archive.members if x.lower().endswith(DESCRIPTOR_SUFFIX)]
-        names = [x for x in names if not basename(x).startswith("._")]
+        names = [x for x in archive.members if is_package_file(x, DESCRIPTOR_SUFFIX)]
         if not names:
             raise OperationError(
                 f"{source.name} is an archive without an OVF descriptor. Unpack it first with "
@@ -216,7 +243,7 @@ def open_package(source: InputFile) -> Iterator[OvfPackage]:
                 f"{source.name} contains several OVF descriptors. Unpack it, and import one of "
                 f"{', '.join(names)}"
             )
-        yield OvfPackage(archive, names[0])
+        yield OvfPackage(archive, names[0], _find_manifest(names[0], archive.members))
 
 
 def is_ovf_descriptor(source: InputFile) -> bool:

@@ -10,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from shared.process.files import write_atomically
+from shared.tls.pem_files import read_pem_file
 from vmpool.client.errors import NotFound, UsageError, wrap_os_error
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output.render import Terminal, details_table, table
@@ -132,7 +133,7 @@ def _write_files(
     """Write a result of `subject.create_consumer` as a data directory; return its vmpool.json."""
     target = client.target
     api_ca = (
-        Path(target.ca_file).read_text()
+        read_pem_file(Path(target.ca_file))
         if target.ca_file
         else client.call("pool.get_ca_certificates")
     )

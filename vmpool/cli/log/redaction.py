@@ -136,7 +136,7 @@ def _secrets_in(root: Path) -> Iterator[str]:
         try:
             if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
                 continue
-            text = path.read_text()
+            text = path.read_text("utf-8-sig")
         except (OSError, UnicodeDecodeError):
             continue
         if is_secret_file(path):

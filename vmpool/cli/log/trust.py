@@ -1,5 +1,6 @@
 """The keys and checkpoints against which `vmpool log verify` and `audit --from-log` verify."""
 
+from codecs import BOM_UTF8
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -112,8 +113,8 @@ def _read_given_checkpoints(file: Path, keys: set[str]) -> "ParsedCheckpoints":
         found = parse_given_checkpoints(_read_lines(opened), keys)
     if not found.checkpoints:
         raise OperationError(
-            f"{file} has no checkpoint that a trusted key has signed: check the file, or specify "
-            "the key with --key"
+            f"{file} has no checkpoint that a trusted key has signed: check the file, save it as "
+            "UTF-8, not UTF-16, or specify the key with --key"
         )
     return found
 
@@ -129,7 +130,7 @@ def _read_lines(file: BinaryIO) -> Iterator[bytes]:
                 f"{file.name} has a line of {CHECKPOINT_LINE_BYTES_MAX} bytes or more, which could "
                 "hide a checkpoint: put each checkpoint on a line of its own"
             )
-        yield line
+        yield line.removeprefix(BOM_UTF8)
 
 
 def _filter_time_stamped(checkpoints: "ParsedCheckpoints", authority: Path) -> "ParsedCheckpoints":

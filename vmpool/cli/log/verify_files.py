@@ -3,23 +3,26 @@
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from pool_master.core.log.codec import event_from_bytes
-from pool_master.core.log.json_lines import ExportLine, InvalidExport, readable_event
+from pool_master.core.log.json_lines import (
+    LINE_BYTES_MAX,
+    ExportLine,
+    InvalidExport,
+    readable_event,
+)
 from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.shell.log.integrity.checkpoints import Checkpoint, ParsedCheckpoints
 from pool_master.shell.log.integrity.proofs import InvalidProof, TreeHead, verify_proof
 from pool_master.shell.log.integrity.verify_export import verify_export
 from shared.process.control_characters import sanitize_line
+from shared.process.text_files import read_text_file
 from shared.protocol.codec import DecodeError
 from vmpool.cli.log.proofs import LIMITS_OF_PROOFS, PROOF_SUFFIX
 from vmpool.cli.log.trust import Trust
 from vmpool.client.errors import OperationError
 from vmpool.client.output.render import as_json
-
-# A log record has at most 8 MB, and its readable form can be several times as large.
-LINE_BYTES_MAX: Final = 128 * 1024 * 1024
 
 Result = dict[str, Any]
 
@@ -87,8 +90,7 @@ def verify_export_file(
 
 
 def _verify_proof(path: Path, trust: Trust, given: ParsedCheckpoints) -> Result:
-    with path.open("rb") as file:
-        leaf, head, key = verify_proof(file.read(LINE_BYTES_MAX), trust.keys)
+    leaf, head, key = verify_proof(read_text_file(path, LINE_BYTES_MAX).encode(), trust.keys)
     confirming = _checkpoint_of(head, given)
     sequence, stored = split_leaf(leaf)
     try:

@@ -4,16 +4,15 @@ import getpass
 import sys
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import IO, Annotated, Final
+from typing import IO, Annotated
 
 import typer
 
+from shared.process.text_files import read_text_file
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 from vmpool.client.options import JsonFlag, options_of, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
-
-KEY_FILE_BYTES_MAX: Final = 4_096
 
 
 def recovery_key(
@@ -101,8 +100,8 @@ def open_stored_backup(
 
 def _read_key(file: Path | None) -> str:
     if file is not None:
-        with wrap_os_error(f"{file} cannot be read"), file.open("rb") as opened:
-            return opened.read(KEY_FILE_BYTES_MAX).decode("utf-8-sig", "replace")
+        with wrap_os_error(f"{file} cannot be read"):
+            return read_text_file(file)
     if not is_interactive():
         raise UsageError("--from needs the recovery key: specify it with --key-file")
     return getpass.getpass("Recovery key: ", stream=sys.stderr)

@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from shared.alerts import catalog
-from shared.process.text_files import read_text_file
+from shared.tls.pem_files import read_pem_file
 from shared.xenapi.tags import omitted_tags
 from vmpool.backup.jobs.site import POLL_INTERVAL_S, run_due_site_jobs
 from vmpool.backup.restore.verify import BOOT_TIMEOUT_S, BootCriteria
@@ -252,7 +252,7 @@ def add(
             ca_file=ca_file or "",
         )
         with wrap_os_error(f"{ca_file} cannot be read"):
-            authority = read_text_file(Path(ca_file)) if ca_file else ""
+            authority = read_pem_file(Path(ca_file)) if ca_file else ""
         authority = old.get("authority", "") if ca_file is None else authority
         remote = replace(resolve_target(options), authority=authority)
         with open_client(remote, response_timeout_s=RESPONSE_TIMEOUT_S):

@@ -24,6 +24,8 @@ from rich.table import Table
 from rich.text import Text
 
 from shared.process.control_characters import UNSAFE_CHARACTERS, sanitize_line, sanitize_text
+from shared.process.text_files import read_standard_input
+from vmpool.client.errors import wrap_os_error
 from vmpool.client.output.json_results import COLLECTOR
 from vmpool.client.progress import Meter, Notice, TransferCallback, status_notifier
 
@@ -331,7 +333,13 @@ def read_secret(prompt: str) -> str:
     """Prompt for a password without echo, or read a line if standard input is not a terminal."""
     if is_interactive():
         return getpass.getpass(prompt, stream=sys.stderr)
-    return sys.stdin.readline().rstrip("\n")
+    return read_input_line()
+
+
+def read_input_line() -> str:
+    """Return the next line of standard input without its line end, or raise `OperationError`."""
+    with wrap_os_error("standard input cannot be read"):
+        return read_standard_input(is_one_line=True)
 
 
 def is_interactive() -> bool:

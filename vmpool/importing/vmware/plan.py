@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
+from shared.process.documents import read_toml_file
 from shared.process.files import write_atomically
 from vmpool.client.errors import NotFound, OperationError, wrap_os_error
 from vmpool.importing.options import ConversionOptions
@@ -30,7 +31,7 @@ class PlannedVm(Struct, kw_only=True, forbid_unknown_fields=True):
     @property
     def conversion(self) -> ConversionOptions:
         """The options of the guest's conversion."""
-        drivers = Path(self.drivers) if self.drivers else None
+        drivers = Path(self.drivers).expanduser() if self.drivers else None
         return ConversionOptions(
             nic_names=self.nic_names, drivers=drivers, static_ips=self.static_ips
         )
@@ -66,7 +67,7 @@ def read_plan(path: Path) -> VmwarePlan:
     """Read a plan file, or raise an `OperationError`."""
     try:
         with wrap_os_error(f"the plan {path} cannot be read"):
-            return msgspec.toml.decode(path.read_bytes(), type=VmwarePlan)
+            return msgspec.convert(read_toml_file(path), VmwarePlan)
     except ValueError as error:
         raise OperationError(f"the plan {path} is invalid ({error}): correct it") from None
 

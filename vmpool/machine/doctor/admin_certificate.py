@@ -14,6 +14,7 @@ from shared.tls.certificates import (
     expiry_warning_period,
     missing_extensions_in_pem,
 )
+from shared.tls.key_pairs import read_chain_as_pem
 from vmpool.machine.doctor.findings import Finding
 
 CONNECT_TIMEOUT_S: Final = 5.0
@@ -25,7 +26,7 @@ def check_admin_certificate(
     """Report whether the certificate is valid, and the master at the address `api` serves it."""
     subject = f"the certificate {files.certificate}"
     try:
-        pem = files.certificate.read_bytes()
+        pem = read_chain_as_pem(files.certificate).encode()
         certificate, (names, _) = x509.load_pem_x509_certificates(pem)[0], read_names(pem)
         server_context(files)
     except (OSError, ValueError) as error:
@@ -38,6 +39,9 @@ def check_admin_certificate(
     if missing := missing_extensions_in_pem(pem):
         text = f"clients with Python 3.13 or newer reject {subject}, because it lacks {missing}"
         return Finding("error", text, "reissue it with the missing extensions")
+    if not any(isinstance(x.value, x509.SubjectAlternativeName) for x in certificate.extensions):
+        text = f"browsers reject {subject}, because it has no subject alternative name"
+        return Finding("error", text, "reissue it with the server's name as an alternative name")
     name = names[0].replace("*", "any") if names else None
     if _fetch_certificate(api, name) not in (None, certificate):
         advice = (

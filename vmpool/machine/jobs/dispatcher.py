@@ -9,8 +9,10 @@ ATTEMPTS_MAX consecutive attempts under one leader.
 """
 
 import asyncio
+import errno
 import hashlib
 import os
+import re
 import shutil
 import signal
 from collections import Counter
@@ -54,6 +56,7 @@ from vmpool.client.job_queue import ActivityMeter, list_jobs
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 
+_ASSIGNMENT: Final = re.compile(r"\s*(?:export\s+)?(?P<name>[A-Za-z_]\w*)\s*=(?P<value>.*)")
 POLL_INTERVAL_S: Final = 2.0
 # The intervals while a job is waiting, and while the local master is not the leader.
 BUSY_POLL_INTERVAL_S: Final = 0.5
@@ -329,9 +332,15 @@ async def stop_worker(process: asyncio.subprocess.Process) -> None:
 
 
 def read_environment_file(file: Path) -> dict[str, str]:
-    """Return the variables in a systemd environment file; an empty dict if it is missing."""
-    if not file.exists():
-        return {}
-    lines = (line.strip() for line in read_text_file(file).splitlines())
-    pairs = (line.partition("=") for line in lines if line and not line.startswith(("#", ";")))
-    return {name.strip(): value.strip().strip("'\"") for name, _, value in pairs}
+    """Return the variables in a file of NAME=VALUE lines; an empty dict if it is missing.
+
+    Raises:
+        OSError: The file cannot be read, or a line is neither an assignment nor a comment.
+    """
+    variables = {}
+    for number, line in enumerate(read_text_file(file).split("\n") if file.exists() else (), 1):
+        if found := _ASSIGNMENT.fullmatch(line):
+            variables[found["name"]] = found["value"].strip().strip("'\"")
+        elif line.strip() and not line.lstrip().startswith(("#", ";")):
+            raise OSError(errno.EINVAL, f"line {number} is not of the form NAME=VALUE", str(file))
+    return variables

@@ -13,13 +13,13 @@ import re
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Final
 
 from pool_master.core.apply.record import apply_record
 from pool_master.core.log.codec import events_of, without_ticket
-from pool_master.core.log.json_lines import InvalidExport, parse_export
+from pool_master.core.log.json_lines import LINE_BYTES_MAX, InvalidExport, parse_export
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.state import arguments
 from pool_master.core.state.host import Host
@@ -174,7 +174,7 @@ def _read_pool(path: Path) -> Pool:
         if start.startswith(SAVEPOINT_HEADER):
             return _open_savepoint_file(path, file.readline(HEADER_BYTES_MAX), file.read())
         if not start.startswith(SQLITE_HEADER):
-            return _replay_export(file)
+            return _replay_export(iter(partial(file.readline, LINE_BYTES_MAX), b""))
     return asyncio.run(_load_replica(path))
 
 

@@ -6,7 +6,6 @@ location and the allowed values.
 
 import math
 import shlex
-import tomllib
 from collections.abc import Iterable
 from dataclasses import fields
 from pathlib import Path
@@ -15,6 +14,8 @@ from typing import Any, Final
 from pool_master.core.api.classes import CLASS_BY_NAME, method_table
 from pool_master.core.log.events import EVENT_TYPES
 from pool_master.core.schema.datamodel import ApiMethod, Qualifier
+from shared.process.documents import TOML_BYTES_MAX, parse_toml
+from shared.process.text_files import read_text_file
 from shared.schedules.durations import parse_duration
 from vmpool.simulator.faults.verbs import Action
 from vmpool.simulator.runs.incident import Incident
@@ -80,9 +81,9 @@ def load_scenario(name_or_path: str, real_pool: Incident | None = None) -> Scena
                 f"unknown scenario {name_or_path}; specify a .toml file, 'all', or one of: {known}"
             )
     try:
-        text = path.read_text(encoding="utf-8")
-    except (OSError, UnicodeDecodeError) as error:
-        raise ScenarioError(f"{path} cannot be read: {error}") from error
+        text = read_text_file(path, TOML_BYTES_MAX)
+    except OSError as error:
+        raise ScenarioError(f"{path} cannot be read: {error.strerror}") from error
     return read_scenario(text, path.name, real_pool=real_pool)
 
 
@@ -93,9 +94,11 @@ def read_scenario(text: str, file: str, *, real_pool: Incident | None = None) ->
         ScenarioError: the scenario is invalid.
     """
     try:
-        return _Reader(Path(file).stem, tomllib.loads(text), real_pool).read()
-    except tomllib.TOMLDecodeError as error:
+        tables = parse_toml(text)
+    except ValueError as error:
         raise ScenarioError(f"{file}: invalid TOML: {error}") from error
+    try:
+        return _Reader(Path(file).stem, tables, real_pool).read()
     except _Invalid as invalid:
         raise ScenarioError(f"{file}: {invalid}") from None
 

@@ -125,12 +125,6 @@ class CloudInit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
 def validate_cloud_init(settings: CloudInit) -> None:
     """Raise InvalidValue for settings that a guest could not apply. No error quotes a secret."""
     password = settings.password
-    if any("PRIVATE KEY" in key for key in settings.ssh_keys):
-        raise InvalidValue("cloud_init.ssh_keys", "a private key (use the public key)")
-    # The base64 form of every key type begins with the zero bytes of a length.
-    if any(key and not key.startswith("#") and "AAAA" not in key for key in settings.ssh_keys):
-        reason = "text without a public key (each line must resemble ssh-ed25519 AAAA...)"
-        raise InvalidValue("cloud_init.ssh_keys", reason)
     if not password.isprintable() or len(password.encode()) > PASSWORD_BYTES_MAX:
         reason = f"longer than {PASSWORD_BYTES_MAX} bytes, or contain control characters"
         raise InvalidValue("cloud_init.password", reason)

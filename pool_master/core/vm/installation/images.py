@@ -7,7 +7,6 @@ See docs/design/guests.md#cloud-init-and-images.
 """
 
 import re
-import tomllib
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
@@ -99,9 +98,9 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
         return unquote(PurePosixPath(urlsplit(self.url).path).name)
 
 
-def parse_catalog(text: str) -> dict[str, CatalogEntry]:
-    """Return the entries of a catalog file by name, or raise ValueError with the reason."""
-    tables, entries = tomllib.loads(text), {}
+def parse_catalog(tables: Mapping[str, object]) -> dict[str, CatalogEntry]:
+    """Return the entries in a catalog file's tables, or raise ValueError with the reason."""
+    entries = {}
     if len(tables) > IMAGES_MAX:
         raise ValueError(f"it has more than {IMAGES_MAX} images")
     for name, table in tables.items():

@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final, TypeVar
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.cloud_init import CloudInit, validate_cloud_init
+from pool_master.core.rules.hardware.ssh_keys import with_parsed_keys
 from pool_master.core.schema.datamodel import (
     StringMap,
     parameters_of,
@@ -156,7 +157,7 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
     settings = CloudInit(
         user_data=decode("user_data"),
         network_config=decode("network_config"),
-        ssh_keys=tuple(filter(None, map(str.strip, entry.ssh_keys.splitlines()))),
+        ssh_keys=(entry.ssh_keys,),
         user=entry.user,
         password=entry.password,
         address=entry.address,
@@ -164,6 +165,7 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
         dns=tuple(entry.dns.replace(",", " ").split()),
         guest_agent=entry.guest_agent,
     )
+    settings = with_parsed_keys(settings)
     validate_cloud_init(settings)
     return settings
 

@@ -16,6 +16,7 @@ from cryptography import x509
 from pool_master.shell.http.post import post
 from pool_master.shell.log.integrity.checkpoints import Checkpoint, ParsedCheckpoints
 from shared.network.http_proxy import HttpProxy
+from shared.tls.key_pairs import read_chain
 
 # The tolerance between a checkpoint's time and its time stamp, for clock skew and the request's
 # duration.
@@ -51,9 +52,9 @@ def load_authorities(file: Path) -> list[x509.Certificate]:
     """Return the certificates of time-stamping authorities in a PEM file.
 
     Raises:
-        OSError, ValueError: the file cannot be read, or contains no certificate.
+        OSError: the file cannot be read, or contains no certificate.
     """
-    return x509.load_pem_x509_certificates(file.read_bytes())
+    return read_chain(file)
 
 
 def filter_time_stamped(

@@ -27,7 +27,7 @@ def test_another_encoding_is_named_without_the_content(encoding: str, tmp_path: 
 
 
 def test_an_endless_file_is_refused() -> None:
-    with pytest.raises(OSError, match=f"larger than {TEXT_BYTES_MAX >> 20} MiB"):
+    with pytest.raises(OSError, match=f"larger than the limit of {TEXT_BYTES_MAX >> 20} MiB"):
         read_text_file(Path("/dev/zero"))
 
 

@@ -143,7 +143,7 @@ def test_an_interrupted_download_leaves_nothing_and_can_be_repeated(teams: Teams
     ("changes", "reason"),
     [
         ({ENTRY.url: CONTENT[:-1] + b"y"}, "has the sha256 checksum"),
-        ({ENTRY.checksum_url: b"<html>secret</html>"}, "has no SHA-256 or SHA-512 checksum"),
+        ({ENTRY.checksum_url: b"<html>secret</html>"}, "line 1 is not of the form"),
         ({ENTRY.checksum_url: bytes(CHECKSUM_FILE_BYTES_MAX + 1)}, "too large"),
         ({}, "vmpool vm import FILE --template"),
     ],

@@ -28,6 +28,7 @@ from shared.xenapi.installation import UPLOAD_IDLE_TIMEOUT_S, UPLOADS_COMPLETE_K
 from shared.xenapi.refs import NULL
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, Teams, two_teams
+from tests.support.ssh_keys import SSH_KEY
 from vmpool.simulator.clients.client import Refused
 from vmpool.simulator.world.http_requests import HttpRequest, send_request
 from vmpool.simulator.world.port import ConnectionDropped
@@ -154,7 +155,7 @@ def test_new_cloud_init_data_replaces_that_of_the_template(teams: Teams) -> None
     template = anna.call("VM.install", *parameters(disks=[EMPTY], cloud_init=CLOUD_INIT))
     anna.call("VM.set_is_a_template", template, True)
     anna.call("VDI.set_name_label", teams.pool.call("VDI.get_by_name_label", SEED)[0], "renamed")
-    for cloud_init, seed in (({}, "renamed"), ({"ssh_keys": "ssh-ed25519 AAAA"}, SEED)):
+    for cloud_init, seed in (({}, "renamed"), ({"ssh_keys": SSH_KEY}, SEED)):
         before, values = objects(teams), parameters(template, cloud_init=cloud_init)
         made = disks(teams, teams.pool.record("VM", anna.call("VM.install", *values)))
         assert [x["name_label"] for x in made] == ["new disk", seed]

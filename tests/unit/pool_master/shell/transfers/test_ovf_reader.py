@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pool_master.shell.transfers.ovf import OvfError
-from pool_master.shell.transfers.ovf_reader import bytes_per_unit, read_manifest, read_ovf
+from pool_master.shell.transfers.ovf_reader import bytes_per_unit, read_ovf
 from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.windows import WINDOWS_PLATFORM
@@ -231,17 +231,6 @@ async def test_a_master_parses_ovf_files_in_a_sandboxed_process() -> None:
     assert await parse_ovf_async("vm.ovf", ovf()) == read_ovf(ovf())
     with pytest.raises(ImportFailed, match="describes no VM"):
         await parse_ovf_async("vm.ovf", b"<Envelope/>")
-
-
-@pytest.mark.parametrize("filling", [b"\n", b" ", b"a(", b"a(b)=", b"a(b) = 0x"])
-def test_the_largest_manifest_is_parsed_quickly(filling: bytes) -> None:
-    text = filling * ((2 << 20) // len(filling)) + b"\nSHA256(./a.img) = 00FF\r\n"
-    assert read_manifest(text) == {"a.img": ("sha256", "00ff")}
-
-
-def test_an_unknown_kind_of_checksum_is_refused() -> None:
-    with pytest.raises(OvfError, match="unsupported checksum algorithm"):
-        read_manifest(b"SHAKE_128(a.img)= 00")
 
 
 def test_each_products_way_to_disconnect_a_nic_is_read() -> None:

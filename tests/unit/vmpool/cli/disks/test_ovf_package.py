@@ -83,6 +83,28 @@ def test_a_file_that_does_not_match_the_manifest_is_rejected(folder: Path, name:
         disks_in(folder.parent / "vm.ova")
 
 
+@pytest.mark.parametrize(
+    ("manifest", "cause"),
+    [
+        ("sha256sum $PWD/*.img > vm.mf", "a.img is damaged"),
+        ("sha256sum *.img > OTHER.MF; cp a.img ._OTHER.MF", "a.img is damaged"),
+        ("sha256sum b.img > vm.mf", "a.img cannot be verified"),
+        ("sha256sum *.img | iconv -t utf-16 > vm.mf", "vm.mf cannot be used: it is not UTF-8"),
+    ],
+)
+def test_no_manifest_lets_a_changed_disk_pass(folder: Path, manifest: str, cause: str) -> None:
+    run(f"{manifest}; printf '%512s' '' >> a.img; tar -cf ../vm.ova .", folder)
+    with pytest.raises(OperationError, match=cause):
+        disks_in(folder.parent / "vm.ova")
+
+
+@pytest.mark.parametrize("name", ["vm.ovf", "vm.mf"])
+def test_a_huge_descriptor_or_manifest_is_refused(folder: Path, name: str) -> None:
+    run(f"truncate -s 8G {name}", folder)
+    with pytest.raises(OperationError, match=f"{name} is larger than the limit"):
+        disks_in(folder / "vm.ovf")
+
+
 @pytest.mark.parametrize("name", ["../secret.img", "{}/secret.img", "link.img", "http://x/a.img"])
 def test_a_package_names_no_file_outside_of_itself(folder: Path, name: str) -> None:
     secret = folder.parent / "secret.img"
