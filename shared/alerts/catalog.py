@@ -291,7 +291,7 @@ SECRET_MISSING: Final = _MASTERS.condition(
 PASSWORD_FILE_LINE_IGNORED: Final = _MASTERS.condition(
     "PASSWORD_FILE_LINE_IGNORED",
     WARNING,
-    "Lines of a master's [password file](../how-to/users.md#the-password-file) grant nothing. The "
+    "Lines of a master's [password file](../reference/accounts.md#the-password-file) grant nothing. The "
     "text gives their numbers. `about` is the master's name.",
     remedy="Run `vmpool doctor` on that machine, and follow its advice.",
     until="the master has started with a corrected file, or has left the pool",

@@ -287,9 +287,9 @@ API: Final = (
     ),
     Planted(
         rule="an LDAP user with the same name as a group does not get the group's role",
-        file="pool_master/shell/sessions/accounts.py",
-        old="names = {True: {*map(normalize, groups)}, False: {normalized_name}}",
-        new="names = dict.fromkeys((True, False), {*map(normalize, groups), normalized_name})",
+        file="pool_master/shell/sessions/external_users.py",
+        old="groups = {*map(normalize, user.groups)}",
+        new="groups = {*map(normalize, (*user.groups, name))}",
         tests=("tests/unit/pool_master/shell/sessions/test_accounts.py",),
     ),
     Planted(

@@ -1,4 +1,4 @@
-"""An OpenLDAP server with a few users and one group."""
+"""An OpenLDAP server with a few users and groups, some of them in FreeIPA's layout."""
 
 import socket
 import subprocess
@@ -23,6 +23,7 @@ CONFIG: Final = """
 include {schema}/core.schema
 include {schema}/cosine.schema
 include {schema}/inetorgperson.schema
+include {schema}/nis.schema
 modulepath {root}/usr/lib/ldap
 moduleload back_mdb
 TLSCertificateFile {folder}/certificate.pem
@@ -72,7 +73,53 @@ objectClass: groupOfNames
 cn: Operations
 member: uid=anna,dc=example,dc=org
 member: cn=Kim (ops)\\, Jürgen,dc=example,dc=org
+
+dn: uid=pia,dc=example,dc=org
+objectClass: inetOrgPerson
+objectClass: posixAccount
+uid: pia
+uid: p.lund
+mail: pia@example.org
+mail: anna
+cn: Pia
+sn: P
+uidNumber: 1000
+gidNumber: 100
+homeDirectory: /nonexistent
+userPassword: pia's password
+
+dn: cn=staff,dc=example,dc=org
+objectClass: posixGroup
+cn: staff
+gidNumber: 100
+
+dn: cn=wheel,dc=example,dc=org
+objectClass: posixGroup
+cn: wheel
+gidNumber: 10
+memberUid: pia
 """
+_ACCOUNTS: Final = f"cn=accounts,{SUFFIX}"
+_IDA: Final = f"uid=ida,cn=users,{_ACCOUNTS}"
+_PERSON: Final = "objectClass: inetOrgPerson\ncn: Ida\nsn: I\nuserPassword: ida's password"
+_CONTAINERS: Final = (
+    *("cn=accounts", "cn=users,cn=accounts", "cn=groups,cn=accounts", "cn=roles,cn=accounts"),
+    *("cn=compat", "cn=users,cn=compat"),
+)
+# FreeIPA's compatibility tree repeats each user, and its roles have members like groups.
+_FREEIPA: Final = {
+    **{f"{x},{SUFFIX}": "objectClass: organizationalRole" for x in _CONTAINERS},
+    f"uid=ida,cn=users,cn=compat,{SUFFIX}": _PERSON,
+    _IDA: _PERSON,
+    f"cn=team,cn=groups,{_ACCOUNTS}": f"objectClass: groupOfNames\nmember: {_IDA}",
+    f"cn=helpdesk,cn=roles,{_ACCOUNTS}": f"objectClass: groupOfNames\nmember: {_IDA}",
+    f"cn=admins,cn=groups,{_ACCOUNTS}": (
+        f"objectClass: groupOfNames\nmember: cn=team,cn=groups,{_ACCOUNTS}"
+    ),
+}
+ENTRIES: Final = PEOPLE + "".join(
+    f"\ndn: {dn}\n{dn.partition(',')[0].replace('=', ': ')}\n{x}\n" for dn, x in _FREEIPA.items()
+)
 
 
 @contextmanager
@@ -91,7 +138,9 @@ def running_slapd(folder: Path, address: str = "127.0.0.1") -> Iterator[dict[str
     (folder / "key.pem").write_bytes(identity.tls)
     config = folder / "slapd.conf"
     config.write_text(CONFIG.format(schema=root / "etc/ldap/schema", root=root, folder=folder))
-    subprocess.run([slapd, "-T", "add", "-f", config], env=env, input=PEOPLE, text=True, check=True)
+    subprocess.run(
+        [slapd, "-T", "add", "-f", config], env=env, input=ENTRIES, text=True, check=True
+    )
     urls = f"ldaps://{address}:{port} ldap://{address}:{free_port()}"
     server = subprocess.Popen([slapd, "-f", config, "-h", urls, "-d", "0"], env=env)
 

@@ -16,7 +16,8 @@ class DirectoryConfig(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     """The settings for connecting to an LDAP directory, and for finding its users and groups.
 
     A user's entry is `user_dn` if that is set, else the only match of `user_filter` below
-    `user_base`. In both, {} stands for the login name; in `group_filter`, for the user's DN.
+    `user_base`. In both, {} stands for the login name; in `group_filter`, for the user's DN,
+    or after `memberUid=` and `gidNumber=` for the user's uid and gidNumber.
     `bind_password_id` identifies the password of `bind_dn` in the masters' secret store.
     """
 

@@ -23,18 +23,18 @@ import hmac
 import os
 import unicodedata
 from collections import OrderedDict
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Final
 
 from pool_master.core.api.accounts.external_auth import directory_of
 from pool_master.core.api.accounts.session import LoginMethod
-from pool_master.core.api.accounts.subject import find_subject, is_group
+from pool_master.core.api.accounts.subject import find_subject
 from pool_master.core.api.accounts.totp import file_enrolment, is_exempt, is_totp_required
 from pool_master.core.rules.access.rights import effective_scoped_grants
 from pool_master.core.rules.access.roles import highest
-from pool_master.core.state.directory import DirectoryConfig
+from pool_master.core.state.directory import DirectoryConfig, DirectoryType
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.subject import Grant, Subject
 from pool_master.shell.process.sources import Sources
@@ -46,7 +46,13 @@ from pool_master.shell.sessions.credentials import (
     verify_password,
     verify_token,
 )
-from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory, account_name
+from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
+from pool_master.shell.sessions.directory_search import split_domain
+from pool_master.shell.sessions.external_users import (
+    ExternalUser,
+    match_subjects,
+    normalize_ldap_name,
+)
 from pool_master.shell.sessions.login_queue import LoginQueue, QueueFull
 from pool_master.shell.sessions.oidc import OidcProvider, ProviderUnavailable, is_signed_token
 from pool_master.shell.sessions.rate_limits import LoginRateLimiter
@@ -113,6 +119,7 @@ class Identity:
     `account` is the local account as it was when its password was verified, and `code` the code
     that followed the password. `recovery_codes_left` is set if that was a recovery code.
     `enrolment` is the ID of the second factor that the user had at that time, or "".
+    `external` is the user of a directory or an identity provider.
     """
 
     name: str
@@ -128,6 +135,7 @@ class Identity:
     recovery_codes_left: int | None = None
     enrolment: str = ""
     is_from_file: bool = False
+    external: ExternalUser | None = None
 
     @property
     def file_enrolment(self) -> str | None:
@@ -261,7 +269,8 @@ class Accounts:
             raise LoginRefused(name, str(error)) from error
         if identity.must_enrol(pool) and not for_session:
             raise LoginRefused(name, ENROLMENT_REQUIRED, LoginRefusal.ENROLMENT_REQUIRED)
-        self._limits.record_success(_rate_limit_key(identity.name, pool), address)
+        for each in (identity.name, *(identity.external.aliases if identity.external else ())):
+            self._limits.record_success(_rate_limit_key(each, pool), address)
         return identity
 
     async def _verify_second_factor(self, identity: Identity, *, for_session: bool) -> Identity:
@@ -400,15 +409,14 @@ class Accounts:
         config = directory_of(pool)
         try:
             directory = await self._pool_directory(config, name) if config else self._directory
-            name = _directory_name(name, config)
-            groups = await directory.verify_user(name, password) if directory else None
+            name = unicodedata.normalize("NFKC", name)
+            user = await directory.authenticate(name, password) if directory else None
         except (DirectoryUnavailable, SecretStoreUnavailable) as error:
             text = "the directory does not respond: try again"
             raise LoginRefused(name, text) from error
-        if groups is None or config != directory_of(pool):
+        if user is None or config != directory_of(pool):
             return None
-        identity = self._external_identity(name, groups, pool, _normalize_ldap_name)
-        return replace(identity, login_method=LoginMethod.DIRECTORY)
+        return replace(self._external_identity(user, pool), login_method=LoginMethod.DIRECTORY)
 
     async def _pool_directory(self, config: DirectoryConfig, name: str) -> LdapDirectory:
         """Return a client for the pool's LDAP directory, with the stored bind password, if any.
@@ -442,45 +450,17 @@ class Accounts:
         except ProviderUnavailable as error:
             text = "the identity provider does not respond: try again"
             raise LoginRefused("", text) from error
-        # Unlike LDAP names, these are compared exactly: `Admins` and `admins` may be different
-        # groups.
-        return None if user is None else self._external_identity(user.name, user.groups, pool, str)
+        return None if user is None else self._external_identity(user, pool)
 
-    def _external_identity(
-        self, name: str, groups: tuple[str, ...], pool: Pool, normalize: Callable[[str], str]
-    ) -> Identity:
-        """Return an external user's identity, with the roles of the matching subjects.
+    def _external_identity(self, user: ExternalUser, pool: Pool) -> Identity:
+        """Return an external user's identity, with the highest role of the matching subjects.
 
-        A subject matches if it has no password or token, and represents the user or one of the
-        `groups`. The identity has the highest of their roles, and expires after
-        EXTERNAL_SESSION_LIFETIME.
-
-        Args:
-            normalize: maps equivalent names to the same string.
-
-        Raises:
-            SessionAuthenticationFailed: the user has no role, or a local account has the same name.
+        It expires after EXTERNAL_SESSION_LIFETIME. The errors are those of `match_subjects`.
         """
-        subjects, normalized_name = pool.subjects.values(), normalize(name)
-        local_names = (
-            *self._users,
-            *(x.config.subject_identifier for x in subjects if x.credential),
-        )
-        if normalized_name in map(normalize, local_names):
-            text = "is the name of a local account, so it cannot be used for an external login"
-            raise LoginRefused(name, text)
-        # A user with the same name as a group is not a member of that group.
-        names = {True: {*map(normalize, groups)}, False: {normalized_name}}
-        matches = [
-            (role, subject)
-            for subject in subjects
-            if not subject.credential
-            and normalize(subject.config.subject_identifier) in names[is_group(subject)]
-            for role in subject.roles
-        ]
+        name, subjects = match_subjects(user, pool, self._users)
+        matches = [(role, subject) for subject in subjects for role in subject.roles]
         highest_role = highest(role for role, _ in matches)
-        if highest_role is None:
-            raise LoginRefused(name, "has no role in this pool")
+        assert highest_role is not None
         return Identity(
             name=name,
             role=highest_role,
@@ -490,6 +470,7 @@ class Accounts:
             subjects=tuple(subject.ref for _, subject in matches),
             subject=next(subject.ref for role, subject in matches if role is highest_role),
             valid_until=self._now() + EXTERNAL_SESSION_LIFETIME,
+            external=user,
         )
 
 
@@ -540,23 +521,15 @@ def _password_identity(subject: Subject, code: str) -> Identity | None:
     )
 
 
-def _normalize_ldap_name(name: str) -> str:
-    """Normalize a name for comparison, ignoring case, extra spaces and Unicode variants."""
-    return " ".join(unicodedata.normalize("NFKC", name).split()).casefold()
-
-
-def _directory_name(name: str, config: DirectoryConfig | None) -> str:
-    """Return an LDAP user's name in Unicode form NFKC, without an Active Directory domain."""
-    name = unicodedata.normalize("NFKC", name)
-    return account_name(config, name) if config else name
-
-
 def _rate_limit_key(name: str, pool: Pool) -> str:
-    """Return the key under which a user's failures count, which is the same for every spelling.
+    """Return the key under which a user's failures count, whatever the spelling and the domain.
 
     Local accounts are treated alike, so that the limit does not reveal which names are local.
     """
-    return _normalize_ldap_name(_directory_name(name, directory_of(pool)))
+    config, name = directory_of(pool), normalize_ldap_name(name)
+    return (
+        split_domain(name)[1].strip() if config and config.auth_type is DirectoryType.AD else name
+    )
 
 
 def _subject_identity(subject: Subject, valid_until: datetime | None = None) -> Identity:

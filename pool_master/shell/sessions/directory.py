@@ -19,14 +19,16 @@ from urllib.parse import urlsplit
 
 import structlog
 
-from pool_master.core.state.directory import DirectoryConfig, DirectoryType
+from pool_master.core.api.accounts.external_auth import AD_GROUP_FILTER
+from pool_master.core.state.directory import DirectoryConfig
+from pool_master.shell.sessions.directory_search import DirectorySearch, Entry, escape, fill_filter
+from pool_master.shell.sessions.external_users import ExternalUser
 from shared.process.threads import SharedExecutor
 
 log = structlog.get_logger(__name__)
 
 # The timeout for all requests of one login to one server. ldap3 requires an integer.
 SERVER_TIMEOUT_S: Final = 5
-GROUPS_MAX: Final = 1_000
 NAME_CHARACTERS_MAX: Final = 256
 OPENLDAP_CONFIG: Final = Path("/etc/ldap/ldap.conf")
 _EXECUTOR: Final = SharedExecutor(8, thread_name_prefix="directory")
@@ -52,8 +54,8 @@ class LdapDirectory:
     config: DirectoryConfig
     bind_password: str = field(default="", repr=False)
 
-    async def verify_user(self, name: str, password: str) -> tuple[str, ...] | None:
-        """Verify a user's password, and return the names of up to GROUPS_MAX of the user's groups.
+    async def authenticate(self, name: str, password: str) -> ExternalUser | None:
+        """Verify a user's password, and return the user's names and groups.
 
         The result is None if the user or the password is wrong. An empty or malformed name or
         password is rejected without a query.
@@ -64,7 +66,7 @@ class LdapDirectory:
             return None
         if not name.strip() or not name.isprintable() or len(name) > NAME_CHARACTERS_MAX:
             return None
-        return await self._query(lambda connection: connection.verify_user(name, password))
+        return await self._query(lambda connection: connection.authenticate(name.strip(), password))
 
     async def check(self) -> None:
         """Test the certificate, the bind account and the search settings."""
@@ -91,22 +93,6 @@ class LdapDirectory:
             finally:
                 connection.abort()
         raise DirectoryUnavailable("; ".join(failures))
-
-
-def account_name(config: DirectoryConfig, name: str) -> str:
-    r"""Strip the Active Directory domain from a name such as DOMAIN\anna or anna@domain.
-
-    The name is unchanged if it has another domain than the configured one, or if the directory is
-    not Active Directory.
-    """
-    if config.auth_type is not DirectoryType.AD:
-        return name
-    domain = config.service_name.lower()
-    prefix, _, rest = name.partition("\\")
-    if rest and prefix.lower() in {domain, domain.partition(".")[0]}:
-        return rest
-    user, _, suffix = name.rpartition("@")
-    return user if user and suffix.lower() == domain else name
 
 
 class _Connection:
@@ -192,19 +178,19 @@ class _Connection:
             self._socket.close()
             raise
 
-    def verify_user(self, name: str, password: str) -> tuple[str, ...] | None:
-        """Verify a user's password by binding as that user, and return the user's group names.
-
-        The result is None if the user or the password is wrong.
-        """
-        dn = self._find_user(name)
+    def authenticate(self, name: str, password: str) -> ExternalUser | None:
+        """Verify a password by binding as its user. Return None if the user or it is wrong."""
+        search = DirectorySearch(self._config, self)
+        self._bind_service_account()
+        dn = search.find_user(name)
         if dn is None or not self._bind(dn, password):
             return None
-        self._bind_service_account()
-        config = self._config
-        groups = self._search(config.group_base, config.group_filter, dn, limit=GROUPS_MAX)
-        values = (group["raw_attributes"].get(config.group_attribute) or () for group in groups)
-        return tuple(value.decode() for names in values for value in names)
+        # Either account may be the only one that can read an attribute, such as tokenGroups.
+        attributes = search.read_user(dn).attributes
+        if self._config.bind_dn:
+            self._bind_service_account()
+            attributes = {**attributes, **search.read_user(dn).attributes}
+        return search.describe(Entry(dn, attributes), name)
 
     def check(self) -> None:
         """Test the group filter's syntax, the bind account and the searches; raise on a failure.
@@ -218,23 +204,13 @@ class _Connection:
         # Without a bind account, only a user may be allowed to search for groups.
         if config.bind_dn or not config.user_dn:
             self._bind_service_account()
-            self._search(config.user_base, config.user_filter, "vmpool", limit=1)
-        if config.bind_dn:
-            self._search(config.group_base, config.group_filter, config.user_base, limit=1)
-
-    def _find_user(self, name: str) -> str | None:
-        """Return the user's DN, or None if a search does not find exactly one user.
-
-        If the template `user_dn` is configured, the DN is built from it without a search, so the
-        user may not exist. Otherwise the connection is bound to the service account for the search.
-        """
-        from ldap3.utils.dn import escape_rdn  # noqa: PLC0415
-
-        if self._config.user_dn:
-            return self._config.user_dn.replace("{}", escape_rdn(name))
-        self._bind_service_account()
-        users = self._search(self._config.user_base, self._config.user_filter, name, limit=2)
-        return users[0]["dn"] if len(users) == 1 and users[0]["dn"] else None
+            query = config.user_filter.replace("{}", escape("vmpool"))
+            self.search(config.user_base, query, limit=1)
+        if config.bind_dn and config.group_filter == AD_GROUP_FILTER:
+            self.search(config.group_base, "(sAMAccountName=vmpool)", limit=1)
+        elif config.bind_dn:
+            query = fill_filter(config.group_filter, lambda _: [config.user_base])
+            self.search(config.group_base, query, limit=1)
 
     def _bind_service_account(self) -> None:
         dn = self._config.bind_dn
@@ -256,28 +232,37 @@ class _Connection:
             raise DirectoryUnavailable(ldap.result["description"])
         return bool(ldap.result["result"] == _SUCCESS)
 
-    def _search(self, base: str, template: str, value: str, *, limit: int) -> list[Any]:
+    def search(self, base: str, query: str, *attributes: str, limit: int) -> list[Entry]:
         """Return up to `limit` entries below `base` that match a filter.
-
-        The filter is `template`, with each `{}` replaced by the escaped `value`. Only the attribute
-        `group_attribute` is fetched.
 
         Raises:
             DirectoryUnavailable: the server reports an error.
         """
-        # Every byte is escaped: ldap3's parser also finds operators such as >= inside a value.
-        escaped = "".join(f"\\{byte:02x}" for byte in value.encode())
         self._ldap.search(
-            base,
-            template.replace("{}", escaped),
-            attributes=[self._config.group_attribute],
-            size_limit=limit,
-            time_limit=SERVER_TIMEOUT_S,
+            base, query, attributes=[*attributes], size_limit=limit, time_limit=SERVER_TIMEOUT_S
         )
         if self._ldap.result["result"] not in {_SUCCESS, _SIZE_LIMIT_EXCEEDED}:
             why = self._ldap.result["description"]
             raise DirectoryUnavailable(f"the search below {base} failed: {why}")
-        return [entry for entry in self._ldap.response if entry["type"] == "searchResEntry"]
+        return self._entries()
+
+    def read(self, dn: str, *attributes: str) -> Entry:
+        """Return one entry, without the attributes that cannot be read."""
+        from ldap3.core.exceptions import LDAPInvalidDnError  # noqa: PLC0415
+
+        with suppress(LDAPInvalidDnError):  # `user_dn` may give a principal name.
+            self._ldap.search(dn, "(objectClass=*)", "BASE", attributes=[*attributes])
+            if self._ldap.result["result"] in _BUSY_OR_UNAVAILABLE:
+                raise DirectoryUnavailable(self._ldap.result["description"])
+            return next(iter(self._entries()), Entry(dn, {}))
+        return Entry(dn, {})
+
+    def _entries(self) -> list[Entry]:
+        return [
+            Entry(x["dn"], {name.lower(): y for name, y in x["raw_attributes"].items() if y})
+            for x in self._ldap.response or ()
+            if x["type"] == "searchResEntry"
+        ]
 
 
 def _tls_context(ca_certificate: str) -> ssl.SSLContext:

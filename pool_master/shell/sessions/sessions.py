@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
@@ -52,6 +53,7 @@ from pool_master.shell.sessions.accounts import (
 from pool_master.shell.sessions.audit_counts import AuditCounts
 from pool_master.shell.sessions.credentials import hash_password
 from pool_master.shell.sessions.directory import LdapDirectory
+from pool_master.shell.sessions.external_users import decide_first_login
 from pool_master.shell.sessions.machine_secret import is_machine, is_reserved_name
 from pool_master.shell.sessions.oidc import OidcProvider
 from pool_master.shell.sessions.rate_limits import ForwardedClients
@@ -340,8 +342,9 @@ class Sessions:
     ) -> Identity:
         """Authenticate a user, and record the success or the failure in the event log.
 
-        Also records the use of a recovery code, and replaces an outdated password hash. `machine`
-        is the client's verified proof of being root on a master's machine, if any.
+        Also records the use of a recovery code and the ID of an external user, and replaces an
+        outdated password hash. `machine` is the client's verified proof of being root on a master's
+        machine, if any.
         """
         try:
             identity = await self.accounts.authenticate(
@@ -369,6 +372,9 @@ class Sessions:
                 else sev.SubjectRecoveryCodeUsed(subject=identity.subject, remaining=remaining)
             )
             await writer.submit(Proposal(lambda _: [used], actor, self._new_id(), LOGIN_METHOD))
+        if (user := identity.external) and decide_first_login(writer.pool, user):
+            decide = partial(decide_first_login, user=user)
+            await writer.submit(Proposal(decide, actor, self._new_id(), LOGIN_METHOD))
         if identity.has_outdated_hash:
             return await self._rehash_password(
                 identity, password.removesuffix(identity.code), actor, writer

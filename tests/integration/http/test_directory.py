@@ -17,7 +17,7 @@ from pool_master.shell.process.sources import REAL_SOURCES
 from pool_master.shell.sessions import accounts as accounts_module
 from pool_master.shell.sessions import directory as directory_module
 from pool_master.shell.sessions.accounts import Accounts
-from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory, account_name
+from pool_master.shell.sessions.directory import DirectoryUnavailable, LdapDirectory
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import SessionAuthenticationFailed, XenApiError
 from shared.xenapi.refs import PoolRef, SubjectRef
@@ -56,9 +56,14 @@ def directory(
     )
 
 
+async def groups_of(directory: LdapDirectory, name: str, password: str) -> tuple[str, ...] | None:
+    user = await directory.authenticate(name, password)
+    return tuple(sorted(user.groups)) if user else None
+
+
 async def test_a_directory_knows_its_users_and_their_groups(directory: LdapDirectory) -> None:
-    assert await directory.verify_user("anna", "correct horse") == ("Operations",)
-    assert await directory.verify_user("bert", "battery staple") == ()
+    assert await groups_of(directory, "anna", "correct horse") == ("Operations",)
+    assert await groups_of(directory, "bert", "battery staple") == ()
     for name, password in (
         ("anna", "wrong"),
         ("anna", ""),
@@ -67,7 +72,7 @@ async def test_a_directory_knows_its_users_and_their_groups(directory: LdapDirec
         ("anna,dc=example,dc=org", "correct horse"),
         ("*", "correct horse"),
     ):
-        assert await directory.verify_user(name, password) is None
+        assert await groups_of(directory, name, password) is None
 
 
 async def test_members_of_a_group_have_its_role_whose_case_does_not_matter(
@@ -115,13 +120,36 @@ async def test_a_search_finds_only_the_named_user(settings: dict[str, str], url:
     # The first server is down.
     config = settings | {"url": f"ldaps://127.0.0.1:1 {settings['url'].split()[url]}"}
     directory = LdapDirectory(directory_config(request(config), "id"), settings["pass"])
-    assert await directory.verify_user("kim", "grüne Äpfel") == ("Operations",)
-    assert await directory.verify_user("bert", "battery staple") == ()
+    assert await groups_of(directory, "kim", "grüne Äpfel") == ("Operations",)
+    assert await groups_of(directory, "bert", "battery staple") == ()
     # This slapd, like Active Directory, reports success for a bind with an empty password.
     for password in ("", "\0", "\N{SOFT HYPHEN}", "wrong"):
-        assert await directory.verify_user("anna", password) is None
+        assert await groups_of(directory, "anna", password) is None
     for name in ("ann*", "anna)(uid=anna", "\\61nna", "a>=a", "anna\0", "{}", "a" * 10_000):
-        assert await directory.verify_user(name, "correct horse") is None
+        assert await groups_of(directory, name, "correct horse") is None
+
+
+def directory_with(config: dict[str, str]) -> LdapDirectory:
+    return LdapDirectory(directory_config(request(config), "id"), config["pass"])
+
+
+async def test_posix_groups_count_by_member_and_by_number(settings: dict[str, str]) -> None:
+    assert await groups_of(directory_with(settings), "PIA", "pia's password") == ("staff", "wheel")
+    own = directory_with(settings | {"group-filter": "(memberUid={})"})
+    assert await groups_of(own, "p.lund", "pia's password") == ("wheel",)
+
+
+async def test_freeipa_gives_nested_groups_but_no_roles(settings: dict[str, str]) -> None:
+    assert await groups_of(directory_with(settings), "ida", "ida's password") == ("admins", "team")
+
+
+async def test_a_person_has_one_name_and_never_that_of_another(settings: dict[str, str]) -> None:
+    directory = directory_with(settings | {"user-filter": "(|(uid={})(mail={}))"})
+    for name in ("pia", "P.Lund", " pia@example.org "):
+        user = await directory.authenticate(name, "pia's password")
+        assert user is not None
+        assert (user.name, user.aliases) == ("pia", ("p.lund", "pia@example.org"))
+        assert user.id
 
 
 async def test_the_directory_is_configured_once_for_all_masters(settings: dict[str, str]) -> None:
@@ -187,7 +215,7 @@ async def test_a_server_that_stalls_gets_no_password_and_is_disconnected(
         urls = (f"{scheme}://127.0.0.1:{server.sockets[0].getsockname()[1]}",)
         directory = LdapDirectory(DirectoryConfig(urls=urls, user_dn="uid={}", group_base=SUFFIX))
         with pytest.raises(DirectoryUnavailable):
-            await directory.verify_user("anna", "correct horse")
+            await groups_of(directory, "anna", "correct horse")
         await asyncio.wait_for(is_disconnected.wait(), 60)
     assert b"correct horse" not in received
 
@@ -196,6 +224,3 @@ def test_active_directory_needs_only_its_domain_and_an_account() -> None:
     config = directory_config(request({"user": "vmpool", "pass": "x"}, "corp.example"), "id")
     assert (config.urls, config.bind_dn) == (("ldaps://corp.example",), "vmpool@corp.example")
     assert config.user_base == config.group_base == "dc=corp,dc=example"
-    for name in ("anna", "CORP\\anna", "corp.example\\anna", "anna@Corp.Example"):
-        assert account_name(config, name) == "anna"
-    assert account_name(config, "anna@other.example") == "anna@other.example"

@@ -10,14 +10,22 @@ from pathlib import Path
 from tests.support.linux.image import run, unpack
 
 
-def unpacked_package(package: str, cache: Path) -> Path:
-    """Return a directory with the package and those of its dependencies that are not installed.
+def unpacked_package(package: str, cache: Path, *more: str) -> Path:
+    """Return a directory with the packages and those of their dependencies that are not installed.
 
     Raises:
         LinuxUnavailable: apt cannot provide the package.
     """
     plan = run(
-        ["apt-get", "install", "--simulate", "--reinstall", "--no-install-recommends", package]
+        [
+            "apt-get",
+            "install",
+            "--simulate",
+            "--reinstall",
+            "--no-install-recommends",
+            package,
+            *more,
+        ]
     )
     lines = re.findall(r"^Inst (.+)$", plan, flags=re.MULTILINE)
     # The lines include the versions, so an update of the machine's libraries gives a new directory.

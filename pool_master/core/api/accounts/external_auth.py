@@ -29,17 +29,22 @@ VALUE_CHARACTERS_MAX: Final = 1_000
 CERTIFICATE_CHARACTERS_MAX: Final = 20_000
 _URL: Final = re.compile(r"ldaps?://([\w.-]+|\[[0-9a-fA-F:.]+\])(?::(\d{1,5}))?/?", re.ASCII)
 _DOMAIN: Final = re.compile(r"[\w-]+(\.[\w-]+)*", re.ASCII)
+# The pool's settings contain these two, and a login recognizes them (directory_search.py).
+LDAP_GROUP_FILTER: Final = (
+    "(|(member={})(uniqueMember={})(&(objectClass=posixGroup)(|(memberUid={})(gidNumber={}))))"
+)
+# Security groups only, including nested ones (LDAP_MATCHING_RULE_IN_CHAIN).
+AD_GROUP_FILTER: Final = (
+    "(&(groupType:1.2.840.113556.1.4.803:=2147483648)(member:1.2.840.113556.1.4.1941:={}))"
+)
 _LDAP_DEFAULTS: Final = {
     "user-filter": "(uid={})",
-    "group-filter": "(|(member={})(uniqueMember={}))",
+    "group-filter": LDAP_GROUP_FILTER,
     "group-attribute": "cn",
 }
 _AD_DEFAULTS: Final = {
     "user-filter": "(&(objectCategory=person)(objectClass=user)(sAMAccountName={}))",
-    # Security groups only, including nested ones (LDAP_MATCHING_RULE_IN_CHAIN).
-    "group-filter": (
-        "(&(groupType:1.2.840.113556.1.4.803:=2147483648)(member:1.2.840.113556.1.4.1941:={}))"
-    ),
+    "group-filter": AD_GROUP_FILTER,
     # Unlike cn, it is unique in the domain: a group in another OU cannot take the name.
     "group-attribute": "sAMAccountName",
 }

@@ -21,6 +21,7 @@ from pool_master.shell.sessions.credentials import (
     new_token,
     verify_password,
 )
+from pool_master.shell.sessions.external_users import ExternalUser
 from pool_master.shell.sessions.rate_limits import (
     ADDRESS_LIMIT,
     ENTRIES_MAX,
@@ -112,8 +113,9 @@ class Staff:
 
     groups: dict[str, tuple[str, ...]]
 
-    async def verify_user(self, name: str, password: str) -> tuple[str, ...] | None:
-        return self.groups.get(name) if password == "right" else None
+    async def authenticate(self, name: str, password: str) -> ExternalUser | None:
+        is_right = password == "right" and name in self.groups
+        return ExternalUser(name=name, groups=self.groups[name]) if is_right else None
 
 
 async def role_in_directory(name: str, *subjects: Event, groups: tuple[str, ...] = ()) -> str:

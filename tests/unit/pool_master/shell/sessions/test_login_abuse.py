@@ -15,6 +15,7 @@ from pool_master.shell.sessions import accounts as accounts_module
 from pool_master.shell.sessions import rate_limits
 from pool_master.shell.sessions.accounts import Accounts
 from pool_master.shell.sessions.directory import LdapDirectory
+from pool_master.shell.sessions.external_users import ExternalUser
 from pool_master.shell.sessions.rate_limits import ADDRESS_LIMIT, RateLimit
 from shared.xenapi.errors import SessionAuthenticationFailed
 from tests.support.logins import LoginPool
@@ -37,10 +38,10 @@ class Directory:
 
     queries: int = 0
 
-    async def verify_user(self, _name: str, password: str) -> tuple[str, ...] | None:
+    async def authenticate(self, name: str, password: str) -> ExternalUser | None:
         self.queries += 1
         await asyncio.sleep(0)
-        return ("staff",) if password == "right" else None
+        return ExternalUser(name=name, groups=("staff",)) if password == "right" else None
 
 
 async def test_concurrent_guesses_do_not_reach_the_directory_above_the_limit() -> None:
@@ -54,7 +55,7 @@ async def test_concurrent_guesses_do_not_reach_the_directory_above_the_limit() -
 async def test_all_spellings_of_a_directory_user_share_one_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(LdapDirectory, "verify_user", Directory().verify_user)
+    monkeypatch.setattr(LdapDirectory, "authenticate", Directory().authenticate)
     config = DirectoryConfig(
         auth_type=DirectoryType.AD, service_name="corp.example", urls=(), group_base=""
     )

@@ -16,6 +16,7 @@ from pool_master.shell.http.credentials import HttpCredentials
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions import accounts, credentials
+from pool_master.shell.sessions.external_users import ExternalUser
 from pool_master.shell.transfers.access import TransferAccess
 from shared.protocol.codec import datetime_to_us
 from shared.xenapi.enums import Role
@@ -138,10 +139,10 @@ async def test_a_login_that_replaces_an_outdated_hash_does_not_undo_a_reset(
 
 
 async def test_a_forced_logout_covers_every_spelling_of_a_directory_user() -> None:
-    async def verify_user(_name: str, _password: str) -> tuple[str, ...]:
-        return ("staff",)
+    async def authenticate(name: str, _password: str) -> ExternalUser:
+        return ExternalUser(name=name, groups=("staff",))
 
-    directory = cast("Any", SimpleNamespace(verify_user=verify_user))
+    directory = cast("Any", SimpleNamespace(authenticate=authenticate))
     pool = await LoginPool(subject("staff"), directory=directory).start_leader()
     session = await pool.log_in("BERT ", PASSWORD)
     await pool.call("session.logout_subject_identifier", pool.root, "bert")
