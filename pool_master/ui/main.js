@@ -1,1 +1,1 @@
-import"./chunk-USD2JD3E.js";
+import"./chunk-Q7RYH56I.js";

@@ -22,7 +22,15 @@ from shared.xenapi.enums import (
     VmOperation,
     VmTrigger,
 )
-from shared.xenapi.refs import HostRef, NetworkRef, PbdRef, SrRef, SubjectRef, VdiRef, VifRef
+from shared.xenapi.refs import (
+    HostRef,
+    NetworkRef,
+    PbdRef,
+    SrRef,
+    SubjectRef,
+    VdiRef,
+    VifRef,
+)
 from tests.support.facts import HOST, OTHER_VM, task
 
 _VDI: Final = VdiRef("OpaqueRef:vdi")
@@ -184,4 +192,5 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         postinstall="debian",
     ),
     args.Relocation(vm_operation=VmOperation.MIGRATE_SEND, returns=_NEW, vtpm_target="sr"),
+    args.Uninstall(confirmed=("0123456789abcdef",), pbds=(PbdRef("OpaqueRef:pbd"),)),
 )

@@ -98,6 +98,19 @@ def assert_destroyable(
                 raise
 
 
+def wait_for_deletion(client: PoolClient, progress: Progress, vdi: str) -> None:
+    """Wait for the deletion that `VBD.uninstall` has started. Raises a ClientError if it fails."""
+    with ignore_deleted(vdi):
+        record = client.call("VDI.get_record", vdi)
+        for task in record["current_operations"]:
+            follow_task(client, progress, "VDI.destroy", task, label="Deleting the disk")
+        client.call("VDI.get_uuid", vdi)
+        raise OperationError(
+            f"the disk {record['name_label']} was detached, but its deletion has failed: run"
+            f" `vmpool vdi destroy {record['uuid']}`"
+        )
+
+
 def _uninstall(client: PoolClient, progress: Progress, vm: str, objects: DisksByVm) -> list[str]:
     """Call `VM.uninstall`, wait for the deletions, and describe each disk that remains."""
     label = f"Destroying {client.call('VM.get_name_label', vm)}"

@@ -113,9 +113,9 @@ def ownership(disks: Disks) -> State:
     }
 
 
-def add_disk(session: Session, vm: str, *, device: str, size_gib: int, sr: str) -> str:
+def add_disk(session: Session, vm: str, *, device: str, size_gib: int, sr: str, force: bool) -> str:
     """Create a disk for a VM, and return its VBD, which is not plugged yet."""
-    vdi = session.run("VM.add_disk", vm, sr, size_gib * GIB, "", device, False)
+    vdi = session.run("VM.add_disk", vm, sr, size_gib * GIB, "", device, False, force)
     return str(session.call("VDI.get_VBDs", vdi)[0])
 
 

@@ -102,8 +102,8 @@ def _create(session: Session, plan: State) -> None:
     plan |= {"id": session.call("VM.get_uuid", ref), "owned": is_owned}
     plan |= disks.ownership(disks.attached_disks(session, ref))
     if not name:
-        mark = {CHECKSUM_KEY.format(uuid=plan["id"]): plan["sha256"]}
-        session.call("VM.set_other_config", ref, session.call("VM.get_other_config", ref) | mark)
+        key = CHECKSUM_KEY.format(uuid=plan["id"])
+        session.call("VM.add_to_other_config", ref, key, plan["sha256"])
 
 
 def _import_file(session: Session, plan: State, sr: str) -> str:

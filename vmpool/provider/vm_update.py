@@ -124,17 +124,19 @@ class _Update:
     def change_nics(self) -> None:
         session, planned, vifs = self.session, self.plan["nics"], vifs_of(self.session, self.vm)
         for device in sorted((self.state["nics"].keys() - planned) & vifs.keys()):
-            self._unplug("VIF", vifs[device]["ref"], f"nic {device}")
-            session.run("VIF.destroy", vifs[device]["ref"])
+            self._run(f"nic {device}", _UNPLUG_REFUSALS, "VIF.uninstall", vifs[device]["ref"])
         for device, nic in changed(self.state["nics"], planned).items():
             network, mac = session.ref("network", nic["network"]), known(nic["mac"], "")
             if (vif := vifs.get(device)) is None:
                 record = {"VM": self.vm, "network": network, "device": device, "MAC": mac}
-                self._plug("VIF", session.run("VIF.create", record), f"nic {device}")
+                request = self.new_changes()
+                request.add("VIF.create", record)
+                session.apply(request)
+                self._plug("VIF", vifs_of(session, self.vm)[device]["ref"], f"nic {device}")
                 continue
-            call = ("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
-            if not self._run_or_stop(f"nic {device}", _UNPLUG_REFUSALS, *call):
-                session.run(*call)
+            request = self.new_changes()
+            request.add("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
+            self._run(f"nic {device}", _UNPLUG_REFUSALS, *request.call)
 
     def change_disks(self) -> None:
         """Add and grow disks, and delete others only if that has succeeded."""
@@ -144,7 +146,8 @@ class _Update:
             if device not in disks:
                 sr = next((x.vdi["SR"] for x in disks.values()), "") or default_sr(session)
                 sr = session.ref("SR", disk["sr"]) if known(disk["sr"]) else sr
-                vbd = add_disk(session, self.vm, device=device, size_gib=disk["size_gib"], sr=sr)
+                size, force = disk["size_gib"], self.new_changes().force
+                vbd = add_disk(session, self.vm, device=device, size_gib=size, sr=sr, force=force)
                 self.state["vbd_ids"] |= {device: session.call("VBD.get_uuid", vbd)}
                 self._plug("VBD", vbd, f"disk {device}")
             elif disk["size_gib"] > disks[device].size_gib:
@@ -180,7 +183,10 @@ class _Update:
 
     def _grow_disk(self, device: str, disk: Disk, size_gib: int) -> None:
         call = ("VDI.resize", disk.vbd["VDI"], size_gib * GIB)
-        if not self._run_or_stop(f"disk {device}", ("VDI_IN_USE",), *call):  # as for a raw disk
+        self._run(f"disk {device}", ("VDI_IN_USE",), *call)  # as for a raw disk
+
+    def _run(self, name: str, refusals: tuple[str, ...], *call: Any) -> None:
+        if not self._run_or_stop(name, refusals, *call):
             self.session.run(*call)
 
     def _run_or_stop(self, name: str, refusals: tuple[str, ...], *call: Any) -> bool:

@@ -18,7 +18,7 @@ _OTHER_METHODS: Final = frozenset(
     {
         *("VM.resize", "VM.cancel_pending_changes", "VIF.reconfigure", "pool.enable_ha"),
         *("VIF.create", "VIF.plug", "VBD.create", "VBD.plug", "VMSS.create", "subject.create"),
-        *("VM.replicate", "VM.replicate_to_pool"),
+        *("VM.replicate", "VM.replicate_to_pool", "VBD.insert", "VDI.pool_migrate"),
     }
 )
 # The shell keeps the password in a device_config out of the event log. A task's setters end it.

@@ -4,6 +4,7 @@ from typing import Final
 
 from pool_master.core.api import views
 from pool_master.core.api.accessors import back_reference, class_model
+from pool_master.core.devices import removal as device_removal
 from pool_master.core.devices import vbd as vbd_methods
 from pool_master.core.devices import vbd_hotplug as vbd_plugging
 from pool_master.core.migration import disk_migration
@@ -42,6 +43,7 @@ from pool_master.core.storage import (
     sr_introduction,
     sr_relocation,
     sr_rollback,
+    sr_uninstallation,
     usage,
     vdi_copies,
     vdi_introduction,
@@ -193,6 +195,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
             *calls_in(
                 sr_methods, sr_introduction, sr_relocation, sr_rollback, probes, sr_reach, usage
             ),
+            *calls_in(sr_uninstallation),
             *calls_in(restored_disks, of="SR"),
         ),
     ),
@@ -228,7 +231,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         "VBD",
         "A virtual block device",
         VBD_FIELDS,
-        calls_in(vbd_methods, vbd_plugging),
+        (*calls_in(vbd_methods, vbd_plugging), *calls_in(device_removal, of="VBD")),
         write_role=Role.VM_ADMIN,
         bytes_max=4 * 1024,
         count_max=VM_DEVICE_OBJECTS_MAX,

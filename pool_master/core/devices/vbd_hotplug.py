@@ -9,7 +9,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vbd_operations import vbd_operation_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_addresses import reserve_address
-from pool_master.core.rules.storage.disks import assert_available, can_access_sr
+from pool_master.core.rules.storage.disks import assert_available, can_access_sr, has_no_disk
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
@@ -57,12 +57,15 @@ def unplug_force(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
 
 
 @call(operation, operation=VbdOperation.INSERT, role=Role.VM_OPERATOR)
-def insert(pool: Pool, context: Context, vbd: Vbd, vdi: Vdi) -> list[ev.Event]:
-    """Insert new media into the device.
+def insert(
+    pool: Pool, context: Context, vbd: Vbd, vdi: Vdi, *, replace: bool = False
+) -> list[ev.Event]:
+    """Insert new media into the device. With `replace`, a vmpool extension, it need not be empty.
 
     XenAPI reference 5.4: if the drive is not attached to a running guest, only the record changes.
     """
-    vbd = _require_allowed(pool, vbd, VbdOperation.INSERT)
+    is_swap = replace and not has_no_disk(vbd)
+    vbd = _require_allowed(pool, vbd, VbdOperation.EJECT if is_swap else VbdOperation.INSERT)
     validate_disk(pool, vbd.config, vdi)
     if not vbd.currently_attached:
         return [sev.VbdInserted(vbd=vbd.ref, vdi=vdi.ref), ev.TaskSucceeded(task=context.task)]

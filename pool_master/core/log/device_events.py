@@ -11,7 +11,7 @@ class DeviceOperationAccepted(Event, frozen=True, kw_only=True):
     `device` is the reference of the device. `name` identifies it on the host: the MAC address of a
     VIF, or the device name of a VBD. `vdi` is the medium to insert. `replacement` has the settings
     with which a VIF is plugged again after this unplug. With `is_new`, a failed plug destroys the
-    device.
+    device. With `is_removal`, a successful unplug destroys it, and deletes `deleted_disk`.
     """
 
     task: TaskRef
@@ -27,3 +27,5 @@ class DeviceOperationAccepted(Event, frozen=True, kw_only=True):
     vdi: VdiRef = NULL_VDI
     replacement: NicSettings | None = None
     is_new: bool = False
+    is_removal: bool = False
+    deleted_disk: VdiRef = NULL_VDI

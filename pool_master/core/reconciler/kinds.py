@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from pool_master.core.devices.limits import handle_limits_result, limits_action
 from pool_master.core.devices.operations import undo_failed_plug
+from pool_master.core.devices.removal import complete_removal
 from pool_master.core.devices.running_disks import disk_action, handle_disk_result
 from pool_master.core.devices.vif import handle_vif_result, vif_action
 from pool_master.core.devices.vusb import handle_vusb_result, vusb_action
@@ -78,7 +79,10 @@ def _handle_device_result(
     context: Context,
 ) -> list[ev.Event]:
     handle = handle_vif_result if operation.object_class == "VIF" else handle_disk_result
-    return undo_failed_plug(operation, result, handle(pool, operation, result, context))
+    events = handle(pool, operation, result, context)
+    if operation.is_removal:
+        return complete_removal(pool, operation, context, events)
+    return undo_failed_plug(operation, result, events)
 
 
 def _is_committed(operation: Operation) -> bool:

@@ -451,6 +451,13 @@ class Relocation(Arguments, frozen=True):
     vtpm_target: str = ""
 
 
+class Uninstall(Arguments, frozen=True):
+    """Arguments for removing an SR: the IDs of the confirmed losses, and the attached PBDs."""
+
+    confirmed: tuple[str, ...]
+    pbds: tuple[PbdRef, ...]
+
+
 class Provision(Arguments, frozen=True):
     """Arguments for provisioning the disks that a template describes.
 
@@ -499,4 +506,5 @@ StorageArguments = (
     | Revert
     | Provision
     | Relocation
+    | Uninstall
 )

@@ -378,6 +378,7 @@ class StorageTask(StrEnum):
     IMPORT = "import"
     EXPORT = "export"
     RELOCATE = "relocate"
+    UNINSTALL = "uninstall"
 
 
 MERGES: Final = (StorageTask.MERGE, StorageTask.MERGE_AT_REST)

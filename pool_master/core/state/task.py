@@ -160,6 +160,7 @@ class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         vdi: the medium to insert.
         replacement: the settings with which a VIF is plugged again, in step 1, after its unplug.
         is_new: the same request has created the device, so a failed plug destroys it.
+        is_removal: a successful unplug destroys the device, and deletes `deleted_disk`.
     """
 
     task: TaskRef
@@ -175,6 +176,8 @@ class DeviceOperation(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     replacement: NicSettings | None = None
     step: int = 0
     is_new: bool = False
+    is_removal: bool = False
+    deleted_disk: VdiRef = NULL_VDI
 
     @property
     def command_id(self) -> str:

@@ -161,9 +161,19 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
         # The event cancels an automatic plug.
         return [] if self.plug_due == EPOCH else [sev.PbdDetached(pbd=self.ref)]
     guard_sr(pool, pool.srs[self.SR], StorageOperation.UNPLUG)
-    for vm in pool.residents_of(self.host):
-        if self.SR in srs_of_vm(pool, vm):
-            vdis = pool.linked_refs("SR.VDIs", self.SR)
+    assert_unused(pool, self)
+    events = [sev.PbdDetached(pbd=self.ref), *_heartbeat_alerts(pool, context, pool.srs[self.SR])]
+    if not pool.is_reachable(self.host):
+        return [*events, ev.TaskSucceeded(task=context.task)]
+    accepted = accept_storage(context, StorageTask.DETACH, host=self.host, sr=self.SR)
+    return [*events, accepted]
+
+
+def assert_unused(pool: Pool, pbd: Pbd) -> None:
+    """Raise an error if a VM on the PBD's host has a disk or TPM state in its SR."""
+    for vm in pool.residents_of(pbd.host):
+        if pbd.SR in srs_of_vm(pool, vm):
+            vdis = pool.linked_refs("SR.VDIs", pbd.SR)
             memory = held_vdis_of(pool, pool.vms[vm])
             used = next(
                 x
@@ -171,16 +181,11 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
                 if x in memory or any(_is_vbd_of_vm(pool, y, vm) for y in _vbd_refs(pool, x))
             )
             raise VdiInUse(used, "unplug")
-        if vtpm_sr_of(pool, pool.vms[vm]) == pool.srs[self.SR].uuid:
+        if vtpm_sr_of(pool, pool.vms[vm]) == pool.srs[pbd.SR].uuid:
             raise OperationNotAllowed(
                 f"the SR holds the TPM state of {pool.vms[vm].config.name_label}, which runs on "
                 "this host; stop or migrate that VM first"
             )
-    events = [sev.PbdDetached(pbd=self.ref), *_heartbeat_alerts(pool, context, pool.srs[self.SR])]
-    if not pool.is_reachable(self.host):
-        return [*events, ev.TaskSucceeded(task=context.task)]
-    accepted = accept_storage(context, StorageTask.DETACH, host=self.host, sr=self.SR)
-    return [*events, accepted]
 
 
 def _heartbeat_alerts(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:

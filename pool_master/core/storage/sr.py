@@ -164,9 +164,7 @@ def forget(pool: Pool, sr: Sr, confirmed: Confirmed = None) -> list[ev.Event]:
     """
     guard_sr(pool, sr, StorageOperation.FORGET)
     if confirmed is not None:
-        assert_confirmed(
-            preview_forget(pool, sr), confirmed, f"{sr_name(pool, sr)} was not forgotten"
-        )
+        assert_losses_confirmed(pool, sr, confirmed)
     if len(pool.linked_refs("SR.VDIs", sr.ref)) > FORGOTTEN_IMAGES_MAX:
         raise SrHasManyImages(sr.ref)
     return [sev.SrForgotten(sr=sr.ref)]
@@ -181,6 +179,11 @@ def preview_forget(pool: Pool, sr: Sr, confirmed: tuple[str, ...] = ()) -> tuple
     loss. Entries whose IDs are in `confirmed` are omitted. XenAPI reference 5.2.
     """
     return unconfirmed((describe_content(pool, x) for x in contents_of(pool, [sr.ref])), confirmed)
+
+
+def assert_losses_confirmed(pool: Pool, sr: Sr, confirmed: tuple[str, ...]) -> None:
+    """Raise OperationNotAllowed if forgetting the SR would lose more than the confirmed objects."""
+    assert_confirmed(preview_forget(pool, sr), confirmed, f"{sr_name(pool, sr)} was not forgotten")
 
 
 def forget_some_images(pool: Pool, ref: SrRef) -> list[ev.Event]:

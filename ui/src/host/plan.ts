@@ -146,7 +146,6 @@ async function fetchLocalDisks(
     disks.copies = (await call("host.preview_evacuation", ref, moveDisks)) as Copy[];
   } catch (error) {
     if (!(error instanceof ApiError)) throw error;
-    if (error.code === "MESSAGE_METHOD_UNKNOWN" && kind !== "removal") return NO_LOCAL_DISKS;
     disks.obstacle = errorMessageForCode(error.code, error.parameters);
   }
   // Without copies, the user has seen no amount, so none may start.

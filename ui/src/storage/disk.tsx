@@ -1,10 +1,11 @@
 // Disk actions shared by all views: resize, move to other storage, and delete.
 
 import { computed } from "@preact/signals";
+import { changesOf } from "../api/changes";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Vdi } from "../api/records";
 import { permissionError } from "../api/role";
-import { runAndReport, runTask } from "../api/tasks";
+import { reportFailure, runAndReport, runTask } from "../api/tasks";
 import { showDialog } from "../dialog";
 import { ActionList, Select } from "../form";
 import { formatBytes, nameOf } from "../model/view";
@@ -68,7 +69,10 @@ async function chooseDestination(vdi: Vdi): Promise<void> {
 }
 
 const move = (vdi: Vdi, name: string, sr: Ref) =>
-  runAndReport(`Move ${name} to ${nameOf(sr)}`, "VDI.pool_migrate", vdi.ref, sr, {});
+  reportFailure(
+    `Move ${name} to ${nameOf(sr)}`,
+    changesOf((changes) => changes.add("VDI.pool_migrate", vdi.ref, sr, {})).apply(),
+  );
 
 export function DiskActions({ vdi }: { vdi: Vdi }) {
   const name = vdi.name_label || "disk";

@@ -184,8 +184,7 @@ async function forget(sr: Sr): Promise<void> {
     }))
   )
     return;
-  for (const pbd of pbdsOf(sr.ref)) await runTask("PBD.unplug", pbd.ref);
-  await runTask("SR.forget", sr.ref, idsOf(losses));
+  await runTask("SR.uninstall", sr.ref, idsOf(losses));
   // Close the panel, unless the user has opened another one meanwhile.
   if (route.peek().sr === sr.uuid) navigate({});
 }

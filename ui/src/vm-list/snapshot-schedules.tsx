@@ -6,7 +6,6 @@ import type { ComponentChildren } from "preact";
 import { pastRecords, records } from "../api/live";
 import { byName, type Vmss } from "../api/records";
 import { reportFailure, runAndReport, runTask } from "../api/tasks";
-import { call, NULL_REF } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import { FormDialog } from "../form-dialog";
@@ -107,9 +106,7 @@ function Actions({ vmss }: { vmss: Vmss }) {
       }))
     )
       return;
-    for (const vm of await call("VMSS.get_VMs", vmss.ref))
-      await call("VM.set_snapshot_schedule", vm, NULL_REF);
-    await runTask("VMSS.destroy", vmss.ref);
+    await runTask("VMSS.destroy", vmss.ref, true);
   }
 
   return (

@@ -6,7 +6,7 @@ import { pastRecords, records } from "../api/live";
 import type { Vbd, Vif, Vm } from "../api/records";
 import { isPermitted } from "../api/role";
 import { reportFailure, runTask } from "../api/tasks";
-import { call } from "../api/xenapi";
+import { call, NULL_REF } from "../api/xenapi";
 import { RequirePermission } from "../require-permission";
 import { showDialog } from "../dialog";
 import {
@@ -205,10 +205,7 @@ function Disk({ vbd }: { vbd: Vbd }) {
       isDestructive: true,
       choice: { label: "Also delete the disk and all its data", value: false },
     });
-    if (!input) return;
-    if (vbd.currently_attached) await runTask("VBD.unplug", vbd.ref);
-    await runTask("VBD.destroy", vbd.ref);
-    if (input.choice) await runTask("VDI.destroy", vbd.VDI);
+    if (input) await runTask("VBD.uninstall", vbd.ref, input.choice ? vbd.VDI : NULL_REF);
   }
 
   return (
@@ -330,8 +327,7 @@ function Interface({ vm, vif }: { vm: Vm; vif: Vif }) {
       }))
     )
       return;
-    if (vif.currently_attached) await runTask("VIF.unplug", vif.ref);
-    await runTask("VIF.destroy", vif.ref);
+    await runTask("VIF.uninstall", vif.ref);
   }
 
   return (

@@ -1,5 +1,6 @@
 // A VM's CD drive. It is shown on the Devices tab and below the console, where installers ask for the next medium.
 
+import { changesOf } from "../api/changes";
 import { pastRecords } from "../api/live";
 import type { Vbd } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
@@ -9,10 +10,10 @@ import { openOnKey } from "../open-on-key";
 import { isos } from "./create";
 
 export function Drive({ vbd }: { vbd: Vbd }) {
-  async function insert(iso: string) {
-    if (!vbd.empty) await runTask("VBD.eject", vbd.ref);
-    if (iso) await runTask("VBD.insert", vbd.ref, iso);
-  }
+  const insert = (iso: string) =>
+    iso
+      ? changesOf((changes) => changes.add("VBD.insert", vbd.ref, iso, true)).apply()
+      : runTask("VBD.eject", vbd.ref);
 
   return (
     <li>

@@ -289,9 +289,7 @@ def destroy(context: typer.Context, schedule: ScheduleName, *, as_json: JsonFlag
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VMSS", schedule)
-        vms = client.call("VMSS.get_VMs", ref)
-        _assign(client, {vm: client.call("VM.get_name_label", vm) for vm in vms}, NULL)
-        client.call("VMSS.destroy", ref)
+        client.call("VMSS.destroy", ref, True)
     terminal.print_json({"ref": ref, "destroyed": True})
     terminal.print_text(f"Deleted schedule {schedule}. Its snapshots were not deleted.")
 

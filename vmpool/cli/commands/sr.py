@@ -235,9 +235,8 @@ def forget(
             _refuse_to_forget(client, ref, f"{sr} has {count} disks")
         if losses := fetch_losses(client, "SR.forget", ref):
             confirm(list_losses(losses), is_confirmed=yes or is_library)
-        for pbd in record["PBDs"]:
-            run_command_task(client, terminal, "PBD.unplug", pbd, label=f"Disconnecting {sr}")
-        client.call("SR.forget", ref, ids_of(losses))
+        call = ("SR.uninstall", ref, ids_of(losses))
+        run_command_task(client, terminal, *call, label=f"Disconnecting {sr}")
     terminal.print_json({"ref": ref})
     terminal.print_text(f"Removed {sr} from the pool.")
 

@@ -8,10 +8,11 @@ from rich.text import Text
 
 from shared.storage.disk_images import EXPORT_FORMATS, IMPORT_FORMATS, RAW
 from vmpool.cli.disks.contents import export_disk, fill_disk, import_disk, open_disk_file
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import describe_owners, find
-from vmpool.client.options import JsonFlag, YesFlag, pool_session
+from vmpool.client.options import ForceChangeFlag, JsonFlag, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, format_uuid, table
 from vmpool.client.output.sizes import format_size, parse_capacity
 from vmpool.client.output.tasks import run_command_task
@@ -82,15 +83,17 @@ def migrate_vdi(
     vdi: VdiName,
     *,
     sr: Annotated[str, typer.Option("--sr", metavar="SR", help="Destination SR.")],
+    force: ForceChangeFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
     """Move a disk to another SR, even while it is in use, and print its new UUID."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VDI", vdi)
-        call: tuple[Any, ...] = ("VDI.pool_migrate", ref, find(client, "SR", sr), {})
+        changes = Changes(force)
+        changes.add("VDI.pool_migrate", ref, find(client, "SR", sr), {})
         name = client.call("VDI.get_name_label", ref)
-        result = run_command_task(client, terminal, *call, label=f"Moving {name or vdi}")
+        result = run_command_task(client, terminal, *changes.call, label=f"Moving {name or vdi}")
         assert result is not None, "the task was awaited"
         uuid = client.call("VDI.get_uuid", result.value)
     terminal.print_json({"ref": result.value, "uuid": uuid})

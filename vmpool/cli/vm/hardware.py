@@ -11,6 +11,7 @@ from shared.xenapi.virtual_hardware import (
     HARDWARE_VERSION,
     hardware_version,
 )
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm
 from vmpool.client.errors import OperationError
 from vmpool.client.lookup import find
@@ -47,8 +48,10 @@ def upgrade_hardware(
             _assert_upgradable(record)
             typer.echo(_describe_upgrade(record, latest, changes), err=True)
             confirm(_WARNING, is_confirmed=yes)
-            upgrade = {HARDWARE_VERSION: str(latest)}
-            client.call("VM.set_platform", ref, client.call("VM.get_platform", ref) | upgrade)
+            request, path = Changes(), f"platform:{HARDWARE_VERSION}"
+            request.expect("VM", ref, path, record["platform"].get(HARDWARE_VERSION))
+            request.set_key("VM", ref, path, str(latest))
+            request.apply(client)
     terminal.print_json(
         {"uuid": record["uuid"], "hardware_version": str(latest), "changes": changes}
     )

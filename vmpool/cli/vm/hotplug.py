@@ -32,7 +32,7 @@ from vmpool.client.output.render import Terminal
 from vmpool.client.output.sizes import format_size, parse_capacity, parse_size
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
-from vmpool.client.uninstallation import uninstalled_objects
+from vmpool.client.uninstallation import uninstalled_objects, wait_for_deletion
 
 Record = dict[str, Any]
 # The device classes, each with its name in messages and the command that removes such a device.
@@ -160,9 +160,9 @@ def _remove_disk(
             confirm(f"This will destroy {name} and all its data.", is_confirmed=yes)
         elif vbd["bootable"] and vbd["currently_attached"]:
             confirm(f"{name} is a boot disk, and {owner} is running.", is_confirmed=yes)
-        _remove_device(client, terminal, record, "VBD", vbd)
+        _remove_device(client, terminal, record, "VBD", vbd["ref"], vbd["VDI"] if destroy else NULL)
         if destroy:
-            run_command_task(client, terminal, "VDI.destroy", vbd["VDI"], label=f"Deleting {name}")
+            wait_for_deletion(client, terminal, vbd["VDI"])
     terminal.print_json({"ref": vbd["VDI"], "uuid": vdi["uuid"], "destroyed": destroy})
     kept = f". Its data is kept: `vmpool vm add-disk VM --vdi {vdi['uuid']}` attaches it again."
     terminal.print_text(f"{name} was detached from {owner}{' and destroyed.' if destroy else kept}")
@@ -237,7 +237,7 @@ def remove_nic(
     with pool_session(context) as client:
         record = _changeable_vm(client, vm)
         vif = _select_nic(client, record, nic)
-        _remove_device(client, terminal, record, "VIF", vif)
+        _remove_device(client, terminal, record, "VIF", vif["ref"])
     terminal.print_json({key: vif[key] for key in ("ref", "uuid", "device", "MAC")})
     terminal.print_text(
         f"NIC {vif['device']} ({vif['MAC']}) was removed from {record['name_label']}."
@@ -479,22 +479,20 @@ def _run_addition(
 
 
 def _remove_device(
-    client: PoolClient, terminal: Terminal, vm: Record, kind: str, device: Record
+    client: PoolClient, terminal: Terminal, vm: Record, kind: str, *parameters: str
 ) -> None:
-    """Unplug a VBD or VIF if the guest has it, and destroy it. A VBD's disk remains."""
+    """Call VBD.uninstall or VIF.uninstall."""
     noun, name = DEVICE_KINDS[kind][0], vm["name_label"]
-    if device["currently_attached"]:
-        label = f"Removing a {noun} from {name}"
-        try:
-            run_command_task(client, terminal, f"{kind}.unplug", device["ref"], label=label)
-        except ApiError as error:
-            if error.code != "DEVICE_DETACH_TIMEOUT":
-                raise
-            raise OperationError(
-                f"{error.code}: the guest of {name} has not released the {noun}. Repeat the command "
-                "when the guest has booted and no longer uses it, or after `vmpool vm stop`."
-            ) from error
-    client.call(f"{kind}.destroy", device["ref"])
+    label = f"Removing a {noun} from {name}"
+    try:
+        run_command_task(client, terminal, f"{kind}.uninstall", *parameters, label=label)
+    except ApiError as error:
+        if error.code != "DEVICE_DETACH_TIMEOUT":
+            raise
+        raise OperationError(
+            f"{error.code}: the guest of {name} has not released the {noun}. Repeat the command "
+            "when the guest has booted and no longer uses it, or after `vmpool vm stop`."
+        ) from error
 
 
 def _select_disk(client: PoolClient, vm: Record, text: str, kind: str = "Disk") -> Record:

@@ -5,9 +5,9 @@ handlers.
 """
 
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
-from pool_master.core.schema.default_records import PLAIN_VBD, disk_record
+from pool_master.core.schema.default_records import PLAIN_VBD
 from shared.storage.drivers.directory import ISO_SUFFIX
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.methods import run_method, run_with_progress
@@ -24,9 +24,10 @@ from vmpool.cli.xe.values import ValueFormatter, format_minimal, parse_xe_size
 from vmpool.cli.xe.vms import Command, default_sr
 from vmpool.cli.xe.xe_classes import XE_CLASSES
 from vmpool.client.devices import deferred_if_bus_full
-from vmpool.client.errors import OperationError, undo_on_error
+from vmpool.client.errors import OperationError
 from vmpool.client.output.render import Terminal, print_raw
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.uninstallation import wait_for_deletion
 
 ISO: Final = "iso"
 VM: Final = XE_CLASSES["vm"]
@@ -134,28 +135,11 @@ def _add_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> N
     sr = find_object(client, XE_CLASSES["sr"], rest) if has_sr else default_sr(client)
 
     def add(vm: str) -> None:
-        record = disk_record("Created by xe", sr, size_bytes, name_description="Created by xe")
-        vdi, _ = run_with_progress(client, terminal, "VDI.create", record)
-        with undo_on_error(run_with_progress, client, terminal, "VDI.destroy", vdi):
-            _attach(client, terminal, vm, {"VDI": vdi, "userdevice": device})
+        with deferred_if_bus_full(terminal):
+            disk = (sr, size_bytes, "Created by xe", device)
+            run_with_progress(client, terminal, "VM.add_disk", vm, *disk, True, True)
 
     for_each(client, VM, refs, add)
-
-
-def _attach(client: PoolClient, terminal: Terminal, vm: str, device: dict[str, Any]) -> None:
-    """Create a VBD with the fields in `device`, and hot-plug it if the VM is running.
-
-    If the hot-plug fails, the VBD is destroyed again. A CD drive cannot be hot-plugged, nor can a
-    disk without a free slot. A note says that it appears at the next start.
-    """
-    record = {**PLAIN_VBD, "VM": vm, **device}
-    vbd = client.call("VBD.create", record)
-    if client.call("VM.get_power_state", vm) == "Running":
-        if record["type"] == "CD":
-            terminal.print_note("the new drive becomes available when the VM is next started")
-            return
-        with undo_on_error(client.call, "VBD.destroy", vbd), deferred_if_bus_full(terminal):
-            run_with_progress(client, terminal, "VBD.plug", vbd)
 
 
 def _remove_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
@@ -168,8 +152,9 @@ def _remove_disk(client: PoolClient, terminal: Terminal, arguments: Arguments) -
         found = [ref for ref, vbd in disks.items() if vbd["userdevice"] == device]
         if not found:
             raise OperationError(f"there is no disk at device {device}")
-        client.call("VBD.destroy", found[0])
-        run_with_progress(client, terminal, "VDI.destroy", disks[found[0]]["VDI"])
+        vdi = disks[found[0]]["VDI"]
+        client.call("VBD.uninstall", found[0], vdi, False)
+        wait_for_deletion(client, terminal, vdi)
 
     for_each(client, VM, refs, remove)
 
@@ -215,7 +200,13 @@ def _add_cd(client: PoolClient, terminal: Terminal, arguments: Arguments) -> Non
     refs, rest = select_vms(client, arguments, "cd-name", "device")
     drive = {"VDI": _find_cd(client, rest), "userdevice": rest.require("device")}
     drive |= {"type": "CD", "mode": "RO"}
-    for_each(client, VM, refs, lambda vm: _attach(client, terminal, vm, drive))
+
+    def add(vm: str) -> None:
+        client.call("VBD.create", {**PLAIN_VBD, "VM": vm, **drive})
+        if client.call("VM.get_power_state", vm) == "Running":
+            terminal.print_note("the new drive becomes available when the VM is next started")
+
+    for_each(client, VM, refs, add)
 
 
 def _find_drive(client: PoolClient, vm: str, *, is_empty: bool) -> str:

@@ -8,13 +8,17 @@ import re
 from collections.abc import Callable
 from typing import Any, Final
 
+from pool_master.core.api.accessors import AccessorRequest
+from pool_master.core.api.change_sets import is_combinable
+from pool_master.core.api.classes import method_table
 from pool_master.core.api.ignored_settings import describe_ignored
-from pool_master.core.schema.datamodel import STRING, Field, Kind
+from pool_master.core.schema.datamodel import STRING, Field, Kind, MethodKind
 from shared.process.control_characters import sanitize_line
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.object_params import Param, params_of
 from vmpool.cli.xe.values import ValueFormatter, format_minimal, parse, to_json_value
 from vmpool.cli.xe.xe_classes import XeClass
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm_edit
 from vmpool.client.errors import OperationError, UsageError
 from vmpool.client.lookup import find
@@ -211,11 +215,14 @@ def _param_set(
 ) -> None:
     """<class>-param-set uuid=… name=value… map:key=value…: set parameters.
 
-    All arguments are parsed and confirmed before the first value is set.
+    All arguments are parsed and confirmed first, and then set together.
     """
     ref = find_object(client, xe_class, arguments)
-    calls: list[tuple[str, Any]] = []
+    calls: list[tuple[Any, ...]] = []
     given: list[tuple[Field, Any]] = []
+    changes = Changes(
+        force=True
+    )  # As in XenAPI, a script may pass through states that cannot start.
     for key, text in arguments.without("uuid", f"{xe_class.name}-uuid").values.items():
         field = _writable_field(xe_class.param(key))
         value = parse(client, text, field.type, key)
@@ -225,18 +232,41 @@ def _param_set(
         field = _writable_field(xe_class.param(key))
         if field.type.kind is not Kind.MAP:
             raise UsageError(f"{key} is not a map")
-        current = client.call(f"{xe_class.model.name}.get_{field.name}", ref)
-        calls.append((f"set_{field.name}", {**current, **members}))
+        _, adder = method_table().get(f"{xe_class.model.name}.add_to_{field.name}", (None, None))
+        if adder and adder.request is AccessorRequest and is_combinable(xe_class.model.name, adder):
+            calls += ((adder.name, *member) for member in members.items())
+        else:
+            current = client.call(f"{xe_class.model.name}.get_{field.name}", ref)
+            changes.expect(xe_class.model.name, ref, field.name, current)
+            calls.append((f"set_{field.name}", {**current, **members}))
         given.append((field, members))
     if not calls:
         raise UsageError("param-set requires at least one name=value")
-    for setter, value in calls:
+    for setter, *values in calls:
         method = f"{xe_class.model.name}.{setter}"
-        confirm_edit(client, method, ref, value, is_confirmed=arguments.is_yes)
-    for setter, value in calls:
-        client.call(f"{xe_class.model.name}.{setter}", ref, value)
+        confirm_edit(client, method, ref, *values, is_confirmed=arguments.is_yes)
+    if len(calls) == 1 and not arguments.members:
+        client.call(f"{xe_class.model.name}.{calls[0][0]}", ref, calls[0][1])
+    else:
+        _send_together(client, xe_class, ref, calls, changes)
     for field, value in given:
         _warn_if_ignored(terminal, xe_class, field, value)
+
+
+def _send_together(
+    client: PoolClient, xe_class: XeClass, ref: str, calls: list[tuple[Any, ...]], changes: Changes
+) -> None:
+    """Call setters in order, in as few requests as possible. One that can need a host ends a request."""
+    for setter, *values in calls:
+        model, method = method_table()[name := f"{xe_class.model.name}.{setter}"]
+        if is_together := is_combinable(model.name, method):
+            changes.add(name, ref, *values)
+        if changes and not (is_together and method.kind is MethodKind.COMMAND):
+            changes.apply(client)
+            changes = Changes(force=True)
+        if not is_together:
+            client.call(name, ref, *values)
+    changes.apply(client)
 
 
 def _warn_if_ignored(terminal: Terminal, xe_class: XeClass, field: Field, value: Any) -> None:

@@ -21,6 +21,7 @@ from pool_master.core.api.guards.managed_copies import guard_managed_copies
 from pool_master.core.api.guards.outdated_hosts import assert_no_work_for_outdated_hosts
 from pool_master.core.api.guards.protected_limits import assert_limits_intact, assert_limits_outlast
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.devices.removal import expected_removal
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import DeviceOperationAccepted, Event
 from pool_master.core.rules.access.managed_copies import MANAGED_COPY_ROLE
@@ -77,9 +78,11 @@ def decide_authorized(
     draft = Draft(pool, context)
     draft.add(*api_method.decide(pool, request, context))
     events = draft.events
-    for event in events:  # These settings change only when the guest has released its NIC.
+    for event in events:  # These changes follow only when the guest has released the device.
         if isinstance(event, DeviceOperationAccepted) and event.replacement:
             draft.add(*nic_settings_events(VifRef(event.device), event.replacement))
+        elif isinstance(event, DeviceOperationAccepted) and event.is_removal:
+            draft.add(expected_removal(event))
     assert_no_work_for_outdated_hosts(pool, draft.pool)
     source = pool.vms.get(VmRef(values[0])) if values and isinstance(values[0], str) else None
     touched = dict.fromkeys(chain.from_iterable(draft.touched))

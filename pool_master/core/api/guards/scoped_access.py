@@ -30,7 +30,7 @@ from pool_master.core.state.with_changes import with_changes
 from shared.settings.definitions import DISK_SCOPE
 from shared.xenapi.enums import Role, VmOperation
 from shared.xenapi.errors import HandleInvalid, PermissionDenied, UuidInvalid
-from shared.xenapi.refs import NULL_VM, REF_PREFIX
+from shared.xenapi.refs import NULL_VM, REF_PREFIX, VbdRef
 from shared.xenapi.vm_keys import IN_GROUP
 
 # These are permitted in addition to the getters and listings of all classes, and the setters of
@@ -66,9 +66,10 @@ _SCOPED_METHODS: Final = {
     "VDI": """create destroy resize resize_online update clone snapshot copy pool_migrate set_name_label
         set_name_description set_read_only set_sharable set_on_boot enable_cbt disable_cbt
         list_changed_blocks data_destroy""",
-    "VBD": "create destroy set_mode set_type set_userdevice set_bootable plug unplug unplug_force insert eject",
+    "VBD": """create destroy set_mode set_type set_userdevice set_bootable plug unplug unplug_force insert eject
+        uninstall""",
     "VIF": """create destroy move plug unplug unplug_force configure_ipv4 configure_ipv6 set_disconnected
-        set_MAC reconfigure""",
+        set_MAC reconfigure uninstall""",
     "VTPM": "create destroy get_contents set_contents",
 }
 _WRITABLE_CLASSES: Final = ("VM", "VDI", "VBD", "VIF", "task")
@@ -92,6 +93,7 @@ _READ_ONLY_USES: Final = {
     "VBD.insert": Vdi,
     "VBD.create": Vdi,
 }
+_DETACHING_METHODS: Final = ("VBD.destroy", "VBD.uninstall", "VM.accept_disk_loss")
 _DISK_CREATING_METHODS: Final = ("VDI.create", "VDI.clone", "VDI.snapshot", "VDI.copy")
 
 
@@ -271,9 +273,11 @@ def assign_to_scope(
             case NetworkCreated():
                 text = f"creating the network {event.config.name_label} requires a role for the"
                 raise PermissionDenied(method, f"{text} whole pool: choose an existing network")
-            case sev.VbdDestroyed() if method in {"VBD.destroy", "VM.accept_disk_loss"}:
+            case sev.VbdDestroyed(vbd=ref) | ev.DeviceOperationAccepted(device=ref) if (
+                method in _DETACHING_METHODS
+            ):
                 amended.append(event)
-                detached.append(rights.pool.vbds[event.vbd])
+                detached.append(rights.pool.vbds[VbdRef(ref)])
             case ev.VmDestroyed():
                 amended.append(event)
                 detached += vbds_of_vm(rights.pool, event.vm)

@@ -11,6 +11,7 @@ from typing import Final
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.ha.planner import RESTART
+from pool_master.core.ha.settled_pool import expected_device_changes
 from pool_master.core.log.context import Context
 from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, describe_obstacle
 from pool_master.core.rules.capacity.placement import (
@@ -35,8 +36,12 @@ _NO_FAILOVER: Final = (
 
 
 def assert_still_startable(before: Pool, draft: Draft) -> None:
-    """Raise VmWouldNotStart if the draft's events take the last host from a VM."""
-    after, context = draft.pool, draft.context
+    """Raise VmWouldNotStart if the draft's events, or their operation, take the last host from a VM."""
+    context, events = draft.context, draft.events
+    if expected := expected_device_changes(draft.pool, [context.task]):
+        draft = Draft(before, context)
+        draft.add(*events, *expected)
+    after = draft.pool
     for ref in dict.fromkeys(vm.ref for vm in _affected_vms(before, draft) if is_guest(vm)):
         reason = _obstacle(after, after.vms[ref], context)
         if reason and ref in before.vms and not _obstacle(before, before.vms[ref], context):

@@ -33,7 +33,7 @@ from shared.xenapi.errors import (
     ValueNotSupported,
     VmssHasVm,
 )
-from shared.xenapi.refs import NULL_VMSS, TaskRef, VmssRef, derive, derive_ref, is_null
+from shared.xenapi.refs import NULL_VMSS, TaskRef, VmRef, VmssRef, derive, derive_ref, is_null
 
 # The keys of `schedule` that each frequency uses, with their defaults.
 SCHEDULE_DEFAULTS: Final = {
@@ -81,15 +81,17 @@ def create(
 
 
 @call(command, role=Role.POOL_OPERATOR)
-def destroy(pool: Pool, self: Vmss) -> list[ev.Event]:
+def destroy(pool: Pool, self: Vmss, *, release_VMs: bool = False) -> list[ev.Event]:
     """Destroy the specified VMSS instance and its alerts, but keep its snapshots.
 
-    The schedule must have no VMs.
+    The schedule must have no VMs, unless `release_VMs`, a vmpool extension, is set.
     """
-    if pool.linked_refs(VMSS_VMS_LINK, self.ref):
+    vms = [pool.vms[VmRef(ref)] for ref in pool.linked_refs(VMSS_VMS_LINK, self.ref)]
+    if vms and not release_VMs:
         raise VmssHasVm()
     alerts = tuple(ALERTS_BY_OBJECT.refs(pool, self.uuid))
     return [
+        *(event for vm in vms for event in set_snapshot_schedule(pool, vm, NULL_VMSS)),
         *([AlertsDismissed(messages=alerts)] if alerts else []),
         cev.VmssDestroyed(vmss=self.ref),
     ]

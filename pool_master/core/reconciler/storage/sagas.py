@@ -15,6 +15,7 @@ from pool_master.core.storage.operations import StorageSaga
 from pool_master.core.storage.pbd import ATTACH, DETACH
 from pool_master.core.storage.sr import DESTROY_SR, SCAN
 from pool_master.core.storage.sr_relocation import RELOCATE
+from pool_master.core.storage.sr_uninstallation import UNINSTALL
 from pool_master.core.storage.transfers import EXPORT, IMPORT
 from pool_master.core.storage.vdi import RESIZE
 from pool_master.core.storage.vdi_introduction import INTRODUCE
@@ -27,6 +28,7 @@ STORAGE_SAGAS: Final[Mapping[StorageTask, StorageSaga]] = {
     StorageTask.ATTACH: ATTACH,
     StorageTask.DETACH: DETACH,
     StorageTask.FORGET: DESTROY_SR,
+    StorageTask.UNINSTALL: UNINSTALL,
     StorageTask.SCAN: SCAN,
     StorageTask.RELOCATE: RELOCATE,
     StorageTask.CREATE: CREATE_DISKS,

@@ -272,7 +272,7 @@ def sr_operation_error(pool: Pool, sr: Sr, operation: StorageOperation) -> XenAp
         has_vtpms = any(vtpm.sr_uuid == sr.uuid for vtpm in pool.vtpms.values())
         return SrNotEmpty() if disks or has_vtpms else None
     is_inaccessible = operation in _PLUGGED and not hosts_with_access(pool, [sr.ref])
-    needed = _sr_forget_error(pool, sr) if operation is _Sr.FORGET else None
+    needed = sr_forget_error(pool, sr) if operation is _Sr.FORGET else None
     return SrHasNoPbds(sr.ref) if is_inaccessible else needed
 
 
@@ -286,7 +286,8 @@ def _unsupported_error(sr: Sr, operation: StorageOperation) -> XenApiError | Non
     return None
 
 
-def _sr_forget_error(pool: Pool, sr: Sr) -> XenApiError | None:
+def sr_forget_error(pool: Pool, sr: Sr) -> XenApiError | None:
+    """Return an error if the SR has a protected disk or TPM state that a VM needs."""
     disks = pool.linked_refs("SR.VDIs", sr.ref)
     return vdi_protection_error(pool, disks) or _separate_vtpm_error(pool, sr)
 

@@ -68,7 +68,7 @@ def prepare(client: SimulatedClient, monkeypatch: pytest.MonkeyPatch, command: s
     if command == "host forget":
         return lambda: host.forget(Mock(), uuid, yes=True), "host.destroy", share
     call("host.destroy", teams.thief_ref)
-    return lambda: sr.forget(Mock(), "local", yes=True), "SR.forget", share
+    return lambda: sr.forget(Mock(), "local", yes=True), "Async.SR.uninstall", share
 
 
 COMMANDS: Final = ("vm revert", "host remove", "host forget", "sr forget")

@@ -906,7 +906,7 @@ export interface Methods {
   "VM_group.get_placement": [[self: Ref], Enums["placement_policy"], false];
   "VM_group.get_VMs": [[self: Ref], Ref[], false];
   "VMSS.create": [[args: Partial<Records["VMSS"]>], Ref, true];
-  "VMSS.destroy": [[self: Ref], void, true];
+  "VMSS.destroy": [[self: Ref, release_VMs?: boolean], void, true];
   "VMSS.snapshot_now": [[vmss: Ref], string, true];
   "VMSS.set_enabled": [[self: Ref, value: boolean], void, true];
   "VMSS.set_frequency": [[self: Ref, value: Enums["vmss_frequency"]], void, true];
@@ -1219,6 +1219,7 @@ export interface Methods {
   "VIF.set_trunks": [[self: Ref, value: ReadonlyArray<number>], void, true];
   "VIF.add_trunks": [[self: Ref, value: number], void, true];
   "VIF.remove_trunks": [[self: Ref, value: number], void, true];
+  "VIF.uninstall": [[self: Ref], void, true];
   "VIF.get_record": [[self: Ref], Records["VIF"], false];
   "VIF.get_by_uuid": [[uuid: string], Ref, false];
   "VIF.get_all": [[], Ref[], false];
@@ -1305,6 +1306,7 @@ export interface Methods {
     Record<string, string>], object[], true];
   "SR.set_shared": [[sr: Ref, value: boolean], void, true];
   "SR.get_usage": [[self: Ref], Record<string, string>[], true];
+  "SR.uninstall": [[sr: Ref, confirmed: ReadonlyArray<string>], void, true];
   "SR.stop_waiting": [[sr: Ref], void, true];
   "SR.get_record": [[self: Ref], Records["SR"], false];
   "SR.get_by_uuid": [[uuid: string], Ref, false];
@@ -1500,8 +1502,9 @@ export interface Methods {
   "VBD.plug": [[self: Ref], void, true];
   "VBD.unplug": [[self: Ref], void, true];
   "VBD.unplug_force": [[self: Ref], void, true];
-  "VBD.insert": [[vbd: Ref, vdi: Ref], void, true];
+  "VBD.insert": [[vbd: Ref, vdi: Ref, replace?: boolean], void, true];
   "VBD.eject": [[vbd: Ref], void, true];
+  "VBD.uninstall": [[self: Ref, VDI?: Ref, unplug?: boolean], void, true];
   "VBD.get_record": [[self: Ref], Records["VBD"], false];
   "VBD.get_by_uuid": [[uuid: string], Ref, false];
   "VBD.get_all": [[], Ref[], false];

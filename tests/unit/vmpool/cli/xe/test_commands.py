@@ -153,10 +153,7 @@ SIZES = ["static-min=1MiB", "dynamic-min=2MiB", "dynamic-max=3MiB", "static-max=
         (["host-evacuate", "uuid=host1", "batch-size=2"], [("host.evacuate", HOST, NULL, 2)]),
         (["pool-eject", f"host-uuid={H1}", "force=true"], [("pool.eject", HOST)]),
         (["task-cancel", "uuid=task"], [("task.cancel", TASK)]),
-        (
-            ["pool-param-set", "uuid=pool", "other-config:auto_poweron=true"],
-            [("pool.set_other_config", POOL, {"auto_poweron": "true"})],
-        ),
+        (["pool-param-set", "uuid=pool", "name-label=a"], [("pool.set_name_label", POOL, "a")]),
         (
             ["vm-param-add", "uuid=db", "param-name=other-config", "auto_poweron=true"],
             [("VM.add_to_other_config", DB, "auto_poweron", "true")],
@@ -164,10 +161,6 @@ SIZES = ["static-min=1MiB", "dynamic-min=2MiB", "dynamic-max=3MiB", "static-max=
         (["vm-cd-insert", "vm=db", "cd-name=debian.iso"], [("VBD.insert", "OpaqueRef:empty", ISO)]),
         (["vm-cd-eject", "vm=web"], [("VBD.eject", CD)]),
         (["vm-cd-remove", "vm=web", "cd-name=debian.iso"], [("VBD.destroy", CD)]),
-        (
-            ["vm-disk-remove", "vm=web", "device=0"],
-            [("VBD.destroy", VBD), ("VDI.destroy", DISK)],
-        ),
     ],
 )
 def test_a_command_makes_the_calls_that_xenservers_does(
@@ -221,17 +214,7 @@ def test_a_new_disk_is_made_in_the_default_sr_and_plugged_where_the_guest_runs(
     pool: FakePool,
 ) -> None:
     xe.run(pool, "vm-disk-add", ["vm=web", "disk-size=1GiB", "device=2"])
-    (made, disk), (attached, device), plugged = pool.asked
-    assert (made, disk["SR"], disk["virtual_size"]) == ("VDI.create", SR, 1 << 30)
-    assert (attached, device["VDI"], device["userdevice"]) == ("VBD.create", NEW, "2")
-    assert plugged == ("VBD.plug", NEW)
-
-
-def test_a_disk_that_could_not_be_attached_is_not_left_behind(pool: FakePool) -> None:
-    pool.refusals[NEW] = ["DEVICE_ATTACH_REJECTED"]
-    with pytest.raises(Exception, match="DEVICE_ATTACH_REJECTED"):
-        xe.run(pool, "vm-disk-add", ["vm=web", "disk-size=1GiB", "device=2"])
-    assert [asked[0] for asked in pool.asked][-2:] == ["VBD.destroy", "VDI.destroy"]
+    assert pool.asked == [("VM.add_disk", WEB, SR, 1 << 30, "Created by xe", "2", True, True)]
 
 
 # --- removing a VM with its disks

@@ -9,6 +9,7 @@ from tests.unit.vmpool.cli.xe.fake_pool import H1, U1, U2, FakePool, vm
 from vmpool.cli.app import translate_xe_arguments
 from vmpool.cli.xe import command as xe
 from vmpool.cli.xe.spellings import CHOICES, VERBS
+from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, NotFound, OperationError, UsageError
 
 
@@ -183,10 +184,10 @@ def test_nothing_is_set_when_one_of_several_values_is_wrong(pool: FakePool) -> N
 
 def test_param_set_merges_a_map_and_sets_the_rest(pool: FakePool) -> None:
     xe.run(pool, "vm-param-set", ["uuid=db", "name-label=new", "other-config:x=y"])
-    assert pool.asked == [
-        ("VM.set_name_label", "OpaqueRef:2", "new"),
-        ("VM.set_other_config", "OpaqueRef:2", {"k": "v", "x": "y"}),
-    ]
+    changes = Changes(force=True)
+    changes.add("VM.set_name_label", "OpaqueRef:2", "new")
+    changes.add("VM.add_to_other_config", "OpaqueRef:2", "x", "y")
+    assert pool.asked == [changes.call]
 
 
 def test_params_are_added_removed_and_cleared(pool: FakePool) -> None:

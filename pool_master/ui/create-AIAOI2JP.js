@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-D4SY5MN2.js";import"./chunk-7AG4WKCH.js";import"./chunk-VRQY6QQL.js";import"./chunk-XLVVY2IE.js";import"./chunk-L5GSY7T7.js";import"./chunk-D3L3PSCF.js";import"./chunk-R3XMQXYO.js";import"./chunk-USD2JD3E.js";export{o as CreateVm,m as images,r as isos};

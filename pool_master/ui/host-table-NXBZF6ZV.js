@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-VOAC2MBT.js";import"./chunk-ODS5ON6S.js";import"./chunk-TJMDVUVB.js";import"./chunk-BA3V4ZW3.js";import"./chunk-THSSO47X.js";import"./chunk-HGGETEO3.js";import"./chunk-USD2JD3E.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-2JOKBRNL.js";import"./chunk-ZVW7H37S.js";import"./chunk-L5GSY7T7.js";import"./chunk-D3L3PSCF.js";import"./chunk-USD2JD3E.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

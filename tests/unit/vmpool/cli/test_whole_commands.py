@@ -1,0 +1,302 @@
+"""A command that removes or changes one object takes effect as a whole, or not at all."""
+
+from collections.abc import Callable, Iterator
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from host_agent.shell.simulated.actions import REFUSES_UNPLUG
+from host_agent.shell.simulated.storage import SimulatedStorage
+from shared.xenapi.enums import Role
+from shared.xenapi.errors import OperationNotAllowed
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
+from tests.support.scopes import WEB, two_teams
+from tests.support.simulated_client import SimulatedClient, after_each_death
+from vmpool.cli.commands import schedule, sr
+from vmpool.cli.disks import vdi
+from vmpool.cli.vm import hotplug
+from vmpool.cli.xe import command as xe
+from vmpool.client.changes import Changes
+from vmpool.client.errors import ApiError
+from vmpool.client.local_disks import ids_of
+from vmpool.client.pool_client import NULL
+
+
+@pytest.fixture
+def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedClient]:
+    with two_teams() as teams:
+        yield serving(SimulatedClient(teams), monkeypatch)
+        assert not [*teams.defects, *teams.pool.cluster.internal_errors]
+
+
+def serving(client: SimulatedClient, monkeypatch: pytest.MonkeyPatch) -> SimulatedClient:
+    for module in (hotplug, schedule, sr, vdi):
+        client.serve(module, monkeypatch)
+    return client
+
+
+def devices(client: SimulatedClient, kind: str) -> list[bool]:
+    """Return whether each VBD or VIF of `web` is attached."""
+    refs = client.call(f"VM.get_{kind}s", client.teams.web)
+    return [client.call(f"{kind}.get_currently_attached", ref) for ref in refs]
+
+
+def start(client: SimulatedClient) -> tuple[str, str]:
+    """Start `web`, and return its VBD and its disk."""
+    client.call("VM.start", vm := client.teams.web, False, False)
+    return client.call("VM.get_VBDs", vm)[0], client.teams.disk_of(vm)
+
+
+# --- disks, NICs and CDs
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_killed_command_destroys_a_disk_completely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch, *, is_running: bool
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        if is_running:
+            start(client)
+        serving(client, monkeypatch)
+        return lambda: hotplug.destroy_disk(Mock(), "web", "0", yes=True)
+
+    outcomes = {
+        (*devices(x, "VBD"), len(x.call("VDI.get_by_name_label", "web")))
+        for x in after_each_death(prepare)
+    }
+    assert outcomes == {(is_running, 1), (0,)}
+
+
+def test_a_killed_command_removes_a_nic_completely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        start(serving(client, monkeypatch))
+        return lambda: hotplug.remove_nic(Mock(), "web", "0")
+
+    assert {tuple(devices(x, "VIF")) for x in after_each_death(prepare)} == {(True,), ()}
+
+
+def test_a_disk_that_another_vm_gets_after_the_confirmation_is_kept(
+    client: SimulatedClient,
+) -> None:
+    disk = client.teams.disk_of(client.teams.web)
+    drive = {**NEW_DRIVE, "userdevice": "1", "VM": client.teams.db, "VDI": disk}
+    client.before["Async.VBD.uninstall"] = lambda: client.call("VBD.create", drive)
+    with pytest.raises(ApiError, match="another VM has it too"):
+        hotplug.destroy_disk(Mock(), "web", "0", yes=True)
+    assert devices(client, "VBD") == [False]
+
+
+def test_vm_disk_remove_takes_no_disk_from_a_running_guest(client: SimulatedClient) -> None:
+    _, disk = start(client)
+    with pytest.raises(ApiError, match="attached to the guest"):
+        xe.run(client, "vm-disk-remove", ["vm=web", "device=0"])
+    client.call("VM.hard_shutdown", client.teams.web)
+    xe.run(client, "vm-disk-remove", ["vm=web", "device=0"])
+    assert disk not in client.objects()
+
+
+def test_only_the_confirmed_disk_is_deleted(client: SimulatedClient) -> None:
+    vbd, _ = start(client)
+    with pytest.raises(ApiError, match="another disk"):
+        client.call("VBD.uninstall", vbd, client.teams.disk_of(client.teams.db))
+    assert devices(client, "VBD") == [True]
+
+
+def test_a_disk_whose_vm_is_protected_during_the_unplug_returns_to_the_guest(
+    client: SimulatedClient,
+) -> None:
+    vbd, disk = start(client)
+    task = client.call("Async.VBD.uninstall", vbd, disk)
+    client.call("VM.add_to_blocked_operations", client.teams.web, "destroy", "precious")
+    client.pool.wait(5.0)
+    assert client.call("task.get_error_info", task)[0] == "OPERATION_BLOCKED"
+    assert devices(client, "VBD") == [True]
+
+
+def test_a_guest_that_keeps_its_disk_loses_nothing(client: SimulatedClient) -> None:
+    client.call("VM.add_to_platform", client.teams.web, REFUSES_UNPLUG, "true")
+    vbd, disk = start(client)
+    with pytest.raises(ApiError, match="DEVICE_DETACH_TIMEOUT"):
+        client.call("VBD.uninstall", vbd, disk)
+    assert devices(client, "VBD") == [True]
+
+
+def test_a_scoped_user_keeps_a_removed_disk_but_cannot_remove_a_locked_nic(
+    client: SimulatedClient,
+) -> None:
+    (vbd, disk), anna = start(client), client.teams.user("anna", Role.VM_ADMIN, WEB)
+    (vif,) = client.call("VM.get_VIFs", client.teams.web)
+    client.call("VIF.set_locking_mode", vif, "disabled")
+
+    assert anna.refusal("VIF.uninstall", vif)[0] == "RBAC_PERMISSION_DENIED"
+    anna.call("VBD.uninstall", vbd)
+
+    assert (devices(client, "VIF"), devices(client, "VBD")) == ([True], [])
+    assert anna.call("VDI.get_VBDs", disk) == []
+
+
+def test_a_medium_is_replaced_in_one_request(client: SimulatedClient) -> None:
+    call, vm = client.call, client.teams.web
+    first, second = (call("VDI.create", {**NEW_DISK, "SR": client.pool.sr}) for _ in range(2))
+    local: Any = ({"location": "/local"}, "0", "local", "", "file", "user", False, {})
+    far_sr = call("SR.create", client.teams.thief_ref, *local)
+    far = call("VDI.create", {**NEW_DISK, "SR": far_sr})
+    drive = {**NEW_DRIVE, "userdevice": "3", "type": "CD", "mode": "RO", "VM": vm, "VDI": first}
+    vbd = call("VBD.create", drive)
+    host = next(x for x in call("host.get_all") if x != client.teams.thief_ref)
+    call("VM.start_on", vm, host, False, False)
+
+    for parameters, error in (((second,), "VBD_NOT_EMPTY"), ((far, True), "VM_REQUIRES_SR")):
+        with pytest.raises(ApiError, match=error):
+            call("VBD.insert", vbd, *parameters)
+        assert call("VBD.get_VDI", vbd) == first
+    call("VBD.insert", vbd, second, True)
+    assert call("VBD.get_VDI", vbd) == second
+
+
+def test_the_first_disk_of_a_vm_is_in_the_default_sr(client: SimulatedClient) -> None:
+    hotplug.destroy_disk(Mock(), "web", "0", yes=True)
+    hotplug.add_disk(Mock(), "web", "4MiB")
+    assert client.call("VDI.get_SR", client.teams.disk_of(client.teams.web)) == client.pool.sr
+
+
+def test_a_move_or_a_medium_that_takes_the_last_host_needs_force(
+    client: SimulatedClient, capsys: pytest.CaptureFixture[str]
+) -> None:
+    call, vm = client.call, client.teams.web
+    near, far = (
+        call("SR.create", host, {"location": f"/{name}"}, "0", name, "", "file", "", False, {})
+        for name, host in zip(("near", "far"), call("host.get_all"), strict=True)
+    )
+    call("VM.add_disk", vm, near, 1 << 20)
+    empty = {"userdevice": "3", "type": "CD", "mode": "RO", "VDI": NULL, "empty": True}
+    insertion, iso = Changes(), call("VDI.create", {**NEW_DISK, "SR": far})
+    insertion.add("VBD.insert", call("VBD.create", NEW_DRIVE | empty | {"VM": vm}), iso, True)
+
+    with pytest.raises(ApiError, match="VM_WOULD_NOT_START"):
+        insertion.apply(client)
+    with pytest.raises(ApiError, match="VM_WOULD_NOT_START"):
+        vdi.migrate_vdi(Mock(), "web", sr="far")
+    assert call("VM.get_possible_hosts", vm)
+
+    vdi.migrate_vdi(Mock(), "web", sr="far", force=True)
+    moved = call("VDI.get_by_uuid", capsys.readouterr().out.split()[-1])
+    assert (call("VDI.get_SR", moved), call("VM.get_possible_hosts", vm)) == (far, [])
+
+
+# --- SRs
+
+
+def spare_sr(client: SimulatedClient) -> str:
+    """Return a new SR that all hosts have plugged."""
+    shared: Any = ({"location": "/spare"}, "0", "spare", "", "file", "user", True, {})
+    ref: str = client.call("SR.create", client.teams.thief_ref, *shared)
+    client.pool.wait(5.0)
+    assert plugs(client) == (True, True)
+    return ref
+
+
+def plugs(client: SimulatedClient) -> tuple[bool, ...]:
+    srs = client.call("SR.get_by_name_label", "spare")
+    pbds = [pbd for ref in srs for pbd in client.call("SR.get_PBDs", ref)]
+    return tuple(client.call("PBD.get_currently_attached", pbd) for pbd in pbds)
+
+
+def test_a_killed_command_forgets_an_sr_completely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        spare_sr(serving(client, monkeypatch))
+        return lambda: sr.forget(Mock(), "spare", yes=True)
+
+    assert {plugs(x) for x in after_each_death(prepare)} == {(True, True), ()}
+
+
+def test_an_sr_that_a_guest_uses_stays_on_all_hosts(client: SimulatedClient) -> None:
+    ref, vm = spare_sr(client), client.teams.web
+    client.call("VM.add_disk", vm, ref, 1 << 20)
+    last = client.call("PBD.get_host", client.call("SR.get_PBDs", ref)[-1])
+    client.call("VM.start_on", vm, last, False, False)
+    with pytest.raises(ApiError, match="VDI_IN_USE"):
+        client.call("SR.uninstall", ref, ids_of(client.call("SR.preview_forget", ref)))
+    assert plugs(client) == (True, True)
+
+
+def test_an_sr_is_connected_again_if_the_last_host_refuses(
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ref, detach, refusals = spare_sr(client), SimulatedStorage.detach, [False, True]
+
+    async def detach_or_refuse(*values: Any, **options: Any) -> None:
+        if refusals.pop(0):
+            raise OperationNotAllowed("busy")
+        await detach(*values, **options)
+
+    monkeypatch.setattr(SimulatedStorage, "detach", detach_or_refuse)
+    with pytest.raises(ApiError, match="busy"):
+        client.call("SR.uninstall", ref, [])
+    client.pool.wait(30.0)
+    assert plugs(client) == (True, True)
+
+
+def test_an_sr_is_connected_again_if_a_loss_arises_meanwhile(client: SimulatedClient) -> None:
+    disk = client.call("VDI.create", {**NEW_DISK, "SR": (ref := spare_sr(client))})
+    task = client.call("Async.SR.uninstall", ref, ids_of(client.call("SR.preview_forget", ref)))
+    client.call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": client.teams.web, "VDI": disk})
+    client.pool.wait(30.0)
+    assert "not confirmed" in client.call("task.get_error_info", task)[1]
+    assert plugs(client) == (True, True)
+
+
+@pytest.mark.parametrize("down_s", [0.0, 120.0])
+def test_an_sr_is_forgotten_although_a_host_is_down(client: SimulatedClient, down_s: float) -> None:
+    ref = spare_sr(client)
+    client.pool.cluster.cut_power(client.teams.thief)
+    client.pool.wait(down_s)
+    task = client.call("Async.SR.uninstall", ref, [])
+    client.pool.wait(120.0)
+    assert (client.call("task.get_status", task), plugs(client)) == ("success", ())
+
+
+# --- settings
+
+
+def test_a_killed_command_deletes_a_schedule_completely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        record = {"name_label": "nightly", "type": "snapshot", "frequency": "hourly"}
+        vmss = serving(client, monkeypatch).call("VMSS.create", record)
+        for vm in (client.teams.web, client.teams.db):
+            client.call("VM.set_snapshot_schedule", vm, vmss)
+        with pytest.raises(ApiError, match="VMSS_HAS_VM"):
+            client.call("VMSS.destroy", vmss)
+        return lambda: schedule.destroy(Mock(), "nightly")
+
+    outcomes = {
+        tuple(len(vmss["VMs"]) for vmss in x.call("VMSS.get_all_records").values())
+        for x in after_each_death(prepare)
+    }
+    assert outcomes == {(2,), ()}
+
+
+def test_param_set_changes_all_or_nothing_and_keeps_another_users_key(
+    client: SimulatedClient,
+) -> None:
+    vm = client.teams.web
+    words = ["uuid=web", "name-description=mine", "other-config:mine=1"]
+
+    def param_set(cpus: str) -> None:
+        xe.run(client, "vm-param-set", [*words, f"VCPUs-max={cpus}"])
+
+    with pytest.raises(ApiError):
+        param_set("0")
+    assert client.call("VM.get_name_description", vm) != "mine"
+
+    theirs = ("VM.add_to_other_config", vm, "theirs", "1")
+    client.before["pool.apply_changes"] = lambda: client.call(*theirs)
+    param_set("2")
+    assert {"mine", "theirs"} <= client.call("VM.get_other_config", vm).keys()
