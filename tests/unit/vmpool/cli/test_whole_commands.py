@@ -10,12 +10,13 @@ from host_agent.shell.simulated.actions import REFUSES_UNPLUG
 from host_agent.shell.simulated.storage import SimulatedStorage
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed
+from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, two_teams
 from tests.support.simulated_client import SimulatedClient, after_each_death
 from vmpool.cli.commands import schedule, sr
 from vmpool.cli.disks import vdi
-from vmpool.cli.vm import hotplug
+from vmpool.cli.vm import hardware, hotplug
 from vmpool.cli.xe import command as xe
 from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError
@@ -31,7 +32,7 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedClient]:
 
 
 def serving(client: SimulatedClient, monkeypatch: pytest.MonkeyPatch) -> SimulatedClient:
-    for module in (hotplug, schedule, sr, vdi):
+    for module in (hardware, hotplug, schedule, sr, vdi):
         client.serve(module, monkeypatch)
     return client
 
@@ -281,6 +282,19 @@ def test_a_killed_command_deletes_a_schedule_completely_or_not_at_all(
         for x in after_each_death(prepare)
     }
     assert outcomes == {(2,), ()}
+
+
+def test_an_upgrade_of_the_hardware_keeps_another_users_key(client: SimulatedClient) -> None:
+    client.call("VM.set_platform", vm := client.teams.web, {HARDWARE_VERSION: "2"})
+    client.before["pool.apply_changes"] = lambda: client.call(
+        "VM.add_to_platform", vm, "nx", "true"
+    )
+    hardware.upgrade_hardware(Mock(), "web", yes=True)
+    latest = str(client.call("VM.get_latest_hardware_version"))
+    assert latest != "2"
+    assert {HARDWARE_VERSION: latest, "nx": "true"}.items() <= client.call(
+        "VM.get_platform", vm
+    ).items()
 
 
 def test_param_set_changes_all_or_nothing_and_keeps_another_users_key(

@@ -1,8 +1,6 @@
 """Only new VMs get the current hardware version."""
 
-from contextlib import nullcontext
 from typing import Any, Final
-from unittest.mock import Mock
 
 import pytest
 
@@ -27,7 +25,6 @@ from tests.support.facts import (
 )
 from tests.support.spec import Example, given
 from tests.support.vms import vm_record
-from vmpool.cli.vm import hardware
 
 VERSION_2: Final = {HARDWARE_VERSION: "2"}
 VERSION_3: Final = {HARDWARE_VERSION: "3"}
@@ -77,20 +74,6 @@ def test_new_vms_get_the_latest_version() -> None:
     example.when_called("VM.import_record", record, [], [], {}).then_apply()
     names = ("created", "cloned", "explicit", "imported")
     assert {version_of(example, name) for name in names} == {"3"}
-
-
-def test_the_cli_upgrades_a_vm_to_the_latest_version(monkeypatch: pytest.MonkeyPatch) -> None:
-    example = pool_with(vm_created())
-
-    def call(method: str, *parameters: Any) -> Any:
-        if ".get_" in method:
-            return example.answer(method, *parameters)
-        return example.when_called(method, *parameters).then_apply()
-
-    monkeypatch.setattr(hardware, "pool_session", lambda _: nullcontext(Mock(call=call)))
-    monkeypatch.setattr(hardware, "find", lambda *_: VM)
-    hardware.upgrade_hardware(Mock(), "web", yes=True)
-    assert example.vm().config.platform[HARDWARE_VERSION] == "3"
 
 
 @pytest.mark.parametrize("platform", [{}, VERSION_2])
