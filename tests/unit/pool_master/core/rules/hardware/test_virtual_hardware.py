@@ -172,7 +172,7 @@ def test_a_guest_whose_host_died_has_its_variables_on_another() -> None:
     ((host, command),) = plan_commands(example.pool, example.pool.operations)
     assert host == HOST_2
     assert isinstance(command.action, StartDomain)
-    assert command.action.config.uefi == UefiConfig(variables="new")
+    assert command.action.config.uefi == UefiConfig(variables="new", copy_incarnation=1)
 
 
 def test_a_snapshot_keeps_the_variables_of_its_moment_and_a_revert_brings_them_back() -> None:
