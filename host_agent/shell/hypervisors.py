@@ -146,13 +146,9 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     from host_agent.shell.storage.drivers import machine_storage  # noqa: PLC0415
     from host_agent.shell.storage.volumes import PoolStorage  # noqa: PLC0415
 
-    hypervisor, luns, lvm = (
-        LibvirtHypervisor(_libvirt_settings(config)),
-        MachineLuns(),
-        LvmCommands(),
-    )
+    hypervisor, luns = LibvirtHypervisor(_libvirt_settings(config)), MachineLuns()
     ceph = CephHost(CephClients(PoolStorage(hypervisor).tool), hypervisor.inventory)
-    coordinator = PoolCoordinator(luns, lvm, ceph)
+    coordinator = PoolCoordinator(luns, lvm := LvmCommands(), ceph)
     groups = VolumeGroups(lvm, luns, coordinator, cleanups=hypervisor.cleanups)
     lvm_vtpms, ceph_vtpms = LvmVtpms(groups), CephVtpms(PoolStorage(hypervisor))
     hypervisor.vtpms.store.volumes |= {SrDriver.LVM: lvm_vtpms, SrDriver.CEPH: ceph_vtpms}

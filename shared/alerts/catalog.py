@@ -537,6 +537,15 @@ VM_DISK_LOST: Final = _STORAGE.condition(
     until="the disk returns, or a user accepts the loss",
     link=Link.VM_DEVICES,
 )
+VM_MAC_DUPLICATED: Final = _STORAGE.condition(
+    "VM_MAC_DUPLICATED",
+    WARNING,
+    "Two running VMs have one MAC address in a network, so both lose packets. Once one of them is "
+    "shut down, it does not start while the other runs.",
+    remedy="`vmpool vif-list MAC=ADDRESS` lists their NICs. Give one of them another address.",
+    until="only one running VM has the address",
+    link=Link.VM_DEVICES,
+)
 SR_OVERCOMMITTED: Final = _STORAGE.condition(
     "SR_OVERCOMMITTED",
     WARNING,

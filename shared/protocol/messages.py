@@ -138,6 +138,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
         vtpm_storage: The SR that holds the TPM state, if any (vtpm.py).
         has_vtpm_state: The TPM has had state, so that the start fails if no copy is found.
         vtpm_incarnation_min: The start also fails if the copy is from before this incarnation.
+        boot_disks: The positions of the disks, without CD drives, that are tried first.
         drive_numbers: For an adopted VM, the `userdevice` of each drive by its name.
     """
 
@@ -180,6 +181,7 @@ class DomainConfig(Struct, frozen=True, kw_only=True, omit_defaults=True):
     vtpm_storage: StorageConfig | None = None
     has_vtpm_state: bool = False
     vtpm_incarnation_min: int = 0
+    boot_disks: tuple[int, ...] = ()
     drive_numbers: dict[str, int] = field(default_factory=dict)
 
 

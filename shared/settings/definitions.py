@@ -288,10 +288,13 @@ LOGIN_USER: Final = Setting(
 STATIC_ADDRESS: Final = Setting(
     key=STATIC_ADDRESS_KEY,
     classes=("VM",),
-    values=text_matching(is_guest_address, "an IP address"),
+    values=text_matching(
+        lambda text: all(map(is_guest_address, text.split(" "))),
+        "IP addresses, separated by spaces",
+    ),
     default="",
-    doc="the address that clients show while no guest agent reports one; changing it does not "
-    "affect the guest",
+    doc="the first NIC's static addresses, which no new VM gets in its network, and which clients "
+    "show while no guest agent reports any; changing it does not affect the guest",
 )
 READY_WAIT: Final = Setting(
     key="ready-wait-s",

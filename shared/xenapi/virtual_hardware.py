@@ -4,6 +4,7 @@ The master and the agent share these tables. The master rejects any other value,
 builds the domain from them.
 """
 
+import re
 from collections.abc import Mapping
 from typing import Final
 
@@ -50,6 +51,28 @@ PYGRUB: Final = "pygrub"
 MACHINE_TYPE: Final = "machine-type"
 DEVICE_ADDRESSES: Final = "device-addresses"
 HARDWARE_IDENTITY_KEYS: Final = (MACHINE_TYPE, DEVICE_ADDRESSES)
+# The key of VM.platform with which VBD.bootable selects the boot disk, and the capability of hosts
+# that obey it. A VM of 0.3.0 lacks the key, because its flags never had an effect.
+BOOT_FLAGS: Final = "boot-flags"
+# The key of VM.platform for the CPU level that the guest's system requires. The levels are also
+# capabilities of hosts. Each has libvirt's names for the features that qemu64 lacks.
+CPU_LEVEL: Final = "cpu-level"
+_V2_FEATURES: Final = ("popcnt", "sse4.1", "sse4.2", "ssse3")
+CPU_LEVELS: Final = {
+    "x86-64-v2": _V2_FEATURES,
+    "x86-64-v3": (
+        *_V2_FEATURES,
+        "abm",
+        "avx",
+        "avx2",
+        "bmi1",
+        "bmi2",
+        "f16c",
+        "fma",
+        "movbe",
+        "xsave",
+    ),
+}
 
 # The keys of VM.bios_strings, mapped to the SMBIOS table and entry.
 BIOS_STRINGS: Final = {
@@ -67,6 +90,8 @@ BIOS_STRINGS: Final = {
     "baseboard-location-in-chassis": ("baseBoard", "location"),
     "enclosure-asset-tag": ("chassis", "asset"),
 }
+BIOS_STRING_CHARACTERS_MAX: Final = 512
+BIOS_STRING: Final = re.compile(rf"[ -~]{{1,{BIOS_STRING_CHARACTERS_MAX}}}")
 
 # XenServer's defaults, which apply unless the user sets other values. Clients expect all of these
 # keys.

@@ -10,10 +10,10 @@ _LINK_LOCAL_PREFIXES: Final = ("169.254.", "fe80:")
 
 
 def known_addresses(vm: Mapping[str, Any], networks: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the addresses that the guest agent reports, or else the VM's static address."""
+    """Return the addresses that the guest agent reports, or else the VM's static addresses."""
     static = vm.get("other_config", {}).get(STATIC_ADDRESS_KEY, "")
     try:
-        return guest_addresses(networks) or (str(ip_address(static)),)
+        return guest_addresses(networks) or tuple(str(ip_address(x)) for x in static.split())
     except ValueError:
         return ()
 

@@ -22,9 +22,11 @@ from host_agent.core.domains.adopted_hardware import (
     ordered_drives,
 )
 from host_agent.core.domains.pygrub import has_grub
-from host_agent.core.domains.xml import DomainMetadata, read_metadata
+from host_agent.core.domains.smbios import read_smbios
+from host_agent.core.domains.xml import read_metadata
 from shared.protocol.messages import DomainConfig, DomainState
 from shared.protocol.requests.found_domains import FoundDisk, FoundDomain, FoundNic
+from shared.xenapi.virtual_hardware import BIOS_STRINGS
 from shared.xenapi.vm_keys import CLOUD_INIT
 
 ARCH: Final = "x86_64"
@@ -40,7 +42,7 @@ _BOOT_LETTERS: Final = {"hd": "c", "cdrom": "d", "network": "n", "disk": "c", "i
 _KNOWN_SETTINGS: Final = (
     *("name", "uuid", "title", "description", "metadata", "genid", "resource", "seclabel"),
     *("memory", "currentMemory", "vcpu", "vcpus", "os", "features", "cpu", "clock", "pm"),
-    *("on_poweroff", "on_reboot", "on_crash", "devices"),
+    *("on_poweroff", "on_reboot", "on_crash", "devices", "sysinfo"),
 )
 _LOST_SETTINGS: Final = {
     "cputune": "its CPU tuning",
@@ -57,6 +59,15 @@ _KNOWN_DEVICES: Final = (
 _DISK_BUSES: Final = ("virtio", "sata", "ide", "scsi", "usb")
 _LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 _NIC_RULES: Final = ("virtualport", "vlan", "filterref", "bandwidth")
+# The remedies of obstacles.
+_REMOVE: Final = "remove that with virsh edit"
+_IMPORT: Final = "shut the guest down, and copy the disk with vmpool vm import"
+_CONVERT: Final = "shut the guest down, and make a plain copy with qemu-img convert"
+_TO_BRIDGE: Final = "with virsh edit, connect it to a bridge"
+_AFTERWARDS: Final = (
+    f"{_REMOVE}, and give the adopted NIC a VLAN network, a lock or a limit instead"
+)
+_DROP_TPM: Final = f"suspend the guest's disk encryption, and {_REMOVE}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -132,6 +143,7 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
         restarts_after_crash="restart" in inactive.findtext("on_crash", ""),
         description=inactive.findtext("description") or "",
         hardware=hardware_of(inactive),
+        bios_strings=read_smbios(inactive).strings,
         disks=tuple(disks[name] for name in dict.fromkeys((*names, *disks)) if name in disks),
         cd_drives=tuple(names[len(_plain_disks(inactive)) :]),
         has_sata_disks=buses == {"sata"},
@@ -146,7 +158,9 @@ def describe_domain(facts: DomainFacts) -> FoundDomain:
 
 def _with_own_settings(found: FoundDomain, config: DomainConfig, domain: Element) -> FoundDomain:
     """Add the settings of a domain that a pool has created, which are in its SMBIOS tables."""
-    found = replace(found, cloud_identity=config.platform.get(CLOUD_INIT, ""))
+    identity = config.platform.get(CLOUD_INIT, "")
+    strings = {key: x for key, x in config.bios_strings.items() if x and key in BIOS_STRINGS}
+    found = replace(found, cloud_identity=identity, bios_strings=strings)
     if not has_grub(domain):
         return found
     return replace(
@@ -160,7 +174,7 @@ def _with_own_settings(found: FoundDomain, config: DomainConfig, domain: Element
 
 def _obstacles(live: Element, inactive: Element, facts: DomainFacts) -> Iterator[str]:
     yield from _obstacles_of_state(facts)
-    yield from _obstacles_of_settings(inactive, read_metadata(facts.live_xml))
+    yield from _obstacles_of_settings(inactive, is_from_pool=bool(read_metadata(facts.live_xml)))
     yield from _obstacles_of_devices(inactive)
     yield from _obstacles_of_disks(live, facts)
     yield from _obstacles_of_nics(live)
@@ -304,15 +318,15 @@ def _obstacles_of_disks(domain: Element, facts: DomainFacts) -> Iterator[str]:
     for disk in _plain_disks(domain):
         device, bus = _name_of(disk), _child_attribute(disk, "target", "bus")
         if disk.get("device", "disk") != "disk" or bus not in _DISK_BUSES:
-            yield f"its drive {device} is not a virtio, SATA, IDE, SCSI or USB disk"
+            yield f"its drive {device} is not a virtio, SATA, IDE, SCSI or USB disk: {_REMOVE}"
         elif disk.get("type") == "volume" and facts.state is not DomainState.SHUTOFF:
             yield f"its disk {device} is a volume of a libvirt storage pool: shut it down first"
         elif disk.get("type") == "volume":
-            yield f"its disk {device} is not a file in an active storage pool"
+            yield f"its disk {device} is not a file in an active storage pool: start that pool, or {_IMPORT}"
         elif not _file_of(disk):
-            yield f"its disk {device} is not a file"
+            yield f"its disk {device} is not a file: {_IMPORT}"
         elif (file := facts.files.get(_file_of(disk))) is None:
-            yield f"the file of its disk {device} cannot be read"
+            yield f"the file of its disk {device} cannot be read: restore the file, or {_REMOVE}"
         elif reason := _image_obstacle(
             _child_attribute(disk, "driver", "type") or "raw",
             file.header,
@@ -328,18 +342,18 @@ def _image_obstacle(image_format: str, header: bytes, *, is_from_pool: bool) -> 
     external data file. If a pool has created the domain, the leader decides about backing files.
     """
     if image_format not in FORMATS:
-        return f"has the unsupported format {image_format}"
+        return f"has the unsupported format {image_format}: {_IMPORT}"
     if image_format == "raw":
         return ""
     if not header.startswith(_QCOW2):
-        return "is not qcow2, although its definition says so"
+        return "is not qcow2, although its definition says so: correct that with virsh edit"
     if _is_overlay(header) and not is_from_pool:
         return "is an overlay on a backing file: merge them first with virsh blockpull"
     if _header_field(header, 32, 4):
-        return "is encrypted"
+        return f"is encrypted: {_CONVERT}"
     has_features = _header_field(header, 4, 4) > 2
     is_split = has_features and _header_field(header, 72, 8) & _EXTERNAL_DATA
-    return "has an external data file" if is_split else ""
+    return f"has an external data file: {_CONVERT}" if is_split else ""
 
 
 # --- network interfaces
@@ -369,15 +383,15 @@ def _obstacles_of_nics(domain: Element) -> Iterator[str]:
     for nic in domain.iterfind("devices/interface"):
         mac, kind = _child_attribute(nic, "mac", "address"), nic.get("type", "")
         if kind not in {"bridge", "network"}:
-            yield f"its interface {mac} is not on a bridge, but has type {kind}"
+            yield f"its interface {mac} is not on a bridge, but has type {kind}: {_TO_BRIDGE}"
         for rule in _NIC_RULES:
             if nic.find(rule) is not None:
-                yield f"its interface {mac} has an unsupported {rule} setting"
+                yield f"its interface {mac} has an unsupported {rule} setting: {_AFTERWARDS}"
         # Without these settings, the guest would reach other VLANs or other guests.
         if _child_attribute(nic, "source", "portgroup"):
-            yield f"its interface {mac} is in a port group"
+            yield f"its interface {mac} is in a port group: {_TO_BRIDGE}"
         if _child_attribute(nic, "port", "isolated") == "yes":
-            yield f"its interface {mac} is an isolated port"
+            yield f"its interface {mac} is an isolated port: {_TO_BRIDGE} that only it uses"
 
 
 # --- everything else
@@ -392,32 +406,33 @@ def _obstacles_of_state(facts: DomainFacts) -> Iterator[str]:
     if facts.snapshots:
         yield "it has libvirt snapshots: delete them first with virsh snapshot-delete"
     if facts.state is DomainState.CRASHED:
-        yield "it has crashed"
+        yield "it has crashed: stop it with virsh destroy"
 
 
 def _obstacles_of_tpm(domain: Element) -> Iterator[str]:
     for backend in domain.iterfind("devices/tpm/backend"):
         if backend.get("type") != "emulator":
-            yield "its TPM is a device of this host, not an emulated one"
+            yield f"its TPM is a device of this host, not an emulated one: {_DROP_TPM}"
         elif backend.get("version", "2.0") != "2.0":
-            yield "its TPM does not have version 2.0"
+            yield f"its TPM does not have version 2.0: {_DROP_TPM}"
         elif backend.find("encryption") is not None or backend.find("source") is not None:
-            yield "the state of its TPM is encrypted, or is not in libvirt's directory"
+            yield f"the state of its TPM is encrypted, or is not in libvirt's directory: {_DROP_TPM}"
 
 
-def _obstacles_of_settings(domain: Element, metadata: DomainMetadata | None) -> Iterator[str]:
-    # Without BIOS strings, a pool's SMBIOS tables hold only what `_with_own_settings` preserves.
-    own = ("sysinfo",) if metadata is not None and not metadata.config.bios_strings else ()
+def _obstacles_of_settings(domain: Element, *, is_from_pool: bool) -> Iterator[str]:
+    # A pool's own tables hold only what `_with_own_settings` preserves.
+    for name in () if is_from_pool else read_smbios(domain).unsupported:
+        yield f"it has the unsupported system information {name}: {_REMOVE}"
     for setting in domain:
-        if setting.tag not in (*_KNOWN_SETTINGS, *_LOST_SETTINGS, *own):
-            yield f"it has the unsupported setting {setting.tag.rpartition('}')[2]}"
+        if setting.tag not in (*_KNOWN_SETTINGS, *_LOST_SETTINGS):
+            yield f"it has the unsupported setting {setting.tag.rpartition('}')[2]}: {_REMOVE}"
     machine = domain.find("os/type")
     if machine is None or machine.text != "hvm" or machine.get("arch") != ARCH:
-        yield f"it is not an HVM guest for {ARCH}"
+        yield f"it is not an HVM guest for {ARCH}: leave it outside the pool"
     if domain.find("os/loader") is not None and not _has_uefi(domain):
-        yield "it has custom firmware"
+        yield f"it has custom firmware: {_REMOVE}"
     if domain.find("cpu/numa") is not None:
-        yield "it has NUMA cells"
+        yield f"it has NUMA cells: {_REMOVE}"
 
 
 def _obstacles_of_devices(domain: Element) -> Iterator[str]:
@@ -426,7 +441,7 @@ def _obstacles_of_devices(domain: Element) -> Iterator[str]:
             device.tag in DEVICES and is_preserved_device(device)
         )
         if not is_known:
-            yield f"it has an unsupported device of type {device.tag}"
+            yield f"it has an unsupported device of type {device.tag}: {_REMOVE}"
 
 
 def _changes(domain: Element) -> Iterator[str]:

@@ -9,6 +9,7 @@ import re
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement
 
+from host_agent.core.domains.cpu_levels import add_emulated_cpu
 from shared.protocol.messages import GuestCpu
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.virtual_hardware import ACPI_S3, ACPI_S4, BIOS_STRINGS, has_version_2_devices
@@ -54,6 +55,8 @@ def add_platform(
         SubElement(hyperv, "spinlocks", state="on", retries=SPINLOCK_RETRIES)
     if domain_type == "kvm":
         _add_cpu(domain, platform, cpu)
+    elif domain_type == "qemu":
+        add_emulated_cpu(domain, platform)
     if domain_type in _QEMU:
         _add_topology(domain, platform.get("cores-per-socket", ""))
     _add_clock(domain, platform, has_viridian=has_viridian)

@@ -24,17 +24,24 @@ _OFFSET_MASK: Final = (1 << 56) - _SECTOR_BYTES
 _IS_COMPRESSED, _IS_ZERO = 1 << 62, 1
 
 
-def bootable_disk_index(disks: Sequence[DiskConfig]) -> int:
-    """Return the index of the first disk with a boot sector, or 0 if no disk has one.
+def bootable_disk_index(disks: Sequence[DiskConfig], preferred: Sequence[int] = ()) -> int:
+    """Return the index of the first disk with a boot sector, trying the `preferred` ones first.
 
-    CD drives are not counted. A disk that cannot be read counts as bootable, so that the start of
-    the guest reports the real error.
+    Without such a disk, the result is the first one that was tried. CD drives are not counted. A
+    disk that cannot be read counts as bootable, so that the start of the guest reports the real
+    error.
 
     Ceph disks count as bootable without being read. If there is only one disk, nothing is read.
     """
     hard_disks = [disk for disk in disks if not disk.is_cdrom]
-    found = (number for number, disk in enumerate(hard_disks) if _is_bootable(disk))
-    return next(found, 0) if len(hard_disks) > 1 else 0
+    order = sorted(range(len(hard_disks)), key=lambda number: number not in preferred)
+    found = (number for number in order if _is_bootable(hard_disks[number]))
+    return next(found, order[0]) if len(hard_disks) > 1 else 0
+
+
+def can_bios_boot(disks: Sequence[DiskConfig]) -> bool:
+    """Return whether any disk has boot code, or any CD drive a medium."""
+    return any(bool(disk.source) if disk.is_cdrom else _is_bootable(disk) for disk in disks)
 
 
 def _is_bootable(disk: DiskConfig) -> bool:

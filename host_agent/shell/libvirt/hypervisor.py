@@ -37,7 +37,7 @@ from host_agent.core.domains.pygrub import wants_grub
 from host_agent.core.domains.state import DomainStatus
 from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import DomainEmulation, domain_name, domain_xml
-from host_agent.shell.images.boot_sectors import bootable_disk_index
+from host_agent.shell.images.boot_sectors import bootable_disk_index, can_bios_boot
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.libvirt.actions import send_signal, tune
 from host_agent.shell.libvirt.adoption import adopt_domain, find_domains
@@ -166,6 +166,7 @@ from shared.protocol.requests.found_domains import DomainsFound, FindDomains
 from shared.protocol.storage import CopyVtpm, DiskConfig, StorageConfig
 from shared.xenapi.enums import Quiescence
 from shared.xenapi.errors import (
+    BootloaderFailed,
     OperationNotAllowed,
     PifConfigurationError,
     VmMigrateFailed,
@@ -474,17 +475,19 @@ class LibvirtHypervisor:
         Returns:
             The domain's state, which counts as reported.
         """
-        vm_uuid, incarnation, first_disk = config.vm_uuid, config.incarnation, 0
+        vm_uuid, incarnation = config.vm_uuid, config.incarnation
+        first_disk = min(config.boot_disks, default=0)
         srs = directories_of(disk.source for disk in config.disks)
         if self._emulation.driver == "qemu":
             await in_sr_thread(srs, assert_bootable, config, self._settings.kernel_directory)
             if config.uefi is None:
-                first_disk = await in_sr_thread(srs, bootable_disk_index, config.disks)
+                first_disk = await in_sr_thread(
+                    srs, bootable_disk_index, config.disks, config.boot_disks
+                )
         config = await with_copied_variables(self.vtpms.store, config)
         emulation = await self._emulation_with_log(vm_uuid, config.vm_ref)
         if wants_grub(config):
-            image = await asyncio.to_thread(install_grub_image, self._settings.uri)
-            emulation = replace(emulation, grub_image=image)
+            emulation = replace(emulation, grub_image=await self._grub_image_for(config))
         xml = domain_xml(config, emulation, first_disk=first_disk)
         xml = await asyncio.to_thread(limit_to_bridges, with_usb(xml, config.usb_devices))
         async with self._lock(vm_uuid), self.repair_lock(vm_uuid):
@@ -502,6 +505,19 @@ class LibvirtHypervisor:
                 timeout_s=self._settings.start_s_max + config.memory_static_max / _PIN_BYTES_PER_S,
             )
             return self._mark_reported(status)
+
+    async def _grub_image_for(self, config: DomainConfig) -> str:
+        """Return the path of the GRUB image, or "" if the host has none and the BIOS can boot."""
+        image = await asyncio.to_thread(install_grub_image, self._settings.uri)
+        if image or config.adopts or self._emulation.driver != "qemu" or "n" in config.boot_order:
+            return image
+        srs = directories_of(disk.source for disk in config.disks)
+        if await in_sr_thread(srs, can_bios_boot, config.disks):
+            return ""
+        reason = (
+            "the guest has no boot code: install grub-pc-bin on the host, and restart its agent"
+        )
+        raise BootloaderFailed(config.vm_uuid, reason)
 
     async def _emulation_with_log(self, vm_uuid: str, vm_ref: str) -> DomainEmulation:
         """Create a VM's console log, and return the settings, which have no log if that fails."""

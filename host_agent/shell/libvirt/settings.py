@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from host_agent.core.domains.cpu_levels import offered_cpu_levels
 from host_agent.core.domains.disk_io import with_io_uring
 from host_agent.core.domains.images_xml import Images, with_backing_chains
 from host_agent.core.domains.metadata_cache import with_metadata_caches
@@ -363,6 +364,7 @@ def build_host_description(
             METADATA_CACHE_CAPABILITY,
             *(("live-migration", "cross-pool-migration", MIGRATION_CHECKS) if migrate_uri else ()),
             *((*QEMU_CAPABILITIES, *hardware) if emulation.driver == "qemu" else ()),
+            *offered_cpu_levels(emulation.accelerator, facts.guest_cpu, facts.hypervisor_version),
             *(("internal-networks",) if can_create_bridges() else ()),
         ),
         networks=networks,

@@ -11,7 +11,7 @@ from shared.protocol.storage import RELOCATION_CAPABILITY
 from shared.protocol.usb import UsbDevice
 from shared.storage.disk_images import QCOW2_DELTA_CAPABILITY
 from shared.storage.metadata_cache import METADATA_CACHE_CAPABILITY
-from shared.xenapi.virtual_hardware import HARDWARE_3_CAPABILITY
+from shared.xenapi.virtual_hardware import CPU_LEVELS, HARDWARE_3_CAPABILITY
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -61,6 +61,7 @@ class SimulatedMachine:
         QCOW2_DELTA_CAPABILITY,
         RELOCATION_CAPABILITY,
         HARDWARE_3_CAPABILITY,
+        *CPU_LEVELS,
         METADATA_CACHE_CAPABILITY,
         "storage-migration",
         READ_ONLY_MIGRATION,

@@ -63,6 +63,7 @@ USED_PLATFORM_KEYS: Final = (
     *("localtime", "machine-type", "nested-virt", "nic_type", "nomigrate", "nx", "pae"),
     *("secureboot", "sync-time", "timeoffset", "usb", "usb_tablet", "vcpu-unrestricted", "vga"),
     *("videoram", "viridian", "vtpm", "exact-hardware", "metadata-cache", "vmpool-*"),
+    *("boot-flags", "cpu-level"),
 )
 _XENSTORE: Final = Ignored("KVM guests have no XenStore")
 _ALGORITHM: Final = Ignored(f"the only algorithm is {RATE_LIMIT}", (RATE_LIMIT,))

@@ -78,6 +78,8 @@ EFFECTS: Final[dict[str, Effect]] = {
         "disk_type: virtio or sata; vga: std or cirrus; videoram (with std): MiB; "
         "machine-type, device-addresses: the hardware that the guest knows, recorded by the pool; "
         "metadata-cache: the MiB for the caches of large disks, set by the pool at each start; "
+        "boot-flags: VBD.bootable selects the boot disk, set by the pool; "
+        "cpu-level: x86-64-v2 or x86-64-v3, which the VM's hosts must offer; "
         "hardware-version: 1 to 3, which selects the default devices; "
         "usb_tablet, usb (from version 2): "
         "a tablet unless false; acpi_s3, acpi_s4: the guest may sleep or hibernate, by default "

@@ -38,6 +38,7 @@ from pool_master.core.rules.copying.derivation import (
     part_policy,
 )
 from pool_master.core.rules.managed_state import assert_pool_operator, owning_job, set_state
+from pool_master.core.rules.networks.address_conflicts import static_addresses
 from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.network_mapping import counterpart
 from pool_master.core.rules.networks.vifs import is_mac_in_use
@@ -75,7 +76,15 @@ from shared.xenapi.errors import (
     InvalidValue,
     OperationNotAllowed,
 )
-from shared.xenapi.refs import NULL_NETWORK, NULL_VMSS, NetworkRef, VmGroupRef, VmssRef, derive
+from shared.xenapi.refs import (
+    NULL_NETWORK,
+    NULL_VMSS,
+    NetworkRef,
+    VmGroupRef,
+    VmRef,
+    VmssRef,
+    derive,
+)
 
 _DERIVATION_BY_MODE: Final = {
     ImportMode.IMPORT: Derivation.IMPORT_AS_COPY,
@@ -150,7 +159,7 @@ def import_record(
         vif, changes = adjust_record(draft.pool, context, "VIF", vif)
         adjustments += label_with_device(f"VIF {vif.device}", changes)
         mac = vif.MAC if part_policy(MAC, derivation) is PartPolicy.KEPT else ""
-        if mac and mode is ImportMode.RESTORE and is_mac_in_use(pool, mac):
+        if mac and mode is ImportMode.RESTORE and _must_give_up(draft.pool, created.vm, mac):
             mac = generated_mac(derive(context.command_id, MAC), int(vif.device))
             notes.append(f"VIF {vif.device} has a new MAC address, because {vif.MAC} is in use.")
         device_context = replace(context, command_id=f"{context.command_id}/VIF/{vif.device}")
@@ -163,6 +172,11 @@ def import_record(
         draft.add(*import_alert(created.uuid, name, notes, context.command_id))
         draft.add(*report_adjustments(created.uuid, name, adjustments, context.command_id))
     return draft.events
+
+
+def _must_give_up(pool: Pool, vm: VmRef, mac: str) -> bool:
+    """Return whether another VM has `mac`, and the restored VM has no static address bound to it."""
+    return is_mac_in_use(pool, mac) and not static_addresses(pool.vms[vm])
 
 
 def _assert_not_recovered(pool: Pool, old: ImportedVm) -> None:
@@ -207,7 +221,8 @@ def _job_of_import(context: Context, mode: ImportMode, job_id: str) -> OwningJob
 def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig, number: int) -> list[ev.Event]:
     """Return the events that create a VBD as a part of a new VM, not as a later addition."""
     context = replace(context, command_id=f"{context.command_id}/VBD/{number}")
-    return [with_changes(created, is_added=False) for created in create_vbd(pool, context, vbd)]
+    # The VM's own `platform` says whether its boot flags count.
+    return [with_changes(created, is_added=False) for created in create_vbd(pool, context, vbd)[:1]]
 
 
 @call(command, role=Role.POOL_OPERATOR)

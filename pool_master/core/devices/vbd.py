@@ -6,6 +6,7 @@ The methods that change a running guest are in vbd_hotplug.py.
 from collections.abc import Collection
 from typing import Annotated, Final
 
+from pool_master.core.devices.boot_disks import enable_boot_flags
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
@@ -103,7 +104,8 @@ def create(
             # The test guest overwrites its disks, and the cleanup deletes the validation's disks.
             raise OperationNotAllowed("a validation cannot share disks with other VMs")
     uuid = derive(context.command_id, "VBD")
-    return [sev.VbdCreated(vbd=ref, uuid=uuid, config=config, is_added=True)]
+    created = sev.VbdCreated(vbd=ref, uuid=uuid, config=config, is_added=True)
+    return [created, *enable_boot_flags(pool, config)]
 
 
 def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
@@ -285,12 +287,14 @@ def set_userdevice(pool: Pool, self: Vbd, value: str) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_bootable(pool: Pool, self: Vbd, value: bool) -> list[ev.Event]:
-    """Set whether the firmware may boot from the disk.
+    """Set whether the disk is tried before the others, from the VM's next start.
 
-    The value is stored, but has no effect. XenAPI reference 5.4.
+    XenAPI reference 5.4.
     """
     guard_devices(pool.vms[self.config.VM])
-    return [_set(self, "bootable", value)]
+    changed = with_changes(self.config, bootable=value)
+    enabled = enable_boot_flags(pool, changed, self.config, is_explicit=True)
+    return [_set(self, "bootable", value), *enabled]
 
 
 def _set(vbd: Vbd, name: str, value: str | bool) -> ev.FieldSet:

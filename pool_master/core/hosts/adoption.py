@@ -92,6 +92,7 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
+from shared.xenapi.virtual_hardware import BIOS_STRING, BIOS_STRINGS, GENERIC_BIOS_STRINGS
 from shared.xenapi.vm_keys import CLOUD_INIT
 
 _DRIVE_NAME: Final = re.compile(r"[vsh]d[a-z]{1,3}")
@@ -262,23 +263,31 @@ def _obstacles(pool: Pool, host: HostRef, found: FoundDomain) -> list[str]:
     """
     obstacles = list(found.obstacles)
     if ("VM", found.uuid) in pool.uuids:
-        obstacles.append("the pool already has a VM with its UUID")
+        obstacles.append("the pool already has a VM with its UUID: use that VM, or delete it")
     for disk in found.disks:
         vdi, sr = _vdi_of(pool, host, disk), _sr_at(pool, host, _split_path(disk)[0])
         if sr is not None and sr.comparison is not None:
-            obstacles.append(f"the restored pool has not scanned the SR {sr_name(pool, sr)} yet")
+            obstacles.append(
+                f"the restored pool has not scanned the SR {sr_name(pool, sr)} yet: try again later"
+            )
         elif found.incarnation and disk.is_overlay and vdi is None:
             obstacles.append(f"its disk {disk.device} has a backing file: scan its SR first")
         if vdi is not None and (error := _disk_error(pool, vdi, disk)):
-            obstacles.append(f"its disk {disk.device} is already in the pool: {error}")
+            obstacles.append(
+                f"its disk {disk.device} is already in the pool ({error}): detach it from the other VM"
+            )
     if found.has_tpm and not {VTPM, LOCAL_VTPM}.intersection(pool.hosts[host].capabilities):
         obstacles.append("it has a TPM: install swtpm-tools on the host, and restart vmpool-agent")
     if pool.hosts[host].is_outdated:
         obstacles.append(outdated_host_error(pool.hosts[host].name_label))
+    if not all(
+        k in BIOS_STRINGS and BIOS_STRING.fullmatch(x) for k, x in found.bios_strings.items()
+    ):
+        obstacles.append("it has invalid SMBIOS strings: remove them with virsh edit")
     if len(found.nics) > len(DEVICES):
-        obstacles.append(f"it has more than {len(DEVICES)} interfaces")
+        obstacles.append(f"it has more than {len(DEVICES)} interfaces: remove some with virsh edit")
     obstacles += [
-        f"no network of the pool uses {nic.bridge or nic.network}"
+        f"no network of the pool uses {nic.bridge or nic.network}: start it, or choose another with virsh edit"
         for nic in found.nics
         if _network_of(pool, host, nic) is None
     ]
@@ -330,6 +339,7 @@ def _vm_config(pool: Pool, found: FoundDomain, host: Host, context: Context) -> 
         },
         platform=_platform(pool, found, host),
         other_config=other_config,
+        bios_strings=GENERIC_BIOS_STRINGS | found.bios_strings if found.bios_strings else {},
     )
 
 

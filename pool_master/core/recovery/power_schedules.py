@@ -34,6 +34,7 @@ from pool_master.core.protection.snapshot_schedules.methods import is_schedulabl
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
 from pool_master.core.rules.clock import is_time_in_doubt
 from pool_master.core.rules.internal_errors import contain_errors, isolate, step_of_vm
+from pool_master.core.rules.networks.address_conflicts import conflict_error
 from pool_master.core.rules.scheduling.dependencies import start_order
 from pool_master.core.rules.scheduling.wait_limits import (
     OPERATION_WAIT_MAX,
@@ -162,7 +163,8 @@ def _begin_action(
         return [PowerScheduleAdvanced(vm=vm.ref, order=order)]
     if vm.power_state is not PowerState.HALTED:
         return _finish_action(vm, order, context)
-    if reason := _reason_to_stay_halted(vm, context):
+    conflict = conflict_error(pool, vm)
+    if reason := _reason_to_stay_halted(vm, context) or (conflict and conflict.parameters[0]):
         return _finish_action(vm, order, context, reason)
     try:
         start(pool, context, vm, start_paused=False, force=False)

@@ -5,6 +5,7 @@ from functools import partial
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
+from pool_master.core.devices.boot_disks import bootable_disks
 from pool_master.core.ha.desired_state import decide_always_run_for_operation
 from pool_master.core.ha.overcommit import guard_failover_plan, place_within_plan
 from pool_master.core.log import events as ev
@@ -29,9 +30,10 @@ from pool_master.core.rules.hardware.pci import VM_IS_MIGRATING, claim_devices, 
 from pool_master.core.rules.hardware.rtc import platform_at_boot
 from pool_master.core.rules.hardware.sizes import memory_limit, resize_events, resized, vcpus_limit
 from pool_master.core.rules.hardware.usb import usb_devices_of, usb_error
-from pool_master.core.rules.hardware.virtual_hardware import uefi_config
+from pool_master.core.rules.hardware.virtual_hardware import cpu_level, uefi_config
 from pool_master.core.rules.hardware.vtpms import has_vtpm_state, vtpm_incarnation_min
-from pool_master.core.rules.networks.vifs import network_error, nics_on
+from pool_master.core.rules.networks.address_conflicts import conflict_error
+from pool_master.core.rules.networks.vifs import network_error, nics_on, vifs_of
 from pool_master.core.rules.scheduling.affinity import is_migrating
 from pool_master.core.rules.storage.disks import (
     attach_error,
@@ -118,6 +120,9 @@ def _start(
     If the new size is refused, or the failover plan has no room for it, the VM starts with its old
     size. The change then stays pending, and an alert reports the reason.
     """
+    kind = VmOperation.START if host is None else VmOperation.START_ON
+    if conflict := operation_error(vm, kind) or conflict_error(pool, vm):
+        raise conflict
     alerts = []
     if vm.pending_size:
         draft = Draft(pool, context)
@@ -255,6 +260,7 @@ def _accept_reboot(pool: Pool, vm: Vm, kind: VmOperation, context: Context) -> l
         or media_error(pool, vm)
         or network_error(pool, vm, host)
         or usb_error(pool, vm, host)
+        or conflict_error(pool, vm, (x for x in vifs_of(pool, vm.ref) if not x.currently_attached))
     ):
         raise error
     for vbd in disks_of(pool, vm):
@@ -320,6 +326,7 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
     config, host = vm.config, pool.hosts[operation.host]
     images = boot_images(pool, vm.ref, operation.host)
     task = pool.tasks.get(operation.task)  # The simulator restores guests without a task.
+    started_at = task.created if task else EPOCH
     # Computing the share iterates over all guests of the host, so skip it if possible.
     share = balloon_share(pool, operation.host) if is_dynamic(config) else 0
     return DomainConfig(
@@ -343,13 +350,10 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         bootloader_args=config.PV_bootloader_args,
         boot_order=config.HVM_boot_params.get("order", BOOT_ORDER_DEFAULT),
         actions_after_shutdown=config.actions_after_shutdown,
-        # Disks that are reset at each boot need a new domain, which the pool starts after this
-        # domain has stopped.
+        # Disks that are reset at each boot need a new domain, which the pool starts afterwards.
         actions_after_reboot=OnNormalExit.DESTROY if images else config.actions_after_reboot,
         actions_after_crash=config.actions_after_crash,
-        platform=platform_at_boot(
-            pool, with_offered_machine_type(config, host), task.created if task else EPOCH
-        ),
+        platform=platform_at_boot(pool, with_offered_machine_type(config, host), started_at),
         bios_strings=_customized_bios_strings(config.bios_strings),
         nics=nics_on(pool, vm, operation.host),
         disks=disk_configs(pool, vm.ref, operation.host),
@@ -360,7 +364,8 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         adopts=isinstance(operation.arguments, args.Adoption),
         uefi=_uefi_config(pool, vm, host),
         machine_version=machine_version(config, host, pool.hosts.values()),
-        cpu=common_cpu(host, pool.hosts.values()),
+        boot_disks=bootable_disks(pool, vm),
+        cpu=common_cpu(host, _hosts_with_level(pool, cpu_level(config))),
         hyperv=common_enlightenments(vm, pool.hosts.values()),
         generation=generation_uuid(config.generation_id),
         boot_images=images,
@@ -369,6 +374,11 @@ def domain_config(pool: Pool, vm: Vm, operation: Operation) -> DomainConfig:
         addresses=boot_addresses(pool, vm),
         drive_numbers=_drive_numbers(pool, vm) if config.platform.get(HARDWARE) else {},
     )
+
+
+def _hosts_with_level(pool: Pool, level: str) -> list[Host]:
+    """Return the hosts with a CPU level. The others must not lower the guest's baseline CPU."""
+    return [x for x in pool.hosts.values() if not level or level in x.capabilities]
 
 
 def _uefi_config(pool: Pool, vm: Vm, host: Host) -> UefiConfig | None:

@@ -5,7 +5,6 @@ docs/api/VM.md states for each field. The checks follow XenAPI, so clients get t
 from XenServer.
 """
 
-import re
 from typing import Any, Final
 
 from pool_master.core.log import events as ev
@@ -33,6 +32,8 @@ from shared.xenapi.errors import (
     VmBiosStringsAlreadySet,
 )
 from shared.xenapi.virtual_hardware import (
+    BIOS_STRING,
+    BIOS_STRING_CHARACTERS_MAX,
     BIOS_STRINGS,
     EFI_VARIABLES,
     GENERIC_BIOS_STRINGS,
@@ -41,8 +42,6 @@ from shared.xenapi.virtual_hardware import (
 
 NVRAM: Final = "NVRAM"
 # The maximum length of a BIOS string. Firmware supports only ASCII.
-BIOS_STRING_CHARACTERS_MAX: Final = 512
-_BIOS_STRING: Final = re.compile(rf"[ -~]{{1,{BIOS_STRING_CHARACTERS_MAX}}}")
 
 
 _NVRAM_OPTIONS: Final[dict[str, Any]] = {
@@ -128,7 +127,7 @@ def set_bios_strings(self: Vm, value: dict[str, str]) -> list[ev.Event]:
     XenAPI reference 2.1.
     """
     for key, text in value.items():
-        if key not in BIOS_STRINGS or not _BIOS_STRING.fullmatch(text):
+        if key not in BIOS_STRINGS or not BIOS_STRING.fullmatch(text):
             raise InvalidValue(key, text[:BIOS_STRING_CHARACTERS_MAX])
     return _with_bios_strings(self, value)
 
@@ -141,7 +140,7 @@ def copy_bios_strings(vm: Vm, host: Host) -> list[ev.Event]:
     """
     known = {key: host.bios_strings.get(key, "") for key in BIOS_STRINGS}
     return _with_bios_strings(
-        vm, {key: text for key, text in known.items() if _BIOS_STRING.fullmatch(text)}
+        vm, {key: text for key, text in known.items() if BIOS_STRING.fullmatch(text)}
     )
 
 

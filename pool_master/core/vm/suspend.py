@@ -35,6 +35,7 @@ from pool_master.core.rules.domains import (
     stale_domain_event,
 )
 from pool_master.core.rules.hardware.compatibility import compatibility_error
+from pool_master.core.rules.networks.address_conflicts import conflict_error
 from pool_master.core.rules.storage.disks import memory_image_of, merge_error
 from pool_master.core.schema.datamodel import operation
 from pool_master.core.state import arguments as args
@@ -106,6 +107,7 @@ def resume(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool
     """
     if error := operation_error(vm, VmOperation.RESUME) or _resume_error(pool, vm):
         raise error
+    _assert_no_conflict(pool, vm)
     incompatible_hosts = () if force else tuple(h for h in pool.hosts if cpu_error(pool, vm, h))
 
     def resume_on_host(host: HostRef) -> list[ev.Event]:
@@ -125,7 +127,14 @@ def resume_on(
     pool: Pool, context: Context, vm: Vm, host: Host, *, start_paused: bool, force: bool
 ) -> list[ev.Event]:
     """Resume the specified Suspended VM on a particular host. XenAPI reference 1.3 and 1.6."""
-    return accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
+    events = accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
+    _assert_no_conflict(pool, vm)
+    return events
+
+
+def _assert_no_conflict(pool: Pool, vm: Vm) -> None:
+    if error := conflict_error(pool, vm):
+        raise error
 
 
 def accept_resume_on(

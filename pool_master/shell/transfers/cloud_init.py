@@ -6,6 +6,7 @@ contains the settings as JSON.
 """
 
 import io
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -19,14 +20,14 @@ from pool_master.core.rules.hardware.cloud_init import (
     seed_files,
     validate_cloud_init,
 )
+from pool_master.core.rules.hardware.inherited_seeds import inherit_seed
 from pool_master.core.rules.hardware.ssh_keys import with_parsed_keys
 from pool_master.core.rules.lookup import vm_of
 from pool_master.core.rules.storage.disks import disks_of, vdi_in
-from pool_master.core.schema.default_records import SEED_VBD
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 from pool_master.core.storage.vdi import created_vdi
-from pool_master.core.vm.installation.login import first_mac, login_calls
+from pool_master.core.vm.installation.login import first_mac, login_calls, seed_vbd
 from pool_master.shell.api.requester import task_of_request
 from pool_master.shell.http.routes import XenServerRoute
 from pool_master.shell.http.xmlrpc import value_text
@@ -45,6 +46,8 @@ from shared.xenapi.vm_keys import CLOUD_INIT
 
 VOLUME_LABEL: Final = "cidata"
 _BODY_BYTES_MAX: Final = 1 << 20
+SEED_BYTES_MAX: Final = 4 << 20
+_FILE_NAMES: Final = {"meta-data", "user-data", "vendor-data", "network-config"}
 
 
 def cloud_init_routes(access: TransferAccess) -> list[XenServerRoute]:
@@ -108,7 +111,7 @@ async def _attach_seed_disk(
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
     for method, *values in login:
         await call(method, vm.ref, *values)
-    await call("VBD.create", {**SEED_VBD, "VM": vm.ref, "VDI": vdi})
+    await call("VBD.create", {**seed_vbd(settings), "VM": vm.ref, "VDI": vdi})
     return vdi
 
 
@@ -117,8 +120,13 @@ def seed_name(vm: Vm) -> str:
     return vm.config.name_label + SEED_SUFFIX
 
 
-async def seed_image_for(caller: TransferCaller, pool: Pool, vm: Vm, settings: CloudInit) -> bytes:
-    """Return the content of the seed disk for a VM of `pool`, which may be the result of a trial."""
+async def seed_image_for(
+    caller: TransferCaller, pool: Pool, vm: Vm, settings: CloudInit, *, former: bytes = b""
+) -> bytes:
+    """Return the content of the seed disk for a VM of `pool`, which may be the result of a trial.
+
+    `former` is the content of a seed disk that the new one replaces, and inherits from.
+    """
     host = host_name(vm.config.name_label, vm.uuid)
     # A VM of hardware version 1 keeps its DHCP identity, and thus its address.
     is_new = has_version_2_devices(vm.config.platform)
@@ -126,14 +134,28 @@ async def seed_image_for(caller: TransferCaller, pool: Pool, vm: Vm, settings: C
     salt = settings.password and sources.new_id()
 
     def build() -> bytes:
-        hashed = settings.password and hash_guest_password(settings.password, salt)
+        complete, hashed = inherit_seed(settings, read_seed_image(former) if former else {})
+        hashed = hash_guest_password(settings.password, salt) if settings.password else hashed
         files = seed_files(
-            settings, vm.uuid, host, identifies_by_mac=is_new, mac=mac, password_hash=hashed
+            complete, vm.uuid, host, identifies_by_mac=is_new, mac=mac, password_hash=hashed
         )
         return build_seed_image(files)
 
     # The largest list of keys takes a quarter of a second to format.
     return await sources.compute(build)
+
+
+def read_seed_image(image: bytes) -> dict[str, bytes]:
+    """Return the files of a seed disk by name; none if it is no image of `build_seed_image`."""
+    import pycdlib  # noqa: PLC0415 - a large module that most masters never need
+
+    iso, files = pycdlib.PyCdlib(), {}
+    with suppress(pycdlib.pycdlibexception.PyCdlibException):
+        iso.open_fp(io.BytesIO(image))
+        for name in {*next(iso.walk(joliet_path="/"))[2]} & _FILE_NAMES:
+            with iso.open_file_from_iso(joliet_path=f"/{name}") as file:
+                files[name] = file.read(SEED_BYTES_MAX)
+    return files
 
 
 def build_seed_image(files: dict[str, bytes]) -> bytes:

@@ -113,13 +113,19 @@ async def _import_file(
     first_member = _first_tar_member(content)
     if first_member and isinstance(file, VerifiedFile):
         raise ImportFailed(f"{file.name} is an archive, and sha256 applies only to disk images")
+    if first_member == INDEX and "keep_macs" in request.query_params:
+        raise ImportFailed(
+            f"{file.name} is an XVA, which keeps its MAC addresses only with "
+            "`vmpool xe vm-import filename=FILE preserve=true`"
+        )
     if first_member == INDEX:
         upload = await prepare_upload(caller, SrRef(sr), is_xva=True)
         await relay_vm(caller, request, upload, file.read_chunks(file.length), file.length)
         return
     async with caller.task(task_of_request(request)) as task:
         if first_member and not detect_compression(head):
-            task.result = value_text(await OvaImport(caller, task, file, sr).run())
+            keeps_macs = request.query_params.get("keep_macs") == "true"
+            task.result = value_text(await OvaImport(caller, task, file, sr, keeps_macs).run())
             return
         installation = TaskRef(request.query_params.get(INSTALLATION_PARAMETER, ""))
         context = (

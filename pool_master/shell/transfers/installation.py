@@ -85,7 +85,7 @@ from pool_master.shell.http.peers import LocalRoot
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
-from pool_master.shell.transfers.cloud_init import seed_image_for, seed_name
+from pool_master.shell.transfers.cloud_init import SEED_BYTES_MAX, seed_image_for, seed_name
 from pool_master.shell.transfers.new_disk import read_head, write_raw_image
 from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
@@ -190,11 +190,19 @@ async def _prepare(installer: "Installer", request: InstallVm) -> tuple[Plan, by
     vm = pool.vms[plan.vm]
     srs = [*(vdi_in(pool, vbd).config.SR for vbd in disks_of(pool, vm)), plan.options.SR]
     sr = srs[0] if srs[0] in pool.srs else sr_for_template_disk(pool, "").ref
-    image = await seed_image_for(installer.caller, pool, vm, plan.cloud_init)
+    former = await _template_seed(installer.caller, plan)
+    image = await seed_image_for(installer.caller, pool, vm, plan.cloud_init, former=former)
     seed = NewDisk(field=SEED, name=seed_name(vm), sr=sr, size=len(image), is_bootable=False)
     plan = replace(plan, disks=(*plan.disks, seed))
     installer.try_out(plan)
     return plan, image
+
+
+async def _template_seed(caller: TransferCaller, plan: Plan) -> bytes:
+    """Return the content of the template's seed disk, or b"" if it has none."""
+    template = caller.pool.vms.get(plan.template)
+    seeds = steps.seeds_of(caller.pool, template) if template else []
+    return await read_head(caller, seeds[0].config.VDI, SEED_BYTES_MAX) if seeds else b""
 
 
 def _assert_no_upload_failed(pool: Pool, vdis: list[Vdi], transfers: dict[TaskRef, Vdi]) -> None:

@@ -65,6 +65,7 @@ class OvaImport:
     task: ClientTask
     file: StreamedFile
     sr: str
+    keeps_macs: bool = False
     _padding: int = 0
     # The limit for the holes of one sparse member, which is the size of the SR.
     _hole_bytes_max: int = 0
@@ -115,7 +116,8 @@ class OvaImport:
     def _request(self, vm: OvfVm) -> InstallVm:
         """Return the parameters of VM.install. A VM without a name gets that of the archive."""
         named = replace(vm, name=vm.name or splitext(self.file.name)[0])
-        return installation_request(named, ImportChoices(sr=self.sr), source=IMPORT_FILE)
+        choices = ImportChoices(sr=self.sr, keeps_macs=self.keeps_macs)
+        return installation_request(named, choices, source=IMPORT_FILE)
 
     async def _next_member(self) -> StreamedFile | None:
         """Return the next member of the archive, or None at the end.

@@ -95,6 +95,7 @@ class FoundDomain(Struct, frozen=True, kw_only=True, omit_defaults=True):
     bootloader: str = ""
     bootloader_args: str = ""
     cloud_identity: str = ""
+    bios_strings: dict[str, str] = {}
 
 
 class FindDomains(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

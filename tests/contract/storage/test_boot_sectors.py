@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from host_agent.shell.images.boot_sectors import bootable_disk_index
+from host_agent.shell.images.boot_sectors import bootable_disk_index, can_bios_boot
 from shared.protocol.storage import DiskConfig
 from tests.contract.storage.srs import MIB, needs_qemu, new_name
 
@@ -43,3 +43,7 @@ def test_the_first_disk_with_a_boot_sector_is_found(
     assert bootable_disk_index((system, data)) == 0
     assert bootable_disk_index((data, partitioned)) == 0
     assert bootable_disk_index((data, missing, system)) == 1
+    assert bootable_disk_index((system, drive, system), preferred=(1,)) == 1
+    assert bootable_disk_index((data, system, data), preferred=(2,)) == 1
+    assert can_bios_boot((data, drive, system))
+    assert not can_bios_boot((data, drive, partitioned))

@@ -71,6 +71,7 @@ export const DISK_MERGE_FAILED = "DISK_MERGE_FAILED";
 export const DISK_MERGE_RISKY = "DISK_MERGE_RISKY";
 export const DISK_CHAIN_TOO_DEEP = "DISK_CHAIN_TOO_DEEP";
 export const VM_DISK_LOST = "VM_DISK_LOST";
+export const VM_MAC_DUPLICATED = "VM_MAC_DUPLICATED";
 export const SR_OVERCOMMITTED = "SR_OVERCOMMITTED";
 export const SR_HOST_FENCED = "SR_HOST_FENCED";
 export const SR_RESERVATION_LOST = "SR_RESERVATION_LOST";
@@ -185,6 +186,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   PBD_PLUG_FAILED_ON_SERVER_START: "storage",
   PIF_PLUG_FAILED: "networks",
   VM_DISK_LOST: "vm-devices",
+  VM_MAC_DUPLICATED: "vm-devices",
   UNSAFE_IMAGE: "vm-devices",
   VM_CRASHED: "vm-output",
   VM_WATCHDOG_RESET: "vm-output",

@@ -516,7 +516,8 @@ async function restore(row: Row, point: RestorePoint): Promise<void> {
           {row.vm ? "an additional VM with new MAC addresses" : "the original VM"}. The VM is not
           started.
           {!row.vm &&
-            " If another pool created the backup, the VM gets a new UUID and new MAC addresses."}
+            " If another pool created the backup, the VM gets a new UUID and new MAC addresses, and no static address."}
+          {row.vm?.other_config["static-address"] && " It does not get the static address."}
           {excluded &&
             ` These disks were excluded from the backup, and are created empty: ${excluded}.`}
           {point.lost &&

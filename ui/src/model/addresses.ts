@@ -9,6 +9,6 @@ export function addressesOf(vm: Vm): string[] {
     ...new Set(Object.values(records.vm_guest_metrics.value.get(vm.guest_metrics)?.networks ?? {})),
   ];
   const known = vm.other_config["static-address"] ?? "";
-  if (reported.length === 0) return /^[\da-f.:]+$/i.test(known) ? [known] : [];
+  if (reported.length === 0) return known.split(" ").filter((each) => /^[\da-f.:]+$/i.test(each));
   return reported.sort((a, b) => Number(a.includes(":")) - Number(b.includes(":")));
 }

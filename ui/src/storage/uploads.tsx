@@ -7,7 +7,7 @@ import type { Ref } from "../api/records";
 import { reportError, guardUnload, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call } from "../api/xenapi";
-import { Field, Form, Select, type FormValues } from "../form";
+import { Checkbox, Field, Form, Select, type FormValues } from "../form";
 import { navigate, isCreating, pool } from "../model/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
 import type { FormControls } from "../form-dialog";
@@ -24,14 +24,19 @@ const imported = signal<readonly string[]>([]);
  * of the other imports replace the list in `imported`. Errors are shown in banners, and the
  * remaining imports continue.
  */
-async function importAll(sources: (File | string)[], sr: Ref): Promise<void> {
+async function importAll(sources: (File | string)[], sr: Ref, keepsMacs: boolean): Promise<void> {
   const entries = sources.map(
     (source) => [source, source instanceof File ? source.name : fileNameOf(source)] as const,
   );
   importing.value = [...importing.value, ...entries.map(([, name]) => name)];
   imported.value = [];
   for (const [source, name] of entries) {
-    const query = { name, sr_id: sr, ...(source instanceof File ? {} : { url: source }) };
+    const query = {
+      name,
+      sr_id: sr,
+      ...(keepsMacs ? { keep_macs: "true" } : {}),
+      ...(source instanceof File ? {} : { url: source }),
+    };
     try {
       const earlierNotes = await fetchImportNotes();
       const createdRef = await guardUnload(
@@ -65,7 +70,7 @@ export function ImportForm({ close, cancel }: FormControls) {
   async function submit(values: FormValues) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
     const url = values.text("address");
-    void importAll([...files, ...(url ? [url] : [])], values.text("sr"));
+    void importAll([...files, ...(url ? [url] : [])], values.text("sr"), values.has("keep_macs"));
     close();
   }
 
@@ -73,8 +78,9 @@ export function ImportForm({ close, cancel }: FormControls) {
     event.preventDefault();
     isDragOver.value = false;
     // If the SRs have not been loaded yet, the pool uses its default SR.
-    const sr = new FormData(event.currentTarget as HTMLFormElement).get("sr") ?? "";
-    void importAll([...(event.dataTransfer?.files ?? [])], String(sr));
+    const values = new FormData(event.currentTarget as HTMLFormElement);
+    const sr = String(values.get("sr") ?? "");
+    void importAll([...(event.dataTransfer?.files ?? [])], sr, values.has("keep_macs"));
     close();
   }
 
@@ -108,6 +114,9 @@ export function ImportForm({ close, cancel }: FormControls) {
         key={pool.value?.default_SR}
         options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])}
       />
+      <Checkbox isWide name="keep_macs">
+        Keep the MAC addresses in an OVA
+      </Checkbox>
       <div class="buttons">
         {cancel}
         <button type="submit" class="primary">

@@ -10,7 +10,7 @@ from shared.backup.managed_state import OwningJob
 from shared.storage.disk_images import RAW
 from shared.xenapi.chunks import CHUNKED
 from shared.xenapi.enums import JobPurpose
-from shared.xenapi.vm_keys import network_identity, renamed_disk
+from shared.xenapi.vm_keys import STATIC_ADDRESS_KEY, network_identity, renamed_disk
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import DamagedFile, verify_description
 from vmpool.backup.store.damage import (
@@ -107,6 +107,7 @@ def restore(
     """
     _assert_restorable(client, backup, network=network, keeps_identity=keeps_identity)
     name = name or _default_name(client, backup)
+    _announce_lost_address(client, progress, backup, job, keeps_identity=keeps_identity)
     rollback, disks = list[Callable[[], None]](), dict[str, str]()
     salvaged: list[tuple[CheckedDisk, int]] = []
 
@@ -300,6 +301,23 @@ def _import_record(
     pool = pool or pool_uuid(client)
     mode = _IMPORT_MODES[job.purpose] if job else "restore"
     return api(client).VM.import_record(*records, pool, mode, job.id if job else "")
+
+
+def _announce_lost_address(
+    client: PoolClient,
+    progress: Progress,
+    backup: Backup,
+    job: OwningJob | None,
+    *,
+    keeps_identity: bool,
+) -> None:
+    """Warn before the transfers if the VM becomes a copy, which gets no static address."""
+    address = backup.record.get("other_config", {}).get(STATIC_ADDRESS_KEY)
+    if not address or keeps_identity or (job and job.purpose is not JobPurpose.RESTORE):
+        return
+    if backup.pool_uuid != pool_uuid(client) or find_by_uuid(client, "VM", backup.vm):
+        text = f"the copy of {backup.name} gets new MAC addresses, and not the address {address}"
+        progress.notify(text, Notice.WARNING)
 
 
 def _default_name(client: PoolClient, backup: Backup) -> str:

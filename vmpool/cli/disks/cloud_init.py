@@ -42,12 +42,17 @@ GuestPasswordFlag = Annotated[
     ),
 ]
 IpOption = Annotated[
-    str,
+    list[str] | None,
     typer.Option(
-        "--ip", metavar="CIDR", help="Static address, such as 192.0.2.10/24. Default: DHCP."
+        "--ip",
+        metavar="CIDR",
+        help="Static address, such as 192.0.2.10/24 (repeatable). Default: DHCP.",
     ),
 ]
-GatewayOption = Annotated[str, typer.Option(metavar="IP", help="Default gateway, with --ip.")]
+GatewayOption = Annotated[
+    list[str] | None,
+    typer.Option(metavar="IP", help="Default gateway, with --ip; one for each IP version."),
+]
 DnsOption = Annotated[
     list[str] | None,
     typer.Option("--dns", metavar="IP", help="DNS server, with --ip (repeatable)."),
@@ -91,15 +96,19 @@ def read_cloud_init(terminal: Terminal, options: Mapping[str, Any]) -> CloudInit
         ssh_keys=tuple(key for each in options["ssh_key"] or () for key in _public_keys(each)),
         user=options["guest_user"],
         password=_read_password() if options["guest_password"] else "",
-        address=options["ip"],
-        gateway=options["gateway"],
-        dns=tuple(x for each in options["dns"] or () for x in each.replace(",", " ").split()),
+        address=" ".join(_split_all(options["ip"])),
+        gateway=" ".join(_split_all(options["gateway"])),
+        dns=_split_all(options["dns"]),
         guest_agent=bool(options["guest_agent"]),
     )
     _warn_of_missing_header(terminal, settings)
     if settings.address and not settings.dns:
         terminal.print_note("Without --dns, the guest cannot resolve names or install packages.")
     return settings
+
+
+def _split_all(values: list[str] | None) -> tuple[str, ...]:
+    return tuple(" ".join(values or ()).replace(",", " ").split())
 
 
 def _read_password() -> str:

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from itertools import zip_longest
 from typing import Annotated, Any, Final
@@ -9,6 +10,7 @@ from typing import Annotated, Any, Final
 import typer
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
+from shared.xenapi.errors import InvalidValue
 from vmpool.cli.disks.cloud_init import (
     CloudInitOption,
     DnsOption,
@@ -158,8 +160,8 @@ def create(
     ssh_key: SshKeysOption = None,
     guest_user: GuestUserOption = "",
     guest_password: GuestPasswordFlag = False,
-    ip: IpOption = "",
-    gateway: GatewayOption = "",
+    ip: IpOption = None,
+    gateway: GatewayOption = None,
     dns: DnsOption = None,
     guest_agent: GuestAgentFlag = None,
     count: CountOption = 1,
@@ -173,6 +175,7 @@ def create(
     terminal, options = Terminal(is_json=as_json), context.params
     _check_options(given_options(context), count=count)
     settings, record = read_cloud_init(terminal, options), _record(options)
+    _check_network_config(settings.network_config, count=count)
     with pool_session(context) as client:
         new = _installation(client, terminal, options, record=record, settings=settings)
         names = [f"{new.name}-{n}" for n in range(1, count + 1)] if count > 1 else [new.name]
@@ -192,6 +195,17 @@ def _check_options(given: list[str], *, count: int) -> None:
         raise UsageError("--ip would give all VMs the same address: create them one by one")
     if "--timeout" in given and "--wait" not in given:
         raise UsageError("--timeout applies only to --wait")
+
+
+def _check_network_config(data: bytes, *, count: int) -> None:
+    """Raise a `UsageError` if several VMs would get a static address. The pool checks the rest."""
+    from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+
+    with suppress(InvalidValue):
+        if count > 1 and first_nic_addresses(data, ""):
+            raise UsageError(
+                "--network-config would give all VMs one address: create them one by one"
+            )
 
 
 def _record(options: Options) -> dict[str, Any]:

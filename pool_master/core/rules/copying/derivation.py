@@ -138,6 +138,7 @@ REPORTED_PARTS: Final = {
     "other_config:auto_poweron": "automatic start after a power failure",
     START: "scheduled starts",
     STOP: "scheduled stops",
+    STATIC: "static address",
     "groups": "VM groups",
     "affinity": "preferred host",
     PREFERRED: "preferred hosts",

@@ -28,6 +28,12 @@ from shared.xenapi.errors import InvalidValue
 USER_NAME: Final = re.compile(r"[a-z_][a-z0-9_.-]{0,31}")
 PASSWORD_BYTES_MAX: Final = 256
 DNS_SERVERS_MAX: Final = 3
+ADDRESSES_MAX: Final = 8
+# The accounts that images of Debian or Red Hat have already. cloud-init leaves them without a shell.
+_SYSTEM_USERS: Final = frozenset(
+    """_apt adm backup bin chrony daemon dbus ftp games halt irc list lp mail man messagebus news
+    nobody operator polkitd proxy shutdown sshd sync sys syslog tss uucp uuidd www-data""".split()  # noqa: SIM905
+)
 _HOST_NAME: Final = re.compile(
     r"(?!.{65})[a-z\d]([a-z\d-]{0,61}[a-z\d])?(\.[a-z\d]([a-z\d-]{0,61}[a-z\d])?)*", re.IGNORECASE
 )
@@ -107,8 +113,9 @@ class CloudInit(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, o
     """A VM's cloud-init settings.
 
     `user_data` and `network_config` are base64-encoded in JSON. `ssh_keys` are public keys.
-    `user` replaces the image's default user. `address` has a prefix length, and replaces DHCP on
-    the first NIC. `guest_agent` installs the QEMU guest agent if the image lacks it.
+    `user` replaces the image's default user. `address` lists addresses with prefix lengths, which
+    replace DHCP on the first NIC, and `gateway` one address for each IP version. Spaces separate
+    them. `guest_agent` installs the QEMU guest agent if the image lacks it.
     """
 
     user_data: bytes = b""
@@ -129,18 +136,44 @@ def validate_cloud_init(settings: CloudInit) -> None:
         reason = f"longer than {PASSWORD_BYTES_MAX} bytes, or contain control characters"
         raise InvalidValue("cloud_init.password", reason)
     _check("user", settings.user, USER_NAME.fullmatch, "a Linux user name in lower case")
-    _check("address", settings.address, _is_host_address, "a host address such as 192.0.2.10/24")
-    if not settings.address and (settings.gateway or settings.dns):
+    if settings.user in _SYSTEM_USERS:
+        raise InvalidValue(
+            "cloud_init.user", f"{settings.user!r} (a system account without a login)"
+        )
+    _validate_addresses(settings)
+    from pool_master.core.rules.hardware import guest_yaml  # noqa: PLC0415 - the CLI rarely needs it
+
+    guest_yaml.validate_user_data(settings.user_data)
+    guest_yaml.read_network_config(settings.network_config)
+
+
+def _validate_addresses(settings: CloudInit) -> None:
+    addresses, gateways = settings.address.split(), settings.gateway.split()
+    if len(addresses) > ADDRESSES_MAX:
+        raise InvalidValue("cloud_init.address", f"more than {ADDRESSES_MAX} addresses")
+    for address in addresses:
+        _check("address", address, _is_host_address, "a host address such as 192.0.2.10/24")
+    if not addresses and (gateways or settings.dns):
         raise InvalidValue("cloud_init.address", "empty if a gateway or a DNS server is given")
-    if settings.address and settings.network_config:
+    if addresses and settings.network_config:
         raise InvalidValue("cloud_init.address", "combined with a network configuration")
+    own = [ip_interface(x) for x in addresses]
 
     def is_neighbor(text: str) -> bool:
-        own, other = ip_interface(settings.address), ip_address(text)
-        is_on_link = other in own.network or (other.is_link_local and other.version == own.version)
-        return is_on_link and other != own.ip and "%" not in text
+        other = ip_address(text)
+        # Hosting providers assign a single address, with a gateway in another subnet.
+        is_on_link = any(
+            other in x.network or other.is_link_local or x.network.num_addresses == 1
+            for x in own
+            if x.version == other.version
+        )
+        is_host = other.is_link_local or is_guest_address(text)
+        return is_on_link and is_host and all(other != x.ip for x in own) and "%" not in text
 
-    _check("gateway", settings.gateway, is_neighbor, f"another address in {settings.address}")
+    for gateway in gateways:
+        _check("gateway", gateway, is_neighbor, f"another address in {settings.address}")
+    if len({ip_address(x).version for x in gateways}) < len(gateways):
+        raise InvalidValue("cloud_init.gateway", "several gateways for one IP version")
     if len(settings.dns) > DNS_SERVERS_MAX:
         raise InvalidValue("cloud_init.dns", f"more than {DNS_SERVERS_MAX} servers")
     for server in settings.dns:
@@ -215,7 +248,9 @@ def seed_files(
 
 def _account_config(settings: CloudInit, password_hash: str) -> dict[str, Any]:
     """Return the cloud-config for the default user. SSH accepts a password only without a key."""
-    config: dict[str, Any] = {"user": {"name": settings.user}} if settings.user else {}
+    # Without `primary_group`, useradd fails if a group has the name, such as Ubuntu's admin.
+    user = {"name": settings.user, "primary_group": settings.user}
+    config: dict[str, Any] = {"user": user} if settings.user else {}
     if settings.user == "root":
         config["disable_root"] = False
     if password_hash:
@@ -226,11 +261,16 @@ def _account_config(settings: CloudInit, password_hash: str) -> dict[str, Any]:
 
 def _static_network(settings: CloudInit, mac: str) -> bytes:
     """Return the network configuration, in version 2. A clone's NIC does not match it."""
-    address = ip_interface(settings.address)
-    nic: dict[str, Any] = {"match": {"macaddress": mac}, "addresses": [address.with_prefixlen]}
-    if settings.gateway:
-        everywhere = "0.0.0.0/0" if address.version == 4 else "::/0"
-        nic["routes"] = [{"to": everywhere, "via": settings.gateway}]
+    own = [ip_interface(x) for x in settings.address.split()]
+    nic: dict[str, Any] = {
+        "match": {"macaddress": mac},
+        "addresses": [x.with_prefixlen for x in own],
+    }
+    for gateway in map(ip_address, settings.gateway.split()):
+        route: dict[str, Any] = {"to": "0.0.0.0/0" if gateway.version == 4 else "::/0"}
+        is_outside = not gateway.is_link_local and all(gateway not in x.network for x in own)
+        route |= {"via": str(gateway), **({"on-link": True} if is_outside else {})}
+        nic.setdefault("routes", []).append(route)
     if settings.dns:
         nic["nameservers"] = {"addresses": list(settings.dns)}
     return _as_yaml({"version": 2, "ethernets": {"eth0": nic}})

@@ -14,6 +14,8 @@ from shared.storage.metadata_cache import METADATA_CACHE
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.virtual_hardware import (
     BASELINE_HARDWARE_VERSION,
+    BOOT_FLAGS,
+    CPU_LEVEL,
     CURRENT_HARDWARE_VERSION,
     HARDWARE_IDENTITY_KEYS,
     HARDWARE_VERSION,
@@ -25,6 +27,8 @@ from shared.xenapi.virtual_hardware import (
 PRESERVED_PLATFORM_KEYS: Final = (
     HARDWARE_VERSION,
     METADATA_CACHE,
+    BOOT_FLAGS,
+    CPU_LEVEL,
     *HARDWARE_IDENTITY_KEYS,
 )
 

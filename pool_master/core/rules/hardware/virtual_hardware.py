@@ -21,6 +21,9 @@ from shared.xenapi.errors import (
 from shared.xenapi.secure_boot import missing_certificates
 from shared.xenapi.varstored import decode_variables
 from shared.xenapi.virtual_hardware import (
+    BOOT_FLAGS,
+    CPU_LEVEL,
+    CPU_LEVELS,
     DEVICE_MODELS,
     DISK_TYPES,
     EFI_VARIABLES,
@@ -40,6 +43,8 @@ SECURE_BOOT_CAPABILITY: Final = "secure-boot"
 _MISSING_CAPABILITIES: Final = {
     UEFI: "the host has no UEFI firmware (package ovmf)",
     SECURE_BOOT_CAPABILITY: "the host's UEFI firmware does not support Secure Boot",
+    BOOT_FLAGS: "the host's agent ignores VBD.bootable; update the host",
+    **{x: f"the guest's system needs the CPU level {x}, which the host lacks" for x in CPU_LEVELS},
 }
 
 CORES: Final = "cores-per-socket"
@@ -51,6 +56,7 @@ _PLATFORM: Final = {
     "vga": VGA_TYPES,
     "videoram": VIDEORAM_MIB,
     "secureboot": SECURE_BOOT,
+    CPU_LEVEL: ("", *CPU_LEVELS),
 }
 
 
@@ -80,13 +86,22 @@ def _sockets_error(config: VmConfig) -> XenApiError | None:
 
 
 def required_capabilities(config: VmConfig) -> tuple[str, ...]:
-    """Return the capabilities that a host needs for the VM's firmware.
+    """Return the capabilities that a host needs for the VM's firmware, boot disk and CPU.
 
     `platform:secureboot` set to "auto" does not require Secure Boot support.
     """
-    if not has_uefi(config):
-        return ()
-    return (UEFI, SECURE_BOOT_CAPABILITY) if platform_has(config, "secureboot") else (UEFI,)
+    needs = {
+        UEFI: has_uefi(config),
+        SECURE_BOOT_CAPABILITY: has_uefi(config) and platform_has(config, "secureboot"),
+        BOOT_FLAGS: platform_has(config, BOOT_FLAGS),
+        cpu_level(config): cpu_level(config) in CPU_LEVELS,
+    }
+    return tuple(capability for capability, is_needed in needs.items() if is_needed)
+
+
+def cpu_level(config: VmConfig) -> str:
+    """Return the CPU level that the guest's system requires, or ""."""
+    return _platform(config, CPU_LEVEL)
 
 
 def firmware_error(vm: Vm, host: Host) -> XenApiError | None:

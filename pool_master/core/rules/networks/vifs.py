@@ -50,8 +50,12 @@ def is_mac_in_use(pool: Pool, mac: str) -> bool:
 
     Snapshots are excluded because they may be the only remains of the original VM.
     """
-    vifs = _VIFS_BY_MAC.find(pool, mac.lower())
-    return not all(pool.vms[vif.config.VM].is_a_snapshot for vif in vifs)
+    return not all(pool.vms[vif.config.VM].is_a_snapshot for vif in vifs_with_mac(pool, mac))
+
+
+def vifs_with_mac(pool: Pool, mac: str) -> list[Vif]:
+    """Return the VIFs with this MAC address, including those of snapshots."""
+    return _VIFS_BY_MAC.find(pool, mac.lower())
 
 
 def is_locked(vif: VifConfig) -> bool:

@@ -32,6 +32,7 @@ from shared.settings.definitions import LOGIN_USER
 from shared.xenapi.enums import Role
 from shared.xenapi.installation import UPLOAD
 from shared.xenapi.refs import NULL_SR, NULL_VM, SrRef, VmRef
+from shared.xenapi.virtual_hardware import CPU_LEVEL
 
 DOWNLOAD_IMAGE: Final = "VM.download_image"
 IMAGES_MAX: Final = 200
@@ -86,6 +87,7 @@ class CatalogEntry(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     user: Annotated[str, msgspec.Meta(pattern=rf"\A{USER_NAME.pattern}\Z")]
     description: Annotated[str, msgspec.Meta(max_length=200)] = ""
     firmware: Literal["bios", "uefi"] = "bios"
+    cpu_level: Literal["", "x86-64-v2", "x86-64-v3"] = ""
 
     @property
     def checksum_url(self) -> str:
@@ -149,7 +151,7 @@ def template_request(
         "memory_static_max": MEMORY_BYTES,
         "HVM_boot_policy": "BIOS order",
         "HVM_boot_params": {"order": "c", "firmware": entry.firmware},
-        "platform": {},
+        "platform": {CPU_LEVEL: entry.cpu_level} if entry.cpu_level else {},
         "other_config": {LOGIN_USER.key: entry.user},
     }
     size = max(image_bytes, DISK_BYTES_MIN)

@@ -160,8 +160,8 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
         ssh_keys=(entry.ssh_keys,),
         user=entry.user,
         password=entry.password,
-        address=entry.address,
-        gateway=entry.gateway,
+        address=" ".join(entry.address.replace(",", " ").split()),
+        gateway=" ".join(entry.gateway.replace(",", " ").split()),
         dns=tuple(entry.dns.replace(",", " ").split()),
         guest_agent=entry.guest_agent,
     )

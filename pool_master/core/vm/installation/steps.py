@@ -37,15 +37,15 @@ from pool_master.core.schema.default_records import (
     OWNER,
     PLAIN_VBD,
     PLAIN_VM,
-    SEED_VBD,
     disk_record,
 )
 from pool_master.core.schema.marshal import from_wire, to_wire
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.vm import VmConfig
+from pool_master.core.state.storage import Vbd
+from pool_master.core.state.vm import Vm, VmConfig
 from pool_master.core.vm.cloning import DISKS_KEY
-from pool_master.core.vm.installation.login import login_calls
+from pool_master.core.vm.installation.login import login_calls, seed_vbd
 from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan
 from pool_master.core.vm.installation.request import VifEntry, naming_field
 from shared.xenapi.boot_entries import default_boot_entries
@@ -153,9 +153,8 @@ def finish(plan: Plan, calls: Calls) -> None:
             _add_vif(plan, entry, f"VIFs[{number}]", calls)
     _add_tpm(plan, calls)
     _add_boot_entries(plan, calls)
-    if plan.cloud_init:
-        for method, *values in login_calls(calls.pool, calls.pool.vms[plan.vm], plan.cloud_init):
-            calls.call(f"{SEED}[{values[0]}]", method, plan.vm, *values)
+    for method, *values in login_calls(calls.pool, calls.pool.vms[plan.vm], plan.cloud_init):
+        calls.call(f"{SEED}[{values[0]}]", method, plan.vm, *values)
 
 
 # --- disks
@@ -195,14 +194,22 @@ def _change_cloned_disk(plan: Plan, device: str, calls: Calls) -> None:
 
 def _remove_cloned_seeds(plan: Plan, calls: Calls) -> None:
     """Delete the clone's copies of the template's seed disks, because cloud-init reads only one."""
-    for vbd in disks_of(calls.pool, vm_of(calls.pool, plan.vm)):
-        vdi, field = vdi_in(calls.pool, vbd), f"{SEED}[{vbd.config.userdevice}]"
+    for vbd in seeds_of(calls.pool, vm_of(calls.pool, plan.vm)):
+        field = f"{SEED}[{vbd.config.userdevice}]"
+        calls.call(field, "VBD.destroy", vbd.ref)
+        calls.call(field, "VDI.destroy", vbd.config.VDI)
+
+
+def seeds_of(pool: Pool, vm: Vm) -> list[Vbd]:
+    """Return the VBDs of the seed disks that the pool has given a VM."""
+
+    def is_seed(vbd: Vbd) -> bool:
         marks = vbd.config.other_config
         # Release 0.2.0 did not mark its seed disks.
-        is_seed = CLOUD_INIT in marks or vdi.config.name_label.endswith(SEED_SUFFIX)
-        if is_seed and vbd.config.mode is VbdMode.RO and OWNER in marks:
-            calls.call(field, "VBD.destroy", vbd.ref)
-            calls.call(field, "VDI.destroy", vdi.ref)
+        has_sign = CLOUD_INIT in marks or vdi_in(pool, vbd).config.name_label.endswith(SEED_SUFFIX)
+        return has_sign and vbd.config.mode is VbdMode.RO and OWNER in marks
+
+    return [vbd for vbd in disks_of(pool, vm) if is_seed(vbd)]
 
 
 def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:
@@ -212,8 +219,8 @@ def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:
     record = {**OWNED_BOOT_VBD, "VM": plan.vm, "VDI": vdi.ref, "bootable": disk.is_bootable}
     if disk.userdevice:
         record["userdevice"] = disk.userdevice
-    if disk.field == SEED:
-        record |= SEED_VBD
+    if disk.field == SEED and plan.cloud_init:
+        record |= seed_vbd(plan.cloud_init)
         identity = cloud_identity(plan.name, calls.pool.vms[plan.vm].uuid)
         calls.call(SEED, "VM.remove_from_platform", plan.vm, CLOUD_INIT)
         calls.call(SEED, "VM.add_to_platform", plan.vm, CLOUD_INIT, identity)

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from host_agent.shell.qemu.system_disk import SystemDisks
 from pool_master.core.alerts.resolution import HAS_ENDED, decide_resolved_alerts
+from pool_master.core.devices.duplicate_macs import decide_duplicate_mac_alerts
 from pool_master.core.devices.limits import decide_limits, request_limits
 from pool_master.core.ha.bindings import decide_unbound
 from pool_master.core.ha.fence_devices import (
@@ -35,6 +36,7 @@ from pool_master.core.ha.fence_devices import (
 )
 from pool_master.core.ha.pause import END_WARNING_S, decide_pause
 from pool_master.core.log import events as ev
+from pool_master.core.log import network_events as nev
 from pool_master.core.log import sr_access_events as aev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.generation_events import SrRollbackDetected
@@ -51,6 +53,7 @@ from pool_master.core.reconciler.storage.overcommit import decide_overcommit
 from pool_master.core.recovery.clock import decide_comparison
 from pool_master.core.recovery.downtime_alerts import decide_downtime_alerts
 from pool_master.core.recovery.restarts import decide_restarts
+from pool_master.core.rules.networks.vifs import new_vif
 from pool_master.core.rules.replica_queries import replicas_of
 from pool_master.core.state.clock import ClockComparison
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -150,6 +153,7 @@ from tests.support.storage import (
 )
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
+from tests.unit.pool_master.core.devices import vifs
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 from tests.unit.pool_master.shell.leader.lost_secrets import empty_store
 from tests.unit.pool_master.shell.leader.notifying import Receiver
@@ -1179,6 +1183,16 @@ def the_loss_of_a_disk_is_accepted() -> Steps:
     example = run(a_disk(sev.SrForgotten(sr=SR)), decide_disk_loss_alerts)
     yield example
     run(call(example, "VM.accept_disk_loss", VM, ["0"]), decide_disk_loss_alerts)
+
+
+@scenario(catalog.VM_MAC_DUPLICATED)
+def a_guest_with_a_duplicate_address_stops() -> Steps:
+    example, vif = vifs.plugged()
+    twin = with_changes(example.pool.vifs[vif].config, VM=OTHER_VM)
+    created = new_vif("twin", twin)
+    example.and_given(vm_created(OTHER_VM, OTHER_VM_UUID), created, vm_started(OTHER_VM))
+    yield run(example.and_given(nev.VifPlugged(vif=created.vif)), decide_duplicate_mac_alerts)
+    run(example.and_given(nev.VifUnplugged(vif=created.vif)), decide_duplicate_mac_alerts)
 
 
 def a_replicated_vm() -> Example:

@@ -319,4 +319,15 @@ def test_a_guest_that_a_restored_pool_has_forgotten_keeps_grub_and_its_cloud_ide
     domain = found(tostring(own, encoding="unicode"), incarnation=2)
     assert (domain.obstacles, domain.kernel, domain.cloud_identity) == ((), "", "i=1;h=web")
     assert {name: getattr(domain, name) for name in boot} == boot
-    assert "sysinfo" in "".join(found(definition(settings="<sysinfo type='smbios'/>")).obstacles)
+
+
+def test_smbios_strings_are_kept_or_named_with_a_remedy() -> None:
+    def with_entry(name: str) -> str:
+        entries = f"<entry name='{name}'>SN-1</entry><entry name='uuid'>{VM}</entry>"
+        tables = f"<sysinfo type='smbios'><system>{entries}</system></sysinfo>"
+        return definition(settings=tables, os="<smbios mode='sysinfo'/>")
+
+    domain = found(with_entry("serial"))
+    assert (domain.obstacles, domain.bios_strings) == ((), {"system-serial-number": "SN-1"})
+    (obstacle,) = found(with_entry("sku")).obstacles
+    assert obstacle.endswith("system/sku: remove that with virsh edit")

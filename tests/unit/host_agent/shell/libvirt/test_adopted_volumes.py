@@ -57,4 +57,5 @@ def test_a_volume_is_adopted_as_its_file_once_the_guest_is_shut_down(
 
 def test_a_volume_of_a_stopped_storage_pool_is_an_obstacle(domain: Any) -> None:
     domain.connect().storagePoolLookupByName("images").destroy()
-    assert found(domain).obstacles == ("its disk vda is not a file in an active storage pool",)
+    (obstacle,) = found(domain).obstacles
+    assert obstacle.startswith("its disk vda is not a file in an active storage pool: start")

@@ -188,16 +188,20 @@ USED: Final[list[ev.Event]] = [
     ("domain", "before", "reason"),
     [
         (found(obstacles=("it has a hostdev",)), [], "it has a hostdev"),
-        (found(), [vm_created()], "the pool already has a VM with its UUID"),
+        (
+            found(),
+            [vm_created()],
+            "the pool already has a VM with its UUID: use that VM, or delete it",
+        ),
         (
             found(nics=(FoundNic(mac=MAC, bridge="br9"),)),
             [],
-            "no network of the pool uses br9",
+            "no network of the pool uses br9: start it, or choose another with virsh edit",
         ),
         (
             found(disks=(disk(f"/srv/disks/{KNOWN}"),)),
             USED,
-            "its disk vda is already in the pool: VDI_IN_USE",
+            "its disk vda is already in the pool (VDI_IN_USE): detach it from the other VM",
         ),
     ],
 )

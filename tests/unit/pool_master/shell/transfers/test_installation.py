@@ -292,7 +292,7 @@ def test_the_seed_has_the_static_address_and_only_the_hash_of_the_password(
     parts = {x.get_content_type(): x for x in message_from_bytes(files["vendor-data"]).walk()}
     assert "install qemu-guest-agent" in parts["text/x-shellscript"].get_payload()
     config = json.loads(str(parts["text/cloud-config"].get_payload()).partition("\n")[2])
-    assert (config["user"], config["ssh_pwauth"]) == ({"name": "anna"}, True)
+    assert (config["user"]["name"], config["ssh_pwauth"]) == ("anna", True)
     assert config["password"].startswith("$6$rounds=")
     assert PASSWORD.encode() not in b"".join(files.values()) + encode(recorded)
     assert config["password"].encode() not in encode(recorded)

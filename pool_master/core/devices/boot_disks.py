@@ -1,0 +1,44 @@
+"""Decides when VBD.bootable selects the disk that boots.
+
+The flag had no effect in 0.3.0, so an existing VM may have it on another disk than the one that
+boots. It therefore counts only after a call has made a later disk the first bootable one, which
+sets `platform:boot-flags`. Backups, clones and migrations carry that key.
+"""
+
+from collections.abc import Iterable
+
+from pool_master.core.log import events as ev
+from pool_master.core.rules.device_addresses import set_platform_key
+from pool_master.core.rules.storage.disks import disks_of
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import VbdConfig
+from pool_master.core.state.vm import Vm, platform_has
+from shared.xenapi.enums import VbdType
+from shared.xenapi.virtual_hardware import BOOT_FLAGS
+
+
+def bootable_disks(pool: Pool, vm: Vm) -> tuple[int, ...]:
+    """Return the positions of the VM's bootable disks among its disks, if the flags count."""
+    disks = disks_of(pool, vm) if platform_has(vm.config, BOOT_FLAGS) else ()
+    return tuple(number for number, vbd in enumerate(disks) if vbd.config.bootable)
+
+
+def enable_boot_flags(
+    pool: Pool, new: VbdConfig, old: VbdConfig | None = None, *, is_explicit: bool = False
+) -> list[ev.Event]:
+    """Return the event that makes the flags count, if a new or changed VBD selects a later disk.
+
+    Flags that already did so count only if the change `is_explicit`.
+    """
+    vm = pool.vms[new.VM]
+    before = [vbd.config for vbd in disks_of(pool, vm)]
+    after = [new, *(x for x in before if x != old)]
+    is_choice = is_explicit or not _skips_first_disk(before)
+    if new.type is VbdType.DISK and is_choice and _skips_first_disk(after):
+        return set_platform_key(vm, BOOT_FLAGS, "true")
+    return []
+
+
+def _skips_first_disk(disks: Iterable[VbdConfig]) -> bool:
+    flags = [x.bootable for x in sorted(disks, key=lambda x: int(x.userdevice))]
+    return any(flags) and not flags[0]

@@ -1,0 +1,63 @@
+"""VBD.bootable selects the boot disk, and a VM needs a host that has its CPU level."""
+
+from typing import Any
+
+from pool_master.core.reconciler.commands import plan_commands
+from shared.protocol.messages import DomainConfig, StartDomain
+from shared.xenapi.refs import VbdRef, VdiRef, derive_ref
+from shared.xenapi.virtual_hardware import BOOT_FLAGS
+from tests.fuzz.pools import NEW_DRIVE
+from tests.support.facts import HOST, VM, a_pool, vm_created
+from tests.support.spec import Example, given
+from tests.support.storage import an_sr, vbd_created, vdi_created
+
+
+def vdi_ref(number: int) -> VdiRef:
+    return VdiRef(derive_ref(str(number), "VDI"))
+
+
+def a_vm(*flags: bool, capabilities: tuple[str, ...] = (BOOT_FLAGS,), **changes: Any) -> Example:
+    """Return a VM whose disks got their flags under a release that ignored them."""
+    example = given(*a_pool(1, capabilities=capabilities), *an_sr(1), vm_created(**changes))
+    for number, flag in enumerate(flags):
+        vbd = vbd_created(
+            VbdRef(f"OpaqueRef:{number}"),
+            vdi=vdi_ref(number),
+            userdevice=str(number),
+            bootable=flag,
+        )
+        example.and_given(vdi_created(vdi_ref(number)), vbd)
+    return example
+
+
+def add_disk(example: Example, number: int, *, is_bootable: bool) -> Example:
+    record = {"VM": VM, "VDI": vdi_ref(number), "userdevice": str(number), "bootable": is_bootable}
+    example.and_given(vdi_created(vdi_ref(number)))
+    return example.when_called("VBD.create", NEW_DRIVE | record).then_apply()
+
+
+def booted(example: Example) -> DomainConfig:
+    example.when_called("VM.start_on", VM, HOST, False, False).then_apply()
+    ((_, command),) = plan_commands(example.pool, example.pool.operations)
+    assert isinstance(command.action, StartDomain)
+    return command.action.config
+
+
+def test_flags_that_never_had_an_effect_do_not_change_the_boot_disk() -> None:
+    assert booted(add_disk(a_vm(False, True), 2, is_bootable=False)).boot_disks == ()
+
+
+def test_a_flag_that_a_call_sets_selects_the_disk() -> None:
+    example = a_vm(False, True)
+    example.when_called("VBD.set_bootable", [*example.pool.vbds][1], True).then_apply()
+    assert booted(example).boot_disks == (1,)
+    assert booted(add_disk(a_vm(False), 1, is_bootable=True)).boot_disks == (1,)
+    assert booted(add_disk(a_vm(True), 1, is_bootable=True)).boot_disks == ()
+
+
+def test_a_host_that_would_ignore_the_flag_or_lacks_the_cpu_level_is_refused() -> None:
+    for platform, named in (({BOOT_FLAGS: "true"}, "bootable"), ({"cpu-level": "x86-64-v3"}, "v3")):
+        example = a_vm(capabilities=("x86-64-v2",), platform=platform)
+        error = example.when_called("VM.start_on", VM, HOST, False, False).refusal
+        assert error is not None
+        assert named in error.parameters[2]

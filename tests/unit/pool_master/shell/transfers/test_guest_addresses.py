@@ -1,0 +1,192 @@
+"""No request gives a guest the MAC address or the static address of another one in its network."""
+
+import json
+from base64 import b64encode
+from collections.abc import Iterator
+from typing import Any, Final
+
+import pytest
+
+from pool_master.core.rules.alerts import active_alerts
+from pool_master.shell.transfers import cloud_init as seeds
+from pool_master.shell.transfers.new_disk import read_head
+from shared.alerts import catalog
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import NULL
+from tests.support.scopes import SECRET, WEB, Teams, two_teams
+from tests.support.ssh_keys import SSH_KEY
+from vmpool.simulator.clients.client import Refused
+
+MAC: Final = "02:00:00:00:00:01"
+ADDRESS: Final = {"address": "192.0.2.10/24"}
+UNBOUND: Final = b"version: 2\nethernets:\n  eth0:\n    addresses: [192.0.2.10/24]\n"
+
+
+@pytest.fixture
+def teams() -> Iterator[Teams]:
+    with two_teams() as made:
+        yield made
+        made.assert_well("at the end")
+
+
+def nic(teams: Teams, vm: str) -> str:
+    return str(teams.pool.call("VM.get_VIFs", vm)[0])
+
+
+def start(teams: Teams, vm: str) -> None:
+    teams.pool.call("VM.start", vm, False, False)
+
+
+def refusal(teams: Teams, method: str, *values: Any) -> str:
+    with pytest.raises(Refused) as refused:
+        teams.pool.call(method, *values)
+    return str(refused.value)
+
+
+def duplicated(teams: Teams) -> int:
+    teams.pool.wait(70.0)
+    assert teams.api.leader.services is not None
+    return len(active_alerts(teams.api.leader.services.writer.pool, catalog.VM_MAC_DUPLICATED))
+
+
+def parameters(teams: Teams, template: str = NULL, network: str = "", **cloud_init: str) -> Any:
+    record = {"name_label": "new", "memory_static_max": str(256 << 20)}
+    disks = [{"virtual_size": str(8 << 20)}] if template == NULL else []
+    nics = [{"network": network or teams.network}] if template == NULL else []
+    return [template, record, disks, [], nics, {}, cloud_init]
+
+
+def install(teams: Teams, template: str = NULL, network: str = "", **cloud_init: str) -> str:
+    return str(teams.pool.call("VM.install", *parameters(teams, template, network, **cloud_init)))
+
+
+@pytest.fixture
+def twins(teams: Teams) -> Teams:
+    """Return a pool in which `db` runs with the MAC address that the halted `web` has too."""
+    for vm in (teams.web, teams.db):
+        teams.pool.call("VIF.set_MAC", nic(teams, vm), MAC)
+    start(teams, teams.db)
+    return teams
+
+
+def test_a_start_is_refused_until_the_other_guest_has_stopped(twins: Teams) -> None:
+    anna = twins.user("anna", Role.VM_ADMIN, WEB)
+    text = " ".join(anna.refusal("VM.start", twins.web, False, False))
+    assert MAC in text
+    assert SECRET not in text
+    host = twins.pool.call("VM.get_resident_on", twins.db)
+    assert MAC in refusal(twins, "VM.start_on", twins.web, host, False, False)
+    twins.pool.call("VM.suspend", twins.db)
+    start(twins, twins.web)
+    assert MAC in refusal(twins, "VM.resume", twins.db, False, False)
+    assert MAC in refusal(twins, "VM.resume_on", twins.db, host, False, False)
+
+
+def test_of_two_concurrent_starts_only_one_is_accepted(twins: Teams) -> None:
+    twins.pool.call("VM.hard_shutdown", twins.db)
+    twins.pool.call("Async.VM.start", twins.db, False, False)
+    assert MAC in refusal(twins, "VM.start", twins.web, False, False)
+
+
+def test_no_change_of_a_running_guest_creates_a_duplicate(twins: Teams) -> None:
+    call, vif = twins.pool.call, nic(twins, twins.web)
+    call("VIF.set_disconnected", vif, True)
+    start(twins, twins.web)
+    assert MAC in refusal(twins, "VIF.set_disconnected", vif, False)
+    call("VIF.move", vif, call("network.create", {"other_config": {}}))
+    call("VIF.set_disconnected", vif, False)
+    assert MAC in refusal(twins, "VIF.move", vif, twins.network)
+    call("VIF.reconfigure", vif, twins.network, "")
+    assert MAC in refusal(twins, "VIF.reconfigure", vif, twins.network, MAC)
+    call("VIF.unplug", vif)
+    call("VIF.set_MAC", vif, MAC)
+    assert MAC in refusal(twins, "VIF.plug", vif)
+    assert MAC in refusal(twins, "VM.hard_reboot", twins.web)
+
+
+def test_existing_duplicates_keep_working_with_an_alert(
+    twins: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("pool_master.core.vm.boot.conflict_error", lambda *_: None)
+        start(twins, twins.web)
+    assert duplicated(twins) == 2
+    call = twins.pool.call
+    call("VM.hard_reboot", twins.web)
+    (other, *_) = twins.pool.records("host").keys() - {call("VM.get_resident_on", twins.web)}
+    call("VM.pool_migrate", twins.web, other, {})
+    call("VIF.reconfigure", nic(twins, twins.web), twins.network, "")
+    assert duplicated(twins) == 0
+
+
+@pytest.mark.parametrize("given", [ADDRESS, {"network_config": b64encode(UNBOUND).decode()}])
+def test_an_assigned_address_is_refused_in_its_network(teams: Teams, given: dict[str, str]) -> None:
+    first = install(teams, address="2001:db8::10/64, 192.0.2.10/24")
+    teams.pool.call("VM.snapshot", first, "before")
+    assert "192.0.2.10" in refusal(teams, "VM.install", *parameters(teams, **given))
+    other = install(teams, NULL, teams.pool.call("network.create", {"other_config": {}}), **given)
+    assert teams.pool.call("VM.get_other_config", other)["static-address"] == "192.0.2.10"
+    teams.pool.call("VM.destroy", first)
+    install(teams, **given)
+
+
+def test_a_copy_does_not_start_with_the_address_of_its_original(teams: Teams) -> None:
+    original = install(teams, network_config=b64encode(UNBOUND).decode())
+    copy = teams.pool.call("VM.clone", original, "copy")
+    assert "192.0.2.10" in refusal(teams, "VM.start", copy, False, False)
+    start(teams, original)
+    teams.pool.call("VIF.set_disconnected", nic(teams, copy), True)
+    start(teams, copy)
+
+
+def test_a_template_with_a_static_address_gives_only_one_vm(teams: Teams) -> None:
+    template = install(teams, network_config=b64encode(UNBOUND).decode())
+    teams.pool.call("VM.set_is_a_template", template, True)
+    install(teams, template)
+    assert "192.0.2.10" in refusal(teams, "VM.install", *parameters(teams, template))
+
+
+def test_a_new_mac_address_does_not_silently_cost_the_static_address(teams: Teams) -> None:
+    vif = nic(teams, vm := install(teams, **ADDRESS))
+    assert "192.0.2.10" in refusal(teams, "VIF.set_MAC", vif, MAC)
+    assert "static-address=" in refusal(teams, "VIF.reconfigure", vif, teams.network, MAC)
+    teams.pool.call("VM.remove_from_other_config", vm, "static-address")
+    teams.pool.call("VIF.set_MAC", vif, MAC)
+
+
+def test_an_address_alone_keeps_the_login_of_the_template(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    built, build = list[dict[str, bytes]](), seeds.build_seed_image
+
+    def record(files: dict[str, bytes]) -> bytes:
+        built.append(files)
+        return build(files)
+
+    async def read_seed(*values: Any) -> bytes:
+        await read_head(*values)  # A simulated disk reads as zeros.
+        return build(built[0])
+
+    monkeypatch.setattr(seeds, "build_seed_image", record)
+    monkeypatch.setattr("pool_master.shell.transfers.installation.read_head", read_seed)
+    script = b64encode(b"#!/bin/sh\n").decode()
+    login = {"user": "anna", "ssh_keys": SSH_KEY, "password": "secret", "user_data": script}
+    template = install(teams, NULL, "", **login, address="192.0.2.9/24")
+    teams.pool.call("VM.set_is_a_template", template, True)
+    install(teams, template, **ADDRESS)
+    install(teams, template, password="other")
+    old, addressed, relogged = built
+    assert json.loads(addressed["meta-data"])["public-keys"] == [SSH_KEY]
+    assert [addressed[x] for x in ("vendor-data", "user-data")] == [
+        old[x] for x in ("vendor-data", "user-data")
+    ]
+    assert b"192.0.2.10" in addressed["network-config"]
+    assert b'"anna"' in relogged["vendor-data"]
+    assert b"ssh-ed25519" not in relogged["meta-data"]
+    assert "network-config" not in relogged
+
+
+def test_a_windows_guest_is_not_promised_a_user(teams: Teams) -> None:
+    values = parameters(teams, user="anna")
+    values[1]["platform"] = {"viridian": "true"}
+    assert "Windows" in refusal(teams, "VM.install", *values)
