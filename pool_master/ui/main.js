@@ -1,1 +1,1 @@
-import"./chunk-Q7RYH56I.js";
+import"./chunk-ATTQIPA3.js";

@@ -12,6 +12,7 @@ from shared.storage.luns import CHAP_SECRET
 from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import InvalidValue, SrHasMultiplePbds, SrOperationNotSupported
+from shared.xenapi.refs import PbdRef
 
 
 @call(command, role=Role.POOL_OPERATOR)
@@ -31,11 +32,14 @@ def set_shared(pool: Pool, sr: Sr, value: bool) -> list[ev.Event]:
 
 
 @call(command, role=Role.POOL_OPERATOR, waits=True, of="PBD")
-def set_device_config(pool: Pool, self: Pbd, value: StringMap) -> list[ev.Event]:
+def set_device_config(
+    pool: Pool, self: Pbd, value: StringMap, *, all_hosts: bool = False
+) -> list[ev.Event]:
     """Change how the host connects to the SR.
 
     The PBD must be unplugged, unless only the CHAP password or the Ceph key changes. The location
-    must be the same as on the other hosts. XenAPI reference 5.2.
+    must be the same as on the other hosts. With `all_hosts`, a vmpool extension, a new password is
+    also set for the hosts with the same other settings. XenAPI reference 5.2.
     """
     sr = pool.srs[self.SR]
     assert_sr_idle(sr)
@@ -43,7 +47,12 @@ def set_device_config(pool: Pool, self: Pbd, value: StringMap) -> list[ev.Event]
         raise InvalidValue("currently_attached", "true")
     type_named(sr.type).parse(value).validate()
     assert_same_location(pool, sr, value, except_pbd=self.ref)
-    return [ev.FieldSet(object_class="PBD", ref=self.ref, field="device_config", value=value)]
+    pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref))
+    return [
+        ev.FieldSet(object_class="PBD", ref=pbd.ref, field="device_config", value=value)
+        for pbd in pbds
+        if pbd.ref == self.ref or (all_hosts and _is_password_change(pbd.device_config, value))
+    ]
 
 
 def _is_password_change(old: StringMap, new: StringMap) -> bool:

@@ -103,6 +103,7 @@ from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
 from pool_master.shell.http.peers import Peer
+from pool_master.shell.log.writer import Proposal
 from pool_master.shell.sessions.pool_proxy import PoolProxy
 from pool_master.shell.sessions.sessions import Sessions
 from shared.process.event_loop import loop_time
@@ -382,8 +383,15 @@ class ShellCalls:
         if isinstance(request, GetBackupSecrets):
             schedule = settings_of(services.writer.pool.record, request.name)
             return await store.get(request.name, server_of(request.target or target_of(schedule)))
-        audit_arguments = (services.writer, caller.actor, caller.command_id)
-        await store.update(request.name, request.value, *audit_arguments)
+        edit = None
+        if isinstance(request, SetBackupSecrets):
+            edit = _proposal_of_changes(caller, request, services)
+        if edit:  # It follows the secrets, because the pool scans a new target immediately.
+            edit.decide(services.writer.pool)
+        command_id = f"{caller.command_id}/secrets" if edit else caller.command_id
+        await store.update(request.name, request.value, services.writer, caller.actor, command_id)
+        if edit:
+            await services.writer.submit(edit)
         return None
 
     async def _handle_host_call(
@@ -491,8 +499,15 @@ async def _set_alert_secrets(
 ) -> None:
     """Make the request's changes first, because a password is bound to the new mail server."""
     services.alerts.validate_secrets(request.value)
-    if request.changes:
-        changes = ApplyChanges(changes=request.changes, expected=request.expected)
-        proposal = caller.call_of(APPLY_CHANGES, []).proposal_for_request(changes, services.now)
-        await services.writer.submit(proposal)
+    if edit := _proposal_of_changes(caller, request, services):
+        await services.writer.submit(edit)
     await services.alerts.update_secrets(request.value, caller.actor, caller.command_id)
+
+
+def _proposal_of_changes(
+    caller: Caller, request: SetAlertSecrets | SetBackupSecrets, services: LeaderServices
+) -> Proposal | None:
+    if not request.changes:
+        return None
+    changes = ApplyChanges(changes=request.changes, expected=request.expected)
+    return caller.call_of(APPLY_CHANGES, []).proposal_for_request(changes, services.now)

@@ -140,12 +140,12 @@ export function ScheduleForm({
     const current = lookUp(pool.value!.backup_schedules, scheduleName);
     const stale = Object.keys(update).find((key) => lookUp(current, key) !== lookUp(original, key));
     if (stale) throw new ApiError("CONCURRENT_CHANGE", [pool.value!.ref, stale]);
-    if (Object.keys(secrets).length > 0)
-      await call("pool.set_backup_secrets", scheduleName, secrets);
     const request = new Changes();
     request.expect("pool", pool.value!.ref, `backup_schedules:${scheduleName}`, current);
     request.add("pool.set_backup_schedule", pool.value!.ref, update, scheduleName);
-    await request.send();
+    await (Object.keys(secrets).length > 0
+      ? call("pool.set_backup_secrets", scheduleName, secrets, ...request.parameters)
+      : request.send());
     close();
     if (changes.target && formValues.time)
       await guardUnload(confirmAdoption(pool.value!.ref, scheduleName, formValues.time));

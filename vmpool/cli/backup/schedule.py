@@ -3,6 +3,7 @@
 An edit sends only the settings that were given as options. The pool leaves the others unchanged.
 """
 
+import json
 import os
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -225,10 +226,11 @@ def _edit_schedule(
         owner = Owner(backup_owner_id(client), name)
         accepted = _confirm_adoption(owner, old, changes, is_confirmed=is_confirmed)
     if secrets:
-        # Stored first, because the pool scans a new target immediately.
-        client.call("pool.set_backup_secrets", name, secrets)
+        edit = json.dumps([SET_SCHEDULE, pool, changes, name])
+        client.call("pool.set_backup_secrets", name, secrets, [edit])
         terminal.print_note(f"Stored {', '.join(secrets)} from the environment.")
-    client.call(SET_SCHEDULE, pool, changes, name)
+    else:
+        client.call(SET_SCHEDULE, pool, changes, name)
     new = client.call("pool.get_backup_schedules", pool).get(name, {})
     _print_edit_effects(terminal, old, new, counts)
     if any(new.get(key) for key in SELECTION_KEYS):

@@ -133,8 +133,9 @@ def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = Fals
             raise UsageError(f"{sr} has neither a CHAP user nor a Ceph user, so it has no password")
         if not all(secrets.values()):
             raise UsageError("the password is empty, so nothing was changed")
-        for pbd, config in configs.items():
-            client.call("PBD.set_device_config", pbd, config | secrets)
+        # One call serves all hosts, unless their settings differ.
+        for config, pbd in {frozenset(x.items()): pbd for pbd, x in configs.items()}.items():
+            client.call("PBD.set_device_config", pbd, dict(config) | secrets, True)
     terminal.print_json({"ref": ref})
     terminal.print_text(f"The password of {sr} is stored. `vmpool sr plug` connects missing hosts.")
 

@@ -2,6 +2,7 @@
 
 from typing import Final, NamedTuple
 
+from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm, confirm_edit
 from vmpool.client.errors import UsageError
 from vmpool.client.lookup import find
@@ -87,14 +88,11 @@ def edit_replication(client: PoolClient, terminal: Terminal, vm: str, edit: Edit
         elif host == NULL and is_fixed and hosts:
             host = hosts[0]
     every_s = _option_or_current(edit.every_s, old.get("every"))
-    client.call(
-        "VM.replicate",
-        vm,
-        host,
-        sr,
-        every_s,
-        _option_or_current(edit.max_loss_s, old.get("max_loss")),
-    )
+    max_loss_s, changes = _option_or_current(edit.max_loss_s, old.get("max_loss")), Changes()
+    for key in ("every", "max_loss", "is_anywhere"):
+        changes.expect("VM", vm, f"replication:{key}", old.get(key))
+    changes.add("VM.replicate", vm, host, sr, every_s, max_loss_s)
+    changes.apply(client)
     if "snapshot_time" in old and old.get("sr") != client.call("VM.get_replication", vm).get("sr"):
         terminal.print_note(
             f"The replica on {old.get('host', 'the former host')} remains until a newer one replaces it."
@@ -123,7 +121,11 @@ def edit_site_replication(
     keep = [_option_or_current(*pair) for pair in zip(edit.keep, current, strict=False)]
     parameters = (vm, site, _option_or_current(edit.every_s, old.get("every")), keep)
     confirm_edit(client, "VM.replicate_to_pool", *parameters, is_confirmed=is_confirmed)
-    client.call("VM.replicate_to_pool", *parameters)
+    changes = Changes()
+    for key in ("pool", "every", "keep"):
+        changes.expect("VM", vm, f"site_replication:{key}", old.get(key))
+    changes.add("VM.replicate_to_pool", *parameters)
+    changes.apply(client)
     if "source" in client.call("VM.get_held_replica", vm) or not old:
         return
     if old["pool"] != site:

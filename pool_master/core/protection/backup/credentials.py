@@ -13,7 +13,7 @@ from shared.xenapi.enums import Role
     name="set_backup_secrets",
     audit=Audit.OWN_EVENT,
     role=Role.POOL_OPERATOR,
-    errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
+    errors=("CONCURRENT_CHANGE", "INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SetBackupSecrets:
@@ -22,11 +22,14 @@ class SetBackupSecrets:
     The keys are AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and RESTIC_PASSWORD, which encrypts the
     backups. Omitted keys keep their values, and an empty map removes all keys. Masters store the
     credentials outside the event log. other_config:backup-secrets lists the schedules that have
-    credentials.
+    credentials. `changes` and `expected` follow, as by pool.apply_changes. If they are invalid,
+    the credentials are not stored.
     """
 
     name: str
     value: dict[str, str]
+    changes: tuple[str, ...] = ()
+    expected: tuple[str, ...] = ()
 
 
 @call(

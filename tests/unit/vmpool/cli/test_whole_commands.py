@@ -1,6 +1,7 @@
 """A command that removes or changes one object takes effect as a whole, or not at all."""
 
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 from unittest.mock import Mock
 
@@ -16,7 +17,7 @@ from tests.support.scopes import WEB, two_teams
 from tests.support.simulated_client import SimulatedClient, after_each_death
 from vmpool.cli.commands import schedule, sr
 from vmpool.cli.disks import vdi
-from vmpool.cli.vm import hardware, hotplug
+from vmpool.cli.vm import hardware, hotplug, replication_edits
 from vmpool.cli.xe import command as xe
 from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError
@@ -295,6 +296,39 @@ def test_an_upgrade_of_the_hardware_keeps_another_users_key(client: SimulatedCli
     assert {HARDWARE_VERSION: latest, "nx": "true"}.items() <= client.call(
         "VM.get_platform", vm
     ).items()
+
+
+def test_an_edit_of_a_replication_does_not_undo_another_users(client: SimulatedClient) -> None:
+    vm, edit = client.teams.web, replication_edits.Edit(every_s=600)
+    client.call("pool.set_site_account", "attic", {"server": "attic", "user": "token"})
+    client.call("VM.replicate_to_pool", vm, "attic", 300, [1, 0, 0, 0])
+    theirs = ("VM.replicate_to_pool", vm, "attic", 300, [9, 0, 0, 0])
+    client.before["pool.apply_changes"] = lambda: client.call(*theirs)
+    send = partial(replication_edits.edit_site_replication, edit=edit, is_confirmed=True)
+
+    with pytest.raises(ApiError, match="CONCURRENT_CHANGE"):
+        send(client, Mock(), vm, "attic")
+    send(client, Mock(), vm, "attic")
+
+    saved = client.call("VM.get_site_replication", vm)
+    assert (saved["every"], saved["keep"][0]) == ("600", "9")
+
+
+def test_a_backup_schedule_and_its_credentials_change_together(client: SimulatedClient) -> None:
+    (pool,) = client.call("pool.get_all")
+
+    def send(time: str) -> None:
+        changes, settings = Changes(), {"target": "s3:http://127.0.0.1:1/vms", "time": time}
+        changes.add("pool.set_backup_schedule", pool, settings, "far")
+        client.call("pool.set_backup_secrets", "far", {"RESTIC_PASSWORD": "x"}, *changes.call[1:3])
+
+    with pytest.raises(ApiError, match="25:00"):
+        send("25:00")
+    assert "backup-secrets" not in client.call("pool.get_other_config", pool)
+
+    send("03:00")
+    assert client.call("pool.get_backup_schedules", pool)["far"]["time"] == "03:00"
+    assert client.call("pool.get_other_config", pool)["backup-secrets"] == "far"
 
 
 def test_param_set_changes_all_or_nothing_and_keeps_another_users_key(

@@ -98,7 +98,8 @@ export interface Methods {
     true];
   "pool.set_software_update": [[self: Ref, value: Record<string, string>], void, true];
   "pool.report_software_update": [[self: Ref, packages: string, step: string], void, true];
-  "pool.set_backup_secrets": [[name: string, value: Record<string, string>], void, false];
+  "pool.set_backup_secrets": [[name: string, value: Record<string, string>, changes?:
+    ReadonlyArray<string>, expected?: ReadonlyArray<string>], void, false];
   "pool.get_backup_secrets": [[name: string, target?: string], Record<string, string>, false];
   "pool.set_site_account": [[name: string, value: Record<string, string>], void, false];
   "pool.get_site_account": [[name: string], Record<string, string>, false];
@@ -1378,7 +1379,8 @@ export interface Methods {
   "PBD.destroy": [[self: Ref], void, true];
   "PBD.plug": [[self: Ref], void, true];
   "PBD.unplug": [[self: Ref], void, true];
-  "PBD.set_device_config": [[self: Ref, value: Record<string, string>], void, true];
+  "PBD.set_device_config": [[self: Ref, value: Record<string, string>, all_hosts?: boolean], void,
+    true];
   "PBD.get_record": [[self: Ref], Records["PBD"], false];
   "PBD.get_by_uuid": [[uuid: string], Ref, false];
   "PBD.get_all": [[], Ref[], false];

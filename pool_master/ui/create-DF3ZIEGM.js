@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-NRWHWQRC.js";import"./chunk-53NWBVZO.js";import"./chunk-33EZZJQT.js";import"./chunk-LH45YILP.js";import"./chunk-QTQ3SFUQ.js";import"./chunk-7CQ4AI7E.js";import"./chunk-D2AJHU4T.js";import"./chunk-Q7RYH56I.js";export{o as CreateVm,m as images,r as isos};

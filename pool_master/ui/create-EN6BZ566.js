@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-NXWTGTUI.js";import"./chunk-N6NBZAFE.js";import"./chunk-XUM65HD3.js";import"./chunk-24LTKU65.js";import"./chunk-BL3NE5AY.js";import"./chunk-LQQDNLR6.js";import"./chunk-DKBBMHWM.js";import"./chunk-LVZOWAY4.js";export{o as CreateVm,m as images,r as isos};

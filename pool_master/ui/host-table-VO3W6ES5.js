@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-MZGCJOFF.js";import"./chunk-3FK3KQGH.js";import"./chunk-WGJBACYF.js";import"./chunk-JBU3B3F2.js";import"./chunk-MP5MKKD2.js";import"./chunk-HGGETEO3.js";import"./chunk-Q7RYH56I.js";export{o as HostTable};

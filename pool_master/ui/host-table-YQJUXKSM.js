@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-W2BA6RVG.js";import"./chunk-CIDKZEND.js";import"./chunk-OVMH44CS.js";import"./chunk-J2OIHKPB.js";import"./chunk-VXX7LQ3M.js";import"./chunk-HGGETEO3.js";import"./chunk-LVZOWAY4.js";export{o as HostTable};

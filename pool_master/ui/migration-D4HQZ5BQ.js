@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-IL2FR25Y.js";import"./chunk-KOW46SL3.js";import"./chunk-BL3NE5AY.js";import"./chunk-LQQDNLR6.js";import"./chunk-LVZOWAY4.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

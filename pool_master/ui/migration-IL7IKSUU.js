@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-U7GQJD4R.js";import"./chunk-YJYLWJTB.js";import"./chunk-QTQ3SFUQ.js";import"./chunk-7CQ4AI7E.js";import"./chunk-Q7RYH56I.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
