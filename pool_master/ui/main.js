@@ -1,1 +1,1 @@
-import"./chunk-ATTQIPA3.js";
+import"./chunk-QNKTUX7G.js";

@@ -14,21 +14,28 @@ runs each occurrence once by comparing it with the last one that it has recorded
 import re
 from bisect import bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from functools import lru_cache
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from shared.schedules.time_zones import UTC_NAME, load_zone, zone_or_utc
+from shared.schedules.time_zones import UTC_NAME, UnknownTimeZone, load_zone, zone_or_utc
 
 # In the order of `datetime.weekday`.
 DAYS: Final = ("Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday")
 EVERY_DAY: Final = tuple(range(len(DAYS)))
 HOURS_PER_DAY: Final = 24
-_TEXT: Final = re.compile(
-    r"(?:(?P<days>\S+) +)?(?P<at>\d\d:\d\d(:\d\d)?)(?: +(?P<zone>\S+))?", re.ASCII
+_CLOCK: Final = re.compile(
+    r"(?P<hour>\d\d?)(?:[:.h](?P<minute>\d\d)(?::(?P<second>\d\d))?)?\s*(?:(?P<half>[ap])\.?m\.?)?",
+    re.ASCII | re.IGNORECASE,
 )
+_DAYS_AND_TIME: Final = re.compile(r"(?P<days>\D*)(?P<at>\d.*)", re.ASCII)
+_OFFSET: Final = re.compile(r"\d ([^\w\s]\S*)$")
+_HALF_OF_DAY: Final = re.compile(r"[ap]\.?m\.?", re.IGNORECASE)
+_DAY_RANGE: Final = re.compile(r" ?(?:[-–]|\.\.|\bto\b) ?", re.IGNORECASE)
+_DAY_SETS: Final = {"weekday": "Mon-Fri", "weekend": "Sat,Sun", "daily": "Mon-Sun"}
 _SECOND: Final = timedelta(seconds=1)
 
 
@@ -127,16 +134,47 @@ def parse_recurrence(text: str) -> Recurrence:
     Raises:
         ValueError: the text has another form, or names an unknown zone (UnknownTimeZone).
     """
-    if (found := _TEXT.fullmatch(text)) is None:
+    times, zone = split_zone(text)
+    if not zone and (offset := _OFFSET.search(times)):
+        raise UnknownTimeZone(offset[1])
+    days, at = _split_days(times)
+    parsed = Recurrence(parse_clock(at), days=parse_days(days) if days else EVERY_DAY)
+    load_zone(zone or UTC_NAME)
+    return replace(parsed, time_zone=zone or UTC_NAME)
+
+
+def normalize_recurrence(text: str) -> str:
+    """Return "mon, tues 7pm" as "mon,Tue 19:00", which every version reads. Other text is unchanged."""
+    times, zone = split_zone(text)
+    try:
+        days, at = _split_days(times)
+        clock = parse_clock(at).isoformat("seconds" if at.count(":") == 2 else "minutes")
+        return " ".join(filter(None, (days and _normalize_days(days), clock, zone)))
+    except ValueError:
+        return text
+
+
+def _split_days(text: str) -> tuple[str, str]:
+    if (found := _DAYS_AND_TIME.fullmatch(text.strip())) is None:
         raise ValueError(text)
-    days = parse_days(found["days"]) if found["days"] else EVERY_DAY
-    zone = found["zone"] or UTC_NAME
-    load_zone(zone)
-    return Recurrence(parse_time_of_day(found["at"]), days=days, time_zone=zone)
+    return found["days"].strip().removesuffix(" at"), found["at"]
+
+
+def parse_clock(text: str) -> time:
+    """Parse a time such as 07:00, 7:00:30, 7.30 or 7pm. Raise ValueError, also for a bare number."""
+    found = _CLOCK.fullmatch(text.strip())
+    if not found or not (1 <= int(found["hour"]) <= 12 if found["half"] else found["minute"]):
+        raise ValueError(text)
+    hour = int(found["hour"])
+    if found["half"]:
+        hour = hour % 12 + (12 if found["half"] in "pP" else 0)
+    return time(hour, int(found["minute"] or 0), int(found["second"] or 0))
 
 
 def parse_time_of_day(text: str) -> time:
-    """Parse an ISO 8601 time before 24:00, or raise ValueError."""
+    """Parse a time as `parse_clock` does, or an ISO 8601 time before 24:00, or raise ValueError."""
+    with suppress(ValueError):
+        return parse_clock(text)
     if text.removeprefix("T").startswith("24"):  # Python 3.14 returns the beginning of the day.
         raise ValueError(text)
     return time.fromisoformat(text)
@@ -145,31 +183,47 @@ def parse_time_of_day(text: str) -> time:
 def split_zone(text: str) -> tuple[str, str]:
     """Split "Mon 07:00 Europe/Berlin" into the times and the zone, which is "" if there is none.
 
-    The last of several words counts as the zone if it starts with a letter. Neither part is
-    validated.
+    The last of several words counts as the zone if it starts with a letter, and is not AM or PM.
+    Neither part is validated.
     """
-    times, _, zone = text.rpartition(" ")
-    return (times.rstrip(), zone) if times and zone[:1].isalpha() else (text, "")
+    times, _, zone = text.strip().rpartition(" ")
+    is_zone = times and zone[:1].isalpha() and not _HALF_OF_DAY.fullmatch(zone)
+    return (times.rstrip(), zone) if is_zone else (text, "")
 
 
 def parse_days(text: str) -> tuple[int, ...]:
-    """Parse a list such as Monday,Friday or Mon-Wed,Sat into sorted weekday numbers (Monday is 0).
+    """Parse a list such as "Monday, Friday", "Mon-Wed Sat" or "weekdays" into sorted numbers.
 
-    A range may wrap around the end of the week, as in Sat-Mon.
+    Monday is 0. A range may wrap around the end of the week, as in Sat-Mon.
 
     Raises:
         ValueError: The text is not such a list.
     """
     days: list[int] = []
-    for part in text.split(","):
+    for part in _normalize_days(text).split(","):
         first, dash, last = part.partition("-")
         begin, end = _day(first), _day(last if dash else first)
         days += ((begin + n) % len(DAYS) for n in range((end - begin) % len(DAYS) + 1))
     return tuple(sorted({*days}))
 
 
+def _normalize_days(text: str) -> str:
+    """Return a list with commas and hyphens, and names that are complete or have three letters."""
+
+    def name(word: str) -> str:
+        day = DAYS[_day(word)]
+        return word if word.capitalize() in {day, day[:3]} else day[:3]
+
+    parts = re.findall(r"[^,; ]+", _DAY_RANGE.sub("-", " ".join(text.split())))
+    return ",".join(
+        _DAY_SETS.get(part.lower().removesuffix("s")) or "-".join(map(name, part.split("-")))
+        for part in parts
+    )
+
+
 def _day(name: str) -> int:
+    start = name.capitalize().removesuffix(".")
     for number, day in enumerate(DAYS):
-        if name.strip().capitalize() in {day, day[:3]}:
+        if len(start) > 1 and f"{day}s".startswith(start):
             return number
     raise ValueError(name)

@@ -7,7 +7,7 @@ is replicated or moved to another pool. A stored value without a zone is in UTC.
 from collections.abc import Mapping
 from typing import Final
 
-from shared.schedules.recurrence import split_zone
+from shared.schedules.recurrence import normalize_recurrence, split_zone
 from shared.schedules.time_zones import UTC_NAME
 from shared.settings.definitions import START_AT, STOP_AT, SUMMARY_AT
 
@@ -37,6 +37,8 @@ def with_zones(
     schedule gets the pool's zone. Nothing is added while both are UTC, so clients read back exactly
     what they wrote.
 
+    A changed time is normalized, because a replica's pool may have an older version.
+
     A new time prefers the zone of the schedule's other time, given or stored, to the pool's zone.
     Only the keys in SCHEDULE_KEYS for `class_name` are changed.
     """
@@ -45,7 +47,10 @@ def with_zones(
     stored = {key: zone_of(current[key]) for key in keys if current.get(key)}
     for key in keys:
         text = given.get(key, "")
-        if text and text != current.get(key) and not split_zone(text)[1]:
+        if not text or text == current.get(key):
+            continue
+        result[key] = text = normalize_recurrence(text)
+        if not split_zone(text)[1]:
             zone = stored.get(key) or next(iter([*named, *stored.values()]), pool_zone)
             if not zone == pool_zone == UTC_NAME:
                 result[key] = f"{text} {zone}"

@@ -104,7 +104,7 @@ def test_an_interface_is_changed_and_removed_only_after_its_loss_was_named(
     page.get_by_text("Running on").first.wait_for()
 
     page.get_by_role("button", name="Edit interface 0").click()
-    page.get_by_label("MAC address").fill(MAC)
+    page.get_by_label("MAC address").fill(f" {MAC.upper().replace(':', '-')}")
     confirm(page, "Save")
     page.get_by_text("The guest loses the interface").wait_for()
     confirm(page, "Change")

@@ -108,7 +108,9 @@ def test_an_interface_without_a_slot_is_kept_for_the_next_start(
 def test_a_vm_gets_a_tag_a_disk_and_an_interface(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     vm = make_vm("equipped")
     region(page, "Not running").get_by_role("link", name="equipped").click()
-    page.get_by_label("New tag").fill("web")
+    page.get_by_label("New tag").fill("  ")
+    page.get_by_label("New tag").press("Enter")
+    page.get_by_label("New tag").fill(" web ")
     page.get_by_label("New tag").press("Enter")
     until(lambda: xenapi.VM.get_tags(vm) == ["web"], what="the VM has the tag")
 

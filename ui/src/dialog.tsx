@@ -8,6 +8,7 @@ import { reportError } from "./api/tasks";
 import { Form } from "./form";
 import { Icon } from "./icon";
 import { Notice, SeverityIcon } from "./severity";
+import { spelled } from "./spellings";
 
 interface DialogOptions {
   title: string;
@@ -155,7 +156,7 @@ function Dialog({
                 </button>
               </span>
             ) : options.text.min === undefined ? (
-              <input required {...inputProps} />
+              <input required {...spelled("name")} {...inputProps} />
             ) : (
               <input required type="number" min={options.text.min} step="any" {...inputProps} />
             )}

@@ -7,6 +7,7 @@ import { Icon, IconButton } from "./icon";
 import { Menu } from "./menu";
 import { formatBytes } from "./model/view";
 import { formatDayHeading, formatMonthHeading, formatWeekday } from "./time";
+import { spelled } from "./spellings";
 
 /** A field for files. The invisible input covers the box, so the browser handles clicks, keys and dropped files. */
 export function FileField({
@@ -52,6 +53,7 @@ export function TimeField(
     <>
       <Field
         {...field}
+        {...spelled("time")}
         list="hours"
         autocomplete="off"
         placeholder="HH:MM"

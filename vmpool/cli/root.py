@@ -8,6 +8,7 @@ import typer
 from typer.core import TyperGroup
 
 from shared.process.version import installed_version
+from vmpool.cli.typed_values import accept_usual_spellings
 from vmpool.client.errors import UsageError
 from vmpool.client.options import pool_session
 from vmpool.client.second_factor import SecondFactor
@@ -42,6 +43,8 @@ class _RootGroup(TyperGroup):
             from vmpool.cli.completion import add_completions
 
             add_completions(self)
+        else:
+            accept_usual_spellings(self)
         return super().parse_args(ctx, args)
 
     def list_commands(self, ctx: Any) -> list[str]:

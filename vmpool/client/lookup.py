@@ -29,7 +29,7 @@ def find(
 
     A reference is returned unchecked. VMs and disks take precedence over snapshots with the same
     name. A network also matches by its bridge name, and an SR with an ambiguous name by
-    "NAME on HOST".
+    "NAME on HOST". Surrounding spaces are ignored unless a name has them.
 
     Args:
         only: Boolean field values that an object must have to match by name.
@@ -46,6 +46,8 @@ def find(
         named = [ref for ref in named if client.call(f"{class_name}.get_{field}", ref) is value]
     if class_name == "SR" and len(named) != 1:
         named = _find_sr(client, text, named)
+    if not named and text != text.strip() != "":
+        return find(client, class_name, text.strip(), only)
     if not named:
         return _search_all_records(client, class_name, text, only)
     if len(named) > 1 and class_name in {"VM", "VDI"}:

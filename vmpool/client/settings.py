@@ -259,7 +259,7 @@ def _password(
     explicit_file = options.password_file or os.environ.get("VMPOOL_PASSWORD_FILE", "")
     user = str(options.user or config.get("user") or USER_DEFAULT)
     if explicit_file:
-        return _explicit_password(Path(os.path.expanduser(explicit_file)), user)
+        return _explicit_password(Path(explicit_file), user)
     if config.get("password_file"):
         # On a master, the file has root's password, which is wrong for `--user anna`.
         path, owner = data / str(config["password_file"]), str(config.get("user", user))

@@ -6,6 +6,7 @@ template, as with `create_before_destroy`. Each marks it, and the last one delet
 """
 
 import hashlib
+import os
 import re
 import secrets
 from pathlib import Path
@@ -108,7 +109,7 @@ def _create(session: Session, plan: State) -> None:
 
 def _import_file(session: Session, plan: State, sr: str) -> str:
     """Create a template from the planned file or URL, and return its reference."""
-    path = Path(plan["file"] or urlsplit(plan["url"]).path)
+    path = Path(os.path.expanduser(plan["file"]) or urlsplit(plan["url"]).path)
     if plan["sha256"] is UNKNOWN:  # With a checksum, the pool also refuses an archive of VMs.
         with wrap_os_error(f"cannot read {path}"), path.open("rb") as file:
             plan["sha256"] = hashlib.file_digest(file, "sha256").hexdigest()
@@ -176,7 +177,7 @@ IMAGE: Final = Resource(
         **IDENTITY,
         **{name: Attribute(STRING, Change.REPLACE, default="") for name in SOURCES},
         "sha256": Attribute(STRING, Change.REPLACE, is_same=lambda a, b: a.lower() == b.lower()),
-        "name": Attribute(STRING),
+        "name": Attribute(STRING, spelling=str.strip),
         "sr": Attribute(STRING, Change.IGNORE, default=""),
         "owned": Attribute(BOOL, Change.COMPUTED),
         "holder": Attribute(STRING, Change.COMPUTED),

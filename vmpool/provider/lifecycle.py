@@ -11,7 +11,15 @@ from vmpool.client.errors import ClientError, OperationError
 from vmpool.client.lookup import find_by_uuid, pool_uuid
 from vmpool.provider.image import IMAGE
 from vmpool.provider.network import NETWORK
-from vmpool.provider.schema import Change, Resource, State, changed, fill_unknown, plan_values
+from vmpool.provider.schema import (
+    Change,
+    Resource,
+    State,
+    changed,
+    fill_unknown,
+    plan_values,
+    respell_changes,
+)
 from vmpool.provider.session import Session
 from vmpool.provider.vm import VM
 
@@ -35,6 +43,8 @@ def apply_change(session: Session, resource: Resource, state: State, plan: State
 
     `state` is changed in place, so that it also describes the object after an error.
     """
+    configured, plan = plan, respell_changes(resource.attributes, state, plan)
+    as_written = changed(plan, configured)
     if not state:
         plan = plan | {"pool": pool_uuid(session)}
         try:
@@ -58,6 +68,7 @@ def apply_change(session: Session, resource: Resource, state: State, plan: State
     else:
         raise OperationError(f"{state['name']} was deleted after the plan was made: plan again")
     state |= fill_unknown(plan, resource.read(session, ref, fill_unknown(plan, state)))
+    state |= fill_unknown(as_written, state)
 
 
 def refresh(session: Session, resource: Resource, state: State) -> State:

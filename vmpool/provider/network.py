@@ -94,7 +94,7 @@ NETWORK: Final = Resource(
     class_name="network",
     attributes={
         **IDENTITY,
-        "name": Attribute(STRING, is_required=True),
+        "name": Attribute(STRING, is_required=True, spelling=str.strip),
         "description": Attribute(STRING, default=""),
         "mtu": Attribute(NUMBER, allowed=range(68, 65_536), default=1500),
         "vlan": Attribute(NUMBER, Change.REPLACE, allowed=range(NO_TAG, 4095), default=NO_TAG),

@@ -50,6 +50,7 @@ THREADS_MAX: Final = 64
 MESSAGE_BYTES_MAX: Final = 256 << 20
 PARENT_POLL_INTERVAL_S: Final = 1.0
 STOP_GRACE_PERIOD_S: Final = 0.1
+_PATHS: Final = {"ca_file", "data", "password_file"}
 
 
 def serve() -> None:
@@ -129,6 +130,7 @@ class _Provider:
     def ConfigureProvider(self, request: Any, response: Any) -> None:
         if not is_known(config := _decode(request.config)):
             raise UsageError("the provider's arguments must be known before the apply")
+        config |= {x: os.path.expanduser(config[x] or "") for x in config.keys() & _PATHS}
         options = GlobalOptions(**{name: value for name, value in config.items() if value})
         try:
             self._target = resolve_target(options, may_prompt=False)

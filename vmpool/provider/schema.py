@@ -5,6 +5,7 @@
   if the value is not null, so an import records an empty value.
 """
 
+import operator
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
@@ -40,6 +41,7 @@ class Attribute:
         keys: for a map of nested objects, its valid keys, which are device numbers.
         allowed: the valid strings or whole numbers; empty if there is no such limit.
         default: the value of an omitted argument at the creation.
+        spelling: converts a configured text, or each one in a set, to the form that the pool gets.
         is_same: tells whether a recorded value means the same as a configured one.
     """
 
@@ -50,6 +52,7 @@ class Attribute:
     keys: range | None = None
     allowed: range | tuple[str, ...] = ()
     default: Any = UNKNOWN
+    spelling: Callable[[str], str] | None = None
     is_same: Callable[[Any, Any], bool] | None = None
 
 
@@ -88,6 +91,9 @@ def validate(attributes: Attributes, config: State, prefix: str = "") -> None:
             raise UsageError(f"{path} cannot be {value!r}: use {_describe(allowed)}")
         if (attribute.keys or isinstance(attribute.type, tuple)) and None in _members(value):
             raise UsageError(f"{path} contains null: remove that element")
+        is_name = attribute.spelling is str.strip and (value or attribute.is_required)
+        if is_name and "" in _texts(_respell(attribute, value)):
+            raise UsageError(f"{path} is empty or has only spaces: specify a name")
         if isinstance(attribute.type, dict) and attribute.keys:
             for key, item in value.items():
                 if key not in map(str, attribute.keys):
@@ -113,13 +119,36 @@ def _plan(attribute: Attribute, old: Any, new: Any) -> Any:
         return attribute.default if old is None or attribute.change is Change.OPTION else old
     if old is not None and attribute.change is Change.IGNORE:
         return old
-    if old is not None and is_known(new) and attribute.is_same and attribute.is_same(old, new):
+    is_same = attribute.is_same or (attribute.spelling and operator.eq)
+    if old is not None and is_known(new) and is_same and is_same(old, _respell(attribute, new)):
         return old
     if new is UNKNOWN or not isinstance(nested := attribute.type, dict):
         return new
     if not attribute.keys:
         return plan_values(nested, old or {}, new)
     return {key: _plan(Attribute(nested), (old or {}).get(key), x) for key, x in new.items()}
+
+
+def respell_changes(attributes: Attributes, prior: State, plan: State) -> State:
+    """Return the plan with its new values as the pool gets them. OpenTofu forbids planning these."""
+    return plan | {
+        name: _respell(attributes[name], value) for name, value in changed(prior, plan).items()
+    }
+
+
+def _respell(attribute: Attribute, value: Any) -> Any:
+    nested = attribute.type
+    if isinstance(nested, dict) and isinstance(value, dict):
+        if attribute.keys:
+            return {key: _respell(Attribute(nested), item) for key, item in value.items()}
+        return {name: _respell(nested[name], item) for name, item in value.items()}
+    if attribute.spelling and isinstance(value, list):
+        return [_respell(attribute, item) for item in value]
+    return attribute.spelling(value) if attribute.spelling and isinstance(value, str) else value
+
+
+def _texts(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
 
 
 def is_same_id(recorded: str, configured: str) -> bool:

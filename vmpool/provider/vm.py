@@ -5,7 +5,8 @@ No argument replaces a VM. A configuration asks for that with `replace_triggered
 
 from typing import Final
 
-from shared.schedules.recurrence import split_zone
+from shared.limits.spellings import normalize_mac
+from shared.schedules.recurrence import normalize_recurrence, split_zone
 from shared.settings.schedule_settings import SCHEDULE_KEYS
 from vmpool.client.errors import UsageError, ignore_deleted
 from vmpool.client.lookup import NAMES_MAX
@@ -50,7 +51,7 @@ _DISK: Final = {
 }
 _NIC: Final = {
     "network": Attribute(STRING, is_required=True, is_same=is_same_id),
-    "mac": Attribute(STRING, is_same=is_same_id),
+    "mac": Attribute(STRING, spelling=normalize_mac, is_same=is_same_id),
 }
 _CLOUD_INIT: Final = {
     **{x: Attribute(STRING, default=None) for x in ("user_data", "network_config", "password")},
@@ -61,8 +62,6 @@ _CLOUD_INIT: Final = {
 
 
 def _review(session: Session, prior: State, config: State, plan: State) -> None:
-    if plan["name"] == "":
-        raise UsageError("the name of a VM is empty: specify a name")
     settings = known(config.get("settings"), {})
     parse_settings("VM", [f"{key}={known(value, '')}" for key, value in settings.items()])
     if "" in settings.values():
@@ -138,9 +137,13 @@ def _review_disks(session: Session, prior: State, planned: State) -> None:
 
 
 def _are_same_settings(stored: State, given: State) -> bool:
-    """Compare settings. The pool adds its time zone to a time that has none."""
+    """Compare settings. The pool normalizes a time, and adds its time zone if there is none."""
     return stored.keys() == given.keys() and all(
-        given[key] == value or (key in SCHEDULE_KEYS["VM"] and given[key] == split_zone(value)[0])
+        given[key] == value
+        or (
+            key in SCHEDULE_KEYS["VM"]
+            and normalize_recurrence(given[key]) in {value, split_zone(value)[0]}
+        )
         for key, value in stored.items()
     )
 
@@ -154,7 +157,7 @@ VM: Final = Resource(
     class_name="VM",
     attributes={
         **IDENTITY,
-        "name": Attribute(STRING, is_required=True),
+        "name": Attribute(STRING, is_required=True, spelling=str.strip),
         "description": Attribute(STRING, default=""),
         "image": Attribute(STRING, Change.IGNORE, is_required=True, default=""),
         "host": Attribute(STRING, Change.IGNORE, default=""),
@@ -166,7 +169,9 @@ VM: Final = Resource(
         "firmware": Attribute(STRING, allowed=("bios", "uefi", SECURE_BOOT)),
         "disks": Attribute(_DISK, keys=range(255)),
         "nics": Attribute(_NIC, keys=range(16)),
-        "tags": Attribute(STRING_SET, is_same=lambda old, new: {*old} == {*new}),
+        "tags": Attribute(
+            STRING_SET, spelling=str.strip, is_same=lambda old, new: {*old} == {*new}
+        ),
         "ha": Attribute(STRING, allowed=(*HA_PRIORITIES,)),
         "power_state": Attribute(STRING, allowed=(RUNNING, HALTED), default=RUNNING),
         "settings": Attribute(STRING_MAP, default={}, is_same=_are_same_settings),

@@ -38,6 +38,7 @@ from pool_master.shell.transfers.ovf import (
 )
 from shared.hardware.rtc import TIME_OFFSET
 from shared.limits.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
+from shared.limits.spellings import normalize_mac
 from shared.xenapi.virtual_hardware import (
     DISK_TYPES,
     NIC_TYPES,
@@ -70,7 +71,6 @@ _RANGES: Final = {
     "start_delay": DELAY_RANGE,
 }
 _UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-_MAC: Final = re.compile("[:-]?".join(["([0-9a-f]{2})"] * 6))
 _MAC_CHARACTERS_MAX: Final = 40
 _PCI_SLOTS: Final = range(1, 1 << 13)
 # The elements that the exports of all builds of vmpool have in common.
@@ -285,8 +285,7 @@ class _SystemReader:
             if text := (
                 self._nics[index].text("Address") or settings.get("MACAddress", "")
             ).lower():
-                octets = _MAC.fullmatch(text)
-                yield index, ":".join(octets.groups()) if octets else text[:_MAC_CHARACTERS_MAX]
+                yield index, normalize_mac(text)[:_MAC_CHARACTERS_MAX]
 
     def _nic_slots(self) -> Iterator[tuple[int, int]]:
         """Yield the members of `OvfVm.nic_slots`."""

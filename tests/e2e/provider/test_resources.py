@@ -477,3 +477,16 @@ def test_a_read_only_token_lists_the_inventory(stage: Stage, vm: Managed) -> Non
     assert variables["ansible_host"] in {"192.0.2.9", *vm.plan()["addresses"]}
     assert variables["ansible_user"] == "anna"
     assert json.loads(stage.cli("inventory", "--host", "web"))["vmpool_uuid"] == vm.id
+
+
+def test_other_spellings_reach_the_pool_and_cause_no_drift(stage: Stage, vm: Managed) -> None:
+    network = stage.admin.call("network.get_uuid", stage.admin.call("network.get_all")[0])
+    nic = {"network": network, "mac": "0200.00AB.cd03"}
+    vm.config |= {"name": " web ", "tags": ["a "], "nics": {"0": nic}, "power_state": "halted"}
+    vm.config["settings"] = {"stop-at": "Sat, Sun 7pm"}
+    record = stage.record(vm.apply().id)
+    assert (record["name_label"], record["tags"]) == ("web", ["a"])
+    assert record["other_config"]["stop-at"] == "Sat,Sun 19:00"
+    assert stage.admin.call("VIF.get_MAC", *record["VIFs"]) == "02:00:00:ab:cd:03"
+    with pytest.raises(UsageError, match="only spaces"):
+        vm.apply(tags=[" "])

@@ -17,6 +17,7 @@ import { VmSelection } from "./vm-selection";
 import { TimeZoneField } from "../pool/time-zone";
 import { pool, srName } from "../model/view";
 import { lookUp } from "../untrusted";
+import { spelled } from "../spellings";
 
 /** The placeholder name of a schedule that is being created. */
 export const NEW = "\0";
@@ -189,13 +190,20 @@ export function ScheduleForm({
         {name === NEW && !isFirst && (
           <label class="full">
             Name
-            <input name="called" required pattern="[A-Za-z][\w\-]{0,29}" placeholder="databases" />
+            <input
+              name="called"
+              {...spelled("name")}
+              required
+              pattern="[A-Za-z][\w\-]{0,29}"
+              placeholder="databases"
+            />
           </label>
         )}
         <label class="wide">
           Target
           <input
             name="target"
+            {...spelled("location")}
             required
             list="backup-targets"
             value={target}

@@ -24,6 +24,7 @@ import {
   type Pci,
   type PciGroup,
 } from "./pci-records";
+import { spelled } from "../spellings";
 
 /** The groups of a large pool may have thousands of virtual functions. */
 const GROUPS_POLL_INTERVAL_MS = 30_000;
@@ -203,7 +204,7 @@ function AddGroup() {
           save={(values) => create(values.text("name"))}
           onDone={close}
         >
-          <Field label="Name" name="name" required />
+          <Field label="Name" name="name" {...spelled("name")} required />
         </EditForm>
       )}
     </FormDialog>

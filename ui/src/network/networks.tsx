@@ -18,6 +18,7 @@ import { IconButton } from "../icon";
 import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import type { ObjectAction } from "../object-actions";
 import { useSnapshotRecords } from "../api/snapshot-records";
+import { spelled } from "../spellings";
 
 const LISTED_NAMES_MAX = 3;
 
@@ -301,7 +302,7 @@ function NewNetwork({ close, cancel }: FormControls) {
 
   return (
     <Form kind="add-network" aria-label="Add network" onValues={submit}>
-      <Field label="Name" name="name" required />
+      <Field label="Name" name="name" {...spelled("name")} required />
       <Select
         label="Type"
         value={kind}

@@ -12,6 +12,7 @@ import type { FormControls } from "../form-dialog";
 import { Notice } from "../severity";
 import { LunFields, type ProbeResult } from "./lun-fields";
 import { lookUp } from "../untrusted";
+import { spelled } from "../spellings";
 
 /** The location of an SR: its XenAPI type and device configuration. */
 interface Location {
@@ -255,7 +256,7 @@ export function NewSr({ close, cancel }: FormControls) {
 
   return (
     <Form kind="add-storage" aria-label="Add storage" onValues={submit}>
-      <Field label="Name" name="name" required />
+      <Field label="Name" name="name" {...spelled("name")} required />
       <Select
         label="Content"
         value={content}
@@ -317,7 +318,7 @@ function LocationField({ isLvm, localHost }: { isLvm: boolean; localHost?: HostV
           pattern: "[^\\/]*:?\\/.*",
           placeholder: "server:/path or /path",
         };
-  return <Field isWide name="location" required {...field} />;
+  return <Field isWide name="location" {...spelled("location")} required {...field} />;
 }
 
 /** The Ceph fields. The leader moves the key to the secret store, and sends it to the hosts. */

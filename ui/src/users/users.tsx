@@ -26,6 +26,7 @@ import { forEachRow, Table, type BulkAction, type Column } from "../table";
 import { Directory } from "./directory";
 import { offered, type ObjectAction } from "../object-actions";
 import { lookUp } from "../untrusted";
+import { spelled } from "../spellings";
 
 /** XenServer's roles, each of which includes the previous ones, followed by vmpool's own role. */
 const ROLES: Record<string, string> = {
@@ -466,7 +467,7 @@ function NewUser({ roles, close, cancel }: { roles: Roles } & FormControls) {
         options={Object.entries(KINDS)}
         onPick={(value) => (kind.value = value)}
       />
-      <Field label="Name" name="name" required autocomplete="off" />
+      <Field label="Name" name="name" {...spelled("name")} required autocomplete="off" />
       {kind.value === "user" && (
         <Field
           label="Password"

@@ -11,6 +11,7 @@ import { guests, formatNames } from "../model/view";
 import { EmptyState } from "../card";
 import { Table, type Column } from "../table";
 import { IconButton } from "../icon";
+import { spelled } from "../spellings";
 
 export const PLACEMENTS: Record<VmGroup["placement"], string> = {
   anti_affinity: "anti-affinity (prefer different hosts)",
@@ -71,7 +72,7 @@ export function AddGroup() {
     <FormDialog label="Add group" icon="add" method="VM_group.create">
       {(close, cancel) => (
         <Form kind="add-group" aria-label="Add group" onValues={(values) => submit(values, close)}>
-          <Field label="Name" name="name" required />
+          <Field label="Name" name="name" {...spelled("name")} required />
           <Select
             label="Placement rule"
             name="placement"

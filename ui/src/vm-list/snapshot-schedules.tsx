@@ -21,6 +21,7 @@ import { Table, type Column } from "../table";
 import { formatMoment } from "../time";
 import { nextSnapshot } from "../backups/next-run";
 import { lookUp } from "../untrusted";
+import { spelled } from "../spellings";
 
 const RETAINED_MAX = 10;
 
@@ -223,7 +224,13 @@ function ScheduleForm({
       onValues={submit}
     >
       <div class="fields">
-        <Field label="Name" name="name" required defaultValue={saved?.name_label} />
+        <Field
+          label="Name"
+          name="name"
+          {...spelled("name")}
+          required
+          defaultValue={saved?.name_label}
+        />
         <TimeField
           label="Time"
           name="time"

@@ -25,6 +25,7 @@ import { Notice } from "../severity";
 import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
 import { createVm, downloadImage, templateDiskSize, getsNewDisk } from "./changes";
 import { CloudInitFields, cloudInitOf } from "./cloud-init";
+import { spelled } from "../spellings";
 
 const GIB = 2 ** 30;
 const COUNT_MAX = 100;
@@ -161,6 +162,7 @@ export function CreateVm() {
         <Field
           label="Name"
           name="name"
+          {...spelled("name")}
           required
           autofocus
           maxLength={255}

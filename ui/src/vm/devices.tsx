@@ -33,6 +33,7 @@ import { Tpm } from "./tpm";
 import { hasDeletionProtection } from "./protection";
 import { FormDialog, type FormControls } from "../form-dialog";
 import { Badge } from "../severity";
+import { spelled } from "../spellings";
 
 const DEFAULT_DISK_GIB = 10;
 const RATE_LIMIT = "ratelimit";
@@ -380,6 +381,7 @@ const MacField = ({ mac }: { mac?: string }) => (
   <Field
     label="MAC address"
     name="mac"
+    {...spelled("mac")}
     defaultValue={mac}
     placeholder="automatic"
     autocomplete="off"

@@ -15,6 +15,7 @@ import { HostReplicationForm } from "./host-replication-form";
 import { addOptions, OptionFields, useVmRecords, type VmRecord } from "./options";
 import { ScheduleForm } from "./schedule";
 import { SiteReplicationForm } from "./site-replication-form";
+import { spelled } from "../spellings";
 
 const FORMS = {
   settings: { title: "Edit", Content: SettingsForm, isWide: true },
@@ -101,7 +102,13 @@ function SettingsForm({ vm, onDone }: { vm: Vm; onDone: () => void }) {
   return (
     <EditForm kind="vm-settings" label={`Settings of ${vm.name_label}`} save={save} onDone={onDone}>
       <div class="fields">
-        <Field label="Name" name="name" required defaultValue={original.name} />
+        <Field
+          label="Name"
+          name="name"
+          {...spelled("name")}
+          required
+          defaultValue={original.name}
+        />
         <Field label="Tags (comma-separated)" name="tags" defaultValue={original.tags.join(", ")} />
         <Field
           label="Folder"

@@ -29,7 +29,7 @@ from vmpool.client.options import (
     pool_session,
 )
 from vmpool.client.output.render import Terminal
-from vmpool.client.output.sizes import format_size, parse_capacity, parse_size
+from vmpool.client.output.sizes import format_size, parse_capacity, parse_rate
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.uninstallation import uninstalled_objects, wait_for_deletion
@@ -61,7 +61,9 @@ VdiOption = Annotated[
 ]
 BandwidthOption = Annotated[
     str | None,
-    typer.Option(metavar="RATE", help="Bytes per second, such as 10MiB. 0 removes the limit."),
+    typer.Option(
+        metavar="RATE", help="Rate per second, such as 10MiB or 100Mbit. 0 removes the limit."
+    ),
 ]
 DiskArgument = Annotated[
     str, typer.Argument(metavar="DISK", help="Device number, name or UUID of the disk.")
@@ -356,7 +358,7 @@ def limit_nic(
 
 def _parse_bandwidth(text: str) -> int:
     """Return a rate such as 10MiB or 10MiB/s in KiB per second, or raise UsageError."""
-    rate = parse_size(text.removesuffix("/s"))
+    rate = parse_rate(text)
     if 0 < rate < 1024:
         raise UsageError(f"{text!r} is less than 1 KiB per second: add a unit, as in 10MiB")
     return round(rate / 1024)

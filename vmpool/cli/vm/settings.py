@@ -15,7 +15,7 @@ from vmpool.cli.vm.resize import (
     parse_memory,
 )
 from vmpool.client.changes import Changes
-from vmpool.client.errors import NotFound, UsageError
+from vmpool.client.errors import NotFound
 from vmpool.client.lookup import find
 from vmpool.client.object_settings import (
     SettingArguments,
@@ -184,8 +184,6 @@ def rename(
     as_json: JsonFlag = False,
 ) -> None:
     """Rename a VM, and the disks that are named after it. The guest's host name stays."""
-    if not name.strip():
-        raise UsageError("the new name is empty: specify a name")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
@@ -210,8 +208,6 @@ def add_tag(
     context: typer.Context, vm: VmName, tags: TagArguments, *, as_json: JsonFlag = False
 ) -> None:
     """Add tags to a VM. Scopes, backup schedules and `vm list --tag` select VMs by tag."""
-    if not all(tag.strip() for tag in tags):
-        raise UsageError("a tag is empty: specify a name for each tag")
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         _change_tags(client, Terminal(is_json=as_json), ref, "VM.add_tags", tags)
@@ -224,6 +220,7 @@ def remove_tag(
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         current = client.call("VM.get_tags", ref)
+        tags = [tag if tag in current else tag.strip() for tag in tags]
         # A misspelled tag would otherwise leave the VM in a scope unnoticed.
         if unknown := [tag for tag in tags if tag not in current]:
             raise NotFound(

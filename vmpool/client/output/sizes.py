@@ -1,7 +1,7 @@
 """Parses and formats sizes, durations and points in time for the command line."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from typing import Final
 
 from pool_master.core.schema.units import format_size
@@ -10,30 +10,22 @@ from vmpool.client.errors import UsageError
 
 __all__ = ["format_size", "format_span", "parse_capacity", "parse_size", "parse_time"]
 
+_PREFIXES: Final = {prefix: power for power, prefix in enumerate("kmgtp", 1)}
 _UNITS: Final = {
-    "": 1,
-    "b": 1,
-    "k": 2**10,
-    "m": 2**20,
-    "g": 2**30,
-    "t": 2**40,
-    "kib": 2**10,
-    "mib": 2**20,
-    "gib": 2**30,
-    "tib": 2**40,
-    "pib": 2**50,
-    "kb": 10**3,
-    "mb": 10**6,
-    "gb": 10**9,
-    "tb": 10**12,
+    **dict.fromkeys(("", "b", "byte", "bytes"), 1),
+    **{x + end: 1024**power for x, power in _PREFIXES.items() for end in ("", "i", "ib")},
+    **{x + "b": 1000**power for x, power in _PREFIXES.items()},
 }
-_SIZE: Final = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-zA-Z]*)\s*")
+_SIZE: Final = re.compile(r"\s*+(\d{1,30}(?:\.\d{1,30})?|\.\d{1,30})\s*+([a-zA-Z]*)\s*")
+# kbps and mbps are missing, because they mean bytes in tc and XenAPI, and bits elsewhere.
+_BITS: Final = re.compile(r"(.*?)(?:(?i:bits?)|(?<=[MGT])bps)")
+_DATE_AND_TIME: Final = re.compile(r"(\d{4})[-/](\d\d?)[-/](\d\d?)(?:[T ]\s*+(.+))?")
 
 
 def parse_size(text: str) -> int:
     """Return the number of bytes in a size such as 96MiB, 1.5G, 1000MB or 1048576.
 
-    K, M, G and T are binary units like KiB. KB, MB, GB and TB are decimal units.
+    K, M, G, T and Ki, Mi, Gi, Ti are binary units like KiB. KB, MB, GB and TB are decimal units.
 
     Raises:
         UsageError: The text is not a size, or the size is 2**63 or more.
@@ -41,11 +33,30 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or match[2].lower() not in _UNITS:
         raise UsageError(f"invalid size {text!r}: use a value such as 96MiB, 2GiB or 1073741824")
-    number, unit = float(match[1]), _UNITS[match[2].lower()]
-    amount = int(match[1]) * unit if match[1].isdecimal() else round(number * unit)
+    whole, _, fraction = match[1].partition(".")
+    amount: int = int(whole + fraction) * _UNITS[match[2].lower()] // 10 ** len(fraction)
     if amount >= 2**63:
         raise UsageError(f"the size {text!r} is too large")
     return amount
+
+
+def parse_rate(text: str) -> int:
+    """Return the bytes per second in a rate such as 10MiB, 10MB/s, 100Mbit or 1Gbps.
+
+    Raises:
+        UsageError: The text is not a rate, or could mean bits as well as bytes, as 100Mb does.
+    """
+    amount = text.strip().removesuffix("/s")
+    bits = _BITS.fullmatch(amount)
+    if not bits and amount.endswith(("b", "bps")):
+        raise UsageError(
+            f"{text!r} could mean bits or bytes: use a unit such as Mbit for bits, or MB or MiB "
+            "for bytes"
+        )
+    try:
+        return parse_size(f"{bits[1]}B") // 8 if bits else parse_size(amount.replace("Bps", "B"))
+    except UsageError:
+        raise UsageError(f"invalid rate {text!r}: use a value such as 10MiB or 100Mbit") from None
 
 
 def parse_capacity(text: str) -> int:
@@ -79,12 +90,28 @@ def parse_time(text: str, now: datetime) -> datetime:
     try:
         if (seconds := parse_duration(text)) is not None:
             return now - timedelta(seconds=seconds)
-        return datetime.fromisoformat(text.strip()).astimezone(UTC)
+        return _parse_moment(text.strip()).astimezone(UTC)
     except (ValueError, OverflowError) as error:
         raise UsageError(
             f"invalid time {text!r}: use a value such as 2h, 15m, 2024-05-01 or "
             "2024-05-01T12:30:00+02:00"
         ) from error
+
+
+def _parse_moment(text: str) -> datetime:
+    """Parse ISO 8601, or a date that starts with the year, a typed time of day and a zone's name."""
+    from shared.schedules.recurrence import parse_time_of_day, split_zone
+    from shared.schedules.time_zones import load_zone
+
+    moment, zone = split_zone(text)
+    if found := _DATE_AND_TIME.fullmatch(moment):
+        day = date(*map(int, found.groups()[:3]))
+        parsed = datetime.combine(day, parse_time_of_day((found[4] or "00:00").replace(" ", "")))
+    else:
+        parsed = datetime.fromisoformat(moment)
+    if zone and parsed.tzinfo:
+        raise ValueError(text)
+    return parsed.replace(tzinfo=load_zone(zone)) if zone else parsed
 
 
 def parse_deadline(text: str, now: datetime) -> datetime:

@@ -40,7 +40,13 @@ from shared.backup.restore_points import last_usable
 from shared.limits.names import is_directory_path, is_share
 from shared.limits.ranges import RETAINED_COUNT_RANGE
 from shared.protocol.codec import EPOCH
-from shared.schedules.recurrence import DAYS, EVERY_DAY, Recurrence, parse_days
+from shared.schedules.recurrence import (
+    DAYS,
+    EVERY_DAY,
+    Recurrence,
+    normalize_recurrence,
+    parse_days,
+)
 from shared.xenapi.enums import BackupCompression, Role
 from shared.xenapi.errors import OperationNotAllowed, ValueNotSupported
 from shared.xenapi.refs import PbdRef, SrRef
@@ -167,7 +173,8 @@ def _parse_schedule(pool: Pool, value: dict[str, str], name: str) -> BackupSched
         schedule = msgspec.convert(value, BackupSchedule, strict=False)
     except msgspec.ValidationError as error:
         raise ValueNotSupported("backup_schedule", value, str(error)) from error
-    if schedule.time and not TIME_PATTERN.fullmatch(schedule.time):
+    at = normalize_recurrence(schedule.time)
+    if at and not TIME_PATTERN.fullmatch(at := re.sub(r"(?<=:\d\d):00$", "", at)):
         raise ValueNotSupported("time", schedule.time, "use the format HH:MM")
     if schedule.every_hours < 1 or HOURS_PER_DAY % schedule.every_hours:
         reason = "the interval must divide 24 hours evenly: 1, 2, 3, 4, 6, 8, 12 or 24"
@@ -186,7 +193,7 @@ def _parse_schedule(pool: Pool, value: dict[str, str], name: str) -> BackupSched
     zone = _resolve_time_zone(pool, name, value.get("time_zone", ""))
     target = resolve_target(pool, schedule.target, name)
     days = _normalize_days(schedule.days)
-    return msgspec.structs.replace(schedule, target=target, time_zone=zone, days=days)
+    return msgspec.structs.replace(schedule, target=target, time=at, time_zone=zone, days=days)
 
 
 def _normalize_days(text: str) -> str:

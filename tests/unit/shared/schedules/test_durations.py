@@ -13,6 +13,8 @@ def test_a_duration_is_a_number_with_a_unit(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "5", "s", "-1s", "infs", "1h30m", "5ms", f"{'9' * 400}s"])
+@pytest.mark.parametrize(
+    "text", ["", "5", "s", "-1s", "infs", "1h30", "5M", "1m1h", "5ms", f"{'9' * 400}s"]
+)
 def test_any_other_text_is_no_duration(text: str) -> None:
     assert parse_duration(text) is None

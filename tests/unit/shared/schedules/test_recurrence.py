@@ -35,7 +35,7 @@ def test_days_and_a_time_are_parsed(text: str, days: tuple[int, ...]) -> None:
     assert parse_recurrence(text) == Recurrence(time(7, 30), days=days)
 
 
-@pytest.mark.parametrize("text", ["", "7", "24:00", "Mon", "Mo 07:00", "Mon- 07:00", "07:00+01:00"])
+@pytest.mark.parametrize("text", ["", "7", "24:00", "Mon", "T 07:00", "Mon- 07:00", "07:00+01:00"])
 def test_an_invalid_recurrence_is_refused(text: str) -> None:
     with pytest.raises(ValueError):  # noqa: PT011 - its text is shown to nobody
         parse_recurrence(text)

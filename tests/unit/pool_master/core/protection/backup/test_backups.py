@@ -176,7 +176,7 @@ def test_a_boot_test_vm_is_not_backed_up() -> None:
     [
         {"target": "srv/backups"},
         {"time": "13:00"},
-        {**TARGET, "time": "1 pm"},
+        {**TARGET, "time": "13 pm"},
         {**TARGET, "time": "24:00"},
         {**TARGET, "keep_daily": "some"},
         {**TARGET, "keep_daily": "0", "keep_weekly": "0"},

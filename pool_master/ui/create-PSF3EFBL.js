@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-MBBQNY3Z.js";import"./chunk-XOLKF2M5.js";import"./chunk-YI5L4LJV.js";import"./chunk-TA7AGMCQ.js";import"./chunk-ZVE5SEEF.js";import"./chunk-JDYTZ6XZ.js";import"./chunk-TD4VJG6A.js";import"./chunk-ATTQIPA3.js";export{o as CreateVm,m as images,r as isos};

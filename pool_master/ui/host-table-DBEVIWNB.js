@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-Q5DZFYPV.js";import"./chunk-O7S4ELSZ.js";import"./chunk-5MATGGXV.js";import"./chunk-N36KXY4P.js";import"./chunk-AF6RZJ5I.js";import"./chunk-HGGETEO3.js";import"./chunk-ATTQIPA3.js";export{o as HostTable};

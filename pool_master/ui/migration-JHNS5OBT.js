@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-T2APZZ5C.js";import"./chunk-FHIAGNX6.js";import"./chunk-ZVE5SEEF.js";import"./chunk-JDYTZ6XZ.js";import"./chunk-ATTQIPA3.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
