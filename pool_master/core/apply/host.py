@@ -65,6 +65,7 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
+from shared.xenapi.virtual_hardware import EFI_VARIABLES
 
 # The number of former command journals that are remembered per host. Reports from them can only be
 # redeliveries.
@@ -453,7 +454,7 @@ def _(
         # A guest may now change the disk.
         record_now = with_changes(record_now, catalog_image="", catalog_checksum="")
     if isinstance(record, Vm):
-        record_now = _without_outdated_state(record_now, event)
+        record_now = _without_outdated_state(record, record_now, event)
     touched = pool.put(record_now)
     if event.object_class in {"SR", "network"} and event.field == "name_label":
         # The texts of conditions contain these names.
@@ -465,10 +466,13 @@ def _(
     return touched + _touched_by_protection_change(pool, record, record_now)
 
 
-def _without_outdated_state(vm: Vm, edit: ev.Event) -> Vm:
+def _without_outdated_state(old: Vm, vm: Vm, edit: ev.Event) -> Vm:
     """Return an edited VM without the PCI claims and unreported UEFI variables that the edit ends."""
     if isinstance(edit, ev.FieldSet) and edit.field == "NVRAM":
-        vm = with_changes(vm, unreported_incarnation=0)
+        before, after = old.config.NVRAM, vm.config.NVRAM
+        is_reset = before == after and EFI_VARIABLES not in after  # The log had no variables yet.
+        if is_reset or before.get(EFI_VARIABLES) != after.get(EFI_VARIABLES):
+            vm = with_changes(vm, unreported_incarnation=0)
     return without_withdrawn_claims(vm) if vm.last_pci_claims else vm
 
 

@@ -80,7 +80,8 @@ def remove_from_NVRAM(self: Vm, key: str) -> list[ev.Event]:
     """
     assert_vm_operation_allowed(self, VmOperation.CHANGING_NVRAM)
     remaining = {name: value for name, value in self.config.NVRAM.items() if name != key}
-    return [] if remaining == self.config.NVRAM else [_set(self, NVRAM, remaining)]
+    has_copy = key == EFI_VARIABLES and self.unreported_incarnation
+    return [_set(self, NVRAM, remaining)] if has_copy or key in self.config.NVRAM else []
 
 
 @call(command, **_NVRAM_OPTIONS)

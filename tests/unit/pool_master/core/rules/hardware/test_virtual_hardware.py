@@ -175,6 +175,28 @@ def test_a_guest_whose_host_died_has_its_variables_on_another() -> None:
     assert command.action.config.uefi == UefiConfig(variables="new", copy_incarnation=1)
 
 
+@pytest.mark.parametrize("is_logged", [False, True])
+@pytest.mark.parametrize(
+    ("edit", "copy_incarnation"),
+    [(("VM.set_uefi_mode", VM, "user"), 0), (("VM.add_to_NVRAM", VM, "note", "x"), 1)],
+)
+def test_only_an_edit_of_the_variables_discards_those_that_a_failed_host_has_left(
+    edit: tuple[str, ...], copy_incarnation: int, *, is_logged: bool
+) -> None:
+    example = a_guest_with_uefi()
+    if not is_logged:
+        removed = ev.MapKeyRemoved(object_class="VM", ref=VM, field="NVRAM", key="EFI-variables")
+        example.record([removed])
+    example.when_lost().then_apply()
+    example.when_called("VM.power_state_reset", VM).then_apply()
+    example.when_called(*edit).then_apply()
+    example.when_called("VM.start_on", VM, HOST_2, False, False).then_apply()
+    ((_, command),) = plan_commands(example.pool, example.pool.operations)
+    assert isinstance(command.action, StartDomain)
+    assert (uefi := command.action.config.uefi)
+    assert uefi.copy_incarnation == copy_incarnation
+
+
 def test_a_snapshot_keeps_the_variables_of_its_moment_and_a_revert_brings_them_back() -> None:
     example = a_guest_with_uefi()
     example.skip_commands(9).when_called("VM.snapshot", VM, "before", []).then_apply()
