@@ -22,6 +22,8 @@ from urllib.request import (
     build_opener,
 )
 
+from shared.tls.trust import outside_context
+
 # These would refer to the proxy's own machine or link. apt does not understand networks.
 _LOCAL_HOSTS: Final = (
     "localhost",
@@ -100,7 +102,10 @@ def url_opener(
 ) -> OpenerDirector:
     """Return a urllib opener that uses `proxy`, or without one the process's proxy variables."""
     routing = _PoolProxyHandler(proxy) if proxy else _VariablesProxyHandler()
-    return build_opener(routing, HTTPSHandler(context=context), *handlers)
+    opener = build_opener(routing, HTTPSHandler(context=context or outside_context()), *handlers)
+    # Cloudflare, which serves Discord among others, blocks urllib's own name.
+    opener.addheaders = [("User-Agent", "vmpool")]
+    return opener
 
 
 class _PoolProxyHandler(ProxyHandler):

@@ -482,7 +482,7 @@ SECURITY: Final = Setting(
     values=one_of("starttls", "tls", "offered", "none"),
     default="",
     doc="the encryption of the SMTP connection; the default is `starttls` with a user, and "
-    "otherwise `offered` (STARTTLS if the server supports it)",
+    "otherwise `offered` (STARTTLS if the server supports it); on port 465, both use TLS from the start",
 )
 SUMMARY_AT: Final = Setting(
     key="mail-summary-at",

@@ -30,6 +30,7 @@ from shared.network.outbound import is_permitted, resolve
 from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time
 from shared.protocol.address_policy import AddressPolicy
+from shared.tls.trust import outside_context
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed
 
@@ -270,7 +271,7 @@ async def _connect(
                 connection = await asyncio.open_connection(
                     address,
                     url_parts.port or _DEFAULT_PORTS[url_parts.scheme],
-                    ssl=tls_context or ssl.create_default_context() if is_secure else None,
+                    ssl=tls_context or outside_context() if is_secure else None,
                     server_hostname=name if is_secure else None,
                     limit=_READ_BYTES,
                 )
@@ -313,7 +314,7 @@ async def _connect_to_proxy(
             on_failure.callback(connection[1].transport.abort)
             if url_parts.scheme == "https":
                 await _open_tunnel(connection, authority, proxy)
-                context = tls_context or ssl.create_default_context()
+                context = tls_context or outside_context()
                 await connection[1].start_tls(context, server_hostname=url_parts.hostname)
             on_failure.pop_all()
     except (OSError, EOFError, ValueError, http.client.HTTPException) as error:

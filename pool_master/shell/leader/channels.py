@@ -17,6 +17,7 @@ import socket
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from datetime import time
+from email import policy
 from email.message import EmailMessage
 from email.utils import formatdate, parseaddr
 from http.client import InvalidURL
@@ -28,7 +29,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Struct
 
-from pool_master.core.api.alerts.notifications import Notification
+from pool_master.core.api.alerts.notifications import TITLE_CHARACTERS_MAX, Notification
 from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.http.outbound import (
     external_address_filter,
@@ -36,6 +37,7 @@ from pool_master.shell.http.outbound import (
     resolve_permitted,
 )
 from pool_master.shell.http.post import JSON_HEADERS, post
+from pool_master.shell.leader.chat_messages import WebhookFormat, chat_message, format_for
 from shared.limits.names import MailAddress, Server, is_mail_address, is_server
 from shared.network.http_proxy import HttpProxy
 from shared.process.config import ConfigError
@@ -43,11 +45,20 @@ from shared.process.control_characters import sanitize_line, sanitize_text
 from shared.process.documents import read_toml_file
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import UTC_NAME, load_zone
+from shared.tls.trust import outside_context
 from shared.xenapi.errors import ImportFailed
 
 SMTP_TIMEOUT_S: Final = 20.0
 PRIORITY_MAX: Final = 4
 SMTP_READY: Final = 220  # the status code of a mail server's greeting
+SMTP_LOGGED_IN: Final = 235
+SMTP_CONTINUE: Final = 334
+# Exchange Online's reasons for a correct password that it does not accept.
+_NO_PASSWORDS: Final = re.compile(rb"5\.7\.(30|139)\b.*(disabled|not supported)", re.DOTALL)
+_MICROSOFT_ADVICE: Final = (
+    "Microsoft 365 accepts no login by password: send to your domain's MX host on port 25, without"
+    " a user"
+)
 SECRET_PREFIX: Final = "whsec_"  # noqa: S105 - defined by the standard
 SMTP_TEMPORARY: Final = range(400, 500)
 _REASONS: Final = {
@@ -102,6 +113,8 @@ def _public_reason(error: BaseException) -> str:
                 f"{x} (SMTP status {status})" for x, (status, _) in error.recipients.items()
             )
             reason = f"the server refuses {', '.join(refusals)}"
+        case smtplib.SMTPResponseException(smtp_error=bytes(text)) if _NO_PASSWORDS.search(text):
+            reason = _MICROSOFT_ADVICE
         case smtplib.SMTPAuthenticationError():
             reason = f"the server refuses the login (SMTP status {error.smtp_code})"
         case smtplib.SMTPResponseException():
@@ -154,7 +167,7 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
     `server` is HOST or HOST:PORT. The `security` value "offered" means opportunistic TLS, as
     between mail servers: it encrypts if the server supports STARTTLS, without verifying the
-    certificate.
+    certificate. Port 465 has TLS from the start, unless `security` is "none".
     """
 
     server: Server
@@ -179,49 +192,66 @@ class Mail(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     def send(self, notice: Notification, now_s: int) -> None:
         """Send the notification as one email. A retry has the same Message-ID.
 
-        Control characters are sanitized, and the subject is truncated to 200 characters.
+        Control characters are sanitized, and the subject is truncated to TITLE_CHARACTERS_MAX.
 
         Raises:
             DeliveryFailed: the server is unreachable or rejects the mail, or `user` has no
                 password.
             RecipientsRefused: the server has accepted the mail for only some recipients.
         """
-        mail = EmailMessage()
+        mail = EmailMessage(policy.default.clone(cte_type="7bit"))  # Not all relays have 8BITMIME.
         mail["From"], mail["To"] = self.sender, ", ".join(self.to)
-        mail["Subject"] = sanitize_line(" ".join(notice.title.split()))[:200]
+        mail["Subject"] = sanitize_line(" ".join(notice.title.split()))[:TITLE_CHARACTERS_MAX]
         mail["Date"] = formatdate(now_s)
         mail["Message-ID"] = f"<{notice.identity}@vmpool>"
         mail["Auto-Submitted"] = "auto-generated"
         # Mail servers reject some control characters, so one in a VM's name would block all alerts.
         mail.set_content(f"{sanitize_text(notice.text)}\n")
-        context = ssl.create_default_context()
+        context = outside_context()
+        if self.security == "offered":
+            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         try:
             address = urlsplit(f"//{self.server}")
             server = self._connect(address.hostname or "", address.port or 0, context)
             with contextlib.closing(server):
-                if self.security == "offered":
-                    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-                    server.ehlo()
-                if self.security == "starttls" or (
-                    self.security == "offered" and server.has_extn("starttls")
-                ):
+                server.ehlo_or_helo_if_needed()
+                is_offered = self.security == "offered" and server.has_extn("starttls")
+                is_plain = not isinstance(server, smtplib.SMTP_SSL)
+                if is_plain and (self.security == "starttls" or is_offered):
                     server.starttls(context=context)
                 if self.user and not self.password:
                     reason = f"no password is set for {self.user} on this server"
                     raise DeliveryFailed(reason, reason=reason)
                 if self.user:
-                    server.login(self.user, self.password)
+                    self._log_in(server)
                 refused = server.send_message(mail)
                 # The server has accepted the mail, regardless of its response to QUIT.
                 with contextlib.suppress(OSError, smtplib.SMTPException):
                     server.quit()
         except (OSError, ValueError, smtplib.SMTPException) as error:
-            raise DeliveryFailed(f"{self.server}: {error}", reason=_public_reason(error)) from error
+            reason = _public_reason(error)
+            advice = f". {reason}" if reason == _MICROSOFT_ADVICE else ""
+            raise DeliveryFailed(f"{self.server}: {error}{advice}", reason=reason) from error
         if refused:
             raise RecipientsRefused(self, refused)
 
+    def _log_in(self, server: smtplib.SMTP) -> None:
+        """Log in, also with characters outside ASCII, which smtplib cannot send."""
+        if f"{self.user}{self.password}".isascii():
+            server.login(self.user, self.password)
+            return
+        server.ehlo_or_helo_if_needed()
+        has_plain = "PLAIN" in server.esmtp_features.get("auth", "").upper().split()
+        answers = [f"\0{self.user}\0{self.password}"] if has_plain else [self.user, self.password]
+        first, *rest = (base64.b64encode(x.encode()).decode() for x in answers)
+        code, text = server.docmd("AUTH", f"{'PLAIN' if has_plain else 'LOGIN'} {first}")
+        if rest and code == SMTP_CONTINUE:
+            code, text = server.docmd(*rest)
+        if code != SMTP_LOGGED_IN:
+            raise smtplib.SMTPAuthenticationError(code, text)
+
     def _connect(self, host: str, port: int, context: ssl.SSLContext) -> smtplib.SMTP:
-        if self.security == "tls":
+        if self.security == "tls" or (port == smtplib.SMTP_SSL_PORT and self.security != "none"):
             server: smtplib.SMTP = smtplib.SMTP_SSL(timeout=SMTP_TIMEOUT_S, context=context)
         else:
             server = smtplib.SMTP(timeout=SMTP_TIMEOUT_S)
@@ -273,10 +303,12 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A webhook channel: an HTTP server that receives each notification as JSON.
 
     `secret` is `whsec_` followed by the signing key in base64. Without it, requests are not signed.
+    By default, `format` follows from the URL.
     """
 
     url: str
     secret: str = ""
+    format: WebhookFormat | None = None
     priority_max: int = PRIORITY_MAX
     summary_at: time | None = None
     summary_time_zone: str = UTC_NAME
@@ -304,8 +336,11 @@ class Webhook(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
         Raises:
             DeliveryFailed: the notification may not have arrived.
         """
+        kind = self.format or format_for(self.url)
         body = msgspec.json.encode(
-            {
+            chat_message(notice, kind)
+            if kind != "json"
+            else {
                 "type": "summary" if notice.day else "alerts",
                 "title": notice.title,
                 "text": notice.text,

@@ -74,18 +74,18 @@ def _find_repositories(repository: str) -> tuple[bool, list[str]]:
 
 def _list_objects(repository: str) -> str:
     """Return the server's XML listing of the objects and subdirectories at a repository's path."""
-    import ssl
     from urllib.error import HTTPError
     from urllib.request import Request
 
     from shared.network.http_proxy import url_opener
+    from shared.tls.trust import outside_context
 
     address = repository.removeprefix("s3:")
     parts = urlsplit(address if re.match("https?://", address) else f"https://{address}")
     bucket, _, path = parts.path.strip("/").partition("/")
     query = {"delimiter": "/", "list-type": "2", "prefix": path and f"{path}/"}
     url = f"{parts.scheme}://{parts.netloc}/{quote(bucket)}?{urlencode(query, quote_via=quote)}"
-    context = ssl.create_default_context(cafile=os.environ.get("RESTIC_CACERT") or None)
+    context = outside_context(os.environ.get("RESTIC_CACERT", ""))
 
     def fetch(url: str, region: str) -> str:
         request = Request(url)  # noqa: S310 - the scheme is http or https

@@ -8,7 +8,6 @@ numbers.
 import fcntl
 import os
 import socket
-import ssl
 import stat
 import sys
 from collections.abc import Sequence
@@ -19,6 +18,7 @@ from urllib.parse import urlsplit
 
 from pool_master.shell.http.post import post
 from shared.process.files import fsync_path, make_private, open_private
+from shared.tls.trust import outside_context
 from vmpool.cli.log.formats import Format
 from vmpool.client.errors import UsageError
 
@@ -169,7 +169,7 @@ class SyslogServer:
         connection = socket.create_connection((self._host, self._port), SOCKET_TIMEOUT_S)
         if not self._is_tls:
             return connection
-        return ssl.create_default_context().wrap_socket(connection, server_hostname=self._host)
+        return outside_context().wrap_socket(connection, server_hostname=self._host)
 
     def close(self) -> None:
         """Close the connection."""

@@ -7,6 +7,7 @@ import time
 from contextlib import closing
 from typing import Any, Final
 
+from shared.tls.trust import outside_context
 from vmpool.client.errors import OperationError
 
 RESPONSE_TIMEOUT_S: Final = 120.0
@@ -37,7 +38,7 @@ class Connection(http.client.HTTPSConnection):
     """
 
     def __init__(self, address: str, fingerprint: str) -> None:
-        context = _unverified_context() if fingerprint else ssl.create_default_context()
+        context = _unverified_context() if fingerprint else outside_context()
         context.sslsocket_class = _LimitedSocket
         super().__init__(address, timeout=RESPONSE_TIMEOUT_S, context=context)
         self._address, self._fingerprint = address, fingerprint

@@ -26,6 +26,9 @@ from shared.xenapi.enums import AlertStatus, MessageClass, PowerState
 
 _NO_MASTERS: Final[Masters] = {}
 NAMES_MAX: Final = 10
+# RFC 5322 recommends this length for a line, and a list of mails shows no more.
+TITLE_CHARACTERS_MAX: Final = 78
+POOL_NAME_CHARACTERS_MAX: Final = 24
 # The daily summary lists the SRs that are at least this full.
 SR_FULL_RATIO: Final = 0.9
 # The URL fragments that select an object in the web UI. ui/src/model/view.ts parses them.
@@ -101,7 +104,7 @@ def next_notification(
     if day and day != record.summaries_sent.get(channel, ""):
         return Notification(
             identity=f"{record.uuid}-{day}",
-            title=f"[{record.name_label}] {_summary_title(pool)}",
+            title=_title(pool, _summary_title(pool)),
             text=summary_text(pool, now, masters),
             sequence=max(since, last),
             day=day,
@@ -115,7 +118,7 @@ def trial_notification(pool: Pool, key: str, *, sequence: int) -> Notification:
     record = pool.record
     return Notification(
         identity=f"{record.uuid}-test-{key}",
-        title=f"[{record.name_label}] test",
+        title=_title(pool, "test"),
         text=f"This is a test. {record.name_label} sends its alerts here.\n{web_ui_url(pool)}",
         sequence=sequence,
     )
@@ -145,7 +148,7 @@ def _alert_notification(
     more = f" and {len(alerts) - 1} more" if len(alerts) > 1 else ""
     return Notification(
         identity=f"{record.uuid}-{sequence}",
-        title=f"[{record.name_label}] {alerts[0].body}{more}",
+        title=_title(pool, min(alerts, key=lambda x: x.priority).body, more),
         text="\n\n".join(
             f"{format_time(x.timestamp, record.time_zone, seconds=True)}  {x.name}"
             f"{' (resolved)' if x.status is AlertStatus.RESOLVED else ''}\n"
@@ -156,6 +159,19 @@ def _alert_notification(
         alerts=tuple(alerts),
         is_recorded=is_recorded,
     )
+
+
+def _title(pool: Pool, text: str, end: str = "") -> str:
+    """Return the pool's name, as much of the text's first sentence as fits, and `end`."""
+
+    def cut(words: str, length: int) -> str:
+        return (
+            words if len(words) <= length else f"{words[:length].rsplit(' ', 1)[0][: length - 1]}…"
+        )
+
+    start = f"[{cut(pool.record.name_label, POOL_NAME_CHARACTERS_MAX)}] "
+    sentence = " ".join(text.split()).partition(". ")[0].removesuffix(".")
+    return start + cut(sentence, TITLE_CHARACTERS_MAX - len(start) - len(end)) + end
 
 
 def web_ui_url(pool: Pool, alert: Alert | None = None) -> str:

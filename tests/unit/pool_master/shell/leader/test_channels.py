@@ -4,6 +4,7 @@ import base64
 import hashlib
 import hmac
 import json
+import smtplib
 import socketserver
 from dataclasses import replace
 from datetime import time
@@ -69,6 +70,46 @@ def test_a_webhook_is_signed_according_to_standard_webhooks() -> None:
     assert headers["webhook-id"] == got[0][0]["webhook-id"] == "pool-42"
 
 
+def posted_to(path: str, notice: Notification) -> Any:
+    """Return the body that a webhook with this path receives."""
+    got = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            got.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self.send_response_only(403 if "urllib" in self.headers["User-Agent"] else 204)
+            self.end_headers()
+
+    with serving(Handler) as port:
+        Webhook(url=f"http://127.0.0.1:{port}{path}").send(notice, 0)
+    return got[0]
+
+
+@pytest.mark.parametrize(
+    ("path", "keys", "bytes_max"),
+    [
+        ("/api/webhooks/1/a-b?wait=true", ["content", "allowed_mentions"], 2000),
+        ("/v1/spaces/AAA/messages?key=k", ["text"], 4096),
+        (f"/chat/hooks/{'a1' * 13}", ["text"], 4096),
+        ("/services/T1/B1/x", ["text"], 4096),
+        (
+            "/direct/workflows/1f/triggers/manual/paths/invoke",
+            ["text", "type", "attachments"],
+            4096,
+        ),
+    ],
+)
+def test_a_chat_service_gets_only_its_fields_and_no_mentions(
+    path: str, keys: list[str], bytes_max: int
+) -> None:
+    body = posted_to(path, replace(NOTICE, text="@all <!here> [a](b) " + "Größe " * 5000))
+    assert body.keys() == {*keys}
+    text = body[keys[0]]
+    assert bytes_max - 2 <= len(text.encode()) <= bytes_max
+    assert text.startswith(NOTICE.title)
+    assert [x for x in ("@all", "<!here>", "](") if x in text] == []
+
+
 def test_a_redirect_is_a_failed_delivery() -> None:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
@@ -113,6 +154,66 @@ def test_a_resent_mail_has_the_same_message_id() -> None:
     assert "Date: Thu, 01 Jan 1970 00:00:00 -0000" in lines
     assert {"Subject: host1 is lost", "Message-ID: <pool-42@vmpool>", NOTICE.text} <= {*lines}
     assert "\x00" not in "".join(lines), "mail servers refuse it"
+
+
+def log_in_at(mechanism: str, verdict: bytes) -> list[bytes]:
+    """Send a mail with a login, and return the decoded credentials that the server has received."""
+    got = []
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            self.wfile.write(b"220 here\r\n")
+            for line in self.rfile:
+                answer = f"250-here\r\n250 AUTH {mechanism}".encode()
+                if line.startswith(b"AUTH"):
+                    got.extend(base64.b64decode(line.split()[2]).strip(b"\0").split(b"\0"))
+                    if len(got) == 1:
+                        self.wfile.write(b"334 UGFzc3dvcmQ6\r\n")
+                        got.append(base64.b64decode(self.rfile.readline()))
+                    answer = verdict
+                elif line.upper().startswith(b"DATA"):
+                    self.wfile.write(b"354 go on\r\n")
+                    assert b"".join(iter(self.rfile.readline, b".\r\n")).isascii()
+                self.wfile.write(answer + b"\r\n")
+
+    with serving(Handler) as port:
+        mail = Mail(
+            server=Server(f"127.0.0.1:{port}"),
+            sender=SENDER,
+            to=[RECEIVER],
+            security="none",
+            user="u",
+            password="grün§",
+        )
+        mail.send(replace(NOTICE, text="Größe"), 0)
+    return got
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN LOGIN", "LOGIN XOAUTH2"])
+def test_a_mail_password_may_have_any_characters(mechanism: str) -> None:
+    assert log_in_at(mechanism, b"235 accepted") == [b"u", "grün§".encode()]
+
+
+def test_microsofts_refusal_of_passwords_names_the_alternative() -> None:
+    with pytest.raises(DeliveryFailed) as refusal:
+        log_in_at(
+            "LOGIN", b"550 5.7.30 Basic authentication is not supported for Client Submission."
+        )
+    assert "MX host" in refusal.value.reason
+
+
+def test_the_port_for_tls_gets_a_handshake_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    got = []
+
+    class Handler(socketserver.StreamRequestHandler):
+        def handle(self) -> None:
+            got.append(self.rfile.read(1))
+
+    with serving(Handler) as port:
+        monkeypatch.setattr(smtplib, "SMTP_SSL_PORT", port)
+        with pytest.raises(DeliveryFailed):
+            Mail(server=Server(f"127.0.0.1:{port}"), sender=SENDER, to=[RECEIVER]).send(NOTICE, 0)
+    assert got == [b"\x16"]
 
 
 def test_channels_are_read_from_a_file_that_not_everybody_can_read(tmp_path: Path) -> None:
