@@ -103,7 +103,7 @@ def test_a_writing_vm_arrives_despite_connection_faults(user: Importer, reader: 
     {
         "reset": 2,
         "unknown ID": 1,
-        "resized": 1,
+        "resized": 2,
         "added": 1,
         "removed": 0,
         "no base": 2,
@@ -234,6 +234,29 @@ def test_a_copy_is_reverted_only_if_its_disks_have_changed(user: Importer) -> No
     upload(user.client, IMPORT_PATH, BytesIO(delta), lambda *_: None, size=len(delta), **query)
     assert user.run("cutover")["full_disks"] == 0
     user.assert_arrived()
+
+
+@nightly
+@pytest.mark.parametrize("commands", [("copy", "copy", "cutover"), ("cutover",)])
+def test_another_products_faulty_tracking_loses_no_data(
+    user: Importer, commands: tuple[str, ...]
+) -> None:
+    config = {"changeTrackingEnabled": True}
+    user.server.send(settings={"staleTracking": True}, machine={"config": config})
+    user.server.add_disk(128 << 20)
+    user.plan()
+    assert [user.run(x)["full_disks"] for x in commands] == [3, 0, 0][: len(commands)]
+    user.assert_arrived()
+    vdi = disks_of(user.client, user.vms()[0]["ref"])[2]
+    assert int(user.client.call("VDI.get_physical_utilisation", vdi)) < 32 << 20
+
+
+@nightly
+def test_a_refused_download_is_found_before_the_shutdown(user: Importer) -> None:
+    user.plan()
+    user.server.inject("descriptor", "refuse")
+    assert "can download" in user.fail("cutover")
+    assert user.server.send()["Changes"] == []
 
 
 @nightly
@@ -504,6 +527,7 @@ def test_vddk_gets_the_snapshot_and_a_password_outside_its_arguments(
     """A script stands in for the plugin, and serves the flat file."""
     (program := user.directory / "nbdkit").write_text(f"""#!/bin/bash
 [[ $2 != --dump-plugin ]] || exec echo vddk_library_version=8
+[[ ! -e {program}.refuses ]] || exit 1
 echo "$@" >>{program}.log
 for word; do case $word in
     file=*) name=${{word#*] }} ;;
@@ -518,14 +542,18 @@ exec {shutil.which("nbdkit")} "${{@:1:4}}" file "{user.server.folder}/${{name%.v
     user.edit('"localhost:', '"other:')
     assert "certificate of localhost" in user.fail("copy")
     user.edit('"other:', '"localhost:')
-    user.run("copy")
+    (refusal := Path(f"{program}.refuses")).touch()
+    assert "cannot be read" in user.fail("cutover")
+    assert "ShutdownGuest" not in user.server.send()["Changes"]
+    refusal.unlink()
+    assert user.run("copy")["copied_bytes"] < 8 << 20
     user.run("cutover")
     user.assert_arrived()
     log = Path(f"{program}.log").read_text()
     assert [log.count(x) for x in ("--readonly", "snapshot=", "password=-", PASSWORD)] == [
-        4,
-        4,
-        4,
+        6,
+        6,
+        6,
         0,
     ]
 

@@ -17,7 +17,7 @@ import (
 	"github.com/vmware/govmomi/vim25/types"
 )
 
-const seekData, seekHole, areasPerAnswer = 3, 4, 100
+const areasPerAnswer = 100
 
 type write struct {
 	disk      *disk
@@ -93,7 +93,7 @@ func (g *guest) work() {
 			} else {
 				rand.Read(data)
 			}
-			g.log = append(g.log, write{d, offset, data, settings.LosesChanges})
+			g.log = append(g.log, write{d, offset, data, settings.LosesChanges || settings.StaleTracking})
 			g.log[len(g.log)-1].apply(d.image)
 		}
 	}
@@ -104,6 +104,9 @@ func (g *guest) takeSnapshot(name, description string) types.ManagedObjectRefere
 	s.Vm, s.Config = g.Self, *g.Config
 	if tracks := g.Config.ChangeTrackingEnabled; tracks != nil && *tracks {
 		s.changeID = fmt.Sprintf("52 %d/%d", settings.TrackingEpoch, s.writes)
+	} else { // A snapshot makes the end of the tracking effective.
+		settings.StaleTracking = false
+		settings.TrackingEpoch++
 	}
 	simulator.Map.Put(s.VirtualMachineSnapshot)
 	g.snapshots = append(g.snapshots, s)
@@ -164,11 +167,7 @@ func (g *guest) changedAreas(s snapshot, query *types.QueryChangedDiskAreas) (ty
 	d, epoch, first := g.disks[query.DeviceKey-2000], settings.TrackingEpoch, 0
 	answer := types.DiskChangeInfo{StartOffset: query.StartOffset, Length: d.size - query.StartOffset}
 	var areas []types.DiskChangeExtent
-	if query.ChangeId == "*" {
-		areas = dataIn(d.path("-flat"))
-	} else {
-		must(fmt.Sscanf(query.ChangeId, "52 %d/%d", &epoch, &first))
-	}
+	must(fmt.Sscanf(query.ChangeId, "52 %d/%d", &epoch, &first))
 	if s.changeID == "" || epoch != settings.TrackingEpoch || first > s.writes {
 		return answer, false
 	}
@@ -189,17 +188,4 @@ func (g *guest) changedAreas(s snapshot, query *types.QueryChangedDiskAreas) (ty
 		}
 	}
 	return answer, true
-}
-
-func dataIn(path string) (areas []types.DiskChangeExtent) {
-	file := must(os.Open(path))
-	defer file.Close()
-	for end := int64(0); ; {
-		start, err := file.Seek(end, seekData)
-		if err != nil {
-			return areas
-		}
-		end = must(file.Seek(start, seekHole))
-		areas = append(areas, types.DiskChangeExtent{Start: start, Length: end - start})
-	}
 }

@@ -34,7 +34,9 @@ var settings = struct {
 	WriteBytes, UsedBytes                            int64
 	Strict, LosesChanges, RawMapping, IgnoreShutdown bool
 	Denied                                           string
-	// The faults of the next requests, by the name of the method, or "read" for a flat file.
+	// Like LosesChanges, but only until the tracking is reset.
+	StaleTracking bool
+	// The faults of the next requests, by the name of the method, or "read" for a flat file, or "descriptor".
 	Faults map[string][]string
 }{Writes: 4, WriteBytes: 130 << 10, UsedBytes: 8 << 20, Faults: map[string][]string{}}
 
@@ -145,6 +147,9 @@ func serveFile(next http.Handler, w http.ResponseWriter, r *http.Request) {
 		case "other range":
 			r.Header.Set("Range", "bytes=1-1048577")
 		}
+	} else if inject(w, "descriptor") == "refuse" {
+		w.WriteHeader(http.StatusForbidden)
+		return
 	}
 	lock.Lock()
 	g := guests[strings.Fields(path[len(folder)+1:])[0]]

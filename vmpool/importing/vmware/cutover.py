@@ -48,6 +48,7 @@ from vmpool.importing.vmware.original import Original, Status
 from vmpool.importing.vmware.passes import PassResult, run_pass
 from vmpool.importing.vmware.plan import Cutover, ImportPhase, ImportState, StateFile
 from vmpool.importing.vmware.pool_copy import PoolIndex, await_idle, is_held, new_token
+from vmpool.importing.vmware.readers import check_readers
 from vmpool.importing.vmware.session import Session, VmwareFault
 from vmpool.importing.vmware.vm_import import VmImport
 
@@ -58,6 +59,10 @@ ASSUMED_CONVERSION_S: Final = 300.0
 RESTORE_WAIT_TIMEOUT_S: Final = 60.0
 _ROLLED_BACK: Final = " (rolled back)"
 _TRACKING: Final = "Changed block tracking will be enabled for {} on VMware, and stays enabled."
+_RESET: Final = (
+    "The changed block tracking of {} will be reset on VMware, because older tracking can miss "
+    "changes. The next backup of another product then reads all data."
+)
 _PHASE_ERRORS: Final = {
     ImportPhase.CUTOVER: "its cutover was interrupted: run `vmpool vmware cutover` or `vmpool vmware rollback`",
     ImportPhase.RELEASED: "it was already cut over: to import it again, run `vmpool vmware rollback`",
@@ -99,9 +104,9 @@ def copy_vm(vm: VmImport, confirm: Confirm, *, verifies: bool, mbit: int) -> Pas
     status = _check(vm)
     if not status.is_off and (reason := warm_obstacle(vm, status)):
         raise OperationError(f"it cannot be copied while it runs, because {reason}")
-    if vm.can_enable_tracking(status):
-        confirm(_TRACKING.format(vm.name))
-        vm.original.enable_tracking()
+    if vm.can_start_tracking(status):
+        confirm((_RESET if status.config.changeTrackingEnabled else _TRACKING).format(vm.name))
+        vm.start_tracking(status)
     result = run_pass(vm, verifies=verifies, mbit=mbit)
     _retry(vm, vm.copy.prune)
     return result
@@ -188,15 +193,13 @@ def _check_cutover(vm: VmImport, options: CutoverOptions) -> Status:
 def _announcement(vm: VmImport, status: Status, options: CutoverOptions) -> str:
     state, read_s = vm.state, sum(x.size for x in status.disks) / ASSUMED_BYTES_PER_S
     kind, pass_s = "a full copy", state.full_pass_s or read_s
-    if status.config.changeTrackingEnabled and len(vm.copy.change_ids(status.disks)) == len(
-        status.disks
-    ):
+    if vm.trusts_tracking(status) and len(vm.copy.change_ids(status.disks)) == len(status.disks):
         kind, pass_s = "the last changes", state.delta_pass_s or pass_s
     steps = {kind: pass_s} | ({"the verification": read_s} if options.verifies else {})
     if vm.planned.convert:
         steps["the conversion"] = state.conversion_s or ASSUMED_CONVERSION_S
     times = " and ".join(f"{max(1, ceil(x / 60))} min for {step}" for step, x in steps.items())
-    tracking = f" {_TRACKING.format(vm.name)}" if vm.can_enable_tracking(status) else ""
+    tracking = f" {_TRACKING.format(vm.name)}" if _enables_tracking(vm, status) else ""
     return (
         f"{vm.name} will be shut down on VMware, and started in the pool. Expected downtime: about "
         f"{times}, plus the guest's shutdown and boot.{tracking}"
@@ -216,8 +219,15 @@ def _prepare(vm: VmImport) -> None:
         call("PBD.get_host", x) for x in call("SR.get_PBDs", vm.sr)
     ]
     call("VM.assert_can_boot_here", vm.state.vm, hosts[0])
-    if vm.can_enable_tracking(status):
-        vm.original.enable_tracking()
+    if not status.is_off:
+        check_readers(vm.session, vm.original, status, is_proven=bool(vm.state.snapshot))
+    if _enables_tracking(vm, status):
+        vm.start_tracking(status)
+
+
+def _enables_tracking(vm: VmImport, status: Status) -> bool:
+    """Return whether a cutover enables the tracking. A reset would not shorten its only pass."""
+    return vm.can_start_tracking(status) and not status.config.changeTrackingEnabled
 
 
 def _shut_down(vm: VmImport, options: CutoverOptions) -> None:

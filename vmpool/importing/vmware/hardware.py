@@ -13,6 +13,12 @@ DEVICE: Final = vim.vm.device
 # VMware's limit is 62 TiB. A pass needs one byte of memory for each 64 KiB.
 DISK_BYTES_MAX: Final = 64 << 40
 TRUNK: Final = 4095
+_BUSES: Final = {
+    "ide": DEVICE.VirtualIDEController,
+    "nvme": DEVICE.VirtualNVMEController,
+    "sata": DEVICE.VirtualSATAController,
+    "scsi": DEVICE.VirtualSCSIController,
+}
 _OMITTED: Final = (
     *(DEVICE.VirtualPCIPassthrough, DEVICE.VirtualSCSIPassthrough),
     *(DEVICE.VirtualUSB, DEVICE.VirtualNVDIMM),
@@ -81,8 +87,7 @@ def devices_of(config: Any, kind: Any) -> list[Any]:
 
 def disks_in(config: Any) -> list[Disk]:
     """Return the disks, with the boot disk first."""
-    boot_order = config.bootOptions.bootOrder if config.bootOptions else ()
-    keys = [x.deviceKey for x in boot_order if isinstance(x, vim.vm.BootOptions.BootableDiskDevice)]
+    keys = _boot_disks(config)
     controllers = devices_of(config, DEVICE.VirtualSCSIController)
     shared_buses = {x.key for x in controllers if x.sharedBus != "noSharing"}
     return [
@@ -101,6 +106,21 @@ def disks_in(config: Any) -> list[Disk]:
         )
         for x in sorted(devices_of(config, DEVICE.VirtualDisk), key=lambda x: x.key not in keys[:1])
     ]
+
+
+def _boot_disks(config: Any) -> list[int]:
+    """Return the keys of the disks that the boot options name, and then those in bios.hddOrder."""
+    order = config.bootOptions.bootOrder if config.bootOptions else ()
+    keys = [x.deviceKey for x in order if isinstance(x, vim.vm.BootOptions.BootableDiskDevice)]
+    buses = {
+        x.key: f"{n}{x.busNumber}" for n, kind in _BUSES.items() for x in devices_of(config, kind)
+    }
+    disks = devices_of(config, DEVICE.VirtualDisk)
+    by_name = {f"{buses.get(x.controllerKey)}:{x.unitNumber}": x.key for x in disks}
+    for option in config.extraConfig or ():
+        if option.key.lower() == "bios.hddorder":
+            keys += [by_name.get(x.strip()) for x in str(option.value).lower().split(",")]
+    return [key for key in keys if key in {x.key for x in disks}]
 
 
 def _disk_obstacle(disk: Any, *, is_bus_shared: bool) -> str:

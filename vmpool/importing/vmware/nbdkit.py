@@ -4,6 +4,7 @@ That plugin cannot pin a certificate or renew a session, and does not check that
 requested range. It therefore sends its requests to a private socket, and `Session.fetch` does that.
 """
 
+import json
 import os
 import socket
 import subprocess
@@ -15,7 +16,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from threading import Event, Thread
 from typing import Any, Final
+from urllib.parse import quote
 
+from shared.images.formats.blocks import Blocks
 from shared.images.formats.parts import FileRange, Part, coalesce_parts
 from shared.images.nbd import PIECE_BYTES, BlockingNbdClient
 from vmpool.client.errors import OperationError
@@ -25,6 +28,7 @@ from vmpool.importing.vmware.session import poll
 START_TIMEOUT_S: Final = 60.0
 # Longer than the retries of a session, and shorter than a host's wait for an upload.
 READ_TIMEOUT_S: Final = 600.0
+MAP_TIMEOUT_S: Final = 3_600.0
 EXIT_TIMEOUT_S: Final = 10.0
 _LOG_BYTES_MAX: Final = 400
 # Takes a range as FIRST-LAST, the size of the file, and an event that ends the retries.
@@ -98,6 +102,26 @@ class Nbdkit:
                 yield memoryview(piece)
         except OSError as error:
             raise self._error(error) from None
+
+    def allocated_blocks(self) -> Blocks:
+        """Return the blocks that the plugin does not know to be zeros; all if it cannot tell.
+
+        The reader cannot be used afterwards.
+        """
+        blocks, url = (
+            Blocks(self._disk.size),
+            f"nbd+unix:///?socket={quote(str(self._directory))}/nbd",
+        )
+        argv = ["qemu-img", "map", "--output=json", "-f", "raw", url]
+        self._client.close()  # nbdkit may serve one connection at a time.
+        try:
+            done = subprocess.run(argv, capture_output=True, check=True, timeout=MAP_TIMEOUT_S)
+            extents = [(x["start"], x["length"]) for x in json.loads(done.stdout) if not x["zero"]]
+        except (OSError, subprocess.SubprocessError):
+            extents = [(0, self._disk.size)]
+        for extent in extents:
+            blocks.add(*extent)
+        return blocks
 
     def _error(self, error: OSError) -> OperationError:
         log = (

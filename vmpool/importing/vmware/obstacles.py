@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import cache, partial
 from itertools import zip_longest
+from pathlib import Path
 from typing import Any, Final
 
 from pool_master.core.rules.networks.mac import is_valid_mac
@@ -78,6 +79,8 @@ def find_warnings(vm: VmImport, status: Status) -> Iterator[str]:
         yield "A NIC does not connect at power-on, and stays so: see `vmpool vm connect-nic`."
     if len({x.controllerKey for x in devices_of(status.config, DEVICE.VirtualDisk)}) > 1:
         yield f"It has several disk controllers, and will boot from {status.disks[0].label}: test it."
+    if status.foreign_snapshots and vm.plan.vddk and not vm.trusts_tracking(status):
+        yield "Its snapshots prevent a reset of the change tracking, so every pass copies all data."
     if description.left_out:
         yield f"These devices are not imported: {', '.join(description.left_out)}."
     if vm.plan.read_only:
@@ -144,7 +147,14 @@ def _check_plugin(plugin: Plugin, library: str) -> None:
             f"this machine lacks nbdkit's {plugin} plugin: run `apt install {package}"
         ) from None
     if is_vddk and b"vddk_library_version=" not in output:
-        raise OperationError(f"{library} has no lib64/libvixDiskLib.so: correct vddk in the plan")
+        if not (found := sorted(Path(library).glob("lib64/libvixDiskLib.so.*"))):
+            raise OperationError(
+                f"{library} has no lib64/libvixDiskLib.so.*: correct vddk in the plan"
+            )
+        raise OperationError(
+            f"this machine's nbdkit cannot load {found[0]}. That of Debian 13 loads VDDK 6.5 to 8, "
+            "but not 9: set vddk in the plan to a complete VDDK 8, or use --mount"
+        )
 
 
 def _errors_of(check: Callable[[], object]) -> Iterator[str]:

@@ -142,8 +142,14 @@ class Original:
         """Enable changed block tracking, which begins with the next snapshot."""
         self._reconfigure(changeTrackingEnabled=True)
 
+    def discard_tracking(self) -> None:
+        """Disable changed block tracking, and make that effective with a snapshot."""
+        self._reconfigure(changeTrackingEnabled=False)
+        with self.snapshot():
+            pass
+
     def changed_blocks(self, snapshot: Any, disk: Disk, since: str) -> Blocks | None:
-        """Return the changes since a change ID, or all data for "*"; None if VMware cannot tell."""
+        """Return the changes since a change ID, or None if VMware cannot tell."""
         blocks, start, deadline = Blocks(disk.size), 0, time.monotonic() + QUERY_TIMEOUT_S
         query = partial(self.entity.QueryChangedDiskAreas, snapshot, disk.key)
         for _ in range(QUERIES_MAX):

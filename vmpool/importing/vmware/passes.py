@@ -88,6 +88,8 @@ class _Pass:
             off_since = vm.original.last_power_on()
         if off_since is not None:
             vm.original.assert_off_since(off_since)
+        self._is_trusted = vm.trusts_tracking(status)
+        vm.state.tracked_disks = [x.identity for x in status.disks] if self._is_trusted else []
         vm.state.is_in_pass = True
         vm.copy.mark_dirty()
         with vm.original.snapshot() if is_tracked else nullcontext() as snapshot:
@@ -113,20 +115,14 @@ class _Pass:
         pairs = [*zip(disks, vm.copy.provide_disks(disks, vm.sr), strict=True)]
         change_ids = vm.copy.change_ids(disks)
         for number, (disk, vdi) in enumerate(pairs):
-            is_trusted = disk.tracking_id not in vm.state.bad_tracking
+            is_trusted = self._is_trusted and disk.tracking_id not in vm.state.bad_tracking
             since = change_ids.get(number, "") if is_trusted and number in self._content_ids else ""
             changes = self._source.changed_blocks(disk, since)
-            # Some versions of ESXi are reported to list too little data after a resize.
-            is_trusted &= all(x.identity == disk.identity for x in vm.state.disks[number:][:1])
             if changes is None and vm.state.snapshot:
                 vm.progress.notify(
                     f"{vm.name}: the changes of {disk.label} are unknown, so it is copied in full."
                 )
-            blocks = (
-                self._source.data_blocks(disk, trusts_tracking=is_trusted)
-                if changes is None
-                else changes
-            )
+            blocks = self._source.data_blocks(disk) if changes is None else changes
             size = min(disk.size, len(blocks) * BLOCK_BYTES)
             self._result.copied_bytes += size
             self._result.full_disks += changes is None

@@ -132,6 +132,8 @@ class ImportState(Struct, kw_only=True):
         vm: The reference of the VM in the pool.
         snapshot: The reference of the last complete pass's snapshot, whose content `disks` names.
         bad_tracking: Each `Disk.tracking_id` with which a verification has failed.
+        tracked_disks: Each `Disk.identity` under the tracking that vmpool has started or reset.
+        is_resetting: Whether a reset of the tracking was begun, but not completed.
         is_dirty: Whether vmpool may have written to the disks since that snapshot.
         is_in_pass: Whether the original may have vmpool's snapshot.
         has_clone: Whether the objects of a test may exist.
@@ -145,6 +147,8 @@ class ImportState(Struct, kw_only=True):
     disks: list[TrackedDisk] = []
     cutover: Cutover = msgspec.field(default_factory=Cutover)
     bad_tracking: list[str] = []
+    tracked_disks: list[str] = []
+    is_resetting: bool = False
     is_dirty: bool = False
     is_in_pass: bool = False
     has_clone: bool = False

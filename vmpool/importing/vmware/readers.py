@@ -24,7 +24,7 @@ from vmpool.client.input_file import data_extents
 from vmpool.importing.vmware.hardware import Disk, disks_in
 from vmpool.importing.vmware.https import fetch_certificate, fingerprint_of
 from vmpool.importing.vmware.nbdkit import Nbdkit
-from vmpool.importing.vmware.original import Original
+from vmpool.importing.vmware.original import Original, Status
 from vmpool.importing.vmware.plan import VmwarePlan
 from vmpool.importing.vmware.session import Session
 
@@ -99,26 +99,21 @@ class FrozenDisks:
             else None
         )
 
-    def data_blocks(self, disk: Disk, *, trusts_tracking: bool) -> Blocks:
-        """Return all blocks that may contain data."""
-        if plugin_for(self._plan, disk) is Plugin.FILE:
-            return _on_mount(disk, partial(_allocated_blocks, self._local_file(disk), disk.size))
-        (kind,) = self._session.read_cached(disk.datastore, "summary.type")
-        # Only VMFS is documented to report the data from before the tracking began.
-        is_reliable = (
-            trusts_tracking
-            and self._snapshot
-            and disk.change_id
-            and kind == "VMFS"
-            and not disk.has_parent
-        )
-        if (
-            is_reliable
-            and (found := self._original.changed_blocks(self._snapshot, disk, "*")) is not None
-        ):
-            return found
-        (blocks := Blocks(disk.size)).add(0, disk.size)
-        return blocks
+    def data_blocks(self, disk: Disk) -> Blocks:
+        """Return all blocks that may contain data.
+
+        The change ID "*" would be shorter for HTTPS, but faulty tracking omits data from it.
+        """
+        match plugin_for(self._plan, disk):
+            case Plugin.FILE:
+                path = self._local_file(disk)
+                return _on_mount(disk, partial(_allocated_blocks, path, disk.size))
+            case Plugin.VDDK:
+                with self.open(disk) as reader:
+                    return reader.allocated_blocks()
+            case Plugin.CURL:
+                (blocks := Blocks(disk.size)).add(0, disk.size)
+                return blocks
 
     @contextmanager
     def open(self, disk: Disk) -> Iterator[Nbdkit]:
@@ -130,8 +125,9 @@ class FrozenDisks:
                     case Plugin.FILE:
                         reader.start("file", f"file={self._local_file(disk)}", "cache=none")
                     case Plugin.CURL:
-                        flat = _flat_path(disk, self._session.fetch(self._url(disk, disk.path)))
-                        reader.start_curl(partial(self._session.fetch, self._url(disk, flat)))
+                        reader.start_curl(
+                            partial(self._session.fetch, _flat_url(self._session, disk))
+                        )
                     case Plugin.VDDK:
                         stack.enter_context(self._vddk_lock)
                         reader.start(
@@ -143,18 +139,6 @@ class FrozenDisks:
         current = next((x for x in self._status.disks if x.key == disk.key), disk)
         return mounted_file(self._plan, disk, current)
 
-    def _url(self, disk: Disk, path: str) -> str:
-        entity, names = disk.datastore, list[str]()
-        for _ in range(_FOLDER_DEPTH_MAX):
-            name, parent = self._session.read_cached(entity, "name", "parent")
-            if parent is None:
-                break
-            if names or isinstance(entity, vim.Datacenter):
-                names.insert(0, name)
-            entity = parent
-        query = {"dcPath": "/".join(names), "dsName": disk.datastore_name}
-        return f"/folder/{quote(path)}?{urlencode(query, quote_via=quote)}"
-
     def _vddk_parameters(self, disk: Disk) -> list[str]:
         plan, server = self._plan, urlsplit(f"//{self._plan.server}")
         certificate = fetch_certificate(plan.server, plan.fingerprints.get(plan.server, ""))
@@ -164,6 +148,37 @@ class FrozenDisks:
             *(f"vm=moref={self._original.entity._moId}", f"file={disk.file}", "transports=nbdssl"),
             *([f"snapshot={self._snapshot._moId}"] if self._snapshot else []),
         ]
+
+
+def check_readers(session: Session, original: Original, status: Status, *, is_proven: bool) -> None:
+    """Fail if VMware refuses the first request for a disk of a VM that still runs.
+
+    VDDK needs a snapshot for that, so it is not tried if an earlier pass `is_proven` to work.
+    """
+    for disk in status.disks:
+        if plugin_for(session.plan, disk) is Plugin.CURL:
+            _flat_url(session, disk)
+    if any(plugin_for(session.plan, x) is Plugin.VDDK for x in status.disks) and not is_proven:
+        with original.snapshot() as snapshot:
+            source = FrozenDisks(session, original, snapshot)
+            for disk in source.disks:
+                with source.open(disk):
+                    pass
+
+
+def _flat_url(session: Session, disk: Disk) -> str:
+    """Return the URL of a disk's flat file, from its descriptor, which a running VM does not lock."""
+    entity, names = disk.datastore, list[str]()
+    for _ in range(_FOLDER_DEPTH_MAX):
+        name, parent = session.read_cached(entity, "name", "parent")
+        if parent is None:
+            break
+        if names or isinstance(entity, vim.Datacenter):
+            names.insert(0, name)
+        entity = parent
+    query = urlencode({"dcPath": "/".join(names), "dsName": disk.datastore_name}, quote_via=quote)
+    flat = _flat_path(disk, session.fetch(f"/folder/{quote(disk.path)}?{query}"))
+    return f"/folder/{quote(flat)}?{query}"
 
 
 def host_address(session: Session, host: Any) -> str:

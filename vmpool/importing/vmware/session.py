@@ -241,9 +241,14 @@ def _check_file_response(response: Any, span: str, size: int) -> None:
     if response.status == HTTPStatus.SERVICE_UNAVAILABLE:
         raise HTTPException("503 Service Unavailable")
     if response.status not in {HTTPStatus.OK, HTTPStatus.PARTIAL_CONTENT}:
+        advice = (
+            "If the VM is running, import it cold with `vmpool vmware cutover`"
+            if span
+            else "Check that this user can download the VM's files from the datastore"
+        )
         raise OperationError(
-            f"VMware refuses to serve the disk (HTTP {response.status}). If the VM is running, import "
-            "it cold with `vmpool vmware cutover`, or move it to a mounted NFS datastore"
+            f"VMware refuses to serve the disk (HTTP {response.status}). {advice}, or move it to a "
+            "mounted NFS datastore"
         )
     is_wrong_range = span and response.headers["Content-Range"] != f"bytes {span}/{size}"
     if is_wrong_range or (response.length or 0) > RESPONSE_BYTES_MAX:

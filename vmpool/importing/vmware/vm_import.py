@@ -10,7 +10,7 @@ from vmpool.client.lookup import find
 from vmpool.client.pool_client import PoolClient
 from vmpool.importing.vmware.hardware import PortGroup, describe_vm, port_group_of
 from vmpool.importing.vmware.original import Original, Status
-from vmpool.importing.vmware.plan import StateFile
+from vmpool.importing.vmware.plan import StateFile, TrackedDisk
 from vmpool.importing.vmware.pool_copy import PoolCopy
 from vmpool.importing.vmware.session import Session
 
@@ -57,7 +57,33 @@ class VmImport:
             raise NotFound(f"the port group {unmapped[0]} has no network: map it in the plan")
         self.copy.prepare(description, choices)
 
-    def can_enable_tracking(self, status: Status) -> bool:
-        """Return whether changed block tracking is off, and could be used."""
-        is_possible = not (self.plan.read_only or status.foreign_snapshots)
-        return is_possible and not status.config.changeTrackingEnabled
+    def trusts_tracking(self, status: Status) -> bool:
+        """Return whether the tracking is on, and cannot have a fault from the past.
+
+        VMware has documented faults that lose changes until a reset, for example after a disk has
+        grown. Only tracking that this import has started, on disks of the same size, is trusted.
+        """
+        tracked = {x.rpartition("/")[0]: x for x in self.state.tracked_disks}
+        return bool(status.config.changeTrackingEnabled and tracked) and all(
+            tracked.get(x.identity.rpartition("/")[0], x.identity) == x.identity
+            for x in status.disks
+        )
+
+    def can_start_tracking(self, status: Status) -> bool:
+        """Return whether changed block tracking is off or not trusted, and could be started."""
+        return not (self.plan.read_only or status.foreign_snapshots or self.trusts_tracking(status))
+
+    def start_tracking(self, status: Status) -> None:
+        """Enable changed block tracking, and first discard any earlier one."""
+        state = self.state
+        state.disks = [TrackedDisk(x.identity, "") for x in state.disks]
+        state.tracked_disks = []
+        state.is_resetting |= bool(status.config.changeTrackingEnabled)
+        state.is_in_pass |= state.is_resetting
+        self.states.save()
+        if state.is_resetting:
+            self.original.discard_tracking()
+        self.original.enable_tracking()
+        state.tracked_disks = [x.identity for x in status.disks]
+        state.is_resetting = state.is_in_pass = False
+        self.states.save()
