@@ -1,1 +1,1 @@
-import"./chunk-QNKTUX7G.js";
+import"./chunk-SFZIZ56A.js";

@@ -999,6 +999,12 @@ VM_BACKUP_ITEM_SKIPPED: Final = _BACKUPS.notice(
     "[damaged and unreadable items](../how-to/back-up-vms.md#damaged-and-unreadable-items).",
     link=Link.BACKUPS,
 )
+VM_BACKUP_WINDOWS_STEP: Final = _BACKUPS.notice(
+    "VM_BACKUP_WINDOWS_STEP",
+    NOTE,
+    "A backup schedule covers a Windows VM for the first time.",
+    remedy="[Set `VssOption`](../how-to/windows.md#backups-inside-the-guest) in the guest.",
+)
 VM_BACKUP_SCRUB_OVERDUE: Final = _BACKUPS.condition(
     "VM_BACKUP_SCRUB_OVERDUE",
     WARNING,

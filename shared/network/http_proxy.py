@@ -22,7 +22,7 @@ from urllib.request import (
     build_opener,
 )
 
-from shared.tls.trust import outside_context
+from shared.network.outside_servers import outside_context
 
 # These would refer to the proxy's own machine or link. apt does not understand networks.
 _LOCAL_HOSTS: Final = (

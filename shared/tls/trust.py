@@ -49,17 +49,6 @@ def api_client_context(*, file: str = "", text: str = "") -> ssl.SSLContext:
     return request_pool_certificate(context)
 
 
-def outside_context(file: str = "") -> ssl.SSLContext:
-    """Return a client context for a server that is not vmpool, which trusts what curl trusts.
-
-    Python 3.13 rejects a CA without the extension keyUsage, as `openssl req -x509` creates it.
-    `file` replaces the system's CAs.
-    """
-    context = ssl.create_default_context(cafile=file or None)
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
-
-
 def explain_verification_error(error: ssl.SSLCertVerificationError) -> str:
     """Return a message for a rejected certificate, with the likely cause if it is known."""
     why = f"certificate verification failed: {error.verify_message}"

@@ -23,7 +23,9 @@ def test_the_state_is_stored_without_a_command_and_with_each_run(
 ) -> None:
     with running_pool(tmp_path, hosts=1) as pool:
         create_vm(pool, "web", "--disk", "1MiB")
-        vmpool(pool, "backup", "schedule", "--to", backup_target)
+        vmpool(pool, "vm-param-set", "uuid=web", "platform:viridian=true")
+        assert "VssOption" in vmpool(pool, "backup", "schedule", "--to", backup_target).stderr
+        assert "VssOption" not in vmpool(pool, "backup", "schedule", "--keep-daily", "9").stderr
         assert "pool recovery-key" in vmpool(pool, "pool", "backup", code=1).stderr
 
         key = RecoveryKey(secret=vmpool(pool, "pool", "recovery-key").stdout.strip())

@@ -235,6 +235,7 @@ def test_a_backup_schedule_shows_its_vms_while_it_is_edited(
 ) -> None:
     tags = {"shop": ["prod/web"], "cache": ["prod"], "wiki": [], "lab": []}
     vms = {name: make_vm(name, tags=each) for name, each in tags.items()}
+    xenapi.VM.add_to_platform(vms["wiki"], "viridian", "true")
     (pool,) = xenapi.pool.get_all()
     open_view(page, "Backups").get_by_role("button", name="Add schedule").click()
     form = page.get_by_role("form", name="Backup schedule")
@@ -249,6 +250,7 @@ def test_a_backup_schedule_shows_its_vms_while_it_is_edited(
     form.get_by_label("Tags (comma-separated)").fill("prod")
     form.get_by_role("group", name="Chosen VMs").get_by_label("wiki").check()
     covered.get_by_text("cache, shop, wiki").wait_for()
+    form.get_by_text("Set VssOption to 5 in wiki.").wait_for()
     form.get_by_text("Excluded VMs").click()
     form.get_by_label("Search in Excluded VMs").fill("cac")
     form.get_by_role("group", name="Excluded VMs").get_by_label("cache").check()

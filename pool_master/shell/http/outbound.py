@@ -27,10 +27,10 @@ from pool_master.shell.http.addresses import netloc_of
 from shared.limits.names import is_dns_name, is_url
 from shared.network.http_proxy import HttpProxy
 from shared.network.outbound import is_permitted, resolve
+from shared.network.outside_servers import outside_context
 from shared.network.progress import BYTES_PER_S_MIN, ProgressBudget
 from shared.process.event_loop import loop_time
 from shared.protocol.address_policy import AddressPolicy
-from shared.tls.trust import outside_context
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import ImportFailed
 

@@ -40,12 +40,12 @@ from pool_master.shell.http.post import JSON_HEADERS, post
 from pool_master.shell.leader.chat_messages import WebhookFormat, chat_message, format_for
 from shared.limits.names import MailAddress, Server, is_mail_address, is_server
 from shared.network.http_proxy import HttpProxy
+from shared.network.outside_servers import outside_context
 from shared.process.config import ConfigError
 from shared.process.control_characters import sanitize_line, sanitize_text
 from shared.process.documents import read_toml_file
 from shared.schedules.recurrence import Recurrence
 from shared.schedules.time_zones import UTC_NAME, load_zone
-from shared.tls.trust import outside_context
 from shared.xenapi.errors import ImportFailed
 
 SMTP_TIMEOUT_S: Final = 20.0

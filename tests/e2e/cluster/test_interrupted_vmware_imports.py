@@ -22,7 +22,7 @@ ROWS = (
     ("VM.set_blocked_operations 1", "QueryChangedDiskAreas 2", "ShutdownGuest 1", ""),
     ("VM.set_other_config 1", "VM.snapshot 1", "ReconfigVM 1", ""),
     ("VBD.create 1", "save 2", "save 7", "VM.set_blocked_operations 1"),
-    ("save 4", "RemoveSnapshot 1", "VM.set_blocked_operations 1", "VM.clean_shutdown 1"),
+    ("save 6", "RemoveSnapshot 1", "VM.set_blocked_operations 1", "VM.clean_shutdown 1"),
     ("", "VDI.destroy 2", "VM.start 1", "PowerOnVM 1"),
     ("", "", "VDI.destroy 1", "save 2"),
 )

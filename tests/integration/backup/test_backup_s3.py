@@ -17,7 +17,7 @@ from shared.images.formats.blocks import BLOCK_BYTES
 from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
 from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.pool import until
-from tests.support.s3 import KEY, create_repository, has_s3_server, s3_server
+from tests.support.s3 import KEY, PASSWORD, create_repository, has_s3_server, s3_server
 from vmpool.backup.store.description import Backup, PassedBootTest, select_untested
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets import bucket as bucket_module
@@ -206,6 +206,32 @@ def test_a_directory_is_copied_elsewhere(tmp_path: Path) -> None:
     run_restic(repository, "restore", "latest", "--target", str(tmp_path / "back"))
     (backup,) = Store(tmp_path / "back").backups()
     assert content(Store(tmp_path / "back"), backup) == DAYS[0]
+
+
+@RESTIC
+def test_a_copy_does_not_depend_on_the_names_of_directories(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (real := tmp_path / ".hidden/a [1]*.part").mkdir(parents=True)
+    (tmp_path / "link").symlink_to(real)
+    (store := Store(tmp_path / "link/store")).initialize()
+    made(store, DAYS[0])
+    for name in (".lock", f"{VM}/draft.part"):
+        (store.directory / name).touch()
+    monkeypatch.chdir(tmp_path)
+    create_repository(tmp_path / "repository")
+    Path("password").write_text(PASSWORD)
+    monkeypatch.setenv("RESTIC_PASSWORD_FILE", "password")
+    copy_store(store, "repository")
+    listed = run_restic("repository", "ls", "latest")
+    assert f"/{VM}/{DAYS[0]}/" in listed
+    assert [x for x in ('"/.lock"', "draft.part") if x in listed] == []
+
+
+def test_an_s3_url_is_what_restic_reads() -> None:
+    assert resolve_target("s3:https://server/bucket/").name == "s3:https://server/bucket"
+    with pytest.raises(UsageError, match="ignores the rest"):
+        resolve_target("s3:https://server/bucket/site#2")
 
 
 def test_an_s3_location_names_the_server_that_other_tools_use(

@@ -50,6 +50,12 @@ def test_a_missing_repository_is_reported_without_json(
         run_restic(str(tmp_path), "snapshots")
 
 
+def test_the_response_to_an_unknown_region_is_explained() -> None:
+    action = "restic init, s3:s3.amazonaws.com/bucket"
+    error = restic._classify_error(action, 1, "client.BucketExists: 400 Bad Request")
+    assert "newer restic" in str(error)
+
+
 def test_a_service_without_a_home_directory_has_a_cache(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

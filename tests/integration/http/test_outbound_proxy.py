@@ -128,7 +128,7 @@ async def test_the_urls_in_the_masters_configuration_use_the_proxy(
     server: RecordingProxy, proxy: HttpProxy
 ) -> None:
     provider = OidcProvider("https://web.example", "pool", proxy=partial(asyncio.sleep, 0, proxy))
-    with pytest.raises(ProviderUnavailable, match="names another issuer"):
+    with pytest.raises(ProviderUnavailable, match="the provider calls itself"):
         await provider.authorization_url(LoginAttempt.generate(), "")
     await asyncio.to_thread(post, "http://web.example/", b"x", proxy=proxy)
     assert server.requests[-1] == ("POST http://web.example/", True)

@@ -1,6 +1,8 @@
 // The fields of a backup schedule that select its VMs, with a list of the VMs that the selection covers.
 
 import { useSignal } from "@preact/signals";
+import { records } from "../api/live";
+import { DocsLink } from "../navigation/docs-link";
 import { Checkbox, Field, Select } from "../form";
 import { Suggestions } from "../pickers";
 import { formatCount, formatNames, pluralize, protectableGuests } from "../model/view";
@@ -34,6 +36,10 @@ export function VmSelection({ saved }: { saved: BackupSchedule }) {
   const vms = protectableGuests.value;
   const covered = isEmpty ? [] : refs && vms.filter((vm) => refs.has(vm.ref));
   const others = refs && !isEmpty ? vms.filter((vm) => !refs.has(vm.ref)) : [];
+  const windows = (covered ?? []).filter((vm) => {
+    const distro = records.vm_guest_metrics.value.get(vm.guest_metrics)?.os_version.distro;
+    return distro ? distro === "mswindows" : /^(true|1)$/i.test(vm.platform.viridian ?? "");
+  });
   return (
     <>
       <div class="fields form-section">
@@ -99,6 +105,16 @@ export function VmSelection({ saved }: { saved: BackupSchedule }) {
           )}
         </Notice>
       </section>
+      {windows.length > 0 && (
+        <Notice tone="info">
+          Set <code>VssOption</code> to 5 in {formatNames(windows)}. Windows otherwise counts each
+          backup as a full one, which breaks backup chains inside the guest, such as SQL Server's.
+          <DocsLink
+            page="how-to/windows.md#backups-inside-the-guest"
+            label="How to set VssOption"
+          />
+        </Notice>
+      )}
     </>
   );
 }

@@ -959,7 +959,7 @@ class Bucket:
             if test_time
         }
         tags = encode_tags({BOOT_TESTED: backup.vm, "made": backup.made} | values)
-        add_snapshot(self.name, store.directory, "--exclude", "*.qcow2", *snapshot_options(tags))
+        add_snapshot(self.name, store.directory, *snapshot_options(tags), excluded=("*.qcow2",))
 
     def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
         """Delete backups, and run restic's garbage collection to free the data that they used.

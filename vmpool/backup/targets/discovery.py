@@ -78,7 +78,7 @@ def _list_objects(repository: str) -> str:
     from urllib.request import Request
 
     from shared.network.http_proxy import url_opener
-    from shared.tls.trust import outside_context
+    from shared.network.outside_servers import outside_context
 
     address = repository.removeprefix("s3:")
     parts = urlsplit(address if re.match("https?://", address) else f"https://{address}")

@@ -80,6 +80,10 @@ _DAMAGE: Final = re.compile(
     r'|(?<!"): unexpected EOF',
     re.IGNORECASE,
 )
+_REMOTE: Final = re.compile(r"(?!local:)\w+:")
+_PATH_VARIABLES: Final = ("RESTIC_PASSWORD_FILE", "RESTIC_CACERT", "AWS_SHARED_CREDENTIALS_FILE")
+# restic sends the requests for a region that it does not know to us-east-1.
+_WRONG_REGION: Final = re.compile("400 Bad Request|location constraint|region .* is wrong")
 _REPOSITORY_ID: Final = re.compile(r'"id": *"([0-9a-f]{64})"')
 _STATUS: Final = re.compile(r'^\{"message_type":"status"')
 
@@ -130,7 +134,7 @@ def copy_store(store: Store, repository: str) -> None:
     # `restic forget` counts the copies by host name and path, which two stores can have in common.
     host = ("--host", f"vmpool-{store.identity}")
     # The names of lock files and temporary files begin with a dot.
-    add_snapshot(repository, store.directory, *host, "--exclude", ".*", "--exclude", "*.part")
+    add_snapshot(repository, store.directory, *host, excluded=(".*", "*.part"))
     try:
         # restic has skipped all data that its index lists, even if the data is lost.
         run_restic(repository, "check", "--no-lock")
@@ -141,13 +145,20 @@ def copy_store(store: Store, repository: str) -> None:
         ) from error
 
 
-def add_snapshot(repository: str, directory: Path, *options: str) -> None:
+def add_snapshot(
+    repository: str, directory: Path, *options: str, excluded: tuple[str, ...] = ()
+) -> None:
     """Add the contents of a directory to a repository, by `restic backup` with `options`.
+
+    `excluded` has the patterns of the names to omit below the directory.
 
     Raises:
         BackupError: restic is not installed, or has failed.
     """
-    run_restic(repository, "backup", *options, ".", directory=directory)
+    # restic would also match a bare pattern with the directory's parents, and then omit everything.
+    below = re.sub(r"[\\*?\[\]]", r"\\\g<0>", str(directory.resolve()))
+    patterns = (f"--exclude={below}/**/{x}" for x in excluded)
+    run_restic(repository, "backup", *options, *patterns, ".", directory=directory)
 
 
 def discard_cache(repository: str) -> None:
@@ -289,6 +300,8 @@ def _command_line(repository: str, command: str, *options: str) -> tuple[str, ..
         )
     cache = _cache_directory()
     cache_option = f"--cache-dir={cache}" if _has_space_for_cache(cache) else "--no-cache"
+    if not _REMOTE.match(repository):  # A backup runs in another working directory.
+        repository = str(Path(repository.removeprefix("local:")).absolute())
     return (RESTIC, command, "--repo", repository, "--json", cache_option, *options)
 
 
@@ -481,7 +494,7 @@ def open_restic(
             stdin=subprocess.PIPE if writes else source or subprocess.DEVNULL,
             stdout=subprocess.DEVNULL if writes else subprocess.PIPE,
             stderr=errors,
-            env={**os.environ, **(environment or {})},
+            env=_absolute_paths({**os.environ, **(environment or {})}),
             preexec_fn=partial(_prepare_child, hostname.encode()),  # noqa: PLW1509 - takes no lock
         ) as process,
     ):
@@ -490,6 +503,14 @@ def open_restic(
         restic = ResticProcess(action, process, errors=errors, timeout_s=timeout_s)
         with restic.supervised(check):
             yield restic
+
+
+def _absolute_paths(variables: dict[str, str]) -> dict[str, str]:
+    """Return an environment that means the same in any working directory."""
+    variables.pop("PWD", None)  # Go would prefer it to the resolved path.
+    return variables | {
+        x: str(Path(variables[x]).absolute()) for x in _PATH_VARIABLES if variables.get(x)
+    }
 
 
 def _prepare_child(hostname: bytes) -> None:
@@ -519,6 +540,11 @@ def _message_of(line: str) -> str:
 def _classify_error(action: str, exit_code: int, stderr: str) -> BackupError:
     """Return the exception for a restic command that has exited with an error."""
     message = f"{action}: {stderr or f'exit code {exit_code}'}"
+    if ", s3:" in action and _WRONG_REGION.search(stderr):
+        message += (
+            ". Check the bucket's region: AWS_DEFAULT_REGION must be unset or name it, and a recent"
+            " region of Amazon S3 needs a newer restic"
+        )
     if exit_code == LOCKED_CODE or LOCKED in stderr:
         return TargetBusy(message)
     if exit_code == NO_REPOSITORY_CODE or NO_REPOSITORY in stderr:

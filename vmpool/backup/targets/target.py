@@ -157,7 +157,9 @@ def resolve_target(name: str) -> BackupTarget:
         name = f"s3:{(server or S3_SERVER).rstrip('/')}/{name.removeprefix(S3).strip('/')}"
     elif not name.startswith("s3:"):
         return Store(Path(name))
-    found = REPOSITORY.fullmatch(name)
+    found = REPOSITORY.fullmatch(name := name.removesuffix("/"))
+    if name.startswith("s3:http") and re.search("[?#]", name):
+        raise InvalidSetting("an S3 target must end before ? or #, because restic ignores the rest")
     if found is None or not {"", ".", ".."}.isdisjoint(found["path"].split("/")):
         raise InvalidSetting(f"{name} is not a valid S3 target. Use the form {S3}BUCKET/PATH")
     # Slashes are escaped, because a nested staging directory would be mistaken for backups.

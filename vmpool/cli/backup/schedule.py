@@ -19,6 +19,7 @@ from shared.schedules.time_zones import UTC_NAME
 from shared.xenapi.enums import BackupCompression
 from shared.xenapi.jobs import CHECK_SECRETS
 from shared.xenapi.vm_keys import BACKUP_SECRETS
+from shared.xenapi.windows import is_windows_guest, vss_advice
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.targets.schedule_secrets import PASSWORD, PASSWORD_OVERRIDES
@@ -32,6 +33,7 @@ from vmpool.client.lookup import backup_owner_id, find
 from vmpool.client.options import JsonFlag, TimeZoneOption, YesFlag, pool_session
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.tables import read_tables
 from vmpool.client.tasks import start_task, wait_for_task
 
 Settings = dict[str, str]
@@ -225,6 +227,7 @@ def _edit_schedule(
     if is_adopting:
         owner = Owner(backup_owner_id(client), name)
         accepted = _confirm_adoption(owner, old, changes, is_confirmed=is_confirmed)
+    before = client.call("VM_backup.get_scheduled_VMs", name) if old else []
     if secrets:
         edit = json.dumps([SET_SCHEDULE, pool, changes, name])
         client.call("pool.set_backup_secrets", name, secrets, [edit])
@@ -233,14 +236,34 @@ def _edit_schedule(
         client.call(SET_SCHEDULE, pool, changes, name)
     new = client.call("pool.get_backup_schedules", pool).get(name, {})
     _print_edit_effects(terminal, old, new, counts)
-    if any(new.get(key) for key in SELECTION_KEYS):
-        count = len(client.call("VM_backup.get_scheduled_VMs", name))
-        text = f"The schedule covers {count or 'no'} VM{'s' if count > 1 else ''}."
-        terminal.print_note(text, "" if count else "yellow")
+    if new:
+        _print_coverage(client, terminal, name, new, before=before)
     if is_adopting and old.get("target") != new["target"]:
         _confirm_after_scan(
             client, terminal, name, new, accepted=None if is_confirmed else accepted
         )
+
+
+def _print_coverage(
+    client: PoolClient, terminal: Terminal, name: str, new: Settings, *, before: list[str]
+) -> None:
+    """Say how many VMs a selection covers, and what newly covered Windows VMs need."""
+    covered = client.call("VM_backup.get_scheduled_VMs", name)
+    if any(new.get(key) for key in SELECTION_KEYS):
+        text = f"The schedule covers {len(covered) or 'no'} VM{'s' if len(covered) > 1 else ''}."
+        terminal.print_note(text, "" if covered else "yellow")
+    if added := {*covered} - {*before}:
+        fields = ("name_label", "platform", "quiesce", "guest_metrics")
+        tables = read_tables(client, {"vm": fields, "vm_guest_metrics": ("os_version",)})
+        systems = {ref: x["os_version"] for ref, x in tables["vm_guest_metrics"].items()}
+        if names := sorted(
+            vm["name_label"]
+            for ref, vm in tables["vm"].items()
+            if ref in added
+            and vm["quiesce"]
+            and is_windows_guest(vm["platform"], systems.get(vm["guest_metrics"], {}))
+        ):
+            terminal.print_note(vss_advice(", ".join(names)), "yellow")
 
 
 def _secrets_in_environment(terminal: Terminal) -> Settings:

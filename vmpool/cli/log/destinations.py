@@ -17,8 +17,8 @@ from typing import Final, Protocol
 from urllib.parse import urlsplit
 
 from pool_master.shell.http.post import post
+from shared.network.outside_servers import outside_context
 from shared.process.files import fsync_path, make_private, open_private
-from shared.tls.trust import outside_context
 from vmpool.cli.log.formats import Format
 from vmpool.client.errors import UsageError
 

@@ -119,7 +119,7 @@ def _boot_disks(config: Any) -> list[int]:
     by_name = {f"{buses.get(x.controllerKey)}:{x.unitNumber}": x.key for x in disks}
     for option in config.extraConfig or ():
         if option.key.lower() == "bios.hddorder":
-            keys += [by_name.get(x.strip()) for x in str(option.value).lower().split(",")]
+            keys += [by_name.get(x.strip(), 0) for x in str(option.value).lower().split(",")]
     return [key for key in keys if key in {x.key for x in disks}]
 
 

@@ -7,7 +7,7 @@ import time
 from contextlib import closing
 from typing import Any, Final
 
-from shared.tls.trust import outside_context
+from shared.network.outside_servers import outside_context
 from vmpool.client.errors import OperationError
 
 RESPONSE_TIMEOUT_S: Final = 120.0

@@ -21,6 +21,7 @@ from urllib.parse import quote
 from shared.images.formats.blocks import Blocks
 from shared.images.formats.parts import FileRange, Part, coalesce_parts
 from shared.images.nbd import PIECE_BYTES, BlockingNbdClient
+from shared.untrusted.sandbox import start_sandboxed
 from vmpool.client.errors import OperationError
 from vmpool.importing.vmware.hardware import Disk
 from vmpool.importing.vmware.session import poll
@@ -114,11 +115,17 @@ class Nbdkit:
         )
         argv = ["qemu-img", "map", "--output=json", "-f", "raw", url]
         self._client.close()  # nbdkit may serve one connection at a time.
-        try:
-            done = subprocess.run(argv, capture_output=True, check=True, timeout=MAP_TIMEOUT_S)
-            extents = [(x["start"], x["length"]) for x in json.loads(done.stdout) if not x["zero"]]
-        except (OSError, subprocess.SubprocessError):
-            extents = [(0, self._disk.size)]
+        extents = [(0, self._disk.size)]
+        with (
+            suppress(OSError, subprocess.TimeoutExpired),
+            start_sandboxed(argv, (), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as process,
+        ):
+            try:
+                output, _ = process.communicate(timeout=MAP_TIMEOUT_S)
+            finally:
+                process.kill()
+            if process.returncode == 0:
+                extents = [(x["start"], x["length"]) for x in json.loads(output) if not x["zero"]]
         for extent in extents:
             blocks.add(*extent)
         return blocks

@@ -24,6 +24,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.log.events import Event
 from pool_master.core.protection.backup.coverage import has_automatic_backups
 from pool_master.core.protection.backup.schedules import backup_age_max, grace_period, next_due
+from pool_master.core.protection.backup.windows_guests import windows_notice
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.alerts import active_alerts
 from pool_master.core.rules.standing_alerts import VmProblem, is_named_in, reconcile_alerts
@@ -76,10 +77,18 @@ def decide_overdue_backups(pool: Pool, context: Context) -> list[Event]:
     sections = (x for x in _sections(draft.pool) if not _section_period(pool, x).has(now))
     refs = [x for each in sections for x in _VMS_BY_SECTION.refs(pool, each)]
     outdated = [ref for ref in refs if not _period(pool, ref).has(now)]
+    newly_covered = []
     for vm in (draft.pool.vms[x] for x in context.sample(outdated, VMS_PER_DECISION_MAX)):
         if (needs := _needs_at(pool, vm, now)) != vm.backup_needs:
+            newly_covered += (
+                [vm] if vm.backup_needs.keys() <= {OTHER_POOL} and _covering(pool, vm) else []
+            )
             draft.add(VmBackupNeedsChanged(vm=vm.ref, needs=needs))
-    return [*draft.events, *_alert_events(draft.pool, context)]
+    return [
+        *draft.events,
+        *windows_notice(pool, context, newly_covered),
+        *_alert_events(draft.pool, context),
+    ]
 
 
 def prepare_overdue_backups(pool: Pool) -> Iterator[object]:

@@ -12,6 +12,7 @@ from pool_master.core.state.alert import (
     AlertNotificationStarted,
     AlertsDismissed,
 )
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.recurrence import Recurrence
 from shared.settings.definitions import MAINTENANCE
@@ -48,6 +49,15 @@ def started() -> Example:
 
 def window(begin: timedelta, end: timedelta) -> str:
     return f"{(NOW + begin).isoformat()}/{(NOW + end).isoformat()}"
+
+
+def test_a_subject_is_short_and_counts_the_other_alerts() -> None:
+    example = started().and_given(with_changes(LOST, evidence="very long " * 30))
+    example.and_given(with_changes(LOST, host=HOST_2))
+    notice = noticed(example)
+    assert notice is not None
+    assert 60 < len(notice.title) <= 78
+    assert notice.title.endswith(f"… and {len(notice.alerts) - 1} more")
 
 
 def test_alerts_are_sent_once_and_vm_lifecycle_alerts_never() -> None:

@@ -77,6 +77,17 @@ def test_no_edit_makes_a_recent_backup_overdue(edit: dict[str, str]) -> None:
     assert overdue(call(example, "pool.set_backup_schedule", POOL, edit).after(60)) == []
 
 
+def test_a_windows_vm_is_told_its_step_once_when_a_schedule_covers_it() -> None:
+    kind, windows = catalog.VM_BACKUP_WINDOWS_STEP.name, {"viridian": "true"}
+    assert alerts(scheduled(AT_ONE, platform=windows, quiesce=False), kind) == []
+    example = scheduled(AT_ONE | {"tags": "kept"}, tags=("kept",))
+    example.and_given(vm_created(OTHER_VM, OTHER_VM_UUID, platform=windows))
+    assert alerts(example, kind) == []
+    call(example, "VM.add_tags", OTHER_VM, "kept")
+    (alert,) = alerts(example.after(2 * DAY_S), kind)
+    assert (alert.obj_uuid, "/v VssOption /t REG_DWORD /d 5" in alert.body) == (OTHER_VM_UUID, True)
+
+
 def test_edits_that_keep_skipping_the_run_do_not_hide_an_old_backup() -> None:
     example = back_up(scheduled(AT_ONE))
     for time in ("11:00", "23:00") * 2:

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-NF243MK4.js";import"./chunk-N6YZTMLY.js";import"./chunk-K3QL6KFP.js";import"./chunk-6KJRYLIE.js";import"./chunk-QTL4WYYO.js";import"./chunk-INBBIRTD.js";import"./chunk-2GQAVTAH.js";import"./chunk-QNKTUX7G.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-P5C6725G.js";import"./chunk-AJNN6UZV.js";import"./chunk-OQHZD7PQ.js";import"./chunk-RJVMEFBP.js";import"./chunk-ENHOSA7W.js";import"./chunk-HGGETEO3.js";import"./chunk-QNKTUX7G.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-XC5DYLAW.js";import"./chunk-FYBTM5VF.js";import"./chunk-QTL4WYYO.js";import"./chunk-INBBIRTD.js";import"./chunk-QNKTUX7G.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
