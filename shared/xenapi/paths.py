@@ -28,3 +28,5 @@ BACKUP_FILES_PATH: Final = "/backup_files"
 HOST_TRANSFER_PATH: Final = "/host_transfer"
 # A request with this header is forwarded instead of being redirected to another address.
 ONE_ADDRESS_HEADER: Final = "vmpool-one-address"
+# The OVF properties for PUT /import_file. Proxies log a query, and a value may be a password.
+OVF_PROPERTIES_HEADER: Final = "X-OVF-Properties"

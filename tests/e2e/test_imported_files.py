@@ -2,6 +2,7 @@
 
 import gzip
 import hashlib
+import io
 import random
 import re
 import shutil
@@ -9,9 +10,12 @@ import subprocess
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from urllib.request import Request, urlopen
 
+import pycdlib
 import pytest
 
+from shared.xenapi.paths import OVF_PROPERTIES_HEADER
 from shared.xenapi.xva import END, tar_file
 from tests.e2e.sdk.transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
 from tests.support.cli import vmpool
@@ -188,3 +192,37 @@ def test_both_importers_isolate_unknown_networks_and_keep_nics_disconnected(
         xenapi.VDI.destroy(disk)
     for network in (dmz, wlan):
         xenapi.network.destroy(network)
+
+
+@pytest.mark.parametrize("is_streamed", [False, True])
+def test_an_appliance_finds_its_properties_in_a_cd_drive(
+    pool: RunningPool, xenapi: Any, tmp_path: Path, is_streamed: bool
+) -> None:
+    declared = '<Property ovf:key="secret" ovf:password="true" ovf:userConfigurable="true"/>'
+    description = ovf(after=f"<ProductSection>{declared}</ProductSection>")
+    package = tar_file("vm.ovf", description) + tar_file("a.img", DISK) + END
+    disks = xenapi.VDI.get_all_records()
+    if is_streamed:
+        task = xenapi.task.create("Import", "")
+        url = f"{pool.server}/import_file?session_id={pool.log_in()}&task_id={task}"
+        headers = {OVF_PROPERTIES_HEADER: "secret=hunter%262"}
+        urlopen(Request(url, package, headers, method="PUT")).close()
+        (vm,) = re.findall(r"OpaqueRef:[\w-]+", xenapi.task.get_result(task))
+    else:
+        (file := tmp_path / "vm.ova").write_bytes(package)
+        done = vmpool(pool, "vm", "import", str(file), "--property=secret", stdin="hunter&2\r\n")
+        vm = xenapi.VM.get_by_uuid(done.stdout.split()[-1])
+    clone = xenapi.VM.clone(vm, "clone")
+    xenapi.VM.start(clone, False, False)
+
+    drives = {xenapi.VBD.get_device(x): xenapi.VBD.get_VDI(x) for x in xenapi.VM.get_VBDs(clone)}
+    assert drives.keys() == {"xvda", "hdc"}
+    xenapi.VM.hard_shutdown(clone)
+    iso, document = pycdlib.PyCdlib(), io.BytesIO()
+    iso.open_fp(io.BytesIO(get(pool, vdi=drives["hdc"])[1]))
+    iso.get_file_from_iso_fp(document, joliet_path="/ovf-env.xml")
+    assert b'oe:key="secret" oe:value="hunter&amp;2"' in document.getvalue()
+    assert "hunter" not in vmpool(pool, "log", "export").stdout
+    for each in (vm, clone):
+        vmpool(pool, "vm", "destroy", each, "--disks", "--yes")
+    assert_same_disks(xenapi, disks)

@@ -51,6 +51,7 @@ class Installation:
     vifs: Sequence[Mapping[str, object]] = ()
     options: Mapping[str, object] = field(default_factory=dict)
     cloud_init: Mapping[str, str] = field(default_factory=dict)
+    ovf_properties: Mapping[str, str] = field(default_factory=dict, repr=False)
     upload: Callable[[str, list[str]], None] | None = None
 
     @property
@@ -63,7 +64,8 @@ class Installation:
         """The parameters in the order and the format of the API."""
         disks, vifs = [*map(_string_map, self.disks)], [*map(_string_map, self.vifs)]
         options = _string_map(self.options)
-        return self.template, self.record, disks, self.cds, vifs, options, self.cloud_init
+        given = self.template, self.record, disks, self.cds, vifs, options, self.cloud_init
+        return (*given, self.ovf_properties) if self.ovf_properties else given
 
 
 def _string_map(entries: Mapping[str, object]) -> dict[str, str]:

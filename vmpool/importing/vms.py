@@ -47,6 +47,7 @@ def import_vms(
             disks=request.disks,
             vifs=request.VIFs,
             options=request.options,
+            ovf_properties=request.OVF_properties,
             upload=(lambda _, vdis: upload(vm, vdis)) if any(x.file for x in vm.disks) else None,
         )
 

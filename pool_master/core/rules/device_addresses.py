@@ -38,7 +38,7 @@ from shared.hardware.device_addresses import (
     parse_addresses,
     parse_pci,
 )
-from shared.xenapi.enums import VbdMode, VbdType
+from shared.xenapi.enums import VbdMode
 from shared.xenapi.virtual_hardware import DEVICE_ADDRESSES
 
 _RECORD_PREFIXES: Final = ("vif.", "vbd.")
@@ -78,7 +78,9 @@ def boot_addresses(pool: Pool, vm: Vm) -> dict[str, str]:
         return {}
     vifs, vbds, names = vifs_of(pool, vm.ref), vbds_of_vm(pool, vm.ref), device_names(pool, vm.ref)
     is_sata = has_sata_disks(vm.config)
-    disks = [x for x in vbds if _is_disk(x) and (not is_sata or x.config.mode is VbdMode.RO)]
+    disks = [
+        x for x in vbds if not x.appears_as_cd and (not is_sata or x.config.mode is VbdMode.RO)
+    ]
     for device in list[Vif | Vbd]((*vifs, *disks)):
         addresses = _with_address_for(vm, device, addresses)
     keys = {record_key(vif): nic_key(vif.config.MAC) for vif in vifs}
@@ -131,10 +133,6 @@ def _rename(
     }
 
 
-def _is_disk(vbd: Vbd) -> bool:
-    return vbd.config.type is not VbdType.CD
-
-
 def _with_address_for(vm: Vm, device: Vif | Vbd, addresses: dict[str, str]) -> dict[str, str]:
     """Return `addresses` with a PCI address for the device, if it lacks one and a slot is free.
 
@@ -174,9 +172,9 @@ def first_version_addresses(pool: Pool, vm: Vm) -> dict[str, str]:
     chipset, is_sata = chipset_of(config), has_sata_disks(config)
     nics = [record_key(x) for x in vifs_of(pool, vm.ref) if is_halted or x.currently_attached]
     vbds = [x for x in vbds_of_vm(pool, vm.ref) if is_halted or x.currently_attached]
-    disks = [record_key(x) for x in vbds if _is_disk(x)]
+    disks = [record_key(x) for x in vbds if not x.appears_as_cd]
     positions = dict(
-        zip((record_key(x) for x in vbds if not _is_disk(x)), _cds(chipset), strict=False)
+        zip((record_key(x) for x in vbds if x.appears_as_cd), _cds(chipset), strict=False)
     )
     if is_sata:
         positions |= {key: f"sata{number}" for number, key in enumerate(disks, SATA_UNITS)}

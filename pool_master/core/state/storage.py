@@ -47,6 +47,7 @@ from shared.xenapi.refs import (
     VdiRef,
     VmRef,
 )
+from shared.xenapi.vm_keys import OVF_ENVIRONMENT
 
 
 class PendingComparison(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -340,6 +341,13 @@ class Vbd(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     currently_attached: Annotated[
         bool, constructor("whether the VBD is attached to the running guest")
     ] = False
+
+    @property
+    def appears_as_cd(self) -> bool:
+        """Whether the guest sees a CD drive. To the pool, an OVF environment is a disk."""
+        config = self.config
+        is_environment = config.mode is VbdMode.RO and OVF_ENVIRONMENT in config.other_config
+        return config.type is VbdType.CD or is_environment
 
 
 class Crashdump(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):

@@ -34,7 +34,7 @@ from shared.protocol.vtpm import ReadVtpm
 from shared.storage.disk_names import boot_image
 from shared.storage.luns import CHAP_PASSWORD, CHAP_SECRET, CHAP_USER
 from shared.storage.sr_types import QCOW2, RAW
-from shared.xenapi.enums import VbdMode, VbdType
+from shared.xenapi.enums import VbdMode
 from shared.xenapi.refs import HostRef, SrRef, VmRef
 from shared.xenapi.virtual_hardware import has_version_2_devices
 
@@ -200,7 +200,7 @@ def disk_config(pool: Pool, vbd: Vbd, vdi: Vdi | None, host: HostRef, device: st
         source=f"{config.location}/{location}" if config else "",
         format=QCOW2 if is_reset else vdi.format if vdi else RAW,
         read_only=vbd.config.mode is VbdMode.RO,
-        is_cdrom=vbd.config.type is VbdType.CD,
+        is_cdrom=vbd.appears_as_cd,
         is_shared=sr is not None and sr.shared,
         is_sharable=vdi is not None and vdi.config.sharable,
         network_access=config.network_access if config else None,
@@ -236,6 +236,6 @@ def _serial(pool: Pool, vbd: Vbd) -> str:
     It derives from the device number, which every copy of the VM preserves, unlike any UUID.
     """
     vm = pool.vms.get(vbd.config.VM)
-    if vm is None or vbd.config.type is VbdType.CD or not has_version_2_devices(vm.config.platform):
+    if vm is None or vbd.appears_as_cd or not has_version_2_devices(vm.config.platform):
         return ""
     return _DISK_NAME.format(vbd.config.userdevice)

@@ -158,12 +158,12 @@ def read_seed_image(image: bytes) -> dict[str, bytes]:
     return files
 
 
-def build_seed_image(files: dict[str, bytes]) -> bytes:
-    """Return an ISO image with the label cidata that contains `files`, given by name."""
+def build_seed_image(files: dict[str, bytes], label: str = VOLUME_LABEL) -> bytes:
+    """Return an ISO image with this label that contains `files`, given by name."""
     import pycdlib  # noqa: PLC0415 - a large module that most masters never need
 
     iso, image = pycdlib.PyCdlib(), io.BytesIO()
-    iso.new(interchange_level=3, vol_ident=VOLUME_LABEL, joliet=3, rock_ridge="1.09")
+    iso.new(interchange_level=3, vol_ident=label, joliet=3, rock_ridge="1.09")
     for number, (name, data) in enumerate(files.items()):
         iso.add_fp(
             io.BytesIO(data),

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import PurePath
 from typing import Final
-from urllib.parse import unquote, urlsplit
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 from starlette.requests import Request
 
@@ -43,7 +43,7 @@ from shared.storage.image_files import assert_not_iso
 from shared.xenapi.compression import decompress_head, detect_compression
 from shared.xenapi.errors import ImportFailed, InvalidValue
 from shared.xenapi.installation import INSTALLATION_PARAMETER
-from shared.xenapi.paths import FILE_PATH
+from shared.xenapi.paths import FILE_PATH, OVF_PROPERTIES_HEADER
 from shared.xenapi.refs import SrRef, TaskRef
 from shared.xenapi.xva import INDEX
 
@@ -113,6 +113,10 @@ async def _import_file(
     first_member = _first_tar_member(content)
     if first_member and isinstance(file, VerifiedFile):
         raise ImportFailed(f"{file.name} is an archive, and sha256 applies only to disk images")
+    is_ova = first_member not in {"", INDEX} and not detect_compression(head)
+    properties = dict(parse_qsl(request.headers.get(OVF_PROPERTIES_HEADER, ""), True))
+    if properties and not is_ova:
+        raise ImportFailed(f"{file.name} is not an uncompressed OVA: omit the OVF properties")
     if first_member == INDEX and "keep_macs" in request.query_params:
         raise ImportFailed(
             f"{file.name} is an XVA, which keeps its MAC addresses only with "
@@ -123,9 +127,10 @@ async def _import_file(
         await relay_vm(caller, request, upload, file.read_chunks(file.length), file.length)
         return
     async with caller.task(task_of_request(request)) as task:
-        if first_member and not detect_compression(head):
+        if is_ova:
             keeps_macs = request.query_params.get("keep_macs") == "true"
-            task.result = value_text(await OvaImport(caller, task, file, sr, keeps_macs).run())
+            ova = OvaImport(caller, task, file, sr, keeps_macs, properties)
+            task.result = value_text(await ova.run())
             return
         installation = TaskRef(request.query_params.get(INSTALLATION_PARAMETER, ""))
         context = (

@@ -40,6 +40,11 @@ from pool_master.core.reconciler.storage.new_disks import CREATE_DISKS
 from pool_master.core.rules.access.replicator import IMPORT_DISK
 from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
 from pool_master.core.rules.access.roles import assert_role
+from pool_master.core.rules.hardware.ovf_environment import (
+    ENVIRONMENT_FIELD,
+    ENVIRONMENT_FILE,
+    ENVIRONMENT_LABEL,
+)
 from pool_master.core.rules.internal_errors import describe_exception
 from pool_master.core.rules.lookup import task_of
 from pool_master.core.rules.storage.disks import DISKS_MAX, disks_of, vdi_in
@@ -85,7 +90,12 @@ from pool_master.shell.http.peers import LocalRoot
 from pool_master.shell.http.xmlrpc import value_text
 from pool_master.shell.log.writer import Proposal, ProposalDropped
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller
-from pool_master.shell.transfers.cloud_init import SEED_BYTES_MAX, seed_image_for, seed_name
+from pool_master.shell.transfers.cloud_init import (
+    SEED_BYTES_MAX,
+    build_seed_image,
+    seed_image_for,
+    seed_name,
+)
 from pool_master.shell.transfers.new_disk import read_head, write_raw_image
 from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
@@ -167,6 +177,7 @@ async def _install(installer: "Installer", request: InstallVm) -> None:
     if not plan.uploads:
         installer.step_count = len(disk_steps) + len(steps.vm_steps(plan)) + 1
     await installer.commit_each(plan, disk_steps)
+    await installer.write_environment(plan)
     if image:
         await write_raw_image(installer.caller, plan.vdi(plan.disks[-1]), image)
     if plan.uploads:
@@ -315,6 +326,14 @@ class Installer:
             for each in events:
                 if isinstance(each.event, _Acceptance):
                     await self.caller.wait_for_success(each.event.task)
+
+    async def write_environment(self, plan: Plan) -> None:
+        """Fill the disk for the plan's OVF environment, if there is one. The disk must exist."""
+        for disk in (each for each in plan.disks if each.field == ENVIRONMENT_FIELD):
+            files = {ENVIRONMENT_FILE: plan.environment}
+            build = partial(build_seed_image, files, ENVIRONMENT_LABEL)
+            image = await self.caller.access.sources.compute(build)
+            await write_raw_image(self.caller, plan.vdi(disk), image)
 
     def _decide_step(self, plan: Origin, step: steps.Step, draft: Draft) -> None:
         step(_DraftCalls(self.caller, draft, plan))

@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import io
 import tarfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from posixpath import normpath, splitext
@@ -27,6 +27,7 @@ from pool_master.shell.transfers.installation import Installer
 from pool_master.shell.transfers.new_disk import import_new_disk
 from pool_master.shell.transfers.ovf import OvfError, OvfVm
 from pool_master.shell.transfers.ovf_installation import installation_request
+from pool_master.shell.transfers.ovf_properties import with_properties
 from pool_master.shell.transfers.ovf_reader import (
     MANIFEST_SUFFIX,
     TAR_ERRORS,
@@ -66,6 +67,7 @@ class OvaImport:
     file: StreamedFile
     sr: str
     keeps_macs: bool = False
+    properties: Mapping[str, str] = field(default_factory=dict, repr=False)
     _padding: int = 0
     # The limit for the holes of one sparse member, which is the size of the SR.
     _hole_bytes_max: int = 0
@@ -87,7 +89,11 @@ class OvaImport:
                 f"{self.file.name} does not begin with its OVF file, so it cannot be streamed: "
                 "import it with `vmpool vm import`"
             )
-        vms = await parse_ovf_async(first.name, await _read_small_file(first))
+        described = await parse_ovf_async(first.name, await _read_small_file(first))
+        try:
+            vms = await asyncio.to_thread(with_properties, described, self.properties)
+        except OvfError as error:
+            raise ImportFailed(str(error)) from error
         self._hole_bytes_max = self.caller.pool.srs[SrRef(self.sr)].physical_size
         installer, plans = Installer(self.caller, self.caller.method), list[Plan]()
         for vm in vms:
@@ -98,7 +104,7 @@ class OvaImport:
         disks = [
             _ImportedDisk(plan, planned, normpath(unquote(disk.file)))
             for vm, plan in zip(vms, plans, strict=True)
-            for disk, planned in zip(vm.disks, plan.disks, strict=True)
+            for disk, planned in zip(vm.disks, plan.disks, strict=False)
             if disk.file
         ]
         refs = [str(plan.vm) for plan in plans]
@@ -108,6 +114,7 @@ class OvaImport:
         self._verify_checksums({each.file for each in disks})
         for plan in plans:
             await installer.commit_each(plan, [*disk_steps(plan), *vm_steps(plan)])
+            await installer.write_environment(plan)
         for plan in plans[:-1]:
             await installer.commit_each(plan, [partial(finish, plan)])
         await installer.finish(plans[-1], refs)

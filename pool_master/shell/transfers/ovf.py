@@ -7,7 +7,7 @@ identity (docs/design/guests.md#device-addresses). ovf_reader.py reads OVF files
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 from xml.sax.saxutils import escape, quoteattr
 
@@ -115,6 +115,17 @@ class OvfDisk:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class OvfProperty:
+    """A property with its full key, and its default `value`, which may be a password."""
+
+    key: str
+    value: str = field(repr=False)
+    type: str
+    qualifiers: str
+    is_configurable: bool
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class OvfVm:
     """A VM as described by an OVF file.
 
@@ -134,6 +145,8 @@ class OvfVm:
             numbers and recorded addresses depend on it. `nic_devices` is the same for `VIF.device`.
         order: the VM's position in the start order.
         start_delay: the delay in seconds that belongs to the start order.
+        transports: the ways in which the guest can read its `properties`, such as "iso".
+        environment: the keys and values that the guest gets. `with_properties` sets it.
         left_out: descriptions of the devices and other items in the file that are not imported.
         adjusted: one sentence for each number that was clamped to its valid range.
     """
@@ -161,6 +174,9 @@ class OvfVm:
     nic_devices: tuple[str, ...] = ()
     order: int = 0
     start_delay: int = 0
+    properties: tuple[OvfProperty, ...] = ()
+    transports: tuple[str, ...] = ()
+    environment: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     left_out: tuple[str, ...] = ()
     adjusted: tuple[str, ...] = ()
 

@@ -39,6 +39,7 @@ def installation_request(vm: OvfVm, choices: ImportChoices, *, source: str) -> I
         disks=tuple(disks),
         VIFs=tuple(_vif_entries(vm, choices)),
         options=sr | {"TPM": IF_SUPPORTED if vm.has_vtpm else "false"},
+        OVF_properties=dict(vm.environment),
     )
 
 

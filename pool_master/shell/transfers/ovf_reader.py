@@ -36,6 +36,7 @@ from pool_master.shell.transfers.ovf import (
     OvfVm,
     identity_entries,
 )
+from pool_master.shell.transfers.ovf_properties import read_properties
 from shared.hardware.rtc import TIME_OFFSET
 from shared.limits.ranges import DELAY_RANGE, MEMORY_RANGE, ORDER_RANGE, VCPUS_RANGE
 from shared.limits.spellings import normalize_mac
@@ -230,6 +231,8 @@ class _SystemReader:
             has_viridian=has_current_enlightenments(platform),
             order=_parse_number(startup.get("order", "")),
             start_delay=_parse_number(startup.get("startDelay", "")),
+            properties=tuple(read_properties(self._envelope, self._system, self._option)),
+            transports=tuple(self._hardware.get("transport", "").split()),
             left_out=tuple(self._omitted_items()),
         )
         section = self._xen_settings(OWN_SECTION)

@@ -36,6 +36,7 @@ export async function upload(
   path: string,
   query: Record<string, string>,
   body: Blob | string,
+  headers: Record<string, string> = {},
 ): Promise<Ref> {
   for (let attempt = 1; ; attempt++) {
     const leader = server.peek();
@@ -44,7 +45,7 @@ export async function upload(
       isLost ||= state === "lost";
     });
     try {
-      return await uploadOnce(title, path, query, body);
+      return await uploadOnce(title, path, query, body, headers);
     } catch (error) {
       const isRetryable = !(error instanceof ApiError && error.code === CANCELLED);
       const hasLeaderChanged =
@@ -63,6 +64,7 @@ async function uploadOnce(
   path: string,
   query: Record<string, string>,
   body: Blob | string,
+  headers: Record<string, string>,
 ): Promise<Ref> {
   const task = await call("task.create", title, "");
   const taskResult = waitForTask(task);
@@ -77,6 +79,7 @@ async function uploadOnce(
   const unsubscribe = server.subscribe((origin) => void (origin !== leader && controller.abort()));
   const request = fetch(`${leader}/${path}?${parameters}`, {
     method: "PUT",
+    headers,
     body,
     signal: controller.signal,
   });

@@ -7,7 +7,7 @@ import type { Ref } from "../api/records";
 import { reportError, guardUnload, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call } from "../api/xenapi";
-import { Checkbox, Field, Form, Select, type FormValues } from "../form";
+import { Checkbox, Field, Form, Select, FormValues } from "../form";
 import { navigate, isCreating, pool } from "../model/view";
 import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
 import type { FormControls } from "../form-dialog";
@@ -24,7 +24,19 @@ const imported = signal<readonly string[]>([]);
  * of the other imports replace the list in `imported`. Errors are shown in banners, and the
  * remaining imports continue.
  */
-async function importAll(sources: (File | string)[], sr: Ref, keepsMacs: boolean): Promise<void> {
+async function importAll(sources: (File | string)[], values: FormValues): Promise<void> {
+  // If the SRs have not been loaded yet, the pool uses its default SR.
+  const [sr, keepsMacs] = [values.text("sr"), values.has("keep_macs")];
+  const properties = values
+    .text("properties")
+    .split(/\r?\n/)
+    .filter((line) => line.trim())
+    .map((line) => {
+      const [key = "", ...value] = line.split("=");
+      return [key.trim(), value.join("=")];
+    });
+  const headers: Record<string, string> =
+    properties.length > 0 ? { "X-OVF-Properties": String(new URLSearchParams(properties)) } : {};
   const entries = sources.map(
     (source) => [source, source instanceof File ? source.name : fileNameOf(source)] as const,
   );
@@ -40,7 +52,13 @@ async function importAll(sources: (File | string)[], sr: Ref, keepsMacs: boolean
     try {
       const earlierNotes = await fetchImportNotes();
       const createdRef = await guardUnload(
-        upload(`Import ${name}`, "import_file", query, source instanceof File ? source : ""),
+        upload(
+          `Import ${name}`,
+          "import_file",
+          query,
+          source instanceof File ? source : "",
+          headers,
+        ),
       );
       const vm = records.vm.peek().get(createdRef);
       if (vm) navigate({ vm: vm.uuid });
@@ -70,17 +88,15 @@ export function ImportForm({ close, cancel }: FormControls) {
   async function submit(values: FormValues) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
     const url = values.text("address");
-    void importAll([...files, ...(url ? [url] : [])], values.text("sr"), values.has("keep_macs"));
+    void importAll([...files, ...(url ? [url] : [])], values);
     close();
   }
 
   function drop(event: DragEvent) {
     event.preventDefault();
     isDragOver.value = false;
-    // If the SRs have not been loaded yet, the pool uses its default SR.
-    const values = new FormData(event.currentTarget as HTMLFormElement);
-    const sr = String(values.get("sr") ?? "");
-    void importAll([...(event.dataTransfer?.files ?? [])], sr, values.has("keep_macs"));
+    const values = new FormValues(event.currentTarget as HTMLFormElement);
+    void importAll([...(event.dataTransfer?.files ?? [])], values);
     close();
   }
 
@@ -117,6 +133,16 @@ export function ImportForm({ close, cancel }: FormControls) {
       <Checkbox isWide name="keep_macs">
         Keep the MAC addresses in an OVA
       </Checkbox>
+      <label class="wide">
+        OVF properties of an appliance (one per line)
+        <textarea
+          name="properties"
+          rows={2}
+          placeholder="KEY=VALUE"
+          autocomplete="off"
+          spellcheck={false}
+        />
+      </label>
       <div class="buttons">
         {cancel}
         <button type="submit" class="primary">

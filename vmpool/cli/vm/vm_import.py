@@ -3,6 +3,7 @@
 import hashlib
 import re
 import tarfile
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -14,7 +15,7 @@ import typer
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
 from pool_master.shell.transfers.import_choices import MEMORY_DEFAULT, ImportChoices
-from pool_master.shell.transfers.ovf import OvfVm
+from pool_master.shell.transfers.ovf import OvfError, OvfVm
 from shared.storage.disk_images import ImageError
 from shared.storage.image_files import assert_not_iso
 from shared.xenapi.installation import IMPORT_FILE, UPLOAD
@@ -60,7 +61,7 @@ from vmpool.client.options import (
     given_options,
     pool_session,
 )
-from vmpool.client.output.render import Terminal
+from vmpool.client.output.render import Terminal, read_secret
 from vmpool.client.output.sizes import parse_capacity
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.vm_record import choose_firmware, is_windows, vm_record, with_os_defaults
@@ -77,7 +78,7 @@ _IMAGE_OPTIONS: Final = (
     "--network",
     "--os",
 )
-_OVF_OPTIONS: Final = ("--only", "--keep-macs")
+_OVF_OPTIONS: Final = ("--only", "--keep-macs", "--property")
 _EXPORT_SUFFIXES: Final = frozenset({".ova", ".ovf", ".xva"})
 _EMULATED_HINT: Final = (
     "{names}: using SATA disks and e1000 NICs, for which Windows has drivers. Virtio is faster, "
@@ -110,6 +111,15 @@ NetworksOption = Annotated[
 KeepMacsFlag = Annotated[
     bool, typer.Option("--keep-macs", help="Keep the MAC addresses in an OVA or OVF.")
 ]
+PropertyOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--property",
+        metavar="KEY=VALUE",
+        help="Set a property of an OVA or OVF (repeatable). For a KEY alone, such as a password, "
+        "ask for the value, or read a line of standard input.",
+    ),
+]
 ConvertFlag = Annotated[
     bool, typer.Option("--convert", help="Then adapt each Linux guest, as `vm convert` does.")
 ]
@@ -140,6 +150,7 @@ class _ImportOptions:
     networks: tuple[str, ...]
     choices: ImportChoices
     cloud_init: CloudInit
+    properties: dict[str, str]
     is_template: bool
     checksum: str
 
@@ -225,6 +236,7 @@ def import_vm(
     secure_boot: SecureBootFlag = False,
     network: NetworksOption = None,
     keep_macs: KeepMacsFlag = False,
+    properties: PropertyOption = None,
     convert: ConvertFlag = False,
     disconnected: DisconnectedFlag = False,
     sr: SrOption = "",
@@ -281,9 +293,22 @@ def _resolve_options(
             is_disconnected=given["disconnected"],
         ),
         cloud_init=cloud_init,
+        properties=_read_properties(given["properties"] or (), given["file"]),
         is_template=given["template"],
         checksum=given["sha256"].lower(),
     )
+
+
+def _read_properties(entries: Sequence[str], file: str) -> dict[str, str]:
+    """Return the values of --property by key, and ask for those that have none."""
+    properties = {}
+    for key, sign, value in (entry.partition("=") for entry in entries):
+        if not sign and file in STANDARD_INPUT:
+            raise UsageError("--property KEY reads standard input, so give the OVA as a file")
+        properties[key.strip()] = value if sign else read_secret(f"Value of {key}: ")
+        if not (sign or properties[key.strip()]):
+            raise UsageError("the value of a --property is empty: type it, or use KEY=VALUE")
+    return properties
 
 
 def _check_command(context: typer.Context, kind: str) -> None:
@@ -389,6 +414,8 @@ def _check_options(kind: str, given: dict[str, Any]) -> None:
     """
     if given["only"] and kind != OVF:
         raise UsageError("--only applies only to OVA and OVF files, which can contain several VMs")
+    if given["properties"] and kind != OVF:
+        raise UsageError("--property applies only to OVA and OVF files")
     if given["keep_macs"] and kind != OVF:
         raise UsageError(
             "--keep-macs applies only to OVA and OVF files. For an XVA, use "
@@ -509,16 +536,26 @@ def _adjust_exported_vms(client: PoolClient, vms: list[str], options: _ImportOpt
 def _import_ovf(
     client: PoolClient, terminal: Terminal, source: InputFile, options: _ImportOptions
 ) -> list[str]:
+    from pool_master.shell.transfers.ovf_properties import with_properties
     from vmpool.importing.vms import import_vms
 
     with open_package(source) as package:
         selected = [options.override(x, source.stem) for x in _select_vms(package.vms, options)]
+        try:
+            selected = with_properties(selected, options.properties)
+        except OvfError as error:
+            raise UsageError(str(error)) from error
         upload = partial(upload_disks, client, terminal, package)
         vms = import_vms(
             client, terminal, selected, options.choices, upload=upload, adapt=options.adapt
         )
     if left_out := dict.fromkeys(chain.from_iterable(each.left_out for each in selected)):
         terminal.print_note(f"Not imported: {'; '.join(left_out)}.")
+    if (
+        any(not value for each in selected for _, value in each.environment)
+        and not options.properties
+    ):
+        terminal.print_note("To set OVF properties, import the file with --property KEY=VALUE.")
     for each in (each for each in selected if each.adjusted):
         terminal.print_note(f"{each.name}: {' '.join(each.adjusted)}")
     return vms

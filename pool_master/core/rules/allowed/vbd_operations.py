@@ -74,6 +74,8 @@ def _plug_error(  # noqa: PLR0911 - one return per case
         return VmBadPowerState(vm.ref, expected=expected, actual=vm.power_state)
     if is_plug == vbd.currently_attached:
         return DeviceAlreadyAttached(vbd.ref) if is_plug else DeviceAlreadyDetached(vbd.ref)
+    if vbd.appears_as_cd and vbd.config.type is not VbdType.CD:
+        return OperationNotAllowed("the OVF environment is in a CD drive: first shut down the VM")
     if vbd.config.type is VbdType.CD:
         return OperationNotAllowed(
             "HVM CDROMs cannot be hotplugged/unplugged, only inserted or ejected"

@@ -89,7 +89,7 @@ def device_names(pool: Pool, vm: VmRef) -> dict[VbdRef, str]:
     for vbd in vbds_of_vm(pool, vm):
         if name := adopted.get(vbd.config.userdevice):
             names[vbd.ref] = name
-        elif vbd.config.type is VbdType.CD:
+        elif vbd.appears_as_cd:
             # This matches the agent: the first two CD drives are on the second IDE channel, and
             # further drives are on SATA.
             names[vbd.ref] = (

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from dataclasses import field as dataclass_field
 from heapq import nlargest
 from typing import Any, Final
 
@@ -10,6 +11,11 @@ from pool_master.core.ha.planner import PRIORITIES
 from pool_master.core.rules.access.scopes import settings_selectors
 from pool_master.core.rules.capacity.placement import memory_available
 from pool_master.core.rules.hardware.cloud_init import CloudInit
+from pool_master.core.rules.hardware.ovf_environment import (
+    ENVIRONMENT_DISK_BYTES,
+    ENVIRONMENT_FIELD,
+    environment_document,
+)
 from pool_master.core.rules.lookup import sr_of, vm_of
 from pool_master.core.rules.networks.vifs import DEVICES
 from pool_master.core.rules.storage.disks import (
@@ -108,6 +114,7 @@ class Plan(Origin):
     Attributes:
         provisioned: the attributes of the disks that VM.provision creates.
         changed: the field and the entry for each changed disk of the template, by device number.
+        environment: the OVF environment for the disk whose field is ENVIRONMENT_FIELD, or b"".
     """
 
     template: VmRef
@@ -119,6 +126,7 @@ class Plan(Origin):
     VIFs: tuple[VifEntry, ...]
     options: Options
     cloud_init: CloudInit | None
+    environment: bytes = dataclass_field(default=b"", repr=False)
 
     @property
     def vm(self) -> VmRef:
@@ -189,18 +197,35 @@ def plan_installation(pool: Pool, request: InstallVm, identity: str) -> Plan:
         for number, members in enumerate(request.disks)
     }
     provisioned, changed = _plan_template_disks(pool, template, entries, options.SR)
+    disks = _plan_new_disks(pool, entries, record["name_label"], options.SR)
+    if request.OVF_properties:
+        disks += (_plan_environment_disk(template, disks, record["name_label"]),)
     return Plan(
         identity=identity,
         template=template.ref if template else NULL_VM,
         record=record,
         selectors=_selectors(record),
-        disks=_plan_new_disks(pool, entries, record["name_label"], options.SR),
+        disks=disks,
         provisioned=provisioned,
         changed=changed,
         CDs=request.CDs,
         VIFs=tuple(parse_vif(x, f"VIFs[{number}]") for number, x in enumerate(request.VIFs)),
         options=options,
         cloud_init=parse_cloud_init(request.cloud_init),
+        environment=environment_document(request.OVF_properties) if request.OVF_properties else b"",
+    )
+
+
+def _plan_environment_disk(template: Vm | None, disks: tuple[NewDisk, ...], name: str) -> NewDisk:
+    """Return a disk in the SR of the first one, so that it does not restrict where the VM can run."""
+    if template or not disks:
+        raise InvalidValue(ENVIRONMENT_FIELD, "given with a template, or without disks")
+    return NewDisk(
+        field=ENVIRONMENT_FIELD,
+        name=f"{name} OVF environment",
+        sr=disks[0].sr,
+        size=ENVIRONMENT_DISK_BYTES,
+        is_bootable=False,
     )
 
 

@@ -59,6 +59,7 @@ class InstallVm:
     VIFs: tuple[StringMap, ...] = ()
     options: StringMap = field(default_factory=dict)
     cloud_init: StringMap = field(default_factory=dict, repr=False)
+    OVF_properties: StringMap = field(default_factory=dict, repr=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,6 +20,7 @@ from xml.etree import ElementTree
 
 from pool_master.core.rules.capacity.placement import config_error
 from pool_master.core.rules.hardware.cloud_init import SEED_SUFFIX, cloud_identity
+from pool_master.core.rules.hardware.ovf_environment import ENVIRONMENT_FIELD
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.networks.vifs import free_devices, is_mac_in_use, vifs_of
@@ -60,7 +61,7 @@ from shared.xenapi.errors import (
 from shared.xenapi.installation import IF_SUPPORTED, IMPORT_FILE, UPLOAD
 from shared.xenapi.refs import NULL, NULL_VM, VdiRef, is_null
 from shared.xenapi.virtual_hardware import EFI_VARIABLES
-from shared.xenapi.vm_keys import CLOUD_INIT
+from shared.xenapi.vm_keys import CLOUD_INIT, OVF_ENVIRONMENT
 
 _TEMPLATE: Final = "template"
 _STARTS: Final = (VmOperation.START, VmOperation.START_ON)
@@ -219,6 +220,8 @@ def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:
     record = {**OWNED_BOOT_VBD, "VM": plan.vm, "VDI": vdi.ref, "bootable": disk.is_bootable}
     if disk.userdevice:
         record["userdevice"] = disk.userdevice
+    if disk.field == ENVIRONMENT_FIELD:
+        record |= {"mode": "RO", "other_config": {OWNER: "", OVF_ENVIRONMENT: ""}}
     if disk.field == SEED and plan.cloud_init:
         record |= seed_vbd(plan.cloud_init)
         identity = cloud_identity(plan.name, calls.pool.vms[plan.vm].uuid)

@@ -599,7 +599,7 @@ export interface Methods {
   "VM.install": [[template: Ref, record: Partial<Records["VM"]>, disks?:
     ReadonlyArray<Record<string, string>>, CDs?: ReadonlyArray<Ref>, VIFs?:
     ReadonlyArray<Record<string, string>>, options?: Record<string, string>, cloud_init?:
-    Record<string, string>], Ref, true];
+    Record<string, string>, OVF_properties?: Record<string, string>], Ref, true];
   "VM.add_disk": [[self: Ref, SR: Ref, virtual_size: number, name_label?: string, userdevice?:
     string, plug?: boolean, force?: boolean], Ref, true];
   "VM.get_images": [[], Record<string, string>[], true];
