@@ -87,6 +87,8 @@ HOST_FAILURES_RANGE: Final = Range(0, 1000, "hosts")
 EVACUATION_BATCH_RANGE: Final = Range(0, 1000, "migrations")
 # The number of hosts that a rolling update may update concurrently.
 PARALLEL_UPDATES_MAX: Final = 8
+# The total size of the packages of one update.
+UPDATE_BYTES_MAX: Final = 1 << 30
 RETAINED_SNAPSHOTS_RANGE: Final = Range(1, 10, "snapshots")
 PORT_RANGE: Final = Range(1, 65_535)
 SPACE_RESERVE_RANGE: Final = Range(0, 1 << 50, "bytes")

@@ -8,10 +8,12 @@ import pytest
 
 from host_agent.core.domains.hardware_xml import FREE_PORTS
 from shared.xenapi.refs import NULL
+from shared.xenapi.xva import END, tar_file
 from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_form, open_view, region
 from tests.support.cli import vmpool
 from tests.support.input_devices import HAS_FOCUS
+from tests.support.ovf import ovf
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.slapd import running_slapd
 
@@ -212,3 +214,17 @@ def test_an_ldap_directory_is_saved_after_a_wrong_url_was_refused(
         card.get_by_role("button", name="Disable").click()
         page.get_by_role("dialog").get_by_role("button", name="Disable").click()
         card.get_by_text("not configured").wait_for()
+
+
+def test_an_appliance_is_imported_with_its_properties(page: Any, xenapi: Any) -> None:
+    declared = '<Property ovf:key="port" ovf:type="uint16" ovf:userConfigurable="true"/>'
+    description = ovf(after=f"<Name>appliance</Name><ProductSection>{declared}</ProductSection>")
+    content = tar_file("vm.ovf", description) + tar_file("a.img", b"x" * 512) + END
+    page.get_by_role("link", name="Storage").first.click()
+    form = open_form(page, "Import files")
+    file = {"name": "a.ova", "mimeType": "application/x-tar", "buffer": content}
+    form.locator("input[type=file]").set_input_files(file)
+    form.get_by_label("OVF properties").fill("port=22\n")
+    form.get_by_role("button", name="Import").click()
+    until(lambda: xenapi.VM.get_by_name_label("appliance"), what="the VM exists")
+    assert xenapi.VDI.get_by_name_label("appliance OVF environment")

@@ -72,12 +72,14 @@ def read_names(pem: bytes) -> tuple[list[str], list[str]]:
     """Return the DNS names, in lower case, and the IP addresses of a server certificate."""
     certificate = x509.load_pem_x509_certificates(pem)[0]
     try:
-        found = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        found = [*certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value]
     except x509.ExtensionNotFound:
-        found = x509.SubjectAlternativeName([])
+        found = []
     common = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    names = found.get_values_for_type(x509.DNSName) or [str(each.value) for each in common]
-    addresses = [*map(str, found.get_values_for_type(x509.IPAddress))]
+    names = [x.value for x in found if isinstance(x, x509.DNSName)] or [
+        str(x.value) for x in common
+    ]
+    addresses = [str(x.value) for x in found if isinstance(x, x509.IPAddress)]
     return [name.lower() for name in names if name not in addresses], addresses
 
 

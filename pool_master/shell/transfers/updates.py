@@ -26,6 +26,7 @@ from pool_master.shell.transfers.http import UploadEndpoint, rechunk
 from pool_master.shell.transfers.relay import content_length, stream_body
 from pool_master.shell.transfers.scratch import scratch_directory
 from pool_master.shell.transfers.streamed_file import StreamedFile
+from shared.limits.ranges import UPDATE_BYTES_MAX
 from shared.process.files import rename_durably
 from shared.protocol.package_versions import from_debian_version
 from shared.untrusted.package_signature import SignatureError, assert_signed
@@ -34,7 +35,6 @@ from shared.xenapi.paths import UPDATE_PATH
 
 # The subdirectory for packages in the master's data directory.
 PACKAGES: Final = "packages"
-_PACKAGES_BYTES_MAX: Final = 1 << 30
 _WRITE_BYTES: Final = 1 << 20
 _SETTINGS: Final = ("in_place", "allow_overcommit", "parallel")
 _DPKG_DEB: Final = "/usr/bin/dpkg-deb"
@@ -104,10 +104,10 @@ async def _receive_packages(
     length, names = content_length(request), request.query_params.get("name", "").split("/")
     size_texts = request.query_params.get("bytes", str(length)).split("/")
     sizes = [int(each) for each in size_texts if each.isdecimal() and len(each) <= len(str(length))]
-    if not 0 < length <= _PACKAGES_BYTES_MAX or sum(sizes) != length or len(sizes) != len(names):
+    if not 0 < length <= UPDATE_BYTES_MAX or sum(sizes) != length or len(sizes) != len(names):
         raise ImportFailed(
             "send packages whose `name` and `bytes` parameters match the body, at most "
-            f"{_PACKAGES_BYTES_MAX} bytes in total"
+            f"{UPDATE_BYTES_MAX} bytes in total"
         )
     body, digests = StreamedFile("the last package", length, stream_body(request.receive)), {}
     for name, size in zip(names, sizes, strict=True):

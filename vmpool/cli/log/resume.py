@@ -23,6 +23,7 @@ from msgspec import Struct, json
 from msgspec.structs import replace
 
 from shared.process.files import fsync_path, write_atomically
+from shared.process.text_files import read_text_file
 from vmpool.client.errors import OperationError, UsageError, wrap_os_error
 
 
@@ -102,8 +103,10 @@ def recover_position(file: Path, target: Path | None) -> ExportPosition:
             )
         return ExportPosition()
     try:
-        position = json.decode(file.read_bytes(), type=ExportPosition)
-    except ValueError as error:
+        position = json.decode(read_text_file(file), type=ExportPosition)
+    except OSError as error:
+        raise OperationError(f"{file} cannot be read: {error.strerror}") from error
+    except (ValueError, RecursionError) as error:
         raise UsageError(f"{file} is not a valid --resume file: {error}") from error
     if (batch := position.pending) is None:
         return position

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from pool_master.core.hosts.update_order import oldest_version
-from shared.limits.ranges import PARALLEL_UPDATES_MAX
+from shared.limits.ranges import PARALLEL_UPDATES_MAX, UPDATE_BYTES_MAX
 from shared.xenapi.paths import UPDATE_PATH
 from vmpool.client.errors import Interrupted, OperationError
 from vmpool.client.options import JsonFlag, OvercommitFlag, YesFlag, options_of
@@ -147,6 +147,8 @@ def _upload_and_follow(
         OperationError: The update stopped because of a problem.
         Interrupted: The user pressed Ctrl-C after the upload. The update continues.
     """
+    if sum(package.stat().st_size for package in packages) > UPDATE_BYTES_MAX:
+        raise OperationError(f"the packages are larger than the limit of {UPDATE_BYTES_MAX} bytes")
     content = [package.read_bytes() for package in packages]
     query = {
         "name": "/".join(package.name for package in packages),

@@ -36,12 +36,12 @@ def check_admin_certificate(
     expiry = f"{subject} {'expired' if end < now else 'expires'} on {format_date(end)}"
     if end - now < expiry_warning_period(certificate.not_valid_before_utc, end):
         return Finding("error", expiry, "renew it, or check the log of your ACME client")
-    if missing := missing_extensions_in_pem(pem):
-        text = f"clients with Python 3.13 or newer reject {subject}, because it lacks {missing}"
-        return Finding("error", text, "reissue it with the missing extensions")
     if not any(isinstance(x.value, x509.SubjectAlternativeName) for x in certificate.extensions):
         text = f"browsers reject {subject}, because it has no subject alternative name"
         return Finding("error", text, "reissue it with the server's name as an alternative name")
+    if missing := missing_extensions_in_pem(pem):
+        text = f"clients with Python 3.13 or newer reject {subject}, because it lacks {missing}"
+        return Finding("error", text, "reissue it with the missing extensions")
     name = names[0].replace("*", "any") if names else None
     if _fetch_certificate(api, name) not in (None, certificate):
         advice = (

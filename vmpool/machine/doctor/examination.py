@@ -41,6 +41,7 @@ from shared.tls.certificates import (
     SERVER_WARNING_PERIOD_MAX,
     missing_extensions_in_pem,
 )
+from shared.tls.key_pairs import read_chain, read_chain_as_pem
 from vmpool.machine.config.machine_files import ETC, LOCAL, NATS_STORE, ROOT, Identity
 from vmpool.machine.config.nats_config import CLIENT_PORT
 from vmpool.machine.config.plan import DeployError, parse_plan
@@ -292,7 +293,7 @@ def check_certificate(file: str, now: datetime) -> Iterator[Finding]:
     if not file:
         return
     try:
-        pem = Path(file).read_bytes()
+        pem = read_chain_as_pem(Path(file)).encode()
         missing, end = (
             missing_extensions_in_pem(pem),
             x509.load_pem_x509_certificate(pem).not_valid_after_utc,
@@ -320,7 +321,7 @@ def check_ca_certificate(file: str, now: datetime) -> Iterator[Finding]:
     if not file:
         return
     try:
-        certificates = x509.load_pem_x509_certificates(Path(file).read_bytes())
+        certificates = read_chain(Path(file))
     except (OSError, ValueError) as error:
         yield Finding("error", f"CA certificate: {error}", f"restore {file}")
         return

@@ -8,11 +8,14 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
+from shared.process.text_files import read_small_file
 from vmpool.simulator.checks.coverage import Situation
 from vmpool.simulator.runs.simulation import Outcome
 from vmpool.simulator.world.config import SimulationConfig
+
+LEDGER_BYTES_MAX: Final = 256 << 20
 
 
 class Ledger:
@@ -33,10 +36,10 @@ class Ledger:
         if path is not None:
             path.parent.mkdir(parents=True, exist_ok=True)
             path.touch()
-            for line in path.read_text(encoding="utf-8").splitlines():
+            for line in read_small_file(path, LEDGER_BYTES_MAX).splitlines():
                 self._read(line)
 
-    def _read(self, line: str) -> None:
+    def _read(self, line: bytes) -> None:
         try:
             record = json.loads(line)
         except ValueError:

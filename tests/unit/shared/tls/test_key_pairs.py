@@ -2,11 +2,15 @@
 
 import ssl
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
+from pool_master.shell.process.tls import AdminCertificate
+from shared.tls.certificates import CertificateFiles
 from shared.tls.key_pairs import load_key_pair, read_chain
+from vmpool.machine.doctor.admin_certificate import check_admin_certificate
 
 FILES = r"""
 new='openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
@@ -57,3 +61,10 @@ def test_the_order_and_the_line_ends_make_no_difference(folder: Path, chain: str
 def test_an_unusable_file_is_explained(folder: Path, chain: str, key: str, cause: str) -> None:
     with pytest.raises(OSError, match=cause):
         load_key_pair(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), folder / chain, folder / key)
+
+
+def test_a_certificate_with_only_a_common_name_is_served_and_reported(folder: Path) -> None:
+    files = CertificateFiles(certificate=folder / "reversed", key=folder / "key")
+    assert AdminCertificate(files, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)).has_name("leaf")
+    finding = check_admin_certificate(files, ("127.0.0.1", 0), datetime.now(UTC))
+    assert "alternative" in str(finding).lower()
