@@ -159,7 +159,7 @@ def test_the_web_ui_creates_a_schedule_and_assigns_it_to_a_vm(
     card = region(page, "Snapshot schedules")
     card.get_by_role("button", name="Add schedule…").click()
     card.get_by_label("Name").fill("workdays")
-    card.get_by_label("Time", exact=True).fill("21:05")
+    card.get_by_label("Time", exact=True).fill("9:05 PM")
     for day in ("Wed", "Thu", "Fri", "Sat", "Sun"):
         card.get_by_label(day).uncheck()
     card.get_by_role("button", name="Save").click()

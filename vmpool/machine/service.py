@@ -35,6 +35,7 @@ from pool_master.shell.server.server import TcpListener, serve_http
 from pool_master.shell.transfers.updates import PACKAGES
 from shared.process.internal_errors import InternalErrorHandler, restarting_task_group
 from shared.process.periodic_jobs import PeriodicJobs, periodic
+from shared.process.text_files import read_text_file
 from shared.tls.certificates import CertificateFiles
 from shared.tls.contexts import TlsSettings
 from vmpool.client.errors import ClientError
@@ -541,7 +542,7 @@ class Member:
         )
         for path, unit in UNIT_BY_CONFIG_FILE.items():
             if (ROOT / path).exists():
-                current = (ROOT / path).read_text()
+                current = read_text_file(ROOT / path)
                 new = with_plan(path, current, plan, machine)
                 files[path] = new.encode()
                 outdated += [unit] * needs_restart(current, new)

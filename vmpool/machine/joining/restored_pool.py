@@ -7,7 +7,6 @@ revoked, and the next machines that join become masters. Other hosts remain memb
 
 import tarfile
 import time
-import tomllib
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -15,6 +14,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from pool_master.shell.log.backup_format import FILES
+from shared.process.documents import parse_toml
+from shared.process.text_files import decode_text
 from vmpool.machine.config.backup_files import FILE_BYTES_MAX, POOL_FILE_SETTINGS
 from vmpool.machine.config.machine_files import ARBITER, ETC, MASTER, NEW_PLAN
 from vmpool.machine.config.plan import (
@@ -70,7 +71,7 @@ def read_saved_pool(archive: tarfile.TarFile) -> SavedPool:
             "the backup lacks the configuration of an installed master: configure a master first, "
             "and specify its configuration with --config"
         )
-    settings = tomllib.loads(saved[MASTER].decode())
+    settings = parse_toml(decode_text(saved[MASTER], str(MASTER)))
     files = {path: x for path, x in saved.items() if ETC in path.parents and path not in _OWN_FILES}
     for name in POOL_FILE_SETTINGS:
         path = Path(settings.get(name, "").lstrip("/"))
