@@ -1,1 +1,1 @@
-import"./chunk-SFZIZ56A.js";
+import"./chunk-DXPY25BH.js";

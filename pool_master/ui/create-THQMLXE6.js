@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-Y5EAZ6GM.js";import"./chunk-O23DQ7RD.js";import"./chunk-N4NWBXR4.js";import"./chunk-CZGK4DDS.js";import"./chunk-KOIQCJ5U.js";import"./chunk-674LS2BH.js";import"./chunk-7UFULXQY.js";import"./chunk-SFZIZ56A.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-SJKWYKQR.js";import"./chunk-DDYXMPEB.js";import"./chunk-LMLKXYXJ.js";import"./chunk-PONCY3YA.js";import"./chunk-A7BNQFKB.js";import"./chunk-NRCMQKJO.js";import"./chunk-ZIK25P6V.js";import"./chunk-QBPX7NHT.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-JDF6PWKJ.js";import"./chunk-IF2OUQOV.js";import"./chunk-EGJDHKKI.js";import"./chunk-W2RO37JD.js";import"./chunk-BBQL6TUO.js";import"./chunk-HGGETEO3.js";import"./chunk-QBPX7NHT.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-V43CNBDB.js";import"./chunk-IUZROHLT.js";import"./chunk-RXJ3RU35.js";import"./chunk-AORPJFA7.js";import"./chunk-6WT2YKBX.js";import"./chunk-HGGETEO3.js";import"./chunk-SFZIZ56A.js";export{o as HostTable};

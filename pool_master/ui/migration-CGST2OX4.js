@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-33TNJ4I6.js";import"./chunk-6EEQZWTW.js";import"./chunk-A7BNQFKB.js";import"./chunk-NRCMQKJO.js";import"./chunk-QBPX7NHT.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-JHJUWTFL.js";import"./chunk-F6UUBFK2.js";import"./chunk-KOIQCJ5U.js";import"./chunk-674LS2BH.js";import"./chunk-SFZIZ56A.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
