@@ -6,6 +6,7 @@ is an OSError, whose `strerror` is a clause about the file. An error never conta
 
 import errno
 import io
+import os
 import sys
 from pathlib import Path
 from typing import Final
@@ -27,7 +28,8 @@ def read_text_file(path: Path, bytes_max: int = TEXT_BYTES_MAX) -> str:
 def read_standard_input(*, is_one_line: bool = False) -> str:
     """Return standard input like a text file, or only its next line without the line end."""
     read = sys.stdin.buffer.readline if is_one_line else sys.stdin.buffer.read
-    content = _within_limit(read(TEXT_BYTES_MAX + 1), TEXT_BYTES_MAX, _STANDARD_INPUT)
+    content = read(TEXT_BYTES_MAX + 1)
+    _check_size(len(content), TEXT_BYTES_MAX, _STANDARD_INPUT)
     text = decode_text(content, _STANDARD_INPUT)
     return text.partition("\n")[0] if is_one_line else text
 
@@ -35,7 +37,10 @@ def read_standard_input(*, is_one_line: bool = False) -> str:
 def read_small_file(path: Path, bytes_max: int = TEXT_BYTES_MAX) -> bytes:
     """Return the bytes of a file that need not be text. Raise OSError if it is too large."""
     with path.open("rb") as file:
-        return _within_limit(file.read(bytes_max + 1), bytes_max, str(path))
+        _check_size(os.fstat(file.fileno()).st_size, bytes_max, str(path))
+        content = file.read(bytes_max + 1)  # A pipe or a device has no size.
+    _check_size(len(content), bytes_max, str(path))
+    return content
 
 
 def decode_text(content: bytes, name: str) -> str:
@@ -50,7 +55,6 @@ def decode_text(content: bytes, name: str) -> str:
     return text
 
 
-def _within_limit(content: bytes, bytes_max: int, name: str) -> bytes:
-    if len(content) > bytes_max:
+def _check_size(size: int, bytes_max: int, name: str) -> None:
+    if size > bytes_max:
         raise OSError(errno.EFBIG, f"it is larger than the limit of {bytes_max >> 20} MiB", name)
-    return content
