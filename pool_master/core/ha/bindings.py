@@ -48,13 +48,20 @@ def unbound_on(pool: Pool, host: HostRef) -> tuple[str, ...]:
     return tuple(vm.uuid for vm in residents if not (vm.is_control_domain or is_bound(pool, vm)))
 
 
-def unbound_list_to_send(pool: Pool, host: Host) -> tuple[str, ...]:
+def unbound_list_to_send(pool: Pool, host: Host, *, is_returning: bool = False) -> tuple[str, ...]:
     """Return the UUIDs of the guests that the host may be told to exempt from self-fencing.
 
     A guest is included only if it should be exempt and the event log already records that. ALL_VMS
     stands for all guests.
+
+    A host that `is_returning` after it was declared dead kills the guests that the list omits. It
+    therefore keeps those that have become bound meanwhile, which the pool has not restarted.
     """
-    return intersect_vms(unbound_on(pool, host.ref), host.unbound)
+    wanted = unbound_on(pool, host.ref)
+    if is_returning and pool.record.is_ha_active:
+        residents = (pool.vms[ref] for ref in pool.residents_of(host.ref))
+        wanted = tuple(vm.uuid for vm in residents if not vm.is_control_domain)
+    return intersect_vms(wanted, host.unbound)
 
 
 def decide_unbound(pool: Pool, ref: HostRef, confirmed: tuple[str, ...] | None) -> list[ev.Event]:

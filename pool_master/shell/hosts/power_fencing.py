@@ -52,6 +52,8 @@ from pool_master.shell.hosts.fence_checks import (
 from pool_master.shell.hosts.fencing import Fencing, PowerStatus
 from pool_master.shell.log.writer import Writer
 from shared.process.event_loop import loop_time
+from shared.protocol.fencing_exemptions import ALL_VMS
+from shared.settings.ha_timeout import RECONNECT_MARGIN_S, timeout_of
 from shared.xenapi.enums import FenceStatus
 from shared.xenapi.errors import HostIsLive, OperationNotAllowed
 from shared.xenapi.refs import HostRef
@@ -234,6 +236,18 @@ class PowerFencing:
             self._cut_postponed_until.get(host.uuid, -math.inf), self._leases.postponed_until
         )
 
+    def _first_timeout_ends_at(self, host: Host) -> float:
+        """Return the end of the HA timeout for a host whose last lease is from before HA was active."""
+        if ALL_VMS not in host.unbound:
+            return -math.inf
+        timeout_s = timeout_of(self._writer.pool.record.ha_configuration)
+        return (
+            self._last_request_at(host)
+            + timeout_s
+            + RECONNECT_MARGIN_S
+            + self._leases.times.lease_s
+        )
+
     def _needs_power_cut(self, host: Host) -> bool:
         """Return whether to switch the host off through its fence device now.
 
@@ -248,7 +262,7 @@ class PowerFencing:
         return (
             self._is_leaseless(host)
             and leases.must_self_fence(host.uuid, now)
-            and now >= self._earliest_cut_at(host)
+            and now >= max(self._earliest_cut_at(host), self._first_timeout_ends_at(host))
             # A host that has rebooted gets its lease soon after `surely_dead_at`, so wait for that.
             and (
                 self._is_unresponsive(host)

@@ -48,7 +48,9 @@ class UnboundLists:
         # While the list in the log is being changed, a new list could include a VM that is being
         # removed from it.
         if host.uuid not in self._changing:
-            vms = unbound_list_to_send(pool, host) if may_bind else host.unbound
+            is_returning = 0 <= request.host_epoch < host.lost_count
+            bindable = unbound_list_to_send(pool, host, is_returning=is_returning)
+            vms = bindable if may_bind else host.unbound
             if sent is None or sent.vms != vms:
                 # `may_bind` changes the list without an event.
                 number = pool.sequence if sent is None else max(pool.sequence, sent.version[1] + 1)
