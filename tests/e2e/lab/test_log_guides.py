@@ -21,7 +21,7 @@ pytestmark = [*GUIDE_MARKS, pytest.mark.timeout(1800)]
 
 @pytest.fixture(scope="module")
 def reader(package: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Reader]:
-    shared = "--shared /srv/vms --allow-local-disk"
+    shared = "--masters 1 --shared /srv/vms --allow-local-disk"
     directory = tmp_path_factory.mktemp("log")
     with pool_of(directory, package, members=2, spare=0, options=shared) as reader:
         reader.usual = reader.machines["n1"]
@@ -64,6 +64,7 @@ def test_a_master_starts_from_an_older_image(reader: Reader, db: Recorder, tmp_p
     master.boot()
     reader.wait_for_hosts(2)
     wait(lambda: master.run("vm", "snapshot", "db", "lost").returncode == 0, what="a snapshot")
+    reader.type("systemctl stop vmpool-machine vmpool-master")  # That completes its log replica.
     master.stop()
     kept = master.directory / "var/lib/vmpool/master"
     subprocess.run(["cp", "--archive", kept, master.shared / "newer"], check=True)

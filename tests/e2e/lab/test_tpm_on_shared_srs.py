@@ -267,15 +267,22 @@ def test_uefi_variables_that_only_the_sr_has_survive_a_power_cut(stage: LabPool)
         return set(stage.disks.glob("tpm/[!.]*")) - before
 
     (copy,) = until(copies, what="the firmware's changes are copied", timeout_s=120.0)
+
+    def is_declared_dead() -> bool:
+        with suppress(XenAPI.Failure):
+            api.host.declare_dead(stage.hosts["host1"])
+            return True
+        return False
+
     with unplugged(stage, 0):
-        pass
-    until(lambda: api.VM.get_power_state(vm) == "Halted", what="it is halted", timeout_s=120.0)
-    # The host's own file has survived this power cut, so make the copy differ from it.
-    first, *others = decode_variables(copy.read_text())
-    copy.write_text(encode_variables([first, *others, first._replace(name="OnlyInTheSr")]))
-    api.VM.start_on(vm, stage.hosts["host2"], False, False)
-    until(lambda: copies() - {copy}, what="the new host has taken the copy over", timeout_s=60.0)
-    api.VM.hard_shutdown(vm)
+        until(is_declared_dead, what="the host is declared dead", timeout_s=120.0)
+        until(lambda: api.VM.get_power_state(vm) == "Halted", what="it is halted")
+        # Only this variable shows where the next start has read from.
+        first, *others = decode_variables(copy.read_text())
+        copy.write_text(encode_variables([first, *others, first._replace(name="OnlyInTheSr")]))
+        api.VM.start_on(vm, stage.hosts["host2"], False, False)
+        until(lambda: copies() - {copy}, what="the new host has the copy", timeout_s=60.0)
+        api.VM.hard_shutdown(vm)
     stored = decode_variables(api.VM.get_NVRAM(vm)["EFI-variables"])
     assert "OnlyInTheSr" in [x.name for x in stored]
     until(lambda: not copies(), what="the copy is deleted")

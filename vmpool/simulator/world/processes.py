@@ -43,8 +43,11 @@ class Process:
         loop.processes.append(self)
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Start a task in this process."""
-        return self._loop.create_task(coroutine, context=self._context.copy())
+        """Start a task in this process. It is cancelled at once if the simulation is over."""
+        task = self._loop.create_task(coroutine, context=self._context.copy())
+        if self._loop.is_over:  # The timer of a fault can still restart a service.
+            task.cancel()
+        return task
 
     def context(self) -> Context:
         """Return a new context whose callbacks belong to this process."""
