@@ -181,7 +181,8 @@ def _differences(old: Any, new: Any, *path: str) -> Iterator[str]:
     if isinstance(old, dict) and isinstance(new, dict):
         for key in old.keys() - DERIVED:
             yield from _differences(old[key], new.get(key), *path, key)
-    elif new != old and not (path[-1] == "device" and new == f"x{old}"):  # 0.2.0 shows vda.
+    # 0.2.0 shows VBD.device as vda, and only while the disk is attached.
+    elif new != old and (path[0], path[-1]) != ("VBD", "device"):
         yield f"{' '.join(path)}: {old!r} became {new!r}"
 
 
