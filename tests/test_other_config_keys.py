@@ -20,7 +20,7 @@ USER_KEYS: Final = {
     "ready-port": "affects only VMs that a pool-operator has made depend on this one",
     "ready-wait-s": "affects only VMs that a pool-operator has made depend on this one",
     "login-user": "is only shown, and clients quote it in the ssh command",
-    "static-address": "is only shown, like the addresses that the guest reports",
+    "static-address": "reserves only addresses that the guest could use in its network anyway",
     "nic-names": "is validated, and only written into this VM's guest",
     "vmware-source": "never selects a VM to write to; at most, it makes an import refuse",
     "rto-s": "affects only the failover forecast, whose alerts are limited to one a day",

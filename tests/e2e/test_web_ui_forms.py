@@ -13,7 +13,8 @@ from tests.e2e.conftest import MakeVm
 from tests.support.browser import needs_browser, open_form, open_view, region
 from tests.support.cli import vmpool
 from tests.support.input_devices import HAS_FOCUS
-from tests.support.ovf import ovf
+from tests.support.ovf import VM as OVF_HARDWARE
+from tests.support.ovf import item, ovf
 from tests.support.pool import RunningPool, running_pool, until
 from tests.support.slapd import running_slapd
 
@@ -218,13 +219,20 @@ def test_an_ldap_directory_is_saved_after_a_wrong_url_was_refused(
 
 def test_an_appliance_is_imported_with_its_properties(page: Any, xenapi: Any) -> None:
     declared = '<Property ovf:key="port" ovf:type="uint16" ovf:userConfigurable="true"/>'
-    description = ovf(after=f"<Name>appliance</Name><ProductSection>{declared}</ProductSection>")
+    nic = item(10, 9, Connection="wlan", Address="00:50:56:00:00:07")
+    description = ovf(
+        OVF_HARDWARE + nic,
+        after=f"<Name>appliance</Name><ProductSection>{declared}</ProductSection>",
+    )
     content = tar_file("vm.ovf", description) + tar_file("a.img", b"x" * 512) + END
     page.get_by_role("link", name="Storage").first.click()
     form = open_form(page, "Import files")
     file = {"name": "a.ova", "mimeType": "application/x-tar", "buffer": content}
     form.locator("input[type=file]").set_input_files(file)
     form.get_by_label("OVF properties").fill("port=22\n")
+    form.get_by_label("Keep the MAC addresses").check()
     form.get_by_role("button", name="Import").click()
     until(lambda: xenapi.VM.get_by_name_label("appliance"), what="the VM exists")
     assert xenapi.VDI.get_by_name_label("appliance OVF environment")
+    (vif,) = xenapi.VM.get_VIFs(*xenapi.VM.get_by_name_label("appliance"))
+    assert xenapi.VIF.get_MAC(vif) == "00:50:56:00:00:07"

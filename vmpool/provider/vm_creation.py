@@ -171,9 +171,9 @@ def _vif_entries(session: Session, template: str, nics: State) -> list[State]:
 
 def _cloud_init(given: State, *, is_cloud_image: object) -> dict[str, str]:
     values = {name: value for name, value in given.items() if value is not None}
-    # OpenTofu's file() keeps a byte order mark, with which cloud-init ignores the data.
+    # OpenTofu's file() keeps a byte order mark and CRLF, with which a guest cannot run a script.
     files = {
-        name: values[name].removeprefix("\ufeff").encode()
+        name: values[name].removeprefix("\ufeff").replace("\r\n", "\n").encode()
         for name in values.keys() & {"user_data", "network_config"}
     }
     defaults: State = {"guest_agent": bool(values or is_cloud_image)}

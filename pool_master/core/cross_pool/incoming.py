@@ -66,7 +66,7 @@ from pool_master.core.rules.domains import is_domain_active, started_event
 from pool_master.core.rules.hardware.compatibility import compatibility_error
 from pool_master.core.rules.hardware.vtpms import choose_vtpm_sr
 from pool_master.core.rules.lookup import network_of, sr_of
-from pool_master.core.rules.networks.address_conflicts import conflict_error
+from pool_master.core.rules.networks.address_conflicts import arrival_error
 from pool_master.core.rules.networks.vifs import new_vif, nics_on
 from pool_master.core.rules.storage.disks import (
     destination_vdis,
@@ -256,8 +256,8 @@ def _create_vm(
         config = with_changes(disk.vbd, VM=ref, VDI=vdi, userdevice=device)
         draft.add(new_vbd(context.command_id, number, config))
     vm = draft.pool.vms[ref]
-    conflict = None if sent.is_halted else conflict_error(draft.pool, vm)
-    if error := _host_error(draft.pool, vm, sent, host) or conflict:
+    conflict = None if sent.is_halted else arrival_error(draft.pool, vm)
+    if error := conflict or _host_error(draft.pool, vm, sent, host):
         raise error
     arguments = args.Incoming(
         source=sent.pool,

@@ -11,7 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.device_addresses import set_platform_key
 from pool_master.core.rules.storage.disks import disks_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import VbdConfig
+from pool_master.core.state.storage import Vbd, VbdConfig
 from pool_master.core.state.vm import Vm, platform_has
 from shared.xenapi.enums import VbdType
 from shared.xenapi.virtual_hardware import BOOT_FLAGS
@@ -19,7 +19,7 @@ from shared.xenapi.virtual_hardware import BOOT_FLAGS
 
 def bootable_disks(pool: Pool, vm: Vm) -> tuple[int, ...]:
     """Return the positions of the VM's bootable disks among its disks, if the flags count."""
-    disks = disks_of(pool, vm) if platform_has(vm.config, BOOT_FLAGS) else ()
+    disks = _hard_disks(pool, vm) if platform_has(vm.config, BOOT_FLAGS) else ()
     return tuple(number for number, vbd in enumerate(disks) if vbd.config.bootable)
 
 
@@ -31,12 +31,21 @@ def enable_boot_flags(
     Flags that already did so count only if the change `is_explicit`.
     """
     vm = pool.vms[new.VM]
-    before = [vbd.config for vbd in disks_of(pool, vm)]
+    before = [vbd.config for vbd in _hard_disks(pool, vm)]
     after = [new, *(x for x in before if x != old)]
     is_choice = is_explicit or not _skips_first_disk(before)
     if new.type is VbdType.DISK and is_choice and _skips_first_disk(after):
         return set_platform_key(vm, BOOT_FLAGS, "true")
     return []
+
+
+def enable_for_new_disks(vm: Vm, disks: Iterable[VbdConfig]) -> list[ev.Event]:
+    """Return the event that makes the flags count, if a new VM's disks select a later disk."""
+    return set_platform_key(vm, BOOT_FLAGS, "true") if _skips_first_disk(disks) else []
+
+
+def _hard_disks(pool: Pool, vm: Vm) -> list[Vbd]:
+    return [vbd for vbd in disks_of(pool, vm) if not vbd.appears_as_cd]
 
 
 def _skips_first_disk(disks: Iterable[VbdConfig]) -> bool:

@@ -25,7 +25,11 @@ from pool_master.core.rules.device_addresses import hotplug_address, reserve_add
 from pool_master.core.rules.device_limits import limit_of
 from pool_master.core.rules.device_operations import domain_error
 from pool_master.core.rules.lookup import network_of, vm_of
-from pool_master.core.rules.networks.address_conflicts import mac_change_error, nic_conflict_error
+from pool_master.core.rules.networks.address_conflicts import (
+    mac_change_error,
+    nic_conflict_error,
+    static_conflict_error,
+)
 from pool_master.core.rules.networks.mac import generated_mac, is_valid_mac
 from pool_master.core.rules.networks.vifs import (
     DEVICES,
@@ -198,6 +202,8 @@ def _validate_network(pool: Pool, vif: Vif, network: NetworkRef, mac: str) -> No
         raise error
     if is_on_host and moved != vif and (conflict := nic_conflict_error(pool, moved.config)):
         raise conflict
+    if network != vif.config.network and (taken := static_conflict_error(pool, moved.config)):
+        raise taken
 
 
 def _assert_not_being_deleted(network: Network) -> None:

@@ -8,6 +8,7 @@ from xml.etree.ElementTree import ParseError
 
 import defusedxml.ElementTree
 
+from pool_master.core.devices.boot_disks import enable_for_new_disks
 from pool_master.core.devices.vbd import choose_userdevice
 from pool_master.core.devices.vtpm import create_clone_vtpm, create_template_vtpm
 from pool_master.core.ha.desired_state import decide_always_run
@@ -479,7 +480,7 @@ def complete_provision(
     The keys `disks` and `postinstall` are removed from its other_config. `ha_always_run` is cleared,
     because the failover plan has not counted the template.
     """
-    events: list[ev.Event] = [
+    events = [
         new_vbd(
             operation.identity,
             number,
@@ -501,4 +502,5 @@ def complete_provision(
         if key in vm.config.other_config
     ]
     unprotected = decide_always_run(vm, should_run=False)
-    return [*events, *unprotected, _clear_template_flag(vm), *consumed]
+    flags = enable_for_new_disks(vm, (created.config for created in events))
+    return [*events, *flags, *unprotected, _clear_template_flag(vm), *consumed]

@@ -17,6 +17,8 @@ from shared.hardware.machine_types import MACHINE_TYPE_RULE
 from shared.hardware.rtc import LOCAL_TIME, TIME_OFFSET
 from shared.xenapi.virtual_hardware import (
     BASELINE_HARDWARE_VERSION,
+    CPU_LEVEL,
+    CPU_LEVELS,
     CURRENT_HARDWARE_VERSION,
     DEVICE_ADDRESSES,
     HARDWARE_VERSION,
@@ -42,6 +44,7 @@ _IDENTITY_RULES: Final = {
 _IDENTITY_CHOICES: Final = {
     "device-model": (Q35,),
     LOCAL_TIME: ("true", "1"),
+    CPU_LEVEL: tuple(CPU_LEVELS),
     # The platform section names at most the baseline version.
     HARDWARE_VERSION: (CURRENT_HARDWARE_VERSION,),
 }

@@ -23,12 +23,15 @@ _SLOTS_PER_FUNCTION: Final = 1024
 
 def installation_request(vm: OvfVm, choices: ImportChoices, *, source: str) -> InstallVm:
     """Return the parameters of VM.install. `source` applies to each disk that has a file."""
+    # An export lists the boot disk first, whatever its number.
+    has_later_boot_disk = list(vm.disk_devices) != sorted(vm.disk_devices, key=int)
     disks = (
         {
             "name_label": f"{vm.name} disk {number}",
             "virtual_size": str(disk.capacity or _DISK_BYTES_DEFAULT),
             "source": source if disk.file else "",
             "userdevice": device or "",
+            **({"bootable": str(number == 1).lower()} if has_later_boot_disk else {}),
         }
         for number, (disk, device) in enumerate(zip_longest(vm.disks, vm.disk_devices), 1)
     )

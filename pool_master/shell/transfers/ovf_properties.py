@@ -51,7 +51,9 @@ def with_properties(vms: Sequence[OvfVm], given: Mapping[str, str]) -> list[OvfV
     keys = dict.fromkeys(x.key for vm in vms for x in vm.properties if x.is_configurable)
     if given.keys() - keys:
         # A mistyped entry may be a password, so its key is not quoted either.
-        raise OvfError(f"an OVF property cannot be set. The file offers {_list([*keys]) or 'none'}")
+        raise OvfError(
+            f"an OVF property cannot be set. The file offers {list_keys([*keys]) or 'none'}"
+        )
     return [_with_environment(vm, given) if vm.properties else vm for vm in vms]
 
 
@@ -64,7 +66,7 @@ def _with_environment(vm: OvfVm, given: Mapping[str, str]) -> OvfVm:
             "from a CD: import it without properties, and configure it on its console"
         )
     if not (vm.disks and (chosen or "iso" in vm.transports)):
-        omitted = f"the OVF properties {_list([each.key for each in vm.properties])}"
+        omitted = f"the OVF properties {list_keys([each.key for each in vm.properties])}"
         return replace(vm, left_out=(*vm.left_out, omitted))
     values = {"vm.name": vm.name}
     for each in vm.properties:  # A VM's default can refer to a property of its collection.
@@ -73,7 +75,9 @@ def _with_environment(vm: OvfVm, given: Mapping[str, str]) -> OvfVm:
             each.key, values.get(reference[1], "") if reference else each.value
         )
     if unset := [x.key for x in settable if not values[x.key] and x.key not in chosen]:
-        vm = replace(vm, left_out=(*vm.left_out, f"values for the OVF properties {_list(unset)}"))
+        vm = replace(
+            vm, left_out=(*vm.left_out, f"values for the OVF properties {list_keys(unset)}")
+        )
     return replace(vm, environment=tuple((x.key, values[x.key]) for x in vm.properties))
 
 
@@ -103,9 +107,10 @@ def _expectation(declared: OvfProperty, value: str) -> str:
             return f"at {'least' if end == 'Min' else 'most'} {limit} characters long"
     listed = _VALUE_MAP.search(declared.qualifiers)
     choices = [*map("".join, _CHOICE.findall(listed[1]))] if listed else [value]
-    return "" if value in choices else f"one of {_list(choices)}"
+    return "" if value in choices else f"one of {list_keys(choices)}"
 
 
-def _list(words: Sequence[str]) -> str:
+def list_keys(words: Sequence[str]) -> str:
+    """Return the words for a message, of limited number and length."""
     more = len(words) - KEYS_LISTED_MAX
     return ", ".join(x[:100] for x in words[:KEYS_LISTED_MAX]) + f" and {more} more" * (more > 0)

@@ -21,7 +21,12 @@ from pool_master.shell.transfers.ovf import (
     render_ovf,
 )
 from shared.xenapi.enums import VifLockingMode
-from shared.xenapi.virtual_hardware import has_current_enlightenments, has_version_2_devices
+from shared.xenapi.virtual_hardware import (
+    BOOT_FLAGS,
+    has_current_enlightenments,
+    has_version_2_devices,
+)
+from shared.xenapi.vm_keys import OVF_ENVIRONMENT, STATIC_ADDRESS_KEY
 from vmpool.cli.disks.raw_export import receive_raw
 from vmpool.cli.disks.vmdk import VmdkWriter
 from vmpool.client.disks import disk_vbds
@@ -38,6 +43,13 @@ _TPM_WARNING: Final = (
     "An OVA does not include the TPM state, so encrypted disks will ask for their recovery "
     "key. Export an XVA to include it."
 )
+_ADDRESS_WARNING: Final = (
+    "An OVA does not include MAC addresses, so an imported guest may lose the address {}. "
+    "Export an XVA to include them."
+)
+_PROPERTIES_WARNING: Final = (
+    "An OVA does not include the VM's OVF properties. Export an XVA to include them."
+)
 
 
 def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> None:
@@ -53,8 +65,16 @@ def export_ova(client: PoolClient, terminal: Terminal, vm: str, path: Path) -> N
     record = client.call("VM.get_record", vm)
     if record["VTPMs"]:
         terminal.print_note(_TPM_WARNING, "yellow")
+    if address := record["other_config"].get(STATIC_ADDRESS_KEY):
+        terminal.print_note(_ADDRESS_WARNING.format(address), "yellow")
+    attached = disk_vbds(client, vm)
+    vbds = [x for x in attached if x["mode"] == "RW" or OVF_ENVIRONMENT not in x["other_config"]]
+    if vbds != attached:
+        terminal.print_note(_PROPERTIES_WARNING, "yellow")
+    if record["platform"].get(BOOT_FLAGS) == "true":
+        vbds.sort(key=lambda vbd: not vbd["bootable"])  # Importers boot from the first disk.
     name = _UNSAFE.sub("_", record["name_label"]) or "vm"
-    devices = {vbd["VDI"]: vbd["userdevice"] for vbd in disk_vbds(client, vm)}
+    devices = {vbd["VDI"]: vbd["userdevice"] for vbd in vbds}
     sizes = {vdi: int(client.call("VDI.get_virtual_size", vdi)) for vdi in devices}
     files = {vdi: f"{name}-disk{number}.vmdk" for number, vdi in enumerate(sizes, 1)}
     disks = tuple(OvfDisk(file=files[vdi], capacity=size) for vdi, size in sizes.items())

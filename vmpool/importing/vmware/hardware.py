@@ -1,5 +1,6 @@
 """Translates the configuration of a VMware VM or snapshot into vmpool's description of a VM."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import unquote
@@ -7,6 +8,7 @@ from urllib.parse import unquote
 from pyVmomi import vim
 
 from pool_master.shell.transfers.ovf import MIB, OvfVm
+from pool_master.shell.transfers.ovf_properties import list_keys
 from vmpool.importing.vmware.session import Session
 
 DEVICE: Final = vim.vm.device
@@ -178,5 +180,16 @@ def describe_vm(name: str, config: Any, port_groups: list[PortGroup]) -> OvfVm:
         has_uefi=config.firmware == "efi",
         has_secure_boot=bool(config.bootOptions and config.bootOptions.efiSecureBootEnabled),
         has_vtpm=bool(devices_of(config, DEVICE.VirtualTPM)),
-        left_out=tuple(x.deviceInfo.label for x in devices_of(config, _OMITTED)),
+        left_out=tuple(_left_out(config)),
     )
+
+
+def _left_out(config: Any) -> Iterator[str]:
+    """Yield the parts that are not imported. The value of a vApp property may be a password."""
+    yield from (x.deviceInfo.label for x in devices_of(config, _OMITTED))
+    for drive in devices_of(config, (DEVICE.VirtualCdrom, DEVICE.VirtualFloppy)):
+        if file := getattr(drive.backing, "fileName", ""):
+            yield f"{file} in {drive.deviceInfo.label if drive.deviceInfo else 'a drive'}"
+    if properties := config.vAppConfig and config.vAppConfig.property:
+        keys = (".".join(filter(None, (x.classId, x.id, x.instanceId))) for x in properties)
+        yield f"the vApp properties {list_keys([*keys])}"

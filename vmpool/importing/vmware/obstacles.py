@@ -82,7 +82,7 @@ def find_warnings(vm: VmImport, status: Status) -> Iterator[str]:
     if status.foreign_snapshots and vm.plan.vddk and not vm.trusts_tracking(status):
         yield "Its snapshots prevent a reset of the change tracking, so every pass copies all data."
     if description.left_out:
-        yield f"These devices are not imported: {', '.join(description.left_out)}."
+        yield f"These parts are not imported: {'; '.join(description.left_out)}."
     if vm.plan.read_only:
         yield "The original's NICs stay connected, because the API is read-only: never power it on."
 

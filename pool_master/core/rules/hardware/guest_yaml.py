@@ -3,6 +3,7 @@
 No error quotes the text, which may contain passwords.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from ipaddress import ip_interface
@@ -20,11 +21,16 @@ _ADDRESSES_MAX: Final = 16
 _CLOUD_CONFIG: Final = b"#cloud-config"
 # These have other formats, although they start in the same way.
 _OTHER_HEADERS: Final = (b"#cloud-config-archive", b"#cloud-config-jsonp")
+# cloud-init ignores data whose header follows a byte order mark or YAML's document marker.
+_HIDDEN_HEADER: Final = re.compile(rb"(\xef\xbb\xbf|\xff\xfe|\xfe\xff|---)\s*#cloud-config")
 
 
 def validate_user_data(data: bytes) -> None:
     """Raise InvalidValue for a #cloud-config that is no YAML mapping. Other formats pass."""
     head = data.lstrip()[:32].lower()
+    if _HIDDEN_HEADER.match(head.replace(b"\0", b"")):
+        reason = "save it as UTF-8 without a byte order mark, and with no --- before the header"
+        raise InvalidValue("cloud_init.user_data", f"a #cloud-config that guests ignore ({reason})")
     if head.startswith(_CLOUD_CONFIG) and not head.startswith(_OTHER_HEADERS):
         _load(data, "user_data")
 
@@ -65,11 +71,11 @@ def _load(data: bytes, key: str) -> dict[str, Any]:
 
 
 def first_nic_addresses(data: bytes, mac: str) -> tuple[str, ...]:
-    """Return the addresses that network data gives the NIC `mac`, or else its only unnamed NIC."""
+    """Return the addresses that network data gives the NIC `mac`, or else its first unnamed NIC."""
     nics = list(_nics(read_network_config(data)))
     named = [addresses for own, addresses in nics if own.lower() == mac != ""]
     unnamed = [addresses for own, addresses in nics if not own]
-    candidates = named[0] if named else unnamed[0] if len(unnamed) == 1 else []
+    candidates = named[0] if named else unnamed[0] if unnamed else []
     found = []
     for text in candidates:
         with suppress(ValueError):
@@ -77,9 +83,15 @@ def first_nic_addresses(data: bytes, mac: str) -> tuple[str, ...]:
     return tuple(filter(is_guest_address, found))
 
 
+def has_static_addresses(data: bytes) -> bool:
+    """Return whether network data gives any NIC an address."""
+    return any(any(addresses) for _, addresses in _nics(read_network_config(data)))
+
+
 def _nics(config: dict[str, Any]) -> Iterator[tuple[str, list[str]]]:
     """Yield the MAC address, or "", and the addresses of each NIC in version 2 or version 1."""
-    for nic in map(_mapping, _mapping(config.get("ethernets")).values()):
+    ethernets = _mapping(config.get("ethernets"))
+    for nic in (_mapping(ethernets[name]) for name in sorted(ethernets)):
         # netplan allows an address as the key of its options.
         entries = (next(iter(x), "") if isinstance(x, dict) else x for x in _list(nic, "addresses"))
         yield _text(_mapping(nic.get("match")).get("macaddress")), [*map(_text, entries)]

@@ -12,7 +12,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
-from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+from pool_master.core.rules.hardware.guest_yaml import has_static_addresses
 from shared.xenapi.errors import InvalidValue
 
 
@@ -52,6 +52,6 @@ def inherit_seed(settings: CloudInit, files: Mapping[str, bytes]) -> tuple[Cloud
 
 def _suits_copies(network: bytes) -> bool:
     try:
-        return not (first_nic_addresses(network, "") or re.search(rb"mac_?address", network))
+        return not (has_static_addresses(network) or re.search(rb"mac_?address", network))
     except InvalidValue:
         return False

@@ -66,7 +66,32 @@ def nic_conflict_error(pool: Pool, nic: VifConfig) -> OperationNotAllowed | None
             f"the VM's cloud-init disk has the address {taken}, which another VM has in the network "
             f"{network}: remove that disk, or disconnect NIC {nic.device}"
         )
+    # While a restored VM was missing, its address was free for other VMs.
+    return static_conflict_error(pool, nic, only_running=True) if vm.awaits_manual_start else None
+
+
+def static_conflict_error(
+    pool: Pool, nic: VifConfig, *, only_running: bool = False
+) -> OperationNotAllowed | None:
+    """Return an error if a NIC would bring a static address to a network that has it already."""
+    vm = pool.vms[nic.VM]
+    own = () if vm.config.is_a_template else static_addresses(vm)
+    is_first = own and vifs_of(pool, vm.ref)[0].config.device == nic.device
+    if is_first and (taken := _taken(pool, vm, nic.network, own, only_running=only_running)):
+        network = pool.networks[nic.network].config.name_label
+        return OperationNotAllowed(
+            f"another VM has the static address {taken} in the network {network}: change the "
+            f"address in one of the guests, and clear that VM's setting {STATIC_ADDRESS.key}"
+            + (", or shut the other VM down" if only_running else "")
+        )
     return None
+
+
+def arrival_error(pool: Pool, vm: Vm) -> OperationNotAllowed | None:
+    """Return an error if a guest from another pool would bring the address of a running one."""
+    first = (x.config for x in vifs_of(pool, vm.ref)[:1] if not x.config.disconnected)
+    errors = (static_conflict_error(pool, nic, only_running=True) for nic in first)
+    return conflict_error(pool, vm) or next(errors, None)
 
 
 def _is_in_use(pool: Pool, vif: Vif) -> bool:
@@ -108,7 +133,14 @@ def assigned_address(pool: Pool, vm: Vm, addresses: Collection[str]) -> str:
     return _taken(pool, vm, vifs[0].config.network, addresses) if vifs and addresses else ""
 
 
-def _taken(pool: Pool, vm: Vm, network: NetworkRef, addresses: Collection[str]) -> str:
+def _taken(
+    pool: Pool,
+    vm: Vm,
+    network: NetworkRef,
+    addresses: Collection[str],
+    *,
+    only_running: bool = False,
+) -> str:
     """Return one of `addresses` that another VM was assigned or is using in `network`, or ""."""
 
     def first_nic(ref: VmRef) -> Vif | None:
@@ -117,7 +149,8 @@ def _taken(pool: Pool, vm: Vm, network: NetworkRef, addresses: Collection[str]) 
 
     for key in _ADDRESSED.keys(pool):
         for address in (x for x in key.split() if x in addresses):
-            if any(first_nic(ref) for ref in _ADDRESSED.refs(pool, key)):
+            owners = filter(None, map(first_nic, _ADDRESSED.refs(pool, key)))
+            if any(not only_running or _is_in_use(pool, nic) for nic in owners):
                 return str(address)
     for key in _SEEDS.keys(pool):
         for address in (x for x in key.split() if x in addresses):

@@ -6,7 +6,7 @@ import pytest
 from pyVmomi import vim
 
 from vmpool.client.errors import OperationError
-from vmpool.importing.vmware.hardware import DEVICE, disks_in
+from vmpool.importing.vmware.hardware import DEVICE, describe_vm, disks_in
 from vmpool.importing.vmware.obstacles import _check_plugin
 from vmpool.importing.vmware.readers import Plugin
 
@@ -43,3 +43,18 @@ def test_a_library_that_nbdkit_does_not_load_is_not_called_missing(
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(OperationError, match=reason):
         _check_plugin(Plugin.VDDK, str(tmp_path))
+
+
+def test_vapp_properties_and_media_are_named_without_their_values() -> None:
+    secret = vim.vApp.PropertyInfo(key=1, classId="vami", id="password", value="hunter2")
+    cd = DEVICE.VirtualCdrom(
+        key=1,
+        deviceInfo=vim.Description(label="CD 1"),
+        backing=DEVICE.VirtualCdrom.IsoBackingInfo(fileName="[a] b.iso"),
+    )
+    config = vim.vm.ConfigInfo(
+        hardware=vim.vm.VirtualHardware(device=[cd, DEVICE.VirtualCdrom(key=2)], memoryMB=1),
+        vAppConfig=vim.vApp.VmConfigInfo(property=[secret]),
+    )
+    left_out = describe_vm("a", config, []).left_out
+    assert left_out == ("[a] b.iso in CD 1", "the vApp properties vami.password")

@@ -27,7 +27,7 @@ from pool_master.core.reconciler.commands import plan_commands
 from pool_master.core.rules.allowed.vm_operations import operation_error
 from pool_master.core.rules.device_limits import attached_limits
 from pool_master.core.rules.managed_state import set_state
-from pool_master.core.rules.networks.vifs import traffic_filter
+from pool_master.core.rules.networks.vifs import new_vif, traffic_filter
 from pool_master.core.state.network import NetworkConfig, VifConfig
 from pool_master.core.state.protection.backup import BackupSchedule
 from pool_master.core.state.savepoint import decode_pool, encode_pool
@@ -43,7 +43,7 @@ from shared.xenapi.errors import (
     OtherOperationInProgress,
     VmMigrateContactRemoteServiceFailed,
 )
-from shared.xenapi.refs import NULL, NetworkRef, VtpmRef, derive, derive_ref
+from shared.xenapi.refs import NULL, NetworkRef, VmRef, VtpmRef, derive, derive_ref
 from tests.support.controllers import run_until_stable
 from tests.support.facts import (
     HOST,
@@ -553,3 +553,25 @@ def test_a_vm_that_arrives_without_its_backups_is_reported(*, has_schedule_there
     run_until_stable(pools.there, decide_overdue_backups)
     names = [alert.name for alert in pools.there.pool.alerts.values()]
     assert ("VM_BACKUP_UNSCHEDULED" in names) is not has_schedule_there
+
+
+@pytest.mark.parametrize(
+    ("mac", "named"), [("02:00:00:00:00:01", "MAC address"), ("02:00:00:00:00:02", "192.0.2.7")]
+)
+def test_a_guest_does_not_arrive_with_the_address_of_a_running_one(mac: str, named: str) -> None:
+    lan, twin = NetworkRef("OpaqueRef:lan"), VmRef("OpaqueRef:twin")
+    keys = {"static-address": "192.0.2.7"}
+    nic = replace(a_vif("0", "02:00:00:00:00:01"), VM=twin, network=lan)
+    there = receiving(
+        NetworkCreated(network=lan, uuid="lan", config=NetworkConfig(bridge="xapi0")),
+        vm_created(twin, "twin", other_config=keys),
+        new_vif("twin", nic),
+    )
+    there.and_given(vm_started(twin, nics=(nic.MAC,)))
+    pools = TwoPools(there=there).send()
+    assert pools.operation is not None
+    request = build_request(pools.here.pool, pools.operation)
+    assert request.sent is not None
+    config = replace(request.sent.config, other_config=keys)
+    sent = replace(request.sent, config=config, vifs=(replace(nic, MAC=mac),))
+    assert named in pools.answer(replace(request, sent=sent)).error[-1]

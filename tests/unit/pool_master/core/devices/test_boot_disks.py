@@ -4,10 +4,13 @@ from typing import Any
 
 from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import DomainConfig, StartDomain
+from shared.xenapi.enums import VbdMode
 from shared.xenapi.refs import VbdRef, VdiRef, derive_ref
 from shared.xenapi.virtual_hardware import BOOT_FLAGS
+from shared.xenapi.vm_keys import OVF_ENVIRONMENT
 from tests.fuzz.pools import NEW_DRIVE
 from tests.support.facts import HOST, VM, a_pool, vm_created
+from tests.support.scopes import two_teams
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
 
@@ -61,3 +64,26 @@ def test_a_host_that_would_ignore_the_flag_or_lacks_the_cpu_level_is_refused() -
         error = example.when_called("VM.start_on", VM, HOST, False, False).refusal
         assert error is not None
         assert named in error.parameters[2]
+
+
+def test_an_ovf_environment_does_not_shift_the_boot_disk() -> None:
+    example = a_vm(False)
+    marks: Any = {"mode": VbdMode.RO, "other_config": {OVF_ENVIRONMENT: ""}, "bootable": False}
+    drive = vbd_created(VbdRef("OpaqueRef:1"), vdi=vdi_ref(1), userdevice="1", **marks)
+    example.and_given(vdi_created(vdi_ref(1)), drive)
+    config = booted(add_disk(example, 2, is_bootable=True))
+    assert [x.is_cdrom for x in config.disks] == [False, True, False]
+    assert config.boot_disks == (1,)
+
+
+def test_the_flags_of_provisioned_disks_select_the_boot_disk() -> None:
+    with two_teams() as teams:
+        call = teams.pool.call
+        disks = "".join(
+            f'<disk device="{n}" size="{4 << 20}" sr="" bootable="{flag}"/>'
+            for n, flag in enumerate(("false", "true"))
+        )
+        vm = call("VM.clone", *call("VM.get_by_name_label", "Small guest"), "new")
+        call("VM.add_to_other_config", vm, "disks", f"<provision>{disks}</provision>")
+        call("VM.provision", vm)
+        assert call("VM.get_platform", vm).get(BOOT_FLAGS) == "true"

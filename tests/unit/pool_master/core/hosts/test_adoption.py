@@ -325,3 +325,12 @@ def test_a_forgotten_guest_of_the_pool_boots_as_before() -> None:
 def test_a_host_with_release_0_2_0_adopts_nothing() -> None:
     outdated = with_changes(host_described(1), capabilities=("hvm",))
     assert "install vmpool 0.3.0" in str(asked(a_host(outdated), found()).refusal)
+
+
+def test_an_adopted_guest_keeps_its_serial_number() -> None:
+    example = adopting(found(bios_strings={"system-serial-number": "A1"}))
+    config = domain_config(example.pool, example.vm(ADOPTED), example.operation())
+    assert config.bios_strings["system-serial-number"] == "A1"
+    error = asked(a_host(), found(bios_strings={"system-serial-number": "\n"})).refusal
+    assert error is not None
+    assert "SMBIOS" in str(error.description)

@@ -3,6 +3,7 @@
 import json
 from base64 import b64encode
 from collections.abc import Iterator
+from datetime import timedelta
 from typing import Any, Final
 
 import pytest
@@ -190,3 +191,38 @@ def test_a_windows_guest_is_not_promised_a_user(teams: Teams) -> None:
     values = parameters(teams, user="anna")
     values[1]["platform"] = {"viridian": "true"}
     assert "Windows" in refusal(teams, "VM.install", *values)
+
+
+def test_a_nic_does_not_move_to_a_network_in_which_its_address_is_assigned(teams: Teams) -> None:
+    first = install(teams, **ADDRESS)
+    vif = nic(
+        teams,
+        install(teams, NULL, teams.pool.call("network.create", {"other_config": {}}), **ADDRESS),
+    )
+    assert "192.0.2.10" in refusal(teams, "VIF.move", vif, teams.network)
+    teams.pool.call("VM.remove_from_other_config", first, "static-address")
+    teams.pool.call("VIF.move", vif, teams.network)
+
+
+def test_a_restored_vm_does_not_start_while_its_successor_runs_with_its_address(
+    teams: Teams,
+) -> None:
+    call, old = teams.pool.call, install(teams, **ADDRESS)
+    records: Any = call("VM.get_record", old), [], [call("VIF.get_record", nic(teams, old))]
+    call("VM.destroy", old)
+    start(teams, successor := install(teams, **ADDRESS))
+    pool = call("pool.get_uuid", *call("pool.get_all"))
+    restored = call("VM.import_record", *records, {}, pool, "restore", "")
+    assert "192.0.2.10" in refusal(teams, "VM.start", restored, False, False)
+    call("VM.hard_shutdown", successor)
+    start(teams, restored)
+
+
+def test_a_scheduled_start_does_not_create_a_duplicate(twins: Teams) -> None:
+    call = twins.pool.call
+    now = call("host.get_servertime", call("VM.get_resident_on", twins.db))
+    due = now + timedelta(minutes=2)
+    call("VM.add_to_other_config", twins.web, "start-at", f"{due:%H:%M}")
+    twins.pool.wait(150.0)
+    assert call("VM.get_power_state", twins.web) == "Halted"
+    assert any(MAC in x["body"] for x in call("message.get_all_records").values())

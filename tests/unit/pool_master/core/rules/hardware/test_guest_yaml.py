@@ -8,6 +8,7 @@ import pytest
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit, seed_files, validate_cloud_init
 from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+from pool_master.core.rules.hardware.inherited_seeds import inherit_seed
 from shared.xenapi.errors import InvalidValue
 
 MAC = "02:00:00:00:00:01"
@@ -75,3 +76,21 @@ def test_the_addresses_of_version_1_are_found() -> None:
 def test_a_user_may_have_the_name_of_a_group() -> None:
     vendor = seed_files(CloudInit(user="admin"), "i", "h", identifies_by_mac=False)["vendor-data"]
     assert json.loads(vendor.partition(b"\n")[2])["user"]["primary_group"] == "admin"
+
+
+@pytest.mark.parametrize("first", ["{addresses: [192.0.2.7/24]}", "{dhcp4: true}"])
+def test_the_addresses_of_several_nics_are_not_inherited(first: str) -> None:
+    text = f"version: 2\nethernets:\n  eth1: {{addresses: [198.51.100.7/24]}}\n  eth0: {first}\n"
+    assert not inherit_seed(CloudInit(), {"network-config": text.encode()})[0].network_config
+    assert first_nic_addresses(text.encode(), MAC) == (("192.0.2.7",) if "/" in first else ())
+
+
+@pytest.mark.parametrize(
+    ("start", "encoding"), [("", "utf-8-sig"), ("", "utf-16"), ("---\n", "ascii")]
+)
+def test_a_cloud_config_that_the_guest_would_not_recognize_is_refused(
+    start: str, encoding: str
+) -> None:
+    with pytest.raises(InvalidValue) as refused:
+        validate_cloud_init(CloudInit(user_data=f"{start}#cloud-config\n".encode(encoding)))
+    assert "byte order mark" in refused.value.description[-1]
