@@ -22,6 +22,7 @@ USER_KEYS: Final = {
     "login-user": "is only shown, and clients quote it in the ssh command",
     "static-address": "reserves only addresses that the guest could use in its network anyway",
     "nic-names": "is validated, and only written into this VM's guest",
+    "ovf-environment": "only makes a read-only disk appear as a CD to this VM's guest",
     "vmware-source": "never selects a VM to write to; at most, it makes an import refuse",
     "rto-s": "affects only the failover forecast, whose alerts are limited to one a day",
     "backup-expect": "decides only this VM's boot check, and is matched in linear time",
