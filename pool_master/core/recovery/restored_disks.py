@@ -165,7 +165,7 @@ def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev
     if not (is_free or image in (self, *replica_disks_of(pool, self))):
         raise OperationNotAllowed(
             f"{image.uuid} is neither a disk without a VM, nor a replica of the disk {name}; "
-            "`vmpool pool restore-report` lists the candidates"
+            "`vmpool pool restore-report` lists the candidates. Detach a candidate that a VM has"
         )
     if image.missing and not image.is_incomplete:
         raise VdiMissing(image.config.SR, image.ref)

@@ -74,16 +74,13 @@ def check_keys(pool: Pool, sr_uuid: str, lun: Reservation) -> KeyCheck:
 
     A key that was issued after the reading is not in `lun`, so a valid key is never preempted.
     """
-    unknown = [
-        pbd.host
-        for pbd in _pbds_of(pool, sr_uuid)
-        if pbd.currently_attached
-        and all(x.host != pbd.host for x in pool.sr_access.get(sr_uuid, ()))
-    ]
-    if not lun.is_supported:
-        return KeyCheck((), False, tuple(x for x in unknown if not _is_off(pool, x)))
-    spared = {x: keys_of_host(pool, sr_uuid, x, lun) for x in unknown if not pool.is_lost(x)}
     records = pool.sr_access.get(sr_uuid, ())
+    unknown = [pbd for pbd in _pbds_of(pool, sr_uuid) if all(x.host != pbd.host for x in records)]
+    if not lun.is_supported:
+        attached = (pbd.host for pbd in unknown if pbd.currently_attached)
+        return KeyCheck((), False, tuple(x for x in attached if not _is_off(pool, x)))
+    users = (pbd.host for pbd in unknown if _may_be_in_use(pbd) and not pool.is_lost(pbd.host))
+    spared = {x: keys_of_host(pool, sr_uuid, x, lun) for x in users}
     # A preemption during a registration could later be mistaken for a final one.
     kept = frozenset(x.key for x in records if x.state is KeyState.VALID or x.is_registering)
     kept = kept.union(*spared.values())
@@ -91,6 +88,15 @@ def check_keys(pool: Pool, sr_uuid: str, lun: Reservation) -> KeyCheck:
     revoked = revoked_keys(pool, sr_uuid)
     has_strays = any(key not in revoked for key in preempt)
     return KeyCheck(preempt, has_strays, tuple(host for host, keys in spared.items() if keys))
+
+
+def _may_be_in_use(pbd: Pbd) -> bool:
+    """Return whether a host without a record may be using the SR.
+
+    A restored pool plugs the PBDs of a host that has booted since the backup, and may have guests.
+    """
+    is_due = pbd.plug_due != EPOCH and not (pbd.plug_failures or pbd.plug_obstacle)
+    return pbd.currently_attached or is_due
 
 
 def must_keep_key(pool: Pool, sr_uuid: str, host: HostRef, lun: Reservation) -> bool:

@@ -223,7 +223,9 @@ def _select_image(
     """Return a candidate that stems from the disk, preferably beside its VM's verified disks."""
     owners = owners_of(pool, disk)
     held = {*taken, *open_images(pool, except_vms=owners)}
-    related = (disk, *successors_of(pool, disk), *replica_disks_of(pool, disk))
+    # A user may have attached a found image to another VM.
+    free = (x for x in successors_of(pool, disk) if not owners_of(pool, x))
+    related = (disk, *free, *replica_disks_of(pool, disk))
     siblings = [vdi_in(pool, vbd) for vm in owners for vbd in disks_of(pool, vm)]
     srs = [x.config.SR for x in siblings if not x.is_unverified]
     usable = [x for x in assess(pool, disk).candidates if x in related and x.ref not in held]

@@ -820,6 +820,17 @@ def test_a_restored_pool_does_not_adopt_a_key_that_other_hosts_are_preempting() 
     assert san.ask(1).key not in {0, old}
 
 
+def test_a_restored_pool_spares_the_key_of_a_host_that_has_booted_since_the_backup() -> None:
+    san = San()
+    own = san.keys[1]
+    san.restore()
+    san.confirm(1, 2, 3)
+    (pbd,) = (x for x in san.pool.pbds.values() if x.host == host_ref(1))
+    san.given(sev.PbdDetached(pbd=pbd.ref), sev.PbdPlugScheduled(pbd=pbd.ref))
+    assert san.ask(2).preempt == ()
+    assert san.ask(1, key=own, active={DISK: True}).key == own
+
+
 def test_a_key_that_was_lost_while_no_agent_used_it_raises_no_alert() -> None:
     san = San()
     old = san.keys.pop(1)
