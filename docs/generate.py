@@ -6,6 +6,7 @@ The output is deterministic, and the page of a removed class is deleted. tests/t
 a generated file is out of date.
 """
 
+import inspect
 import json
 import re
 import textwrap
@@ -23,6 +24,7 @@ import pool_master.config
 from deploy.release_check.page import render
 from deploy.release_check.record import PAGE, Record
 from deploy.release_check.steps import STEPS
+from docs.docstrings import LIST_MARKER, markdown_blocks, method_blocks
 from docs.errors import COMMON_ERRORS, errors_of, format_errors_file
 from docs.event_schemas import Schema, describe_type, event_schema
 from docs.operations import operation_parts
@@ -39,6 +41,12 @@ from pool_master.core.api.vm_effects import EFFECTS
 from pool_master.core.leases.authority import PROMISE_S
 from pool_master.core.leases.lease import FENCE_S_MIN, LeaseTimes
 from pool_master.core.log.events import EVENT_TYPES
+from pool_master.core.rules.allowed.vm_operations import (
+    ADVERTISED,
+    ALLOWED_ON_SNAPSHOT,
+    ALLOWED_ON_TEMPLATE,
+    ALLOWED_POWER_STATES,
+)
 from pool_master.core.schema.datamodel import (
     MANDATORY,
     ApiMethod,
@@ -56,6 +64,8 @@ from shared.alerts.alert_type import AlertType, Kind, Link
 from shared.protocol.requests.metrics import MetricRows
 from shared.settings.definitions import SETTINGS, settings_of
 from shared.settings.ha_timeout import TIMEOUT_S_DEFAULT, TIMEOUT_S_MAX, TIMEOUT_S_MIN
+from shared.xenapi import errors as xenapi_errors
+from shared.xenapi.enums import PowerState
 from tests import coverage_table
 from vmpool.machine.config.nats_config import ServerSettings, nats_config
 
@@ -109,6 +119,7 @@ def pages() -> dict[Path, str]:
     }
     files[API / "README.md"] = _index_page()
     files[API / "vm-fields.md"] = _effects_page()
+    files[API / "errors.md"] = _errors_page()
     files[API / "coverage.md"] = _coverage_page()
     files[CLIENTS] = _clients_page()
     files[ALERTS] = _alerts_page()
@@ -222,7 +233,7 @@ def _definition_section(name: str, definition: Schema) -> Iterator[str]:
 
 def _index_page() -> str:
     rows = [
-        (f"[{model.name}]({model.name}.md)", model.doc, str(len(model.methods)))
+        (f"[{model.name}]({model.name}.md)", _summary(model), str(len(model.methods)))
         for model in CLASSES
         if model.name not in EMPTY
     ]
@@ -235,12 +246,55 @@ def _index_page() -> str:
         f"Every method can fail with {_codes(COMMON_ERRORS)}. The other errors are listed for "
         "each method.",
         _table(("class", "description", "methods"), rows),
-        "See also [VM field effects](vm-fields.md) and [API test coverage](coverage.md).",
+        "See also the [protocol and the differences from XenServer](../reference/xenapi.md), "
+        "[errors](errors.md), [VM field effects](vm-fields.md) and "
+        "[API test coverage](coverage.md).",
         "## Classes without objects",
         "XenServer clients also query these classes. The queries succeed, but a pool has no such "
         "objects.",
         _table(("class", "description"), [(f"`{name}`", doc) for name, doc in EMPTY.items()]),
     )
+
+
+def _summary(model: ClassModel) -> str:
+    return markdown_blocks(model.doc)[0].rstrip(".")
+
+
+def _errors_page() -> str:
+    """Return the page of errors, whose docstrings begin with "CODE [parameters]: meaning"."""
+    rows = set()
+    for _, error in inspect.getmembers(xenapi_errors, inspect.isclass):
+        if issubclass(error, xenapi_errors.XenApiError):
+            summary = markdown_blocks(error.__doc__ or "")[0]
+            if found := re.fullmatch(r"([A-Z_]+ \[.*?\])[:,.]? ?(.*?)\.?", summary):
+                rows.add((f"`{found[1]}`", found[2]))
+    return _page(
+        "API errors",
+        "A failure consists of a code and its parameters. Each method in the "
+        "[API reference](README.md) lists its codes.",
+        _table(("code and parameters", "meaning"), sorted(rows)),
+    )
+
+
+def _vm_operations_section() -> list[str]:
+    lists = (ADVERTISED, ALLOWED_ON_TEMPLATE, ALLOWED_ON_SNAPSHOT)
+    rows = []
+    for operation, states in ALLOWED_POWER_STATES.items():
+        marks = (*(x in states for x in PowerState), *(operation in x for x in lists))
+        rows.append((f"`{operation}`", *("x" if mark else "" for mark in marks)))
+    return [
+        "## Operations",
+        "The table shows the power states in which each operation is allowed, and whether it is "
+        "allowed on templates and snapshots. A snapshot can also be cloned and copied while it is "
+        "Suspended. `export` and `metadata_export` are performed "
+        "[over HTTP](../how-to/import-and-export.md). The table includes operations that vmpool "
+        "does not implement, because `assert_operation_valid` accepts their names.",
+        "`allowed_operations` lists the advertised operations that currently pass "
+        "[`VM.assert_operation_valid`](VM.md#assert_operation_valid), in XenAPI's order. It depends "
+        "only on the VM and on whether its host is available. An allowed start can therefore still "
+        "fail to find a host.",
+        _table(("operation", *PowerState, "advertised", "templates", "snapshots"), rows),
+    ]
 
 
 def _effects_page() -> str:
@@ -279,14 +333,17 @@ def _clients_page() -> str:
 
 
 def _class_page(model: ClassModel) -> str:
-    parts = [model.doc.rstrip(".") + "."]
+    parts = [f"{_summary(model)}.", *markdown_blocks(model.doc)[1:]]
+    if model.name == "VM":
+        parts += _vm_operations_section()
     if model.fields:
         parts += ["## Fields", _table(FIELD_HEADER, [_field_row(field) for field in model.fields])]
     own = [method for method in model.methods if method.request is not AccessorRequest]
     accessors = [method for method in model.methods if method.request is AccessorRequest]
     shown = [method for method in own if not method.is_hidden]
     if shown:
-        parts += ["## Methods", *(_method_section(f"{model.name}.{x.name}", x) for x in shown)]
+        parts.append("## Methods")
+        parts += [part for x in shown for part in _method_section(f"{model.name}.{x.name}", x)]
     if accessors:
         rows = [
             (
@@ -316,7 +373,7 @@ def _field_row(field: Field) -> tuple[str, ...]:
     return (f"`{field.name}`", f"`{_type(field.type)}`", qualifier, default, doc)
 
 
-def _method_section(full_name: str, declaration: ApiMethod) -> str:
+def _method_section(full_name: str, declaration: ApiMethod) -> list[str]:
     facts = [
         f"- parameters: {_signature(declaration.parameters) or 'none'}",
         f"- returns: `{_type(declaration.returns)}`",
@@ -329,7 +386,8 @@ def _method_section(full_name: str, declaration: ApiMethod) -> str:
         facts.append("- waits for a conflicting operation to finish")
     if errors := errors_of(full_name):
         facts.append(f"- errors: {_codes(errors)}")
-    return f"### {declaration.name}\n\n{declaration.doc}\n\n" + "\n".join(facts)
+    summary, *details = method_blocks(declaration)
+    return [f"### {declaration.name}", summary, "\n".join(facts), *details]
 
 
 def _codes(errors: Sequence[str]) -> str:
@@ -572,9 +630,14 @@ def _wrap_markdown(text: str) -> str:
     if text.startswith(("|", "```")):
         return text
     return "\n".join(
-        line if line.startswith("#") else _fill(line, "", "  " if line.startswith("- ") else "")
+        line if line.startswith("#") else _fill(line, "", _item_indent(line))
         for line in text.split("\n")
     )
+
+
+def _item_indent(line: str) -> str:
+    marker = LIST_MARKER.match(line)
+    return " " * marker.end() if marker else ""
 
 
 def _fill(text: str, first_indent: str, indent: str) -> str:

@@ -19,17 +19,11 @@ import host_agent.config
 import pool_master.config
 from deploy.lab.hosts import default_cache
 from docs import generate
+from docs.docstrings import markdown_blocks
 from docs.errors import errors_of
 from pool_master.core.api.classes import method_table
-from pool_master.core.rules.allowed.vm_operations import (
-    ADVERTISED,
-    ALLOWED_ON_SNAPSHOT,
-    ALLOWED_ON_TEMPLATE,
-    ALLOWED_POWER_STATES,
-)
 from pool_master.shell.process.nats_server import find_binary
 from shared.protocol.package_versions import is_prerelease
-from shared.xenapi.enums import PowerState
 from tests.source_files import name_of, python_files, text_files
 from tests.support.linux.packages import library_environment, unpacked_package
 
@@ -281,14 +275,28 @@ def test_the_example_of_nats_is_valid(monkeypatch: pytest.MonkeyPatch) -> None:
     assert checked.returncode == 0, checked.stderr
 
 
-def test_the_xenapi_reference_has_the_pools_table_of_vm_operations() -> None:
-    text = (ROOT / "docs" / "reference" / "xenapi.md").read_text()
-    section = text[text.index("### 2.1 ") : text.index("### 2.2 ")]
-    rows = (line.split("|")[1:-1] for line in section.splitlines() if line.startswith("| `"))
-    documented = {name.strip(" `"): [x.strip() == "x" for x in cells] for name, *cells in rows}
-    states = (PowerState.HALTED, PowerState.PAUSED, PowerState.RUNNING, PowerState.SUSPENDED)
-    lists = (ADVERTISED, ALLOWED_ON_TEMPLATE, ALLOWED_ON_SNAPSHOT)
-    assert documented == {
-        name.value: [*(x in allowed for x in states), *(name in x for x in lists)]
-        for name, allowed in ALLOWED_POWER_STATES.items()
-    }
+def test_the_api_reference_publishes_no_notes_for_readers_of_the_code() -> None:
+    note = re.compile(r"\w\.py\b|\bI\d+\b|\b(?:Args|Returns|Raises):|XenAPI reference \d")
+    texts = {name: method.doc for name, (_, method) in method_table().items()}
+    texts |= {model.name: model.doc for model, _ in method_table().values()}
+    assert [name for name, text in texts.items() if note.search(text)] == []
+
+
+def test_a_docstring_keeps_its_lists_and_code_and_gets_links() -> None:
+    docstring = """Do it like
+    VM.start (docs/reference/xenapi.md#limits):
+
+    1. Check `VM.name_label`,
+       then `host.enable`.
+    2. Act.
+
+    ```python
+    if ready:
+        VM.start(vm)
+    ```
+    """
+    assert markdown_blocks(docstring) == [
+        "Do it like [`VM.start`](VM.md#start) (see [Limits](../reference/xenapi.md#limits)):",
+        "1. Check `VM.name_label`, then [`host.enable`](host.md#enable).\n2. Act.",
+        "```python\nif ready:\n    VM.start(vm)\n```",
+    ]

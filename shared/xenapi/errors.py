@@ -1,7 +1,7 @@
 """XenAPI errors, with one class per error code.
 
 Every error that a client can receive is one of these. Parameters are strings in XenAPI's order
-(XenAPI reference 4.8). Any other exception is a bug, and reaches the client as INTERNAL_ERROR
+(docs/reference/xenapi.md#errors). Any other exception is a bug, and reaches the client as INTERNAL_ERROR
 without a traceback.
 
 The code is derived from the class name, so HostOffline is HOST_OFFLINE, unless the class sets
@@ -469,7 +469,7 @@ class VmIsUsingNestedVirt(XenApiError):
 
 
 class VmLacksFeature(XenApiError):
-    """VM_LACKS_FEATURE [vm]: the guest does not support the operation (XenAPI reference 1.0.2)."""
+    """VM_LACKS_FEATURE [vm]: the guest does not support the operation."""
 
 
 class VmIncompatibleWithThisHost(XenApiError):

@@ -1,4 +1,4 @@
-"""The names and limits that `VM.install` and its clients share (XenAPI reference 1.2)."""
+"""The names and limits that `VM.install` and its clients share."""
 
 from typing import Final
 

@@ -2,7 +2,7 @@
 
 Both are derived from the ID of the command that creates the object, so a retried command yields the
 same values. A reference is opaque to clients. It is `OpaqueRef:` followed by an ID that looks like
-a UUID but is not the object's UUID (XenAPI reference 4.3).
+a UUID but is not the object's UUID (docs/reference/xenapi.md#references).
 """
 
 import hashlib

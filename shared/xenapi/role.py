@@ -4,7 +4,7 @@ from enum import StrEnum
 
 
 class Role(StrEnum):
-    """XenAPI's roles, from least to most privileged (XenAPI reference 4.4).
+    """XenAPI's roles, from least to most privileged.
 
     Each role includes the permissions of the roles before it. REPLICATOR is a vmpool extension for
     another pool that replicates VMs to this one; core/rules/access/replicator.py defines its

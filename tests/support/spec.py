@@ -346,7 +346,7 @@ def given(*events: ev.Event) -> Example:
 
 
 def assert_halted(example: Example, vm: VmRef = VM) -> None:
-    """Assert that the VM is halted, with no trace of its domain (XenAPI reference 1.0.3)."""
+    """Assert that the VM is halted, with no trace of its domain."""
     record = example.pool.vms[vm]
     assert record.power_state is PowerState.HALTED
     assert (record.resident_on, record.domid, record.incarnation) == (NULL_HOST, -1, 0)

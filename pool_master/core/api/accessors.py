@@ -1,6 +1,6 @@
 """Generates the accessor methods of a class: getters, setters, get_record, get_all...
 
-The qualifiers of the fields determine which accessors exist (XenAPI reference 3). Each accessor is
+The qualifiers of the fields determine which accessors exist (docs/reference/xenapi.md#fields). Each accessor is
 an ordinary `ApiMethod`, so the documentation, roles, CLI and listMethods need no special cases.
 """
 
@@ -57,7 +57,7 @@ from shared.xenapi.errors import HandleInvalid, InvalidValue, MapDuplicateKey, U
 from shared.xenapi.refs import is_null
 
 # Reference fields that only express a preference, and may therefore refer to a record that does not
-# exist (XenAPI reference 3).
+# exist.
 UNCHECKED_REF_FIELDS: Final = ("affinity",)
 NO_RECORDS: Final[Records[str, Any]] = Table()
 

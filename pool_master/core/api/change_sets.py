@@ -40,6 +40,35 @@ class ApplyChanges:
     method's role. Each member of `expected` is a JSON array of a class, a reference, a field or
     FIELD:KEY, and the value that it must still have. Without `force`, the changes must not leave a
     VM unable to start. The call also fails with the errors of the methods.
+
+    The call takes up to 512 changes. Each array is passed as a string:
+
+    ```python
+    session.xenapi.pool.apply_changes(
+        [
+            json.dumps(["VM.add_to_other_config", vm, "folder", "/shop"]),
+            json.dumps(["VM.resize", vm, 0, 4]),
+        ],
+        [json.dumps(["VM", vm, "other_config:folder", None])],
+    )
+    ```
+
+    The rules are:
+
+    - A change is a call of a `set_`, `add_` or `remove_` method, or of VM.resize,
+      VM.cancel_pending_changes, VM.replicate, VM.replicate_to_pool, VIF.reconfigure, VBD.insert,
+      VDI.pool_migrate, pool.enable_ha, `create` of a VIF, VBD, VMSS or subject, or `plug` of a VIF
+      or VBD. Methods of PBDs and tasks, and methods with secrets, are excluded. Each change needs
+      its method's scope too.
+    - A generated `add_to_` method replaces an existing key here. The reference `$0` stands for the
+      object that the first change has created.
+    - In `expected`, `null` means an absent key. Another value than the expected one fails with
+      CONCURRENT_CHANGE.
+    - Without `force`, the call fails with VM_WOULD_NOT_START if a VM that some host could start
+      would have no such host. Free memory is not counted.
+    - Only the last change may need a host, and the call waits for it. If that host fails, the other
+      changes remain. A device whose plug fails is destroyed again if the call has created it,
+      except after VM_PCI_BUS_FULL.
     """
 
     changes: tuple[str, ...]

@@ -88,7 +88,7 @@ def _current_host_operations(pool: Pool, host: Host) -> dict[TaskRef, HostOperat
     """Return the `current_operations` of a host, by task.
 
     They include its evacuation, the operations on the host itself, and starts, resumes and
-    migrations of VMs onto it (XenAPI reference 1.0, point 6).
+    migrations of VMs onto it.
     """
     evacuation = pool.evacuation_of(host.ref)
     operations = {} if evacuation is None else {evacuation: HostOperation.EVACUATE}
@@ -309,11 +309,54 @@ HOST_METHODS: Final = (
 )
 
 HOST_CLASSES: Final[tuple[ClassModel, ...]] = (
-    class_model("host", "A physical host", HOST_FIELDS, HOST_METHODS),
+    class_model(
+        "host",
+        """A physical host.
+
+        The hidden method `create` admits a host to the pool, which accepts the host's agent from
+        then on. If the host is already a member, nothing changes.
+
+        `allowed_operations` contains `evacuate`. For an enabled host it also contains `provision`,
+        `vm_start`, `vm_resume` and `vm_migrate`, and for a disabled host `enable`. During an
+        evacuation, `evacuate` and `enable` fail with OTHER_OPERATION_IN_PROGRESS. No operation is
+        allowed on a lost or unreachable host (HOST_OFFLINE).
+
+        ## Lost and unreachable hosts
+
+        A host must renew its lease every few seconds. If it cannot, it self-fences: it freezes or
+        kills the guests that high availability would restart elsewhere. It does not self-fence if
+        all other hosts report that they have no lease either. Its other guests keep running in any
+        case (docs/design/leases-and-fencing.md).
+
+        A host that has stopped responding ends up in one of two states. In both,
+        `host_metrics.live` is false.
+
+        - It is lost if it certainly runs no guests any more. Its pending operations fail with
+          HOST_OFFLINE.
+        - It is unreachable if it may still be running guests. Operations on these VMs wait for the
+          host, and the VMs cannot be reset.
+
+        The host's VMs keep their recorded state until the host returns, or until an operator or
+        high availability resets them.
+        """,
+        HOST_FIELDS,
+        HOST_METHODS,
+    ),
     class_model("host_metrics", "The metrics of a host", fields_of(HostMetrics)),
     class_model("host_cpu", "A physical CPU", HOST_CPU_FIELDS),
     class_model("Certificate", "The TLS certificate of the pool's API", CERTIFICATE_FIELDS),
-    class_model("PIF", "A physical network interface", PIF_FIELDS, calls_in(pif_methods, uplinks)),
+    class_model(
+        "PIF",
+        """A physical network interface.
+
+        `device` is the bridge's uplink, which is a physical NIC or a bond. `VLAN` is the VLAN tag
+        on that uplink. For a bridge without an uplink, such as `virbr0`, `device` is the NIC name
+        with the same number (`eth0`). If another PIF of the host already has that name, it is the
+        bridge's own name.
+        """,
+        PIF_FIELDS,
+        calls_in(pif_methods, uplinks),
+    ),
     class_model(
         "PIF_metrics",
         "The metrics associated with a physical network interface",

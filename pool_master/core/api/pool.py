@@ -1,8 +1,7 @@
 """API methods of the class `pool` that concern the masters.
 
 The shell answers them, because leadership is not recorded in the event log. Masters are processes
-that can run on any machine. XenAPI identifies a master by the host on the same machine
-(XenAPI reference 6.5).
+that can run on any machine. XenAPI identifies a master by the host on the same machine.
 """
 
 from dataclasses import dataclass
@@ -30,7 +29,11 @@ from shared.xenapi.refs import HostRef
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DesignateNewMaster:
-    """Transfer the leadership in an orderly way to the master on the given host's machine."""
+    """Transfer the leadership in an orderly way to the master on the given host's machine.
+
+    The call returns when that master is the leader. It fails with HA_IS_ENABLED while high
+    availability is enabled, and with HA_ABORT_NEW_MASTER if no master there can take over.
+    """
 
     host: HostRef
 

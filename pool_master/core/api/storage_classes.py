@@ -189,7 +189,23 @@ VBD_FIELDS: Final[tuple[Field, ...]] = (
 STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
     class_model(
         "SR",
-        "A storage repository",
+        """A storage repository.
+
+        A PBD describes how one host reaches an SR. A host has access to an SR if and only if
+        `PBD.currently_attached` is true. If no live host has access, operations on the SR fail with
+        SR_HAS_NO_PBDS. For the SR types and their requirements, see docs/how-to/storage.md.
+
+        ## ISO libraries
+
+        The VDIs of an SR of type `iso` are its files. A new file appears within a minute, or after
+        SR.scan. A scan removes the VDI of a deleted file, or marks it as `missing` if a VM uses it.
+
+        VDI.create starts an upload, whose data is sent with `PUT /import_raw_vdi` and `format=raw`.
+        Until the upload is complete, the VDI is `missing` and the file does not exist. The file
+        name is the VDI's `name_label`, ending in `.iso`. A name that is already in use is
+        LOCATION_NOT_UNIQUE. VDI.destroy deletes the file. An ISO file cannot be modified
+        (SR_OPERATION_NOT_SUPPORTED).
+        """,
         SR_FIELDS,
         (
             *calls_in(
@@ -209,7 +225,20 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
     ),
     class_model(
         "VDI",
-        "A virtual disk image",
+        """A virtual disk image.
+
+        An operation on a VDI fails with the first of these errors that applies:
+
+        1. OTHER_OPERATION_IN_PROGRESS: another operation on the disk is in progress.
+        2. OPERATION_NOT_ALLOWED: the disk exists only as a backing file of other disks.
+        3. VDI_MISSING: the disk is `missing`.
+        4. VDI_IN_USE: the disk is used by a guest, as a memory image, or as the backing file of
+           other disks.
+
+        VDI.clone, VDI.snapshot and VDI.copy capture a single point in time, even if a running guest
+        uses the disk. `name_label`, `name_description`, `read_only` and `sharable` can be set at
+        any time, which does not affect guests that are using the disk.
+        """,
         VDI_FIELDS,
         (
             *calls_in(conversion, of="VDI"),
@@ -223,13 +252,31 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
     ),
     class_model(
         "crashdump",
-        "A memory dump of a crashed VM",
+        """A memory dump of a crashed VM.
+
+        The memory is saved as a VDI of type `crashdump` if the VM's `actions_after_crash` requests
+        it. It is stored in the first of `pool.crash_dump_SR`, `pool.default_SR` and
+        `host.crash_dump_sr` that is file-based and plugged on the host.
+        """,
         fields_of(Crashdump),
         calls_in(crashdump_methods),
     ),
     class_model(
         "VBD",
-        "A virtual block device",
+        """A virtual block device.
+
+        `device` is the disk's name in the metrics. It is set when the disk is attached, outlasts a
+        shutdown, and is cleared by VBD.unplug. `mode`, `type` and `userdevice` can change only
+        while the device is not attached to a guest (DEVICE_ALREADY_ATTACHED).
+
+        Several VMs may use a disk concurrently if all of them only read it, or if it is `sharable`.
+        Otherwise the error is `VDI_IN_USE [vdi, "attach"]`. A disk cannot be attached twice to the
+        same VM.
+
+        The `qos_algorithm_type` `ratelimit` limits a VBD to `kbps` and `iops`
+        (docs/how-to/limit-disks-and-nics.md). A new limit of a VBD or VIF also applies to a running
+        guest, and only a pool-operator can change a limit that such a user has set.
+        """,
         VBD_FIELDS,
         (*calls_in(vbd_methods, vbd_plugging), *calls_in(device_removal, of="VBD")),
         write_role=Role.VM_ADMIN,

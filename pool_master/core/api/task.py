@@ -33,10 +33,8 @@ def created_task(context: Context) -> TaskRef:
 
 @call(command, role=Role.READ_ONLY, result=created_task, has_async=False)
 def create(pool: Pool, context: Context, label: str, description: str) -> list[ev.Event]:
-    """Create a new task object which must be manually destroyed.
-
-    XenAPI reference 4.5; a repeated request creates nothing.
-    """
+    """Create a new task object which must be manually destroyed."""
+    # A repeated request creates nothing.
     if context.task in pool.tasks:
         return []
     return [
@@ -57,8 +55,8 @@ def destroy(pool: Pool, self: Task) -> list[ev.Event]:
     """Destroy a task.
 
     If its operation is in progress, the task is destroyed some time after the operation has ended.
-    XenAPI reference 4.5; until then the task is only marked (`is_to_be_destroyed`).
     """
+    # Until then, the task is only marked (`is_to_be_destroyed`).
     if self.ref not in pool.operations and not is_needed_for_cleanup(pool, self):
         return [ev.TaskDestroyed(task=self.ref)]
     return [
@@ -81,7 +79,7 @@ def is_to_be_destroyed(task: Task) -> bool:
 def cancel(pool: Pool, task: Task) -> list[ev.Event]:
     """Request the cancellation of a task.
 
-    The task can still succeed or fail if it is too late to cancel it. XenAPI reference 4.5.
+    The task can still succeed or fail if it is too late to cancel it.
     """
     if task.is_finished:
         return []
@@ -110,9 +108,10 @@ def set_progress(
     value: Annotated[float, PROGRESS_RANGE],
     done_bytes: Annotated[int, BYTES_RANGE] = 0,
 ) -> list[ev.Event]:
-    """Set the task progress. XenAPI reference 4.5: only for tasks that clients have created.
+    """Set the task progress.
 
-    `done_bytes` is a vmpool extension: the data processed so far, from which the task gets its rate.
+    The task must be one that a client has created. `done_bytes` is a vmpool extension: the data
+    processed so far, from which the task gets its rate.
     """
     if isinstance(pool.operations.get(self.ref), Ejection):
         raise OperationNotAllowed(
@@ -131,7 +130,7 @@ def set_progress(
 
 @call(command, role=Role.READ_ONLY)
 def set_result(pool: Pool, self: Task, value: str) -> list[ev.Event]:
-    """Set the task result. XenAPI reference 4.5."""
+    """Set the task result."""
     if not _is_backup_task(pool, self):
         _assert_client_managed(pool, self)
     return [ev.TaskUpdated(task=self.ref, result=value)]
@@ -139,14 +138,18 @@ def set_result(pool: Pool, self: Task, value: str) -> list[ev.Event]:
 
 @call(command, role=Role.READ_ONLY)
 def set_error_info(pool: Pool, self: Task, value: tuple[str, ...]) -> list[ev.Event]:
-    """Set the task error info. XenAPI reference 4.5."""
+    """Set the task error info."""
     _assert_client_managed(pool, self)
     return [ev.TaskUpdated(task=self.ref, error_info=value)]
 
 
 @call(command, role=Role.READ_ONLY)
 def set_status(pool: Pool, self: Task, value: TaskStatus) -> list[ev.Event]:
-    """Set the task status. XenAPI reference 4.5: a finished task stays finished."""
+    """Set the task status.
+
+    A finished task stays finished. The call cannot end a job's task, for which there is
+    task.end_job.
+    """
     _assert_client_managed(pool, self)
     if self.is_finished:
         return []

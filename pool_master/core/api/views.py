@@ -29,7 +29,7 @@ def platform(_pool: Pool, vm: Vm) -> dict[str, str]:
 
 
 def guest_features(_pool: Pool, metrics: VmGuestMetrics) -> dict[str, str]:
-    """Return VM_guest_metrics.other with the features that need no driver (XenAPI reference 1.0.2)."""
+    """Return VM_guest_metrics.other with the features that need no driver."""
     return metrics.other | GUEST_FEATURES
 
 

@@ -508,7 +508,7 @@ def _is_new_preference(pool: Pool, before: Vm, after: Vm, field: str) -> bool:
 
 
 def _record_install_time(pool: Pool, vm: Vm, recorded: ev.RecordedEvent) -> Touched:
-    """Record the install time of a VM that was a template until now (XenAPI reference 1.2)."""
+    """Record the install time of a VM that was a template until now."""
     metrics = pool.vm_metrics.get(vm.metrics)
     if metrics is None:
         return []

@@ -216,7 +216,8 @@ def apply_balance_recommendation(
     """vmpool extension: migrate a VM off its overloaded host, as load balancing would.
 
     All rules and limits of load balancing apply. Unlike VM.pool_migrate, the call does not tie the
-    VM to the destination. XenAPI reference 6.7.
+    VM to the destination. An outdated recommendation is OPERATION_NOT_ALLOWED. See
+    docs/how-to/load-balancing.md.
     """
     source = pool.hosts.get(vm.resident_on)
     if source is None or not is_overloaded(source, datetime_to_us(context.now)):

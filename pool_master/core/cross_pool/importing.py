@@ -133,8 +133,31 @@ def import_record(
 
     Each VIF names its network by reference, or by a key of `networks`, which describes the original
     networks. If this pool has no matching network, "restore" and "validation" fail, and the other
-    modes create an internal network. XenAPI reference 6.10.
+    modes create an internal network.
+
+    The VM and its devices are created atomically. Backup restores, `PUT /import` and
+    `PUT /import_metadata` call this method. They import the disks before the call, and the TPM's
+    contents after it. The alert VM_IMPORTED lists omitted parts that users may need.
+
+    A new identity is a new UUID, `mac_seed`, MAC addresses and `generation_id`, and no HA
+    protection, groups or blocked operations. The VM of a "validation" gets one
+    (docs/how-to/validate.md). For "restore", the original exists if a VM here has the same UUID or
+    `mac_seed`. "preserve" is like `restore=true` in XenServer.
+
+    After "restore" and "preserve", `restored_from` is the original's UUID, and
+    `awaits_manual_start` is true until the VM's first start. Until then, VM.set_ha_always_run with
+    true fails with OPERATION_NOT_ALLOWED.
+
+    network.get_counterpart matches the networks. Without a match, the error is
+    `INVALID_VALUE ["network", name]`, or the new network gets that name, followed by `(imported)`
+    if it is ambiguous. A VIF whose `locking_mode` was `disabled` is disconnected if the caller may
+    not set that mode. The other errors are those of VBD.create and VIF.create.
+
+    VDI.create_for_job and network.create_for_job create the other objects of the job `job_id`,
+    which is a UUID. pool.get_job_objects lists them, and VM.release_from_job ends the job's
+    ownership.
     """
+    # The table in core/rules/copying/derivation.py defines how each part of the VM is treated.
     if created_vm(context) in pool.vms:
         return []
     derivation = _DERIVATION_BY_MODE.get(mode) or _restore_derivation(pool, args, pool_uuid)
@@ -229,7 +252,7 @@ def _attach_own_disk(pool: Pool, context: Context, vbd: VbdConfig, number: int) 
 def release_from_job(pool: Pool, self: Vm) -> list[ev.Event]:
     """vmpool extension: detach a VM and its disks from their job, whose cleanup then spares them.
 
-    A restore calls this when the VM is complete. XenAPI reference 6.10.
+    A restore calls this when the VM is complete.
     """
     if self.job is None:
         return []
@@ -383,7 +406,8 @@ def import_VIF(
 
     `network` describes that network as for network.get_counterpart. If no network corresponds, an
     internal network is created, which an alert about the VM reports. A scoped role cannot create
-    networks, so its call then fails. An empty `mac` is generated. XenAPI reference 6.10.
+    networks, so its call then fails. An empty `mac` is generated. The VIF is added in the same way
+    as by VM.import_record. OVF imports call this method.
     """
     if created_vif(context) in pool.vifs:
         return []

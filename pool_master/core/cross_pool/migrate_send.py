@@ -278,7 +278,32 @@ def migrate_send(
 
     A Running or Halted VM migrates to another vmpool pool with all its disks. `vdi_map` and `vif_map` then name SRs
     and networks of that pool. The VM keeps its UUID and gets a new reference. The options are those
-    of VM.pool_migrate. `live` and `vgpu_map` are ignored. XenAPI reference 6.6.
+    of VM.pool_migrate. `live` and `vgpu_map` are ignored.
+
+    Within the pool:
+
+    - The data takes the network in the option `network`, or else the one that host.migrate_receive
+      was given.
+    - A disk that is not in `vdi_map` and that the destination cannot access is VDI_NOT_IN_MAP. An
+      SR in `vdi_map` that the destination cannot access is VM_REQUIRES_SR. VIFs must keep their
+      networks (OPERATION_NOT_ALLOWED).
+    - A moved disk may be a new VDI, which is `missing` until the VM switches to it. The old VDI is
+      then deleted. If the migration fails, the new VDI is deleted instead. Read the VBDs again
+      afterwards.
+    - Snapshots, memory images and TPM state keep their references
+      (docs/design/migration.md#moves-with-snapshots). `vdi_map` may name their VDIs too.
+    - A disk that another VM has too is VDI_IN_USE, if that VM uses it or one of its hosts would
+      lose access to it.
+    - A Suspended VM needs a host that can resume it, unless the option `force` is set.
+    - If a Running VM stays on its host, its disks move one after another. After a failure, the
+      disks that have moved stay in their new SRs.
+
+    To another pool (docs/design/migration.md#between-pools):
+
+    - A missing entry of a map is VDI_NOT_IN_MAP or VIF_NOT_IN_MAP. CD drives must be empty.
+    - If that pool refuses the VM, its error is returned, for example DUPLICATE_VM. If it does not
+      respond, the error is VM_MIGRATE_CONTACT_REMOTE_SERVICE_FAILED.
+    - The VM's snapshots stay in the source pool.
     """
     request = Relocation(vm, dest, vdi_map, vif_map, options)
     if _is_within_pool(pool, request):
@@ -311,9 +336,8 @@ def assert_can_migrate(
     """Check whether VM.migrate_send would be accepted now, and raise its error if not.
 
     For a cross-pool migration, the destination pool is queried too. Within the pool, the
-    destination host is queried, unless disks move with the VM.
-
-    XenAPI reference 6.6: the query to another pool takes a moment.
+    destination host is queried, unless disks move with the VM. The query to another pool takes a
+    moment.
     """
     request = Relocation(vm, dest, vdi_map, vif_map, options)
     if _is_within_pool(pool, request):

@@ -40,8 +40,8 @@ def uninstall_vbd(
     """vmpool extension: unplug and destroy a VBD, and optionally its disk, or change nothing.
 
     `VDI` is the disk whose deletion the user has confirmed. It must be the VBD's disk, and no other
-    VM may have it. A task of its own deletes it. Without `unplug`, an attached VBD is refused.
-    XenAPI reference 5.4.
+    VM may have it. A task of its own deletes it. Without `unplug`, an attached VBD is refused. An
+    unsuitable `VDI` is OPERATION_NOT_ALLOWED.
     """
     disk = NULL_VDI if is_null(VDI) else VDI
     if not (self.currently_attached and unplug):
@@ -55,7 +55,7 @@ def uninstall_vbd(
 
 @call(operation, of="VIF", name="uninstall", role=Role.VM_ADMIN, errors=_ERRORS)
 def uninstall_vif(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
-    """vmpool extension: unplug and destroy a VIF, or change nothing. XenAPI reference 5.5."""
+    """vmpool extension: unplug and destroy a VIF, or change nothing."""
     if not self.currently_attached:
         return [*vifs.destroy(pool, self), ev.TaskSucceeded(task=context.task)]
     (unplugging,) = vifs.unplug(pool, context, self)

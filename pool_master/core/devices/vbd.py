@@ -75,7 +75,10 @@ def create(
 ) -> list[ev.Event]:
     """Create a new VBD instance, and return its handle.
 
-    A running VM gets the device through VBD.plug, or at its next start. XenAPI reference 5.4.
+    A running VM gets the device through VBD.plug, or at its next start. `userdevice` is
+    `autodetect` (the lowest free number), a number from 0 to 254, or a name such as `xvda`. The
+    errors are DEVICE_ALREADY_EXISTS and INVALID_DEVICE. A CD must be read-only
+    (VBD_CDS_MUST_BE_READONLY). Only a CD drive can be empty. Floppy drives are VALUE_NOT_SUPPORTED.
     """
     config, ref = args, created_vbd(context)
     if ref in pool.vbds:
@@ -197,7 +200,7 @@ def destroy(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Destroy the specified VBD instance, but keep its disk.
 
     The device must not be attached to a running guest. A VM with deletion protection keeps its
-    disks. XenAPI reference 5.4.
+    disks.
     """
     if error := vbd_protection_error(pool, self):
         raise error
@@ -230,7 +233,7 @@ def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_mode(pool: Pool, context: Context, self: Vbd, value: VbdMode) -> list[ev.Event]:
-    """Set the mode, RO or RW. The device must be detached. XenAPI reference 5.4."""
+    """Set the mode, RO or RW. The device must be detached."""
     vbd = _require_detached(pool, self, "set_mode")
     if value is VbdMode.RW:
         if vbd.config.type is VbdType.CD:
@@ -247,7 +250,8 @@ def set_mode(pool: Pool, context: Context, self: Vbd, value: VbdMode) -> list[ev
 def set_exclude_from_backups(self: Vbd, value: bool) -> list[ev.Event]:
     """vmpool extension: exclude a disk from later backups of its VM, or include it again.
 
-    XenAPI reference 5.4.
+    For a CD, the call fails with VALUE_NOT_SUPPORTED. See
+    docs/how-to/back-up-vms.md#exclude-a-disk.
     """
     _validate_exclusion(with_changes(self.config, exclude_from_backups=value))
     return [_set(self, "exclude_from_backups", value)]
@@ -262,7 +266,7 @@ def _validate_exclusion(config: VbdConfig) -> None:
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
-    """Set the type, CD or Disk. The device must be detached. XenAPI reference 5.4."""
+    """Set the type, CD or Disk. The device must be detached."""
     vbd = _require_detached(pool, self, "set_type")
     if value is not VbdType.DISK and (error := vbd_protection_error(pool, vbd)):
         raise error
@@ -278,7 +282,7 @@ def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_userdevice(pool: Pool, self: Vbd, value: str) -> list[ev.Event]:
-    """Set the device number. The device must be detached. XenAPI reference 5.4."""
+    """Set the device number. The device must be detached."""
     vbd = _require_detached(pool, self, "set_userdevice")
     if value == vbd.config.userdevice:
         return []
@@ -289,7 +293,8 @@ def set_userdevice(pool: Pool, self: Vbd, value: str) -> list[ev.Event]:
 def set_bootable(pool: Pool, self: Vbd, value: bool) -> list[ev.Event]:
     """Set whether the disk is tried before the others, from the VM's next start.
 
-    XenAPI reference 5.4.
+    The first bootable disk with a boot sector is tried first. The flags of a VM from vmpool 0.3.0
+    or XenServer count only after this call, which sets `platform:boot-flags`.
     """
     guard_devices(pool.vms[self.config.VM])
     changed = with_changes(self.config, bootable=value)
@@ -303,5 +308,8 @@ def _set(vbd: Vbd, name: str, value: str | bool) -> ev.FieldSet:
 
 @call(query, returns=set_of(STRING), of="VM")
 def get_allowed_VBD_devices(pool: Pool, vm: Vm) -> tuple[str, ...]:
-    """Returns a list of the allowed values that a VBD device field can take. XenAPI reference 1.1."""
+    """Returns a list of the allowed values that a VBD device field can take.
+
+    These are the unused device numbers from "0" to "254".
+    """
     return allowed_devices(pool, vm.ref)

@@ -21,7 +21,8 @@ from shared.xenapi.errors import OtherOperationInProgress, VmRequiresSr
 def plug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Hotplug the specified VBD, dynamically attaching it to the running VM.
 
-    After VM_PCI_BUS_FULL, the VBD is attached at the VM's next start. XenAPI reference 5.4.
+    After VM_PCI_BUS_FULL, the VBD is attached at the VM's next start. That error means that the
+    guest has no free slot (docs/reference/virtual-hardware.md#hot-plug-slots).
     """
     vbd = _require_allowed(pool, self, VbdOperation.PLUG)
     device = free_device_name(pool, vbd.config.VM)
@@ -35,7 +36,8 @@ def plug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
 def unplug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Hot-unplug the specified VBD, dynamically detaching it from the running VM.
 
-    The guest must release the device. XenAPI reference 5.4.
+    The guest must release the device. The call waits for 20 s, and then fails with
+    DEVICE_DETACH_TIMEOUT.
     """
     vbd = _require_allowed(pool, self, VbdOperation.UNPLUG)
     return [_accept(pool, vbd, VbdOperation.UNPLUG, context, device=vbd.device)]
@@ -50,7 +52,7 @@ def unplug(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
 def unplug_force(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     """Hot-unplug the specified VBD, exactly as VBD.unplug does.
 
-    No supported hypervisor can detach a disk that the guest does not release. XenAPI reference 5.4.
+    No supported hypervisor can detach a disk that the guest does not release.
     """
     vbd = _require_allowed(pool, self, VbdOperation.UNPLUG_FORCE)
     return [_accept(pool, vbd, VbdOperation.UNPLUG_FORCE, context, device=vbd.device)]
@@ -62,7 +64,7 @@ def insert(
 ) -> list[ev.Event]:
     """Insert new media into the device. With `replace`, a vmpool extension, it need not be empty.
 
-    XenAPI reference 5.4: if the drive is not attached to a running guest, only the record changes.
+    If the drive is not attached to a running guest, only the record changes.
     """
     is_swap = replace and not has_no_disk(vbd)
     vbd = _require_allowed(pool, vbd, VbdOperation.EJECT if is_swap else VbdOperation.INSERT)
@@ -89,10 +91,7 @@ def insert(
 
 @call(operation, operation=VbdOperation.EJECT, role=Role.VM_OPERATOR)
 def eject(pool: Pool, context: Context, vbd: Vbd) -> list[ev.Event]:
-    """Remove the media from the device, even if the guest has locked the drive.
-
-    XenAPI reference 5.4.
-    """
+    """Remove the media from the device, even if the guest has locked the drive."""
     vbd = _require_allowed(pool, vbd, VbdOperation.EJECT)
     if not vbd.currently_attached:
         return [sev.VbdEjected(vbd=vbd.ref), ev.TaskSucceeded(task=context.task)]

@@ -85,9 +85,9 @@ def create(
 
     A running VM gets the device through VIF.plug, or at its next start. Only a pool-operator can
     create a VIF with a locking mode, or add, remove or move a VIF of a VM that has a locked VIF.
-
-    XenAPI reference 5.5: if the request has no MAC address, one is generated from the VM's
-    mac_seed.
+    `device` is a number from 0 to 15. If `MAC` is empty, the address is derived deterministically
+    from the VM's `other_config:mac_seed` and the device number. A malformed address is MAC_INVALID,
+    and one that the VM already has is MAC_STILL_EXISTS.
     """
     if created_vif(context) in pool.vifs:
         return []
@@ -133,7 +133,8 @@ def _resolve_mac(pool: Pool, vm: Vm, config: VifConfig) -> str:
 def set_MAC(pool: Pool, self: Vif, value: str) -> list[ev.Event]:
     """vmpool extension: change the MAC address of an unplugged VIF, and keep its other settings.
 
-    An empty value restores the generated address. XenAPI reference 5.5.
+    An empty value restores the generated address. The call checks the address as VIF.create does.
+    It then fails as VIF.destroy does, or with OTHER_OPERATION_IN_PROGRESS if the VM is busy.
     """
     mac = _resolve_mac(pool, pool.vms[self.config.VM], with_changes(self.config, MAC=value))
     _assert_address_changeable(pool, self)
@@ -173,7 +174,10 @@ def check_mac(mac: str) -> None:
 
 @call(command, role=Role.VM_ADMIN)
 def destroy(pool: Pool, self: Vif) -> list[ev.Event]:
-    """Destroy the specified VIF instance, which must be unplugged. XenAPI reference 5.5."""
+    """Destroy the specified VIF instance, which must be unplugged.
+
+    A plugged VIF is OPERATION_NOT_ALLOWED.
+    """
     _assert_unplugged(pool, self)
     return [nev.VifDestroyed(vif=self.ref)]
 
@@ -182,7 +186,8 @@ def destroy(pool: Pool, self: Vif) -> list[ev.Event]:
 def move(pool: Pool, context: Context, self: Vif, network: Network) -> list[ev.Event]:
     """Move the specified VIF to the specified network, even while the VM is running.
 
-    XenAPI reference 5.5. The network must be available on the VM's host.
+    For a running guest, the move takes effect immediately, and the host must have that network
+    (VM_REQUIRES_NETWORK).
     """
     _validate_network(pool, self, network.ref, self.config.MAC)
     event = nev.VifMoved(vif=self.ref, network=network.ref)
@@ -219,7 +224,8 @@ def reconfigure(
     """vmpool extension: set the network and the MAC address of a VIF, even while the VM is running.
 
     An empty MAC restores the generated address. For a new address, the VIF is unplugged and plugged
-    again. Nothing changes unless the guest releases the device. XenAPI reference 5.5.
+    again. Nothing changes unless the guest releases the device. Both values are validated before
+    either is set.
     """
     vm = pool.vms[self.config.VM]
     mac = _resolve_mac(pool, vm, with_changes(self.config, MAC=MAC))
@@ -240,7 +246,8 @@ def reconfigure(
 def plug(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
     """Hotplug the specified VIF, dynamically attaching it to the running VM.
 
-    After VM_PCI_BUS_FULL, the VIF is attached at the VM's next start. XenAPI reference 5.5.
+    After VM_PCI_BUS_FULL, the VIF is attached at the VM's next start. That error means that the
+    guest has no free slot (docs/reference/virtual-hardware.md#hot-plug-slots).
     """
     accepted = _accept_hotplug(pool, self, VifOperation.PLUG, context)
     if error := nic_conflict_error(pool, self.config):
@@ -254,7 +261,7 @@ def plug(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
 def unplug(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
     """Hot-unplug the specified VIF, dynamically detaching it from the running VM.
 
-    The guest must release the device. XenAPI reference 5.5.
+    The guest must release the device.
     """
     return _accept_hotplug(pool, self, VifOperation.UNPLUG, context)
 
@@ -266,7 +273,6 @@ def unplug_force(pool: Pool, context: Context, self: Vif) -> list[ev.Event]:
     """Hot-unplug the specified VIF, exactly as VIF.unplug does.
 
     No supported hypervisor can detach an interface that the guest does not release.
-    XenAPI reference 5.5.
     """
     return _accept_hotplug(pool, self, VifOperation.UNPLUG, context)
 
@@ -352,5 +358,8 @@ def _plug_replacement(
 
 @call(query, returns=set_of(STRING), of="VM")
 def get_allowed_VIF_devices(pool: Pool, vm: Vm) -> tuple[str, ...]:
-    """Returns a list of the allowed values that a VIF device field can take. XenAPI reference 1.1."""
+    """Returns a list of the allowed values that a VIF device field can take.
+
+    These are the unused device numbers from "0" to "15".
+    """
     return free_devices(pool, vm.ref)

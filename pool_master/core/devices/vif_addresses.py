@@ -26,7 +26,7 @@ def configure_ipv4(
 ) -> list[ev.Event]:
     """Configure IPv4 settings for this virtual interface.
 
-    Only the mode None is supported, in which the guest configures itself. XenAPI reference 5.5.
+    Only the mode None is supported, in which the guest configures itself.
     """
     return _configure(self, mode, address, gateway, version=4)
 
@@ -37,7 +37,7 @@ def configure_ipv6(
 ) -> list[ev.Event]:
     """Configure IPv6 settings for this virtual interface.
 
-    Only the mode None is supported, in which the guest configures itself. XenAPI reference 5.5.
+    Only the mode None is supported, in which the guest configures itself.
     """
     return _configure(self, mode, address, gateway, version=6)
 

@@ -114,7 +114,9 @@ def set_disconnected(pool: Pool, context: Context, self: Vif, *, value: bool) ->
 def set_trunks(pool: Pool, context: Context, self: Vif, value: tuple[int, ...]) -> list[ev.Event]:
     """Set the 802.1Q VLANs to which traffic on this VIF is restricted.
 
-    VLAN 0 stands for untagged frames. An empty set allows all VLANs.
+    VLAN 0 stands for untagged frames. An empty set allows all VLANs. A VIF on a network that is
+    itself a VLAN cannot have trunks (NETWORK_INCOMPATIBLE_WITH_TRUNKS). A VIF that is locked to its
+    addresses passes no tagged frames.
     """
     requested = tuple(dict.fromkeys(value))
     check_trunks(pool, with_changes(self.config, trunks=requested))

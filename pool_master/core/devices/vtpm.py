@@ -65,7 +65,9 @@ def create(pool: Pool, context: Context, vM: Vm, *, is_unique: bool = False) -> 
     """Create a new VTPM instance, and return its handle.
 
     The VM must be Halted, and can have only one VTPM. The new VTPM is empty. The guest gets it at
-    its next start, and from then on runs only on hosts that support VTPMs. XenAPI reference 5.6.
+    its next start, and from then on runs only on hosts that support VTPMs. If no host can run a
+    VTPM, the error is `FEATURE_RESTRICTED ["restrict_vtpm"]`. The state follows the VM to any host
+    on which it starts or to which it migrates (docs/design/guests.md#tpm-state).
     """
     if created_vtpm(context) in pool.vtpms:
         return []
@@ -145,7 +147,6 @@ def destroy(pool: Pool, self: Vtpm) -> list[ev.Event]:
     """Destroy the specified VTPM instance and its state. The VM must be Halted.
 
     A VM with deletion protection keeps its VTPM. A replica becomes an ordinary snapshot.
-    XenAPI reference 5.6.
     """
     vm = pool.vms[self.VM]
     # The replica of another pool's VM must follow its source.
@@ -340,7 +341,11 @@ _CONTENTS_ERRORS: Final = (
 class VtpmGetContents:
     """Return the VTPM's state, base64-encoded. It is empty until the VM has run.
 
-    The state unlocks the guest's encrypted disks. The call fails if the state has been lost.
+    The state unlocks the guest's encrypted disks. The call fails if the state has been lost. The
+    value is swtpm's state file, as in xapi. It appears neither in the event log nor in any record.
+    Backup tools write it to a new VM's VTPM with VTPM.set_contents. If the state is missing, this
+    call and the VM's start fail with OPERATION_NOT_ALLOWED
+    (docs/how-to/uefi.md#recover-missing-tpm-state).
     """
 
     self: VtpmRef

@@ -43,7 +43,8 @@ def scan(host: Host) -> list[ev.Event]:
 def set_passthrough_enabled(pool: Pool, self: Pusb, value: bool) -> list[ev.Event]:
     """Enable or disable passthrough of the device to VMs.
 
-    Disabling it destroys the device's VUSB, which must not be attached.
+    Disabling it destroys the device's VUSB, which must not be attached. While a guest uses the
+    device, the error is USB_ALREADY_ATTACHED.
     """
     removals: list[ev.Event] = []
     for ref in () if value else pool.linked_refs("USB_group.VUSBs", self.USB_group):
@@ -73,8 +74,15 @@ def create(
 ) -> list[ev.Event]:
     """Create a new VUSB, which passes the device of this USB group through to the VM.
 
-    The VM gets the device at its next start, and then runs only on the device's host.
-    XenAPI reference 5.12.
+    The VM gets the device at its next start, and then runs only on the device's host. A VM can have
+    up to 6 devices (TOO_MANY_VUSBS), and a device can belong to only one VM (USB_GROUP_CONFLICT).
+    The call fails with OPERATION_NOT_ALLOWED if high availability would restart the VM on another
+    host.
+
+    The VM can start and reboot only on a host where the device is plugged in and has
+    `passthrough_enabled` (VM_REQUIRES_VUSB). It cannot be migrated, suspended, snapshotted or
+    protected by high availability (VM_HAS_VUSBS). VM.snapshot accepts it with `ignore_vusbs`, and
+    so do snapshot schedules and backups.
     """
     if created_vusb(context) in pool.vusbs:
         return []

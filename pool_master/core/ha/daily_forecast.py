@@ -178,7 +178,8 @@ def ha_request_forecast(pool: Pool) -> list[Event]:
 
     The call returns immediately. `ha_get_forecast` returns the result. The call fails if high
     availability is off or paused, a host is unresponsive or not live, the pool has only one host,
-    or the machines have different versions.
+    or the machines have different versions. See
+    docs/how-to/high-availability.md#daily-failover-forecast.
     """
     reason = _postponement(pool) if pool.record.ha_enabled else "high availability is off"
     if reason:

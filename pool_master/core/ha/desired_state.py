@@ -2,8 +2,7 @@
 
 Starting a VM with the restart priority `restart` sets the field. A shutdown clears it, including
 one from inside the guest unless the matching `actions_after_*` setting is `restart`. A crash, a
-host failure, or a stop from outside the pool leaves it set, so the VM is restarted
-(XenAPI reference 6.4).
+host failure, or a stop from outside the pool leaves it set, so the VM is restarted.
 """
 
 from typing import Final

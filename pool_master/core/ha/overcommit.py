@@ -1,7 +1,7 @@
 """Overcommit protection (HA admission control): refuses changes that break the failover plan.
 
-It protects an existing failover plan (XenAPI reference 6.4). Nothing is refused if no host failures
-are to be tolerated, or if `ha_allow_overcommit` is set.
+It protects an existing failover plan. Nothing is refused if no host failures are to be tolerated,
+or if `ha_allow_overcommit` is set.
 
 - Every API method is checked by default (api/plan_check.py). Controllers call the check themselves.
 - A change that leaves the planner's layout as it is is never refused (see also plan_inputs.py).

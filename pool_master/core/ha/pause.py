@@ -30,7 +30,7 @@ def pause_ha(
     """vmpool extension: pause high availability for this many seconds; 0 ends the pause.
 
     During the pause, hosts that cannot reach the pool keep all their VMs running, and these VMs are
-    not restarted elsewhere. XenAPI reference 6.4.
+    not restarted elsewhere. The field `ha_paused_until` shows the end of the pause.
     """
     if not pool.record.ha_enabled:
         raise HaNotEnabled()

@@ -55,7 +55,7 @@ def _declare_dead(draft: Pool, host: HostRef) -> None:
 
 @call(query, returns=BOOL, has_steps=True)
 def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) -> Steps[bool]:
-    """Return true if a VM failover plan exists for up to 'n' host failures. XenAPI reference 6.4."""
+    """Return true if a VM failover plan exists for up to 'n' host failures."""
     for _ in prepare_layout(pool):
         yield
     return (yield from in_steps(checking_plan(layout_of(pool), n)))
@@ -63,10 +63,7 @@ def ha_failover_plan_exists(pool: Pool, n: Annotated[int, HOST_FAILURES_RANGE]) 
 
 @call(query, returns=INT, has_steps=True)
 def ha_compute_max_host_failures_to_tolerate(pool: Pool) -> Steps[int]:
-    """Return the maximum number of host failures after which all protected VMs can be restarted.
-
-    XenAPI reference 6.4.
-    """
+    """Return the maximum number of host failures after which all protected VMs can be restarted."""
     for _ in prepare_layout(pool):
         yield
     return (yield from in_steps(counting_failures(layout_of(pool))))
@@ -78,7 +75,7 @@ def ha_compute_hypothetical_max_host_failures_to_tolerate(
 ) -> Steps[int]:
     """Return the maximum number of tolerable host failures for the given restart priorities.
 
-    VMs that are not in the configuration count as unprotected. XenAPI reference 6.4.
+    VMs that are not in the configuration count as unprotected.
     """
     for ref, priority in configuration.items():
         vm_of(pool, ref)
@@ -101,11 +98,11 @@ def ha_compute_vm_failover_plan(
 ) -> Steps[dict[str, dict[str, str]]]:
     """Return a VM failover plan for the case that these hosts and VMs fail.
 
-    XenAPI reference 6.4. The result gives each VM's new host and the reason for the choice, or the
-    error with which its restart would fail. Protected VMs are placed before all others. The error
-    is OPERATION_BLOCKED if the VM's blocked_operations contain start. It is
-    HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN for a best-effort VM that would take the capacity
-    reserved for further failures. The reason is empty if only the free capacity has decided.
+    The result gives each VM's new host and the reason for the choice, or the error with which its
+    restart would fail. Protected VMs are placed before all others. The error is OPERATION_BLOCKED
+    if the VM's blocked_operations contain start. It is HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN for a
+    best-effort VM that would take the capacity reserved for further failures. The reason is empty
+    if only the free capacity has decided.
 
     Two keys are vmpool extensions. `awaits_hosts` means that so many hosts fail simultaneously that
     restarts would wait for their return. `awaits_confirmation` means that the restart would wait

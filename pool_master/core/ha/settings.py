@@ -48,7 +48,15 @@ def enable_ha(
 
     Hosts are monitored through leases instead of a state file, so heartbeat_srs is accepted but
     ignored. The key "timeout" in configuration sets the HA timeout: 10 to 600 seconds, 60 by
-    default. XenAPI reference 6.4. `ha_always_run` is set for the protected VMs that are running.
+    default.
+
+    A timeout outside that range is INVALID_VALUE
+    (docs/explanation/high-availability.md#the-timeline). Other keys are stored and have no effect.
+    The call fails with HA_IS_ENABLED if high availability is already enabled, and with HOST_OFFLINE
+    if a host is not live. It sets `ha_always_run` for the protected VMs that are running.
+
+    The call returns when all responsive hosts know which guests they must stop if they lose their
+    lease. This takes 1 to 2 s, and at most 5 s.
     """
     if pool.record.ha_enabled:
         raise HaIsEnabled()
@@ -72,7 +80,8 @@ def set_ha_timeout(self: PoolRecord, value: Annotated[int, HA_TIMEOUT_RANGE]) ->
     """vmpool extension: set the HA timeout, the longest outage that affects no guest (seconds).
 
     The range is 10 to 600. A longer timeout takes effect with each host's next lease. A shorter one
-    takes effect when the leases granted under the previous value have expired.
+    takes effect when the leases granted under the previous value have expired. The call changes the
+    timeout while high availability is enabled. It waits for the hosts as pool.enable_ha does.
     """
     if not self.ha_enabled:
         raise HaNotEnabled()
@@ -108,7 +117,10 @@ def _should_always_run(vm: Vm, priority: str) -> bool:
 
 @call(command, role=Role.POOL_OPERATOR)
 def disable_ha(pool: Pool) -> list[ev.Event]:
-    """Disable high availability, so that VMs are no longer restarted. XenAPI reference 6.4."""
+    """Disable high availability, so that VMs are no longer restarted.
+
+    The call fails with HA_NOT_ENABLED if high availability is not enabled.
+    """
     if not pool.record.ha_enabled:
         raise HaNotEnabled()
     return [ev.HaDisabled(pool=pool.record.ref)]
@@ -120,7 +132,8 @@ def ha_prevent_restarts_for(
 ) -> list[ev.Event]:
     """Suspend automatic VM restarts for the given number of seconds.
 
-    Zero resumes them immediately. XenAPI reference 6.4: a maintenance window.
+    Zero resumes them immediately. This is meant for a maintenance window, which can last up to 7
+    days.
     """
     # Restarts are compared with the log's time, which may be ahead of the clock.
     now_us = max(datetime_to_us(context.now), pool.time_us)
@@ -132,7 +145,11 @@ def ha_prevent_restarts_for(
 def set_ha_host_failures_to_tolerate(
     pool: Pool, context: Context, self: PoolRecord, value: int
 ) -> list[ev.Event]:
-    """Set the number of host failures that the failover plan must cover. XenAPI reference 6.4."""
+    """Set the number of host failures that the failover plan must cover.
+
+    A higher number fails with HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN if it has no plan, but any
+    number is accepted while `ha_plan_exists_for` is 0. A value outside 0 to 1000 is INVALID_VALUE.
+    """
     name = "ha_host_failures_to_tolerate"
     if value == self.ha_host_failures_to_tolerate:
         return []
@@ -152,7 +169,8 @@ def set_ha_host_failures_to_tolerate(
 def set_ha_restart_priority(self: Vm, value: str) -> list[ev.Event]:
     """Set the VM's restart priority: "restart" (protected), "best-effort", or "" (not restarted).
 
-    XenAPI reference 6.4. The priority "restart" also sets `ha_always_run` if the VM is running.
+    The priority "restart" also sets `ha_always_run` if the VM is running. The call waits for the
+    hosts as pool.enable_ha does.
     """
     if value not in PRIORITIES:
         raise InvalidValue("ha_restart_priority", value)
@@ -169,7 +187,7 @@ def set_ha_restart_priority(self: Vm, value: str) -> list[ev.Event]:
 def set_ha_always_run(self: Vm, value: bool) -> list[ev.Event]:
     """Set ha_always_run, which makes high availability start the VM whenever it is Halted.
 
-    A restored VM must have been started once. XenAPI reference 6.4.
+    A restored VM must have been started once.
     """
     if value and self.awaits_manual_start:
         name = self.config.name_label
@@ -181,26 +199,20 @@ def set_ha_always_run(self: Vm, value: bool) -> list[ev.Event]:
 def set_order(self: Vm, value: int) -> list[ev.Event]:
     """Set the VM's position in the start order.
 
-    High availability starts lower values first, and negative values last. XenAPI reference 6.4.
+    High availability starts lower values first, and negative values last.
     """
     return _set_if_changed(self, "order", value)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
 def set_start_delay(self: Vm, value: int) -> list[ev.Event]:
-    """Set the delay in seconds between this VM's start and that of the next VMs in the order.
-
-    XenAPI reference 6.4.
-    """
+    """Set the delay in seconds between this VM's start and that of the next VMs in the order."""
     return _set_if_changed(self, "start_delay", value)
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
 def set_shutdown_delay(self: Vm, value: int) -> list[ev.Event]:
-    """Set the delay in seconds between this VM's shutdown and that of the next VMs in the order.
-
-    XenAPI reference 6.4.
-    """
+    """Set the delay in seconds between this VM's shutdown and that of the next VMs in the order."""
     return _set_if_changed(self, "shutdown_delay", value)
 
 

@@ -260,7 +260,8 @@ def ha_compute_storage_loss_exceptions(pool: Pool) -> Steps[dict[str, str]]:
     """vmpool extension: return the protected VMs that a storage loss on a live host never restarts.
 
     Each value says why the VM's pending writes could not be fenced. Such a VM gets only an alert,
-    whatever the pool's setting `ha-storage-loss` is.
+    whatever the pool's setting `ha-storage-loss` is. See
+    docs/how-to/high-availability.md#storage-loss.
     """
     reasons: dict[str, str] = {}
     for refs in batches(pool.vms, 4 * RECORDS_PER_PART):

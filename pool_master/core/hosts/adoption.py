@@ -150,7 +150,26 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
 
     A running guest is not interrupted. `domain` is a description from get_unknown_domains, and the
     domain must not have changed since. The VM gets the domain's UUID. The disks stay in their
-    directories, which must be SRs of this host. XenAPI reference 6.8.
+    directories, which must be SRs of this host.
+
+    The VM also gets the domain's name, disks, MAC addresses, firmware, memory and VCPUs. A CD drive
+    becomes an empty VBD, and an emulated TPM 2.0 becomes a VTPM with its state. The UEFI variables
+    are stored in `NVRAM`. Until the next start, `VBD.device` is the domain's own name, such as
+    `sda`. See docs/how-to/adopt-guests.md.
+
+    The checks are, in order: `INVALID_VALUE ["domain", text]`, HOST_OFFLINE, OPERATION_NOT_ALLOWED
+    with the obstacles, firmware and memory as in VM.assert_can_boot_here, and OPERATION_NOT_ALLOWED
+    if a disk's directory is not an SR.
+
+    Until the host has marked the domain as managed by vmpool, the VM is Halted with a `start_on` in
+    progress. If that step fails, or the host is lost in the meantime, the VM is removed and the
+    domain is left unchanged.
+
+    `platform:hardware-xml` preserves the domain's remaining hardware for the VM's later starts, and
+    for its clones. It may contain only the elements, attributes and values of an allow-list
+    (docs/reference/ranges.md#hardware-xml). The call also sets `platform:exact-hardware=true`, with
+    which the guest gets no panic device, guest agent controller or video adapter that its domain
+    lacked. The VM then needs a host with the capability `exact-hardware`.
     """
     ref = created_vm(context)
     if ref in pool.vms:

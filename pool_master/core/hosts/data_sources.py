@@ -38,7 +38,10 @@ _ERRORS: Final = ("CANNOT_CONTACT_HOST", "HANDLE_INVALID")
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetVmDataSources:
-    """Return the data sources (metrics) of a running VM, each with its latest value."""
+    """Return the data sources (metrics) of a running VM, each with its latest value.
+
+    The values cover the last 5 seconds.
+    """
 
     self: VmRef
 
@@ -56,7 +59,9 @@ class QueryVmDataSource:
     """Return the latest value of one data source of a running VM.
 
     `tcp_port_22` is 1 if the guest accepts connections on that port, and 0 otherwise. It is
-    available only on networks that no host can reach.
+    available only on networks that no host can reach. Other ports work in the same way. The host
+    probes the guest as a neighbor on the same internal network. For the other data sources, see
+    docs/how-to/monitoring.md.
     """
 
     self: VmRef
@@ -66,7 +71,10 @@ class QueryVmDataSource:
 @call(shell_call, name="get_data_sources", role=Role.READ_ONLY, returns=_RECORDS, errors=_ERRORS)
 @dataclass(frozen=True, slots=True, kw_only=True)
 class GetHostDataSources:
-    """Return the data sources (metrics) of a host, each with its latest value."""
+    """Return the data sources (metrics) of a host, each with its latest value.
+
+    The values cover the last 5 seconds. See docs/how-to/monitoring.md.
+    """
 
     host: HostRef
 

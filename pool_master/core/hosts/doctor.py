@@ -59,6 +59,9 @@ class GetHostFindings:
 
     Each finding has the keys level, text and advice. The level is ok, warning (exposed to others)
     or error (a fault). The call takes up to 40 s if other machines do not respond to the host.
+    These are the results of `vmpool doctor`, whose checks only the machine's own agent can run
+    (docs/design/monitoring.md#reports-of-hosts). If the host does not respond within 40 s, the
+    error is CANNOT_CONTACT_HOST.
     """
 
     host: HostRef
@@ -95,7 +98,8 @@ class GetPackageStatus:
     `updates` has the package, installed, available and is_security of the first 1,000 of
     `update_count` updates. They are known from apt's package lists, which the call does not
     refresh. `lists_downloaded` is the time of these lists, or 1970 without any. `error` says why
-    the updates are unknown. `reboot_reasons` is empty if no reboot is needed.
+    the updates are unknown. `reboot_reasons` is empty if no reboot is needed. The call fails with
+    OPERATION_NOT_ALLOWED if the host cannot read the data.
     """
 
     host: HostRef
@@ -114,7 +118,8 @@ class GetServiceLog:
     """vmpool extension: return the last 500 lines of a service's log on a host, without secrets.
 
     `service` is vmpool-agent, vmpool-machine, vmpool-master, vmpool-nats, vmpool-arbiter or
-    libvirtd. The access is recorded in the event log.
+    libvirtd. The access is recorded in the event log. The call fails with OPERATION_NOT_ALLOWED if
+    the host cannot read the log.
     """
 
     host: HostRef

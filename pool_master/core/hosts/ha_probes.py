@@ -20,7 +20,8 @@ class GetFenceStatus:
     """vmpool extension: query the host's fence device for its power status, and change nothing.
 
     The result is on, off, failed (the fence agent has failed or timed out), miswired (the device
-    has reported off for the running host before), or none (no device is configured).
+    has reported off for the running host before), or none (no device is configured). The call runs
+    the host's fence agent with the action `status`.
     """
 
     host: HostRef

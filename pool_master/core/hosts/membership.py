@@ -57,7 +57,7 @@ def create(
 ) -> list[ev.Event]:
     """Add a host to the pool, so that its agent's reports are accepted.
 
-    The call has no effect if the host is already in the pool. XenAPI reference 5.1.
+    The call has no effect if the host is already in the pool.
     """
     is_name = uuid.replace("-", "").isalnum() and uuid.isascii()
     if len(uuid) not in UUID_LENGTHS or not is_name:
@@ -82,8 +82,10 @@ def destroy(pool: Pool, self: Host, confirmed: Confirmed = None) -> list[ev.Even
     """Destroy the record of a host that is dead and has no resident VMs.
 
     The host's local SRs are removed too if they are empty. `confirmed` is a vmpool extension: the
-    IDs from host.preview_removal. The call is refused if any other object would be lost.
-    XenAPI reference 6.3.
+    IDs from host.preview_removal. The call is refused if any other object would be lost. The call
+    first checks for HOST_IS_LIVE as VM.power_state_reset does, which also applies while restarts
+    are waiting for the host. It then checks for HOST_HAS_RESIDENT_VMS, which also applies while an
+    operation needs the host.
     """
     if error := host_not_dead_error(pool, self.ref):
         raise error
@@ -127,7 +129,7 @@ def host_not_dead_error(pool: Pool, host: HostRef) -> HostIsLive | None:
 
 @call(command, role=Role.POOL_OPERATOR)
 def enable(pool: Pool, host: Host) -> list[ev.Event]:
-    """Put the host into a state in which new VMs can be started. XenAPI reference 5.1."""
+    """Put the host into a state in which new VMs can be started."""
     if error := enable_error(pool, host):
         raise error
     return [] if host.enabled else [ev.HostEnabled(host=host.ref)]
@@ -145,7 +147,9 @@ def disable(
     """Prevent new VMs from starting on the host. Running VMs keep running.
 
     With `auto_enable`, the host is enabled again at its next boot. Otherwise only host.enable
-    enables it. XenAPI reference 5.1. `allow_overcommit` is a vmpool extension, as in host.evacuate.
+    enables it. A boot also enables a host that host.evacuate or host.declare_dead has disabled. The
+    call must not break the failover plan. `allow_overcommit` is a vmpool extension, as in
+    host.evacuate.
     """
     # A permanent disable is never weakened to one that ends at the next boot.
     if not host.enabled and (auto_enable or not host.is_disabled_until_boot):
@@ -158,7 +162,12 @@ def disable(
 def compute_free_memory(pool: Pool, host: Host) -> int:
     """Return the host's memory that is reserved neither for a VM nor for the host, in bytes.
 
-    XenAPI reference 1.6.
+    This is the host's total memory minus its `memory_overhead` (docs/how-to/size-a-host.md) and the
+    needs of the VMs that are resident or scheduled on it. Momentary free memory is not used. A
+    migrating VM counts on both hosts.
+
+    A VM needs `memory_static_max` plus VM.compute_memory_overhead, unless VM.set_memory_overcommit
+    has lowered that. Its balloon target is `memory_dynamic_max`.
     """
     return memory_available(pool, host.ref)
 
@@ -171,7 +180,10 @@ def get_free_memory(pool: Pool) -> dict[HostRef, int]:
 
 @call(query, returns=INT)
 def compute_memory_overhead(host: Host) -> int:
-    """Return the host's memory that is not offered to VMs, in bytes."""
+    """Return the host's memory that is not offered to VMs, in bytes.
+
+    This is the field `memory_overhead`.
+    """
     return host.memory_overhead
 
 

@@ -46,7 +46,8 @@ class ComputeQuorumLoss:
     The result has the keys failures (n, or the number of hosts if that is less), combinations,
     combinations_without_quorum, tolerated_failures (the largest number of host failures that never
     loses the quorum), and warning (a text for operators, empty if no combination loses the quorum).
-    It has only a warning while the leader does not know which masters store the event log.
+    It has only a warning while the leader does not know which masters store the event log. See
+    docs/how-to/high-availability.md#loss-of-quorum.
     """
 
     n: Annotated[int, HOST_FAILURES_RANGE]

@@ -102,6 +102,12 @@ class GetJobs:
     Each job has an id, kind, name, status and further keys that depend on its kind. The machine
     service, or a pool-admin who runs site jobs one at a time, lists the running jobs in `workers`,
     and those that have recently read or written data in `busy`. Both are ignored for other users.
+
+    The leader's machine runs these jobs outside the master process (docs/design/api.md#jobs). Each
+    job also has a `note`. The `kind` is `backups`, `replica`, `failover`, `update`, `removal` or
+    `forecast`. The `status` is `running`, `waiting` (for other jobs in the same `lane`),
+    `scheduled` (for a later time) or `cancelling`. The machine completes each job with
+    task.end_job.
     """
 
     workers: tuple[str, ...] = ()
@@ -147,7 +153,7 @@ def end_job(
     `result`, or fails with `error_info` or else `error`. After a failure, a replication is
     retried after a delay, a failover is abandoned with an alert, and an update waits until it is
     requested again. A job that is no longer in the queue is ignored. Tasks that the job's worker
-    has created and not finished fail with JOB_ABORTED. XenAPI reference 4.5.
+    has created and not finished fail with JOB_ABORTED.
     """
     ended = next((each for each in current_jobs(pool, context.now) if each.id == job), None)
     error = error or " ".join(error_info)
@@ -224,7 +230,7 @@ def begin_job(pool: Pool, context: Context, job: str, label: str) -> list[ev.Eve
     """vmpool extension: return the task of the failover job whose id is `job`.
 
     The first call creates the task, with the name `label`. No user can create a task in its place.
-    The call fails if the failover is no longer requested. XenAPI reference 4.5.
+    The call fails if the failover is no longer requested.
     """
     task = _failover_task(pool, context, job)
     if task == NULL_TASK:

@@ -161,7 +161,7 @@ _JOB_OBJECTS: Final = {
 def get_job_objects(pool: Pool, purpose: JobPurpose, job_id: str) -> dict[str, str]:
     """vmpool extension: return the class of each VM, disk and network that a job has created.
 
-    These are the objects whose field `job` has this purpose and ID. XenAPI reference 6.10.
+    These are the objects whose field `job` has this purpose and ID.
     """
     job = OwningJob(purpose, job_id)
     return {

@@ -70,7 +70,15 @@ def eject(
 
     `confirmed` is a vmpool extension: the IDs from host.preview_removal. The call is refused if any
     other object would be lost, and the task fails if that is so before the keys are revoked.
-    XenAPI reference 6.5.
+
+    The host's records are deleted. If it is the leader's host, another master takes over first. The
+    task fails before the keys are revoked if an object that `move_disks` selects is still on the
+    host. The checks are, in order:
+
+    1. A responsive host must be able to be evacuated now. The errors are those of host.evacuate.
+    2. For any other host, an operator must have confirmed that it is off (HOST_IS_LIVE, with
+       advice).
+    3. The pool must be able to operate without the machine (OPERATION_NOT_ALLOWED).
     """
     moved_disks = MovedDisks.NONE
     if pool.is_reachable(host.ref):

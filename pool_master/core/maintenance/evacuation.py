@@ -95,10 +95,14 @@ def evacuate(
     `default` follows the pool's setting evacuation-moves-disks. See host.preview_evacuation.
 
     evacuate_batch_size is the number of concurrent migrations; 0 means the default, 10. If the task
-    is cancelled, running migrations complete and no new ones start. XenAPI reference 6.7.
+    is cancelled, running migrations complete and no new ones start. The task succeeds when the host
+    is empty, and lists the VMs for which it waits in its `name_description`. Completed migrations
+    are never undone, and the host stays disabled. `allow_overcommit` is a vmpool extension:
+    evacuate even if the pool then tolerates fewer host failures than configured.
 
-    `allow_overcommit` is a vmpool extension: evacuate even if the pool then tolerates fewer host
-    failures than configured.
+    With the `move_disks` value `none`, a guest with a local disk is VM_REQUIRES_SR. `all` applies
+    to the SRs that only this host has. `default` is `none`, or `running` if the pool's
+    `other_config:evacuation-moves-disks` is `on`. During a removal, it is the value of pool.eject.
     """
     batch_size = evacuate_batch_size or BATCH_SIZE_DEFAULT
     accepted = accept_evacuation(pool, host, context, batch_size=batch_size, move_disks=move_disks)
@@ -271,7 +275,7 @@ def preview_evacuation(pool: Pool, self: Host, move_disks: MovedDisks) -> tuple[
     Each entry has an `action` ("copy" or "eject"), the `ref` of a VM or an unattached disk, and a
     `text` that names the object. A copy also has the destination `host`, and the estimated `size` in
     bytes, which includes snapshots. With `running`, only the CDs of VMs with a copy are listed. The
-    call fails if one of these objects cannot move. XenAPI reference 6.7.
+    call fails if one of these objects cannot move.
     """
     moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
     if moved_disks is MovedDisks.NONE or not pool.is_reachable(self.ref):
@@ -303,7 +307,7 @@ def preview_removal(
     These are the objects in its local SRs that pool.eject does not move with this value of
     `move_disks`. Nothing moves off a host that is unreachable. Memory images and TPM states are
     listed too if the pool does not know which host has them. The entries are those of
-    SR.preview_forget, without those whose IDs are in `confirmed`. XenAPI reference 6.7.
+    SR.preview_forget, without those whose IDs are in `confirmed`.
     """
     moved_disks = resolve_moved_disks(pool, self.ref, move_disks)
     contents, moving = contents_of(pool, local_srs_of(pool, self.ref)), set[str]()
@@ -328,7 +332,7 @@ def get_vms_which_prevent_evacuation(
     """Return the VMs that cannot migrate off the host now, each with its error.
 
     The destination hosts are queried as they are for a migration. `move_disks` is a vmpool
-    extension, as in host.evacuate. XenAPI reference 6.7.
+    extension, as in host.evacuate.
     """
     errors = plan_for_query(pool, self, move_disks).errors
     return {vm: tuple(error.description) for vm, error in errors.items()}
@@ -341,11 +345,10 @@ def retrieve_wlb_evacuate_recommendations(
     """Return the destination that each VM would get if the host were evacuated now.
 
     Each value is either "WLB", the destination's UUID and the reason for the choice, or the error
-    that prevents the migration. `move_disks` is a vmpool extension, as in host.evacuate.
-    XenAPI reference 6.7: XenServer queries its Workload Balancing
-    (WLB) service here, hence the first element. The reason is empty if only the free capacity has
-    decided.
+    that prevents the migration. `move_disks` is a vmpool extension, as in host.evacuate. The reason
+    is empty if only the free capacity has decided.
     """
+    # XenServer queries its Workload Balancing (WLB) service here, hence the first element.
     plan = plan_for_query(pool, self, move_disks)
     moves = {
         vm: ("WLB", pool.hosts[host].uuid, plan.explain_destination(vm))
@@ -366,8 +369,9 @@ def assert_can_evacuate(
     """Check that the host can be evacuated, without changing anything.
 
     The call also checks that the destination hosts accept the VMs, and that the failover plan
-    allows the evacuation. XenAPI reference 6.7. `allow_overcommit` and `move_disks` are vmpool
-    extensions, as in host.evacuate.
+    allows the evacuation. The errors of host.get_vms_which_prevent_evacuation are combined into
+    `CANNOT_EVACUATE_HOST ["CODE,parameter|CODE,parameter"]`. `allow_overcommit` and `move_disks`
+    are vmpool extensions, as in host.evacuate.
     """
     if not pool.is_reachable(host.ref):
         raise HostOffline(host.ref)

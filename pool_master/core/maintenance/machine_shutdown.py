@@ -30,7 +30,11 @@ def shutdown_machines(pool: Pool, context: Context) -> list[ev.Event]:
 
     Every live host must allow host.shutdown. Each machine removes itself from the pool's field
     `machine_shutdowns` within 30 s, unless it is down or cannot power itself off. Wait for that,
-    and then shut down the hosts. Enabling a host cancels the shutdown. XenAPI reference 6.7.
+    and then shut down the hosts. Enabling a host cancels the shutdown.
+
+    Machines that are not hosts are tiebreakers. After pool.confirm_machine_shutdown, a machine
+    powers off when no host is live, or when the pool has had no leader for 60 s. It stays on if a
+    live host is enabled, or is still live after 30 minutes.
     """
     for host in pool.hosts.values():
         if pool.is_reachable(host.ref) and (

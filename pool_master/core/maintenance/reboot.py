@@ -49,7 +49,7 @@ def reboot(
     The host must be disabled and have no guests, unless `guests` specifies how to evacuate them:
     migrate, suspend, shutdown, or default for the pool's setting. `allow_overcommit` evacuates even
     if that breaks the failover plan. `move_disks` is as in host.evacuate. All three parameters are
-    vmpool extensions. XenAPI reference 6.7.
+    vmpool extensions. The errors and the return of evacuated VMs are as in host.shutdown.
     """
     return _stop_host(
         pool, context, host, HostOperation.REBOOT, (guests, allow_overcommit, move_disks)
@@ -71,7 +71,20 @@ def shutdown(
     The host must be disabled and have no guests, unless `guests` specifies how to evacuate them:
     migrate, suspend, shutdown, or default for the pool's setting. `allow_overcommit` evacuates even
     if that breaks the failover plan. `move_disks` is as in host.evacuate. All three parameters are
-    vmpool extensions. XenAPI reference 6.7.
+    vmpool extensions.
+
+    An enabled host is HOST_NOT_DISABLED, and a host with guests is HOST_IN_USE. The pool's setting
+    is `other_config:guests-at-host-stop`, by default `migrate`. The task ends when the host has
+    executed the command.
+
+    The evacuated VMs are listed in the host's `failback_VMs`. When the host is enabled again, for
+    example by its next boot, they migrate back or start on it. This does not apply to a VM that a
+    user has moved, started or stopped in the meantime. The pool gives up on a VM whose return is
+    blocked for an hour.
+
+    VMs that are suspended or shut down stop in descending `order`, with `shutdown_delay` between
+    the steps. They start in ascending `order` with `start_delay`. The order also applies across
+    several hosts that stop together. No VM delays the others by more than three minutes.
     """
     return _stop_host(
         pool, context, host, HostOperation.SHUTDOWN, (guests, allow_overcommit, move_disks)

@@ -169,7 +169,7 @@ class _Plan(NamedTuple):
 
 
 def accept_migrate_send(pool: Pool, context: Context, request: Relocation) -> list[ev.Event]:
-    """Return the events that accept VM.migrate_send within the pool (XenAPI reference 6.6).
+    """Return the events that accept VM.migrate_send within the pool.
 
     The list is empty if nothing has to move.
 
@@ -401,8 +401,8 @@ def pool_migrate(
     """Move the disk to another SR, and return the new VDI that replaces it.
 
     A disk without a VM can also move to an SR of another host. It then keeps its reference, as does
-    the disk of a suspended VM. The disk may be attached to a running guest. XenAPI reference 5.3:
-    the guest's host then mirrors all writes during the move.
+    the disk of a suspended VM. The disk may be attached to a running guest. One guest may write to
+    the disk during the move. Its host then mirrors all writes.
     """
     result_ref = created_vdi(context)
     if sr.ref == vdi.config.SR:

@@ -76,9 +76,37 @@ def pool_migrate(
     then also be Halted, Suspended, a template, or a snapshot whose VM was deleted.
     VM.get_migration_plan shows what would be copied and ejected.
 
-    XenAPI reference 6.6: memory is reserved on both hosts until the migration ends. If the VM is
-    already on the host, it stays there, even if it was only evacuated there for another host's
-    maintenance.
+    The checks are, in order:
+
+    1. Those of VM.assert_operation_valid.
+    2. Those of VM.assert_can_boot_here for the destination.
+    3. The destination needs a hypervisor that supports migration, a CPU from the same vendor, and
+       the CPU features, machine type and GRUB image in `last_boot_CPU_flags`
+       (VM_INCOMPATIBLE_WITH_THIS_HOST).
+    4. Both hosts need an address on the migration network, if there is one
+       (HOST_CANNOT_ATTACH_NETWORK). By default, that is the pool's
+       `other_config:xo:migrationNetwork` (docs/how-to/migration-network.md).
+    5. The migration must not break the failover plan.
+
+    If the VM is already on the host, nothing moves, but the host counts as the user's choice
+    (docs/api/VM_group.md). The VM then stays there, even if it was only evacuated there for another
+    host's maintenance.
+
+    `compress` defaults to `pool.migration_compression`. A CD that the destination cannot access,
+    such as one from the source host's local ISO library, is ejected first. Memory is reserved on
+    both hosts until the migration ends. The VM stays Running on the source until the destination
+    has taken it over (docs/design/migration.md#the-hand-over). Until then, a failure or task.cancel
+    leaves the guest running on the source. A migration that makes no progress for
+    `migration-stall-timeout-s` fails with VM_MIGRATE_FAILED.
+
+    The task's `progress` is at most 0.99. Its `name_description` shows its fields `remaining_bytes`
+    and `throttle_percent`, which are updated at least every 15 s.
+
+    With `move_disks`, which the option `sr` (a reference or UUID) implies, the disks move as in
+    VM.migrate_send, and CDs are ejected only if the move succeeds. The pool chooses among the
+    destination's SRs that have space for a disk. It prefers the SR of the VM's replica, an SR that
+    receives another disk of the VM, a local SR, an SR of the same type, and the most free space, in
+    this order. Without such an SR, the error is SR_FULL or OPERATION_NOT_ALLOWED.
     """
     if request := _relocation(pool, vm, host.ref, options):
         return accept_migrate_send(pool, context, request)
@@ -101,8 +129,6 @@ def get_migration_plan(
     destination `SR`, its `SR_name_label`, and the estimated `size` in bytes. `snapshot` is the name of
     the snapshot that has the VDI, if any. The call raises the migration's error, if there is one, but
     checks neither the failover plan nor other operations.
-
-    XenAPI reference 6.6.
     """
     options = {**options, MOVE_DISKS: "true"}
     assert_can_move(pool, vm, host.ref, options)

@@ -62,7 +62,11 @@ def create(
 
     All other hosts that have free interfaces with the same names bond them too, including hosts
     that join later. The call returns when the bond on the members' host works. Every mode other
-    than lacp creates an active-backup bond. MAC must be empty. XenAPI reference 5.5.
+    than lacp creates an active-backup bond. MAC must be empty.
+
+    A free interface belongs to no bridge or bond. PIF.scan and PIF.introduce create the PIFs of
+    such interfaces. The errors are PIF_ALREADY_BONDED, PIF_VLAN_EXISTS, PIF_CANNOT_BOND_CROSS_HOST,
+    PIF_BOND_NEEDS_MORE_MEMBERS and NETWORK_ALREADY_CONNECTED.
     """
     pifs = [lookup_record(pool.pifs, "PIF", ref) for ref in dict.fromkeys(members)]
     host = _check_members(pool, pifs)
@@ -142,6 +146,5 @@ def destroy(pool: Pool, context: Context, self: Bond) -> list[ev.Event]:
     """Destroy the bond, which disconnects its network on the bond's host.
 
     Other hosts keep their bonds, but hosts that join later no longer create one.
-    XenAPI reference 5.5.
     """
     return remove_uplink_pif(pool, self.master, context)

@@ -48,10 +48,7 @@ _Record = Annotated[NetworkConfig, record_of("network")]
 def create_with_VLAN(
     pool: Pool, context: Context, args: _Record, pif: PifRef, VLAN: Annotated[int, VLAN_RANGE]
 ) -> list[ev.Event]:
-    """vmpool extension: create a network, and connect it as pool.create_VLAN_from_PIF does.
-
-    XenAPI reference 5.5.
-    """
+    """vmpool extension: create a network, and connect it as pool.create_VLAN_from_PIF does."""
     draft, trunk = Draft(pool, context), lookup_record(pool.pifs, "PIF", pif)
     draft.add(*networks.create(pool, context, args))
     network = draft.pool.networks[networks.created_network(context)]
@@ -64,8 +61,7 @@ def create_with_bond(
 ) -> list[ev.Event]:
     """vmpool extension: create a network on a bond of the free interfaces with these names.
 
-    Every host that has them creates the bond, also if it joins or returns later. XenAPI reference
-    5.5.
+    Every host that has them creates the bond, also if it joins or returns later.
     """
     members = tuple(dict.fromkeys(devices))
     if len(members) < MEMBERS_MIN:
@@ -98,7 +94,8 @@ def uninstall(
 
     The call fails if the network has a VIF that is attached, or that is not among the confirmed
     `VIFs`. The network has `is_being_deleted` until the last host has removed its PIF. Another call
-    retries on the live hosts. XenAPI reference 5.5.
+    retries on the live hosts. Each host removes its PIF in a task named `PIF.destroy`, if necessary
+    after its return. Until then, the network accepts no VIFs.
     """
     vifs = [VifRef(ref) for ref in pool.linked_refs("network.VIFs", self.ref)]
     if unconfirmed := sorted({*vifs} - {*VIFs}):

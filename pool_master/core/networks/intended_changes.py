@@ -20,7 +20,11 @@ from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 def accept_change(pool: Pool, host: Host, bridge: str) -> list[Event]:
     """vmpool extension: accept that a bridge of the host, or its uplink, was removed on purpose.
 
-    The host's condition about that network ends within a minute. XenAPI reference 5.5.
+    The host's condition about that network ends within a minute. A PIF whose uplink has left its
+    bridge keeps its `device`, `physical` and `VLAN`, and has no carrier. The call forgets that
+    uplink, or the PIF of a bridge that has vanished. It fails with VIF_IN_USE if a guest still uses
+    such a bridge, and with OPERATION_NOT_ALLOWED if nothing is missing or the pool has created the
+    uplink.
     """
     pif = pif_of_bridge(pool, host.ref, bridge)
     if pif is None:

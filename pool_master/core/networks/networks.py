@@ -41,10 +41,8 @@ def create(
     The network's VMs run on hosts that have its bridge. If no host has the bridge, the network is
     internal. The host of its first VM then creates the bridge, which remains until that host's next
     boot, and all its VMs are confined to that host. If "managed" is false, no bridge is created,
-    and the VMs can start only when a host has the bridge.
-
-    XenAPI reference 5.5: without a bridge in the request, the network gets the next free bridge
-    name.
+    and the VMs can start only when a host has the bridge. Without a bridge in the request, the
+    network gets the next free bridge name.
     """
     if created_network(context) in pool.networks:
         return []
@@ -78,8 +76,7 @@ def create_for_job(
 ) -> list[ev.Event]:
     """vmpool extension: create a network that belongs to a job, and return its reference.
 
-    `job_id` is a UUID. The job's cleanup finds the network by its `job` field. XenAPI reference
-    6.10.
+    `job_id` is a UUID. The job's cleanup finds the network by its `job` field.
     """
     job = owning_job(purpose, job_id)
     return [with_changes(created, job=job) for created in create(pool, context, args)]
@@ -90,7 +87,10 @@ def get_counterpart(pool: Pool, old: dict[str, str]) -> NetworkRef:
     """vmpool extension: return the network that corresponds to a foreign or deleted one.
 
     `old` describes that network by its uuid, name_label and bridge, and the value of stands-for in
-    its other_config. The result is null unless exactly one network corresponds. XenAPI reference 6.10.
+    its other_config. The result is null unless exactly one network corresponds. The call tries a
+    network whose `other_config:stands-for` is the original's UUID, the UUID itself, `stands-for` of
+    either network, and the name. The bridge counts last, and only if no user has named either
+    network and no pool has generated the bridge's name (such as `xapi0`).
     """
     return counterpart(pool, old)
 
@@ -132,7 +132,7 @@ def _validate_purposes(purpose: tuple[NetworkPurpose, ...]) -> None:
 def destroy(pool: Pool, self: Network) -> list[ev.Event]:
     """Destroy the network and its VIFs.
 
-    The call fails if a VIF is attached or busy, or if the network has a PIF. XenAPI reference 5.5.
+    The call fails if a VIF is attached or busy, or if the network has a PIF.
     """
     assert_vifs_idle(pool, self)
     if pifs := pool.linked_refs("network.PIFs", self.ref):

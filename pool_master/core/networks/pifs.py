@@ -39,7 +39,8 @@ def is_management(pool: Pool, pif: Pif) -> bool:
 def get_management_interface(pool: Pool, host: Host) -> PifRef:
     """Return the PIF that has the host's address.
 
-    The call fails if the pool has no PIF for that interface. XenAPI reference 5.1.
+    The call fails if the pool has no PIF for that interface. The error is
+    HOST_HAS_NO_MANAGEMENT_IP, and means that the address is not on a bridge.
     """
     for ref in map(PifRef, pool.linked_refs("host.PIFs", host.ref)):
         if is_management(pool, pool.pifs[ref]):
@@ -91,10 +92,7 @@ def ensure_free_pif(
 
 @call(command, role=Role.POOL_OPERATOR)
 def scan(pool: Pool, context: Context, host: Host) -> list[ev.Event]:
-    """Create a PIF for each interface of the host that belongs to no bridge or bond.
-
-    XenAPI reference 5.5.
-    """
+    """Create a PIF for each interface of the host that belongs to no bridge or bond."""
     return [
         event
         for device, mac in host.free_interfaces.items()
@@ -114,7 +112,7 @@ def introduce(
 ) -> list[ev.Event]:
     """Create and return a PIF for the interface with this MAC address or name.
 
-    The interface must not belong to a bridge or bond. XenAPI reference 5.5.
+    The interface must not belong to a bridge or bond.
     """
     free = _find_free_interface(pool, host, MAC, device)
     return ensure_free_pif(pool, host.ref, free, host.free_interfaces[free], context)
@@ -138,7 +136,7 @@ def _find_free_interface(pool: Pool, host: Host, mac: str, name: str) -> str:
 
 @call(command, role=Role.POOL_OPERATOR)
 def forget(pool: Pool, self: Pif) -> list[ev.Event]:
-    """Delete the PIF of an interface that is not in use. XenAPI reference 5.5."""
+    """Delete the PIF of an interface that is not in use."""
     if pool.linked_refs(BOND_WITH, self.ref):
         raise PifAlreadyBonded(self.ref)
     if vlans := pool.linked_refs(VLANS_ON, self.ref):

@@ -61,7 +61,8 @@ from shared.xenapi.refs import (
 def plug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     """Retry connecting the PIF's VLAN or bond on its host.
 
-    The call has no effect if the PIF is already plugged. XenAPI reference 5.5.
+    The call has no effect if the PIF is already plugged. Otherwise, a PIF that is neither a VLAN
+    nor a bond is OPERATION_NOT_ALLOWED.
     """
     if self.currently_attached and not (self.has_lost_uplink and is_pool_managed(pool, self)):
         return []
@@ -79,7 +80,8 @@ def plug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
 def unplug(pool: Pool, context: Context, self: Pif) -> list[ev.Event]:
     """Disconnect the PIF's VLAN or bond until PIF.plug or a restart of the host's agent.
 
-    Clients unplug and plug a PIF to apply the network's MTU. XenAPI reference 5.5.
+    Clients unplug and plug a PIF to apply the network's MTU. The call fails with VIF_IN_USE while a
+    guest on that host uses the network.
     """
     if not self.currently_attached:
         return []

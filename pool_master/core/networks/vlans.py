@@ -73,7 +73,8 @@ def create_VLAN(
     """Connect the network to a VLAN on the named interface, on all hosts that have it.
 
     Hosts that join later connect it too. Returns the PIFs, each of which becomes attached when its
-    host has connected the network. XenAPI reference 5.5.
+    host has connected the network. The call returns immediately. The rules and errors are those of
+    VLAN.create.
     """
     return _connect_all_hosts(pool, _physical_pif_named(pool, device), network, VLAN, context)
 
@@ -85,7 +86,8 @@ def create_VLAN_from_PIF(
     """Connect the network to a VLAN on all hosts that are on the same network as the PIF.
 
     Hosts that join later connect it too. Returns the PIFs, each of which becomes attached when its
-    host has connected the network. XenAPI reference 5.5.
+    host has connected the network. The call returns immediately. The rules and errors are those of
+    VLAN.create.
     """
     return _connect_all_hosts(pool, pif, network, VLAN, context)
 
@@ -105,8 +107,15 @@ def create(
 ) -> list[ev.Event]:
     """Connect the network to a VLAN on this PIF and its counterparts on all other hosts.
 
-    Returns the VLAN on the PIF's host when it works. XenAPI reference 5.5: if a client repeats the
-    call for each host, the later calls succeed with the VLANs that already exist.
+    Returns the VLAN on the PIF's host when it works. The VLAN is created on all hosts that have the
+    PIF's network, including hosts that join later. Each host uses its own interface on that
+    network, which may also be a free interface. If a client repeats the call for each host, the
+    later calls succeed with the VLANs that already exist.
+
+    The errors are checked in this order: NETWORK_ALREADY_CONNECTED, PIF_IS_VLAN,
+    CANNOT_ADD_VLAN_TO_BOND_SLAVE, VLAN_TAG_INVALID, PIF_VLAN_EXISTS. If a host cannot configure the
+    VLAN, a task named `PIF.plug` fails with PIF_CONFIGURATION_ERROR. The host retries when its
+    agent starts, or when a client calls PIF.plug.
     """
     host, bridge = tagged_PIF.host, network.config.bridge
     if not pool.is_reachable(host):
@@ -199,6 +208,5 @@ def destroy(pool: Pool, context: Context, self: Vlan) -> list[ev.Event]:
     """Destroy the VLAN, which disconnects its network on the VLAN's host.
 
     Other hosts keep their VLANs, but hosts that join later no longer create one.
-    XenAPI reference 5.5.
     """
     return remove_uplink_pif(pool, self.untagged_PIF, context)

@@ -82,7 +82,11 @@ class CopyStatus(NamedTuple):
 def get_all_protection_statuses(pool: Pool) -> Steps[list[dict[str, str]]]:
     """vmpool extension: return the location, time and status of all replicas and backups.
 
-    A VM without replicas or backups has one entry without a `location`. XenAPI reference 6.9.
+    A VM without replicas or backups has one entry without a `location`. The entries cover other
+    hosts, other pools and each backup schedule. Each has the VM's `name_label` and `uuid`, and
+    `location`, `snapshot_time`, `next`, `is_overdue`, `size` and `error`. Keys without a value are
+    omitted. `is_current` is set if the newest copy is not overdue. A backup is current for at most
+    48 hours, or for eight days if its schedule repeats it only on some weekdays.
     """
     found: list[dict[str, str]] = []
     with pool.view() as view:
@@ -96,7 +100,9 @@ def get_all_protection_statuses(pool: Pool) -> Steps[list[dict[str, str]]]:
 def get_protections(pool: Pool, vms: tuple[VmRef, ...] = ()) -> Steps[dict[str, list[str]]]:
     """vmpool extension: return the kinds of protection that these VMs, or all VMs, have now.
 
-    The kinds are ha, replica and backup. VMs without protection are omitted. XenAPI reference 6.9.
+    The kinds are ha, replica and backup. VMs without protection are omitted. `ha` is omitted while
+    high availability is disabled or paused. `replica` and `backup` need a current copy, as in
+    VM.get_all_protection_statuses.
     """
     found: dict[str, list[str]] = {}
     with pool.view() as view:

@@ -1,8 +1,8 @@
 """Turns hosts' reports about guests into metrics, NVRAM updates and alerts.
 
-The reports update VM_guest_metrics (XenAPI reference 5.9) and VM.NVRAM. A report counts
-only if the event log places that VM on the reporting host. If it names an incarnation, that must be
-the current one. A report that changes nothing is not logged.
+The reports update VM_guest_metrics and VM.NVRAM. A report counts only if the event log places that
+VM on the reporting host. If it names an incarnation, that must be the current one. A report that
+changes nothing is not logged.
 """
 
 import re

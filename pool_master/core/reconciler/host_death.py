@@ -69,7 +69,8 @@ class DeclareDead:
 
     This is a dangerous operation: the caller confirms that the machine is off. The event log
     records the caller's name and the reason as evidence. The call fails with HOST_IS_LIVE while the
-    host's lease is valid.
+    host's lease is valid. The call disables the host, which is lost from then on. If it returns, it
+    must kill any guests that it is still running.
     """
 
     host: HostRef
@@ -255,10 +256,10 @@ def _reset_if_safe(pool: Pool, vm: Vm) -> list[ev.Event]:
 def decide_declare_dead(pool: Pool, ref: HostRef, reason: str, context: Context) -> list[ev.Event]:
     """Return the events of host.declare_dead, which reset the host's VMs and disable it.
 
-    XenAPI reference 6.3. Unlike in XenServer, the host is recorded as lost, so that it is
-    instructed to remove its stale domains when it returns. The host is disabled only until its next
-    boot. A VM that may run on a live host is not reset. With HA enabled, restart storm protection
-    is reevaluated, and the VMs of other dead hosts may be reset too.
+    Unlike in XenServer, the host is recorded as lost, so that it is instructed to remove its stale
+    domains when it returns. The host is disabled only until its next boot. A VM that may run on a
+    live host is not reset. With HA enabled, restart storm protection is reevaluated, and the VMs of
+    other dead hosts may be reset too.
     """
     host = host_of(pool, ref)
     evidence = f"{context.actor.name} declares it dead" + (f": {reason}" if reason else "")

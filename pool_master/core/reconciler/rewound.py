@@ -74,6 +74,7 @@ def declare_rewound(pool: Pool, context: Context) -> list[ev.Event]:
     """vmpool extension: verify the guests and disks, because a master has run from an older image.
 
     The pool normally detects that itself. Unfinished tasks fail, and no operation starts until all
-    hosts have reported their guests. XenAPI reference 6.11.
+    hosts have reported their guests. The pool verifies them as after a restore, and a new term
+    begins. See docs/how-to/runbook/older-image.md.
     """
     return decide_log_rewound(pool, context, "an administrator has called pool.declare_rewound")

@@ -69,7 +69,7 @@ from shared.xenapi.refs import NULL_VDI, CrashdumpRef, SrRef, VdiRef, derive, de
 from shared.xenapi.virtual_hardware import CRASH_BACKOFF
 
 # A guest that crashes within this time after its boot is not restarted immediately, because it
-# would only crash again (XenAPI reference 3.1).
+# would only crash again.
 CRASH_LOOP_WINDOW_S: Final = 120.0
 # The first delay of such a restart. It doubles with each recent stop, up to `RESTARTS.interval_s`.
 CRASH_BACKOFF_INITIAL_S: Final = 10.0

@@ -29,9 +29,13 @@ from shared.xenapi.refs import NULL_HOST
 def power_state_reset(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Reset the power state of the VM to halted, in the database only.
 
-    XenAPI reference 6.1. In XenServer the operator must ensure that the guest is dead. vmpool
-    checks this itself: the call fails with HOST_IS_LIVE until it is certain that no host runs the
-    guest.
+    The call is intended for a VM whose host is dead. It does not wait for other operations, and
+    those in progress fail with HOST_OFFLINE. The memory image of a suspended VM is deleted. For a
+    control domain, the error is CANNOT_RESET_CONTROL_DOMAIN.
+
+    The call fails with HOST_IS_LIVE while any host may still be running the guest. If that host is
+    not responding, a second error parameter advises calling host.declare_dead once the machine is
+    known to be off.
     """
     if vm.is_control_domain:
         raise CannotResetControlDomain(vm.ref)

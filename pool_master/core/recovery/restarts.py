@@ -124,8 +124,7 @@ from shared.xenapi.refs import NULL_HOST, HostRef, VmRef
 
 # The number of attempts that follow each other immediately, each on a different host.
 ATTEMPTS_WITHOUT_BACKOFF: Final = 3
-# The delay before later attempts starts at BACKOFF_INITIAL_S and doubles up to BACKOFF_MAX_S
-# (XenAPI reference 6.4).
+# The delay before later attempts starts at BACKOFF_INITIAL_S and doubles up to BACKOFF_MAX_S.
 BACKOFF_INITIAL_S: Final = 15.0
 BACKOFF_MAX_S: Final = 120.0
 # The limits on concurrent starts in the whole pool. The second applies if more hosts are dead than

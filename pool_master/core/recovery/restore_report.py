@@ -51,7 +51,9 @@ def get_restore_report(pool: Pool) -> tuple[StringMap, ...]:
     """vmpool extension: return the state of the disks and guests after the last pool restore.
 
     Each entry has the keys kind (cause, waiting, decision, security, adopted or leftover), uuid and
-    text. At most 500 entries of each kind are returned. XenAPI reference 6.11.
+    text. At most 500 entries of each kind are returned. After a restore of the event log, every
+    call that needs the content of a disk fails with VDI_NOT_AVAILABLE, until the pool has verified
+    that disk's image. See docs/how-to/runbook/restore.md#read-the-report.
     """
     sources = (
         ((EntryKind.CAUSE, x.uuid, x.body) for x in active_alerts(pool, catalog.POOL_LOG_REWOUND)),

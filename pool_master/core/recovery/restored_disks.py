@@ -143,7 +143,7 @@ def stop_waiting(sr: Sr) -> list[ev.Event]:
     """vmpool extension: let a restored pool verify its disks without an SR that it cannot scan.
 
     The caller confirms that no halted VM has moved or failed over to the SR since the pool backup.
-    The SR's own disks stay blocked until it is scanned. XenAPI reference 6.11.
+    The SR's own disks stay blocked until it is scanned.
     """
     return [rev.SrWaitEnded(sr=sr.ref)] if sr.comparison and sr.comparison.is_awaited else []
 
@@ -152,9 +152,10 @@ def stop_waiting(sr: Sr) -> list[ev.Event]:
 def choose_image(pool: Pool, context: Context, self: Vdi, image: Vdi) -> list[ev.Event]:
     """vmpool extension: choose the current image of a disk that a pool restore could not verify.
 
-    `image` is the disk itself, a disk without a VM, or the disk of a replica. The two VDIs swap their
-    images, so no data is deleted. The choice of a replica's disk also applies to the VM's other
-    unverified disks. XenAPI reference 6.11.
+    `image` is the disk itself, a disk without a VM, or the disk of a replica. The two VDIs swap
+    their images, so no data is deleted. The choice of a replica's disk also applies to the VM's
+    other unverified disks. An `image` of another kind is OPERATION_NOT_ALLOWED. Its SR must have
+    been scanned (VDI_NOT_AVAILABLE), and no guest may use either VDI (VDI_IN_USE).
     """
     name = self.config.name_label or self.uuid
     if not self.is_unverified or is_auxiliary(pool, self):

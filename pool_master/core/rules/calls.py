@@ -1,8 +1,8 @@
 """The `call` decorator, which declares an API method on the function that implements it.
 
 The function's name, parameters and docstring become those of the API method, so they follow
-XenAPI's naming and order. The docstring is published up to its first citation of a section
-of docs/reference/xenapi.md. The rest is for readers of the code.
+XenAPI's naming and order. The whole docstring is published, in docs/api and by `xe help`. Notes for
+readers of the code belong in comments.
 
 A parameter with a record type (`vm: Vm`) is a reference on the wire. All such parameters are looked
 up first, in order, and an unknown reference fails with HANDLE_INVALID. `pool` and `context` are
@@ -13,7 +13,6 @@ A method that the shell implements is declared on the dataclass of its parameter
 
 import functools
 import inspect
-import re
 from collections.abc import Callable
 from dataclasses import field, fields, make_dataclass
 from types import ModuleType
@@ -27,7 +26,6 @@ from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES, Pool
 Declared = TypeVar("Declared", bound=Callable[..., Any])
 
 _CLASS_OF: Final = {TABLE_TYPES[table]: name for name, table in TABLE_OF_CLASS.items()}
-CITATION: Final = re.compile(r"XenAPI\sreference\s\d.*", re.DOTALL)
 _INJECTED: Final = ("pool", "context")
 # The API methods, by the function or dataclass that declares them. Each has its XenAPI class, or ""
 # if that is the class of its module.
@@ -87,6 +85,7 @@ def build_method(
             for x in parameters
             if x.name not in _INJECTED
         ],
+        namespace={"__doc__": function.__doc__},
         frozen=True,
         kw_only=True,
     )
@@ -134,4 +133,5 @@ def _default(parameter: inspect.Parameter) -> Any:
 
 
 def _doc(function: Callable[..., Any]) -> str:
-    return " ".join(CITATION.sub("", inspect.getdoc(function) or "").split())
+    """Return the docstring as one line. The request's docstring keeps the paragraphs."""
+    return " ".join((function.__doc__ or "").split())

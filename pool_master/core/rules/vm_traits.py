@@ -31,16 +31,16 @@ class Trait(Flag):
     # forbid.
     MOVES_MEMORY = auto()
     # Until the operation ends, it is unknown whether the VM has a domain or a memory image. It
-    # cannot be cancelled (XenAPI reference 4.5), so even a hard shutdown waits for it.
+    # cannot be cancelled, so even a hard shutdown waits for it.
     STATE_UNCERTAIN = auto()
     # Reserves memory on the destination host (I8).
     RESERVES = auto()
-    # Expresses the user's intent that the VM should run, or should not run (XenAPI reference 6.4).
+    # Expresses the user's intent that the VM should run, or should not run.
     STARTS = auto()
     STOPS = auto()
     # Deletes the memory image if the VM is suspended.
     DISCARDS_IMAGE = auto()
-    # Can be cancelled by task.cancel, a hard shutdown or a hard reboot (XenAPI reference 1.3).
+    # Can be cancelled by task.cancel, a hard shutdown or a hard reboot.
     CANCELLABLE = auto()
     # Sends a key or a trigger to the guest. If the guest then stops, that counts as its own action.
     SIGNALS = auto()

@@ -6,7 +6,7 @@ its record. An API method (a "message" in XenAPI's terms) is declared next to th
 decides it.
 
 Nothing here depends on a particular class. Names and types are those of XenAPI
-(XenAPI reference 3).
+(docs/reference/xenapi.md#fields).
 """
 
 import dataclasses
@@ -403,8 +403,7 @@ class ApiMethod:
         evaluate: `evaluate(pool, request)` returns the value of a query.
         result: `result(pool, request, context)` returns the value of a command. It must be the same
             before and after the events are applied.
-        waits: the method waits for conflicting operations instead of failing (XenAPI reference 1.0,
-            point 4).
+        waits: the method waits for conflicting operations instead of failing.
         reaches_hosts: the response is delayed until the hosts know which guests the pool may
             restart elsewhere from now on.
         queries_hosts: if the pool's state permits the call, the shell also checks it with the hosts,

@@ -5,7 +5,7 @@ from typing import Any, Final
 from shared.xenapi.virtual_hardware import CRASH_BACKOFF
 from shared.xenapi.vm_keys import CLOUD_INIT
 
-# The constructor fields that have no default (XenAPI reference 1.2).
+# The constructor fields that have no default.
 PLAIN_VM: Final[dict[str, Any]] = {
     "user_version": 1,
     "is_a_template": False,

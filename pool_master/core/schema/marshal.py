@@ -2,7 +2,7 @@
 
 A value of the wrong type is refused with an error that names its field or parameter. Null
 references, missing members and integers sent as strings are accepted in the forms that existing
-clients use (XenAPI reference 4.1).
+clients use (docs/reference/xenapi.md#encodings).
 """
 
 import functools

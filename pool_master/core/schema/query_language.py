@@ -1,8 +1,8 @@
 """Parser for the filter expressions of `get_all_records_where`.
 
 An expression consists of comparisons (`value = value`), `and`, `or`, `not`, parentheses, `true` and
-`false` (XenAPI reference 4.7). A value is `field "name"` or `"literal"`. Fields are compared as
-text. XenServer's database names, such as `name__label`, are accepted too.
+`false`. A value is `field "name"` or `"literal"`. Fields are compared as text. XenServer's database
+names, such as `name__label`, are accepted too.
 """
 
 import re

@@ -1,4 +1,4 @@
-"""Limits on the size and number of objects that clients create (XenAPI reference 4.9).
+"""Limits on the size and number of objects that clients create (docs/reference/xenapi.md#limits).
 
 Sizes are in bytes, as encoded in the event log. A class can override the defaults in its
 `ClassModel`.

@@ -54,7 +54,12 @@ from shared.xenapi.refs import VdiRef
 )
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VdiListChangedBlocks:
-    """Return the 64 KiB blocks that differ between two snapshots, as a base64 bitmap."""
+    """Return the 64 KiB blocks that differ between two snapshots, as a base64 bitmap.
+
+    The bitmap has one bit per block, and the first block is the most significant bit. The bit of
+    every block that differs is set, and other bits may be set too. Without changed block tracking,
+    the error is VDI_NO_CBT_METADATA.
+    """
 
     vdi_from: VdiRef
     vdi_to: VdiRef
@@ -64,9 +69,11 @@ class VdiListChangedBlocks:
 def enable_cbt(pool: Pool, self: Vdi) -> list[ev.Event]:
     """Enable changed block tracking for the VDI, so that later snapshots can be compared.
 
-    This call is idempotent. XenAPI reference 5.3; only qcow2 disks, which have overlays, and disks
-    on Ceph can be tracked.
+    This call is idempotent. Only qcow2 disks and disks on Ceph support it
+    (SR_OPERATION_NOT_SUPPORTED). The setting of a snapshot cannot be changed
+    (OPERATION_NOT_ALLOWED).
     """
+    # Tracking a qcow2 disk relies on its overlays.
     if self.format != QCOW2 and not can_link(pool, self):
         raise SrOperationNotSupported(self.config.SR)
     return _set_cbt(self, value=True)
@@ -74,7 +81,7 @@ def enable_cbt(pool: Pool, self: Vdi) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN)
 def disable_cbt(self: Vdi) -> list[ev.Event]:
-    """Disable changed block tracking for the VDI. This call is idempotent. XenAPI reference 5.3."""
+    """Disable changed block tracking for the VDI. This call is idempotent."""
     return _set_cbt(self, value=False)
 
 
@@ -92,7 +99,9 @@ def _set_cbt(vdi: Vdi, *, value: bool) -> list[ev.Event]:
 def data_destroy(pool: Pool, self: Vdi) -> list[ev.Event]:
     """Make a snapshot's content inaccessible, but retain its changed block metadata.
 
-    The type of the VDI becomes cbt_metadata. XenAPI reference 5.3.
+    The type of the VDI becomes cbt_metadata. The snapshot can then only be used for
+    VDI.list_changed_blocks (VDI_INCOMPATIBLE_TYPE). If the disk still belongs to a VM snapshot, the
+    call waits up to 4 s for it to be detached, and then fails with VDI_IN_USE.
     """
     if self.config.type is VdiType.CBT_METADATA:
         return []

@@ -12,8 +12,6 @@ from shared.xenapi.enums import Role
 
 @call(operation, role=Role.POOL_OPERATOR)
 def destroy(pool: Pool, context: Context, self: Crashdump) -> list[ev.Event]:
-    """Destroy a crash dump and its VDI.
-
-    XenAPI reference 5.7; the crashdump record is deleted together with the VDI.
-    """
+    """Destroy a crash dump and its VDI."""
+    # The crashdump record is deleted together with the VDI.
     return destroy_vdi(pool, context, pool.vdis[self.VDI])

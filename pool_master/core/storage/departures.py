@@ -65,7 +65,8 @@ def _block(vm: Vm) -> ev.Event:
 def cancel_departure(vm: Vm) -> list[ev.Event]:
     """vmpool extension: unblock a VM that may have migrated to another pool before a pool restore.
 
-    The caller confirms that no other pool runs the VM. XenAPI reference 6.11.
+    The caller confirms that no other pool runs the VM. The call removes the entries of
+    `blocked_operations` that the VM has got for that reason.
     """
     blocked = {k: x for k, x in vm.config.blocked_operations.items() if not x.startswith(_CODE)}
     return [_set_blocked(vm, blocked)] if _is_blocked(vm) else []

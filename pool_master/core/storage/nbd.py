@@ -46,6 +46,11 @@ class VdiGetNbdInfo:
     They are valid for as long as the session lasts. The result is empty if no host has the SR
     plugged. A host exports nothing if network.remove_purpose has removed "nbd" from all its
     networks.
+
+    A host exports the snapshot read-only. The result has the address, the port, the `exportname`,
+    and the server's `cert` and `subject`. The last two are empty if the host has no certificate.
+    The export ends within a minute after its session ends. Disks that are not snapshots are
+    OPERATION_NOT_ALLOWED, because their content could change.
     """
 
     self: VdiRef

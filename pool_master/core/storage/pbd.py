@@ -76,7 +76,8 @@ def create(
 ) -> list[ev.Event]:
     """Define how a host connects to an SR. The host can use the SR after PBD.plug.
 
-    XenAPI reference 5.2.
+    A host can have one PBD per SR (PBD_EXISTS). All PBDs of an SR must point to the same location
+    (INVALID_VALUE).
     """
     ref, config = created_pbd(context), args
     if ref in pool.pbds:
@@ -129,7 +130,7 @@ def assert_sr_idle(sr: Sr) -> None:
 
 @call(command, role=Role.POOL_OPERATOR, waits=True)
 def destroy(pool: Pool, self: Pbd) -> list[ev.Event]:
-    """Destroy a PBD, which must be unplugged. XenAPI reference 5.2."""
+    """Destroy a PBD, which must be unplugged."""
     assert_sr_idle(pool.srs[self.SR])
     if self.currently_attached:
         raise InvalidValue("currently_attached", "true")
@@ -138,7 +139,10 @@ def destroy(pool: Pool, self: Pbd) -> list[ev.Event]:
 
 @call(operation, role=Role.POOL_OPERATOR, errors=("SR_BACKEND_FAILURE", *LUN_ERRORS))
 def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
-    """Attach the SR to the host. XenAPI reference 5.2; a plugged PBD is left unchanged."""
+    """Attach the SR to the host.
+
+    The call succeeds if the PBD is already plugged.
+    """
     if self.currently_attached:
         return []
     guard_sr(pool, pool.srs[self.SR], StorageOperation.PLUG)
@@ -155,7 +159,9 @@ def plug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
 def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
     """Detach the SR from the host. This fails if a VM on that host has a disk or TPM state there.
 
-    XenAPI reference 5.2; once the call is accepted, no new operation starts through this PBD.
+    The error is VDI_IN_USE for a disk, and OPERATION_NOT_ALLOWED for the TPM state of a running VM
+    that has no disk there. The call must not break the failover plan. Once it is accepted, no new
+    operation starts through this PBD.
     """
     if not self.currently_attached:
         # The event cancels an automatic plug.

@@ -19,8 +19,8 @@ from shared.xenapi.refs import PbdRef
 def set_shared(pool: Pool, sr: Sr, value: bool) -> list[ev.Event]:
     """Set whether several hosts can use the SR concurrently.
 
-    This is possible only for the type "file". For other types, the value is fixed.
-    XenAPI reference 5.2; PBD.create connects further hosts.
+    This is possible only for the type "file". For other types, the value is fixed. Several hosts
+    may have a PBD for a shared SR. PBD.create connects them.
     """
     if value == sr.shared:
         return []
@@ -39,7 +39,8 @@ def set_device_config(
 
     The PBD must be unplugged, unless only the CHAP password or the Ceph key changes. The location
     must be the same as on the other hosts. With `all_hosts`, a vmpool extension, a new password is
-    also set for the hosts with the same other settings. XenAPI reference 5.2.
+    also set for the hosts with the same other settings. The CHAP password is `chappassword`, and
+    the Ceph key is `key`.
     """
     sr = pool.srs[self.SR]
     assert_sr_idle(sr)

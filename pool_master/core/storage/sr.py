@@ -122,9 +122,8 @@ def create(
     Types "lvmoiscsi" (device_config: target, targetIQN, SCSIid, and optionally port, chapuser and
     chappassword) and "lvmohba" (device_config: SCSIid) are volume groups on a LUN that all hosts
     share. A LUN that holds data is refused, unless the key erase has the LUN's SCSI id. The PBDs
-    have chappassword_secret instead of the password.
-
-    XenAPI reference 5.2; physical_size is ignored, because the host reports the size.
+    have chappassword_secret instead of the password. `physical_size` is ignored, because the host
+    measures the size. An unknown type is SR_UNKNOWN_DRIVER.
     """
     kind = type_named(type)
     if "device" in kind.device_config and "device" in device_config:
@@ -158,9 +157,11 @@ def forget(pool: Pool, sr: Sr, confirmed: Confirmed = None) -> list[ev.Event]:
 
     All PBDs must be unplugged. SR.preview_forget names the VMs and snapshots that lose disks.
     `confirmed` is a vmpool extension: the IDs from that preview. The call is refused if any other
-    object would be lost.
-    XenAPI reference 5.2. Thousands of disks are removed in batches. If the call fails meanwhile,
-    repeat it, or scan the SR to restore the records of the disks.
+    object would be lost. A plugged PBD is SR_HAS_PBD. The call fails with OPERATION_NOT_ALLOWED if
+    the SR holds the TPM state of a VM that has no disk there.
+
+    Thousands of disks are removed in batches. If the call fails meanwhile, repeat it, or scan the
+    SR to restore the records of the disks.
     """
     guard_sr(pool, sr, StorageOperation.FORGET)
     if confirmed is not None:
@@ -176,7 +177,7 @@ def preview_forget(pool: Pool, sr: Sr, confirmed: tuple[str, ...] = ()) -> tuple
 
     Each entry has a `kind` (vm, template, snapshot, tpm, memory, disk, replica, working_snapshot or
     iso), the `ref` of the VM or VDI, a `text` that names the object, and an `id` that confirms its
-    loss. Entries whose IDs are in `confirmed` are omitted. XenAPI reference 5.2.
+    loss. Entries whose IDs are in `confirmed` are omitted.
     """
     return unconfirmed((describe_content(pool, x) for x in contents_of(pool, [sr.ref])), confirmed)
 
@@ -200,10 +201,11 @@ def forget_some_images(pool: Pool, ref: SrRef) -> list[ev.Event]:
 def destroy(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
     """Destroy the SR, both in the pool and on the storage.
 
-    The SR must have no disks, and all PBDs must be unplugged. XenAPI reference 5.2; a host that has
-    a PBD for the SR executes the operation. On a shared LUN, the other hosts must have disconnected
-    or be confirmed to be off, because their writes could damage the LUN's next content.
+    The SR must have no disks, and all PBDs must be unplugged. Otherwise the error is SR_NOT_EMPTY
+    or SR_HAS_PBD. On a shared LUN, the other hosts must have disconnected or be confirmed to be
+    off, because their writes could damage the LUN's next content.
     """
+    # A host that has a PBD for the SR executes the operation.
     guard_sr(pool, sr, StorageOperation.DESTROY)
     pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref)]
     hosts = reachable_hosts(pool, (x.host for x in pbds), [sr.ref])
@@ -224,7 +226,7 @@ def scan(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
 
     Disks are recognised by their names, UUID.qcow2 or UUID.raw. A base image is recorded together
     with its children. A disk is ignored if it refers to files outside its SR or its base image is
-    missing. XenAPI reference 5.2.
+    missing.
     """
     guard_sr(pool, sr, StorageOperation.SCAN)
     host = choose_storage_host(pool, sr.ref, context)
@@ -233,7 +235,7 @@ def scan(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
 
 @call(operation, role=Role.POOL_OPERATOR)
 def update(pool: Pool, context: Context, sr: Sr) -> list[ev.Event]:
-    """Refresh the fields on the SR object. XenAPI reference 5.2."""
+    """Refresh the fields on the SR object."""
     return scan(pool, context, sr)
 
 
@@ -245,13 +247,13 @@ def get_supported_types() -> tuple[str, ...]:
 
 @call(command, role=Role.POOL_OPERATOR)
 def set_name_label(sr: Sr, value: str) -> list[ev.Event]:
-    """Set the SR's name. XenAPI reference 5.2."""
+    """Set the SR's name."""
     return [ev.FieldSet(object_class="SR", ref=sr.ref, field="name_label", value=value)]
 
 
 @call(command, role=Role.POOL_OPERATOR)
 def set_name_description(sr: Sr, value: str) -> list[ev.Event]:
-    """Set the SR's description. XenAPI reference 5.2."""
+    """Set the SR's description."""
     return [ev.FieldSet(object_class="SR", ref=sr.ref, field="name_description", value=value)]
 
 

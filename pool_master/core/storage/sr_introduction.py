@@ -36,7 +36,7 @@ def introduce(
     Use PBD.create and PBD.plug to connect a host, which verifies the UUID. SR.scan then finds the
     disks. The previous pool must have forgotten the SR, because two pools could otherwise attach
     one disk to two guests. A LUN with the reservation keys of another pool is refused, unless the
-    PBD's device_config has clear_keys=true. XenAPI reference 5.2.
+    PBD's device_config has clear_keys=true.
     """
     sr = created_sr(context)
     if sr in pool.srs:

@@ -98,8 +98,13 @@ def relocate(
 
     The call is refused while a guest could use the old location. It checks the SR's marker, its
     generation unless `allow_older` is set, and the images of a current copy unless `allow_missing` is set. An older copy
-    stays blocked until SR.accept_rollback. The hosts plug the SR in the background. XenAPI
-    reference 5.2.
+    stays blocked until SR.accept_rollback. The hosts plug the SR in the background.
+
+    The call changes the `device_config` of all PBDs (docs/design/storage.md#relocation). A CHAP
+    password or Ceph key must be given again. Pending plugs, unplugs and scans of a directory are
+    cancelled, and the hosts plug the SR after the task has ended. The types `lvm` and `lvmohba` are
+    SR_OPERATION_NOT_SUPPORTED. The refusals above are OPERATION_NOT_ALLOWED, and so is a live host
+    with an older agent.
     """
     configs = new_device_configs(pool, sr, device_config)
     pbds = [pbd for ref in configs for pbd in pbds_of(pool, ref)]

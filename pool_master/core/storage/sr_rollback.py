@@ -36,8 +36,11 @@ _ROLLED_BACK: Final = Index[Sr]("srs", lambda sr: sr.rollback is not None)
 def accept_rollback(pool: Pool, sr: Sr) -> list[ev.Event]:
     """vmpool extension: continue with an SR that was replaced by an older copy of itself.
 
-    `SR.data_loss` says which changes are lost. The VMs with disks in the SR must be halted. The pool
-    then scans the SR, and verifies its disks as after a pool restore. XenAPI reference 5.2.
+    `SR.data_loss` says which changes are lost. The VMs with disks in the SR must be halted. The
+    pool then scans the SR, and verifies its disks as after a pool restore. Before this call, calls
+    that use the SR's disks fail with SR_ROLLED_BACK
+    (docs/how-to/storage.md#restore-an-sr-from-a-copy). A busy SR is OTHER_OPERATION_IN_PROGRESS,
+    and a VM that is not halted is OPERATION_NOT_ALLOWED.
     """
     if sr.rollback is None:
         raise OperationNotAllowed(f"the SR {sr_name(pool, sr)} is not an older copy")

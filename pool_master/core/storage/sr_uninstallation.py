@@ -29,8 +29,9 @@ from shared.xenapi.refs import PbdRef, SrRef
 def uninstall(pool: Pool, context: Context, sr: Sr, confirmed: tuple[str, ...]) -> list[ev.Event]:
     """vmpool extension: unplug all PBDs of an SR and forget it, or leave it connected.
 
-    `confirmed` has the IDs from SR.preview_forget. The data stays on the storage. XenAPI reference
-    5.2.
+    `confirmed` has the IDs from SR.preview_forget. The data stays on the storage. The call does not
+    wait for dead hosts. If a host refuses or another loss arises, the pool plugs the PBDs again. An
+    SR with more than 1,000 images is only unplugged, and needs a second call.
     """
     if not (attached := _attached_pbds(pool, sr.ref)):
         return [*srs.forget(pool, sr, confirmed), ev.TaskSucceeded(task=context.task)]

@@ -51,7 +51,7 @@ _PURPOSE: Final = "suspend_VDI"
 def suspend_image_size(vm: Vm) -> int:
     """Return the space in bytes that a VM's suspend image needs.
 
-    This is memory_static_max x 1.2 x 1.05 + 100 MiB (XenAPI reference 1.3).
+    This is memory_static_max x 1.2 x 1.05 + 100 MiB.
     """
     return vm.config.memory_static_max * 126 // 100 + 100 * MIB
 

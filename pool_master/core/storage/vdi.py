@@ -166,8 +166,10 @@ def create(
     """Create an empty disk, and return its reference.
 
     In an ISO library, the VDI is the target of an upload. When the upload has finished, the file
-    has the VDI's name with the suffix .iso. XenAPI reference 5.3; the disk exists when the task has
-    ended.
+    has the VDI's name with the suffix .iso. The call returns when the disk exists. The size is
+    rounded up to a multiple of 512 bytes. Disks are thin-provisioned, so a disk may be larger than
+    its SR. An alert is raised when the disks can outgrow their SR. LVM is not thin-provisioned, and
+    fails with SR_FULL.
     """
     return _decide_create(pool, context, args, None)
 
@@ -182,7 +184,7 @@ def create_for_job(
 ) -> list[ev.Event]:
     """vmpool extension: create an empty disk that belongs to a job, and return its reference.
 
-    `job_id` is a UUID. The job's cleanup finds the disk by its `job` field. XenAPI reference 6.10.
+    `job_id` is a UUID. The job's cleanup finds the disk by its `job` field.
     """
     return _decide_create(pool, context, args, owning_job(purpose, job_id))
 
@@ -229,7 +231,7 @@ def guard_unused_vdi(pool: Pool, vdi: Vdi, kind: VdiOperation) -> Vdi:
 def destroy(pool: Pool, context: Context, self: Vdi) -> list[ev.Event]:
     """Destroy a VDI and its content, unless its VM has deletion protection.
 
-    XenAPI reference 5.3; refused while a guest uses it.
+    The call is refused while a guest uses the disk.
     """
     guard_vdi(pool, self, VdiOperation.DESTROY)
     accepted = _accept_on_disk(pool, self, StorageTask.DESTROY, context)
@@ -256,8 +258,8 @@ def resize(
     """Enlarge a VDI. Shrinking is not supported.
 
     A qcow2 disk or a disk in Ceph can also be enlarged while one guest is using it. A suspended
-    guest finds the new size when it next scans the disk.
-    XenAPI reference 5.3.
+    guest finds the new size when it next scans the disk. A running guest sees the new size
+    immediately. A smaller size is INVALID_VALUE, and a read-only disk is VDI_READONLY.
     """
     guard_vdi(pool, vdi, VdiOperation.RESIZE)
     size = validate_disk_size(pool.srs[vdi.config.SR], size)
@@ -303,7 +305,7 @@ def resize_online(
 def update(pool: Pool, context: Context, vdi: Vdi) -> list[ev.Event]:
     """Refresh the sizes and the `missing` flag of a VDI from its SR.
 
-    XenAPI reference 5.3; this scans the SR like SR.scan.
+    The call scans the SR like SR.scan.
     """
     guard_vdi(pool, vdi, VdiOperation.UPDATE)
     return [_accept_on_disk(pool, vdi, StorageTask.SCAN, context)]
@@ -313,7 +315,7 @@ def update(pool: Pool, context: Context, vdi: Vdi) -> list[ev.Event]:
 def forget(pool: Pool, vdi: Vdi) -> list[ev.Event]:
     """Remove a VDI's record, but leave its data in the SR, where a scan finds it again.
 
-    XenAPI reference 5.3.
+    The disk must share no data with other disks.
     """
     guard_vdi(pool, vdi, VdiOperation.FORGET)
     return [sev.VdiForgotten(vdi=vdi.ref), *replica_release_events(pool, vdi.ref)]
@@ -356,8 +358,15 @@ def set_sharable(self: Vdi, value: bool) -> list[ev.Event]:
 def set_on_boot(pool: Pool, self: Vdi, value: OnBoot) -> list[ev.Event]:
     """Set what happens to the VDI when its VM boots.
 
-    "reset" discards everything that the guest has written since its previous boot.
-    XenAPI reference 5.3; all VMs that have the disk must be halted.
+    "reset" discards everything that the guest has written since its previous boot. This makes a
+    disk non-persistent, for example for classrooms. A reboot from within the guest counts as a
+    boot. Clones and copies of the disk are non-persistent too.
+
+    The guest writes to a separate file beside the disk, so the SR must be file-based
+    (SR_OPERATION_NOT_SUPPORTED) and the disk must not be `sharable` (VDI_IS_SHARABLE). The setting
+    can change only while the disk's VMs are Halted (VM_BAD_POWER_STATE). While a guest writes to
+    the disk, it cannot be snapshotted, copied or resized
+    (VDI_ON_BOOT_MODE_INCOMPATIBLE_WITH_OPERATION).
     """
     for vbd in vbds_of_vdi(pool, self.ref):
         vm = pool.vms[vbd.config.VM]

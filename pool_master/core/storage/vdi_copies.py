@@ -35,7 +35,7 @@ def clone(
 ) -> list[ev.Event]:
     """Clone a VDI, and return a reference to the new disk.
 
-    Cloning is fast where the two disks can share the existing content. XenAPI reference 5.3.
+    Cloning is fast where the two disks can share the existing content.
     """
     guard_vdi(pool, vdi, VdiOperation.CLONE)
     if accepted := _accept_if_live(pool, vdi, VdiOperation.CLONE, context):
@@ -47,7 +47,12 @@ def clone(
 def snapshot(
     pool: Pool, context: Context, vdi: Vdi, driver_params: StringMap = EMPTY_MAP
 ) -> list[ev.Event]:
-    """Take a read-only snapshot of a VDI, and return its reference. XenAPI reference 5.3."""
+    """Take a read-only snapshot of a VDI, and return its reference.
+
+    The snapshot shares the disk's existing data, and cannot be written to. Its `read_only` field is
+    nevertheless false, as in XenServer, because clients copy that field to the disks that they
+    restore.
+    """
     guard_vdi(pool, vdi, VdiOperation.SNAPSHOT)
     if accepted := _accept_if_live(pool, vdi, VdiOperation.SNAPSHOT, context):
         return [accepted]
@@ -115,7 +120,9 @@ def copy(
 
     A new disk is created in `sr`, or by default in the VDI's own SR. With `base_vdi`, only the
     changes since that snapshot are copied, and `into_vdi` must have the content of that snapshot.
-    XenAPI reference 5.3; the SR may be on another host.
+    `sr` may be on another host. `into_vdi` must not be in use during the copy, and must be at least
+    as large as the source (VDI_TOO_SMALL). Other content than that of `base_vdi` is
+    VDI_CONTENT_ID_MISMATCH.
     """
     if not is_null(into_vdi):
         return _copy_into(pool, context, vdi, base_vdi, vdi_of(pool, into_vdi))
@@ -139,7 +146,10 @@ def copy(
 
 @call(query)
 def get_delta_format(vdi: Vdi) -> str:
-    """vmpool extension: return qcow2-delta, the best `format` for a transfer of the disk's changes."""
+    """vmpool extension: return qcow2-delta, the best `format` for a transfer of the disk's changes.
+
+    See docs/how-to/import-and-export.md#qcow2-deltas.
+    """
     return QCOW2_DELTA
 
 
@@ -169,7 +179,7 @@ def _copy_into(
 def revert(pool: Pool, context: Context, snapshot: Vdi) -> list[ev.Event]:
     """Overwrite a VDI with the content of its snapshot. The VDI's current content is lost.
 
-    XenAPI reference 5.3; refused while a guest uses the VDI.
+    The call fails with VDI_IN_USE while a guest uses the VDI.
     """
     if not snapshot.is_a_snapshot:
         raise RevertOnlyAllowedOnSnapshot

@@ -67,8 +67,8 @@ def introduce(
     """Create a VDI record for a disk that already exists in the SR.
 
     `location` is the disk's name in the SR, UUID.qcow2 or UUID.raw. The host determines its sizes
-    and whether it is the base of other disks. A disk cannot be introduced as a snapshot.
-    XenAPI reference 5.3; the VDI is recorded once a host has found the disk.
+    and whether it is the base of other disks. A disk cannot be introduced as a snapshot. The VDI is
+    recorded once a host has found the disk.
     """
     if is_a_snapshot or not is_null(snapshot_of):
         raise ValueNotSupported("is_a_snapshot", "true", "a snapshot cannot be introduced")

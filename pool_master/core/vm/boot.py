@@ -96,7 +96,38 @@ REBOOT_ERRORS: Final = (VmIncompatibleWithThisHost.code, HaOperationWouldBreakFa
 def start(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool) -> list[ev.Event]:
     """Start the specified VM on a host that the pool chooses. The VM must be Halted.
 
-    `force` is ignored. XenAPI reference 1.3 and 1.7.
+    `force` is ignored.
+
+    The VM becomes Running, or Paused with `start_paused`. Each of these steps narrows down the
+    hosts:
+
+    1. Hosts that fail VM.assert_can_boot_here are excluded. Of the others, those with the mildest
+       conditions remain (docs/explanation/host-conditions.md). Hosts that lack the VM's machine
+       type, or the GRUB image for its `PV_bootloader`, are avoided.
+    2. The host in `affinity` is chosen if it is a candidate. Otherwise the first candidate in
+       `other_config:preferred-hosts` is chosen.
+    3. If the VM is in groups, the hosts remain that have the fewest members of its anti-affinity
+       groups and the most members of its affinity groups.
+    4. The hosts with the lowest CPU load remain. The load is the last measured usage of the host's
+       VMs, plus all VCPUs of VMs that have not been measured yet. It is rounded down to multiples
+       of 20% of the host's CPUs. If the chosen host would break the failover plan, the choice is
+       repeated with multiples of 100%.
+    5. The n remaining hosts are sorted by free memory in descending order, and number ⌊n·u²⌋ is
+       chosen, where u is a random number in [0, 1). This spreads concurrent starts over the best
+       hosts.
+
+    `other_config:allowed-hosts` restricts the VM to the listed hosts. Like `preferred-hosts`, it is
+    a comma-separated list of host UUIDs.
+
+    If no host remains, the call fails with the error that is closest to success, in this order: a
+    condition, memory, CPU count, a busy PCI device, SR, a missing USB or PCI device, another
+    incompatibility, hardware version. If none of these applies, the error is NO_HOSTS_AVAILABLE.
+    Finally, the start must not break the failover plan. A start that finds a locked disk fails with
+    `SR_BACKEND_FAILURE [DISK_LOCKED, image, message]`
+    (docs/how-to/storage.md#locked-disks-after-a-host-failure).
+
+    Restarts and evacuations choose hosts by the same rules, but round the load down to multiples of
+    100%. Restarts count all VCPUs regardless of their load, so that the failover plan stays valid.
     """
     return _start(pool, context, vm, host=None, is_paused=start_paused)
 
@@ -107,7 +138,8 @@ def start_on(
 ) -> list[ev.Event]:
     """Start the specified VM on a particular host. The VM must be Halted.
 
-    `force` is ignored. XenAPI reference 1.3 and 1.6.
+    `force` is ignored. The host must pass VM.assert_can_boot_here. The VM becomes Running, or
+    Paused with `start_paused`.
     """
     return _start(pool, context, vm, host=host, is_paused=start_paused)
 
@@ -227,8 +259,11 @@ def accept_restart(pool: Pool, vm: Vm, host: HostRef, context: Context) -> ev.Op
 def clean_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Attempt to cleanly reboot the specified VM. The VM must be Running.
 
-    XenAPI reference 1.3: the VM gets a new incarnation on the same host.
+    The guest runs in a new domain on the same host. The timeout is that of VM.clean_shutdown. The
+    call first checks the disks (VDI_MISSING, VDI_READONLY, VDI_IN_USE), and that the host still has
+    the VM's networks.
     """
+    # The VM gets a new incarnation.
     return _accept_reboot(pool, vm, VmOperation.CLEAN_REBOOT, context)
 
 
@@ -241,7 +276,9 @@ def clean_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
 def hard_reboot(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Stop the specified VM without a clean shutdown, and restart it immediately.
 
-    XenAPI reference 1.3.
+    The guest runs in a new domain on the same host. The checks are those of VM.clean_reboot. The
+    call cancels or waits for other operations as VM.hard_shutdown does, except that it cancels no
+    `hard_reboot`. If the guest has stopped in the meantime, the call starts the VM.
     """
     return _accept_reboot(pool, vm, VmOperation.HARD_REBOOT, context)
 

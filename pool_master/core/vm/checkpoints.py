@@ -44,7 +44,13 @@ CHECKPOINT_CAPABILITY: Final = "checkpoints"
 def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
     """Snapshot a VM including its guest's memory, making a new VM.
 
-    After VM.revert to the checkpoint, the VM is Suspended in the saved state. XenAPI reference 1.4.
+    After VM.revert to the checkpoint, the VM is Suspended in the saved state. The memory is saved
+    as of the same instant as the disks, in the SR that VM.suspend would use. The guest keeps
+    running meanwhile. The snapshot is Suspended, and VM.hard_shutdown of the snapshot deletes its
+    memory image. A clone of it gets only its disks, and is Halted.
+
+    Every disk that the guest can write to must be on Ceph or support overlays. Other raw disks fail
+    with SR_OPERATION_NOT_SUPPORTED.
     """
     assert_vm_operation_allowed(vm, VmOperation.CHECKPOINT)
     if unsupported := [

@@ -119,7 +119,14 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
 
     The new disks share their content with the original's disks, so cloning is fast. A disk
     whose name starts with the original's name gets the new name instead, also in VM.copy.
-    XenAPI reference 1.2.
+
+    CDs are shared, and empty drives stay empty. The new VM appears only when all disks are
+    complete, and is a template if the original is one. It does not inherit `blocked_operations`,
+    `ha_always_run`, `order`, the start and shutdown delays, `suspend_SR`, `mac_seed`, groups,
+    schedules, PCI addresses or the VTPM. Every VIF gets a new MAC address, even if a user has
+    chosen the original one.
+
+    One live host must have all the SRs (NO_HOSTS_AVAILABLE).
     """
     return decide_clone(pool, context, vm, new_name=new_name)
 
@@ -135,7 +142,8 @@ def clone_live(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
     """vmpool extension: clone a VM in any power state, making a new, halted VM.
 
     The disks of a guest are captured at the same instant, as in VM.snapshot, and its memory is not
-    copied. If the VM has a VTPM, the clone gets an empty one. XenAPI reference 1.2.
+    copied. If the VM has a VTPM, the clone gets an empty one. `current_operations` shows `snapshot`
+    meanwhile. `clone` in `blocked_operations` blocks this method too.
     """
     if error := live_clone_error(vm):
         raise error
@@ -195,7 +203,8 @@ def copy(
     """Copy the specified VM, making a new VM with full copies of its disks.
 
     The copies are created in the given SR or, if it is null, each in the SR of its original. The SR
-    may be on another host. XenAPI reference 1.2.
+    may be on another host. Each SR needs a live host (NO_HOSTS_AVAILABLE). The new VM is otherwise
+    as in VM.clone.
     """
     assert_vm_operation_allowed(vm, VmOperation.COPY)
     target = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
@@ -354,7 +363,14 @@ def provision(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
 
     Before the template becomes a VM, a host runs the script that other_config["postinstall"] names
     on the new disks. The script must be in the postinstall_directory of the host's agent. If it
-    fails, the template remains a template, and the new disks are deleted. XenAPI reference 1.2.
+    fails, the template remains a template, and the new disks are deleted.
+
+    `other_config:disks` is an XML document with the root `provision` and a `disk` child for each
+    disk. Its attributes are `device`, `size` (bytes), `sr` (a UUID), `bootable` and `type`. An
+    unknown SR is `UUID_INVALID ["sr", value]`, and a missing default SR is DEFAULT_SR_NOT_FOUND.
+
+    The call removes the keys `disks` and `postinstall`. A failure leaves the template unchanged,
+    except for the VTPM.
     """
     assert_vm_operation_allowed(vm, VmOperation.PROVISION)
     disks, script = parse_template_disks(vm), vm.config.other_config.get(POST_INSTALL_KEY, "")

@@ -41,7 +41,7 @@ def clone_for_conversion(pool: Pool, context: Context, vdi: Vdi) -> list[ev.Even
     """vmpool extension: create a temporary clone of a VM's disk, for VM.complete_conversion.
 
     Data can be imported into the clone. The pool deletes the clone when the disk is written to,
-    resized, moved, detached, or cloned like this again. XenAPI reference 5.3.
+    resized, moved, detached, or cloned like this again.
     """
     assert_disk_writable(pool, context.actor, vdi, context.label)
     guard_unused_vdi(pool, vdi, VdiOperation.CLONE)
@@ -72,7 +72,7 @@ def complete_conversion(
 
     `clones` has the result of VDI.clone_for_conversion for each writable disk. The disks keep their
     UUIDs. `disk_type` and `nic_type` are stored in `platform`. Nothing changes if a disk has changed
-    or was added since. XenAPI reference 5.3.
+    or was added since.
     """
     if self.power_state is not PowerState.HALTED:
         raise VmBadPowerState(self.ref, expected=(PowerState.HALTED,), actual=self.power_state)

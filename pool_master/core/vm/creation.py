@@ -87,10 +87,12 @@ def create(pool: Pool, context: Context, args: Annotated[NewVm, record_of("VM")]
     start is blocked, or it is Suspended. The version is at most the latest one of all hosts.
 
     A setting whose setter requires a higher role than the caller's is refused. If the record was
-    read with get_record, the setting is removed instead, and an alert reports that.
-
-    XenAPI reference 1.2. A repeated request creates nothing.
+    read with get_record, the setting is removed instead, and an alert reports that. A missing
+    mandatory field is `INVALID_VALUE [member, "(missing)"]`. `blocked_operations` and
+    `ha_always_run` are not taken from the record, and `other_config:mac_seed` is generated if it is
+    absent.
     """
+    # A repeated request creates nothing.
     if created_vm(context) in pool.vms:
         return []
     config = VmConfig(**{name: getattr(args, name) for name in CONSTRUCTOR_MEMBERS})
@@ -167,8 +169,8 @@ def incarnation_upper_bound(pool: Pool) -> int:
 def destroy(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     """Destroy the specified VM, removing it completely. It must be Halted or Suspended.
 
-    XenAPI reference 1.2: the VM's disks are kept, but the memory image of a suspended VM is
-    deleted.
+    The VM's VBDs, VIFs and VTPM are destroyed too, and so is the memory image of a suspended VM.
+    Its disks are kept.
     """
     assert_vm_operation_allowed(self, VmOperation.DESTROY)
     cleanup = [*discard_saved_memory(pool, self, context.command_id), *destroy_vtpms(pool, self)]
@@ -181,9 +183,9 @@ def set_is_a_template(pool: Pool, self: Vm, value: bool) -> list[ev.Event]:
     """Set the is_a_template field. Only a Halted VM can be made into a template.
 
     A template leaves its VM groups, loses its USB devices, and is no longer restarted by high
-    availability. Its metrics are kept.
-
-    XenAPI reference 1.2: the VM's state is checked only for a change to true.
+    availability. Its metrics are kept. With true, this is the operation `make_into_template`, and
+    `ha_always_run` becomes false. It fails with VM_IS_PROTECTED while high availability protects
+    the VM. With false, the VM's state is not checked.
     """
     if value == self.config.is_a_template:
         return []
@@ -205,7 +207,7 @@ VCPU_RULE: Final = "VCPU values must satisfy: 0 < VCPUs_at_startup ≤ VCPUs_max
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_VCPUs_max(self: Vm, value: int) -> list[ev.Event]:
-    """Set the maximum number of VCPUs. The VM must be Halted. XenAPI reference 3."""
+    """Set the maximum number of VCPUs. The VM must be Halted."""
     assert_vm_operation_allowed(self, VmOperation.CHANGING_VCPUS)
     if value < 1 or value < self.config.VCPUs_at_startup:
         raise InvalidValue(VCPU_RULE, value)
@@ -214,7 +216,10 @@ def set_VCPUs_max(self: Vm, value: int) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN)
 def set_VCPUs_at_startup(self: Vm, value: int) -> list[ev.Event]:
-    """Set the number of VCPUs at startup, effective from the next start. XenAPI reference 3."""
+    """Set the number of VCPUs at startup, effective from the next start.
+
+    The VM can be in any power state.
+    """
     if not 1 <= value <= self.config.VCPUs_max:
         raise InvalidValue(VCPU_RULE, value)
     return [_set(self.ref, "VCPUs_at_startup", value), *withdraw_pending(self, vcpus=True)]
@@ -222,7 +227,16 @@ def set_VCPUs_at_startup(self: Vm, value: int) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN)
 def set_actions_after_crash(self: Vm, value: OnCrashBehaviour) -> list[ev.Event]:
-    """Set the actions_after_crash parameter. XenAPI reference 3."""
+    """Set the actions_after_crash parameter.
+
+    The VM can be in any power state. The `coredump_` actions first write the memory to an SR
+    (docs/api/crashdump.md), and `preserve` leaves the VM Paused. A VM with `rename_restart` cannot
+    be started.
+
+    A guest that crashes within 120 s of booting is not restarted, because it would probably crash
+    again. With `platform:crash-backoff=true`, it is restarted with backoff instead
+    (docs/how-to/crashes-and-hangs.md#restart-after-a-crash).
+    """
     return [_set(self.ref, "actions_after_crash", value)]
 
 
@@ -231,7 +245,6 @@ def update_allowed_operations(self: Vm) -> list[ev.Event]:
     """Recompute the list of allowed operations.
 
     In vmpool the list is always current, so this only validates the reference.
-    XenAPI reference 1.1.
     """
     return []
 

@@ -1,9 +1,9 @@
 """Delays shutdowns and reboots until earlier migrations and reboots of the VM have ended.
 
-A hard shutdown or reboot cancels conflicting operations, and waits for them to end
-(XenAPI reference 1.3). Only then are the guest's host and incarnation known. If it were sent
-earlier, a reboot could start a second guest on the source of a migration that has just succeeded
-(split brain). A shutdown could succeed there without having destroyed the guest.
+A hard shutdown or reboot cancels conflicting operations, and waits for them to end. Only then are
+the guest's host and incarnation known. If it were sent earlier, a reboot could start a second guest
+on the source of a migration that has just succeeded (split brain). A shutdown could succeed there
+without having destroyed the guest.
 
 Clean shutdowns and reboots are allowed during VM.migrate_send. They do not cancel it, but wait for
 it for the same reason.

@@ -27,7 +27,9 @@ def accept_disk_loss(
 
     The disks' VBDs are destroyed, if they remain. Once no disk is lost, the VM can start, its
     replication continues, and the backups with those disks expire as usual. The call is refused for
-    a VM with deletion protection. XenAPI reference 5.4.
+    a VM with deletion protection. A disk that vanishes with its SR or host stays in `lost_disks`,
+    even after SR.forget. The VM cannot be started, cloned or exported until the disk is attached
+    again or its loss is accepted. Destroying the disk or its VBD also accepts the loss.
     """
     for device in userdevices:
         if device not in lost_disks_map(self):

@@ -29,7 +29,7 @@ def create(
 
     With the placement "anti_affinity", the group's VMs run on different hosts if memory allows.
     With "affinity", they run on the same host if memory allows. With the prefix "strict_", the rule
-    is mandatory, and a VM that would violate it does not start. XenAPI reference 5.10.
+    is mandatory, and a VM that would violate it does not start.
     """
     if created_vm_group(context) in pool.vm_groups:
         return []
@@ -39,13 +39,13 @@ def create(
 
 @call(command, role=Role.VM_ADMIN)
 def destroy(self: VmGroup) -> list[ev.Event]:
-    """Destroy the specified VM_group instance. Its VMs are kept. XenAPI reference 5.10."""
+    """Destroy the specified VM_group instance. Its VMs are kept."""
     return [gev.VmGroupDestroyed(group=self.ref)]
 
 
 @call(command, role=Role.VM_ADMIN, of="VM")
 def set_groups(pool: Pool, self: Vm, value: tuple[VmGroupRef, ...]) -> list[ev.Event]:
-    """Set the VM groups to which this VM belongs. XenAPI reference 5.10."""
+    """Set the VM groups to which this VM belongs."""
     if self.is_control_domain:
         raise OperationNotAllowed("Control domains cannot be added to VM groups")
     groups = tuple(

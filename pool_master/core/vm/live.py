@@ -1,7 +1,6 @@
 """API methods for a running guest: VCPU count, scheduler parameters, SysRq and triggers.
 
-vmpool implements all of them, whereas current xapi returns NOT_IMPLEMENTED for most
-(XenAPI reference 1.5).
+vmpool implements all of them, whereas current xapi returns NOT_IMPLEMENTED for most.
 """
 
 import re
@@ -31,7 +30,7 @@ def set_VCPUs_number_live(
 ) -> list[ev.Event]:
     """Set the number of VCPUs of the running VM, and also its VCPUs_at_startup.
 
-    XenAPI reference 1.5.
+    A value outside 1 to `VCPUs_max` is INVALID_VALUE.
     """
     host = host_for_operation(pool, self, VmOperation.CHANGING_VCPUS_LIVE)
     if not 1 <= nvcpu <= self.config.VCPUs_max:
@@ -47,7 +46,8 @@ def add_to_VCPUs_params_live(
 ) -> list[ev.Event]:
     """Add the given key-value pair to VM.VCPUs_params, and apply that value on the running VM.
 
-    XenAPI reference 1.5: as for every add_to, an existing key must be removed first.
+    The key is `weight`, `cap` or `mask` (INVALID_VALUE). An existing key must be removed first
+    (MAP_DUPLICATE_KEY).
     """
     host = host_for_operation(pool, self, VmOperation.CHANGING_VCPUS_LIVE)
     # XenAPI accepts any key. Hosts could not apply other keys, so they are refused.
@@ -67,7 +67,7 @@ def add_to_VCPUs_params_live(
 def send_sysrq(pool: Pool, context: Context, vm: Vm, key: str) -> list[ev.Event]:
     """Send the given key, a single character, as a SysRq to this VM, which must be Running.
 
-    XenAPI reference 1.5: the host presses Alt, SysRq and the key on the guest's keyboard.
+    The host presses Alt, SysRq and the key, a letter or digit, on the guest's keyboard.
     """
     host = host_for_operation(pool, vm, VmOperation.SEND_SYSRQ)
     key = key.lower()
@@ -86,8 +86,9 @@ def send_sysrq(pool: Pool, context: Context, vm: Vm, key: str) -> list[ev.Event]
 def send_trigger(pool: Pool, context: Context, vm: Vm, trigger: str) -> list[ev.Event]:
     """Send the named trigger (nmi, reset, power or sleep) to this Running VM.
 
-    The trigger init fails with VALUE_NOT_SUPPORTED, because libvirt cannot send it.
-    XenAPI reference 1.5.
+    The trigger init fails with VALUE_NOT_SUPPORTED, because libvirt cannot send it. An unknown
+    trigger is INVALID_VALUE. `sleep` needs the guest agent and S3
+    (docs/reference/virtual-hardware.md#sleep-states).
     """
     host = host_for_operation(pool, vm, VmOperation.SEND_TRIGGER)
     if trigger not in tuple(VmTrigger):

@@ -1,7 +1,7 @@
 """API methods that set a VM's static memory limits and the dynamic range of its balloon.
 
 The static limits apply at boot. After every change, static_min <= dynamic_min <= dynamic_max <=
-static_max (XenAPI reference 3).
+static_max.
 
 For a Halted VM, only the settings change. For a running VM, the host first resizes the balloon, and
 a higher minimum is accepted only if the host has enough memory. A VM with nested virtualization
@@ -68,7 +68,11 @@ def set_memory_dynamic_range(
 ) -> list[ev.Event]:
     """Set the minimum and maximum amounts of physical memory the VM is allowed to use.
 
-    XenAPI reference 1.5.
+    For a Halted VM, only the settings change. A Running guest's memory follows
+    `memory_dynamic_max`, as far as the host's memory allows. A minimum above the VM's reservation
+    is reserved as soon as the call is accepted. If the host lacks that memory, the error is
+    HOST_NOT_ENOUGH_FREE_MEMORY. Its parameters are in KiB for changes of the dynamic range, and in
+    bytes everywhere else.
     """
     return _set_range(pool, self, context, minimum=min, maximum=max)
 
@@ -77,7 +81,7 @@ def set_memory_dynamic_range(
 def set_memory_dynamic_max(pool: Pool, context: Context, self: Vm, value: int) -> list[ev.Event]:
     """Set the memory_dynamic_max field, and apply it to the VM if it is running.
 
-    XenAPI reference 1.5: this sets the dynamic range, with the other limit unchanged.
+    This is VM.set_memory_dynamic_range with the other limit unchanged.
     """
     minimum = self.config.memory_dynamic_min
     return _set_range(pool, self, context, minimum=minimum, maximum=value)
@@ -87,7 +91,7 @@ def set_memory_dynamic_max(pool: Pool, context: Context, self: Vm, value: int) -
 def set_memory_dynamic_min(pool: Pool, context: Context, self: Vm, value: int) -> list[ev.Event]:
     """Set the memory_dynamic_min field, and apply it to the VM if it is running.
 
-    XenAPI reference 1.5.
+    This is VM.set_memory_dynamic_range with the other limit unchanged.
     """
     maximum = self.config.memory_dynamic_max
     return _set_range(pool, self, context, minimum=value, maximum=maximum)
@@ -100,7 +104,10 @@ _BOUND_OPTIONS: Final = {**_LIVE_OPTIONS, "operation": VmOperation.CHANGING_MEMO
 def set_memory_dynamic_max_live(
     pool: Pool, context: Context, self: Vm, max: Memory
 ) -> list[ev.Event]:
-    """Set memory_dynamic_max in database and on running VM. XenAPI reference 1.5."""
+    """Set memory_dynamic_max in database and on running VM.
+
+    This is VM.set_memory_dynamic_max, but only for a Running VM.
+    """
     minimum = self.config.memory_dynamic_min
     kind = VmOperation.CHANGING_MEMORY_LIVE
     return _change_live(pool, self, kind, context, minimum=minimum, maximum=max)
@@ -110,7 +117,10 @@ def set_memory_dynamic_max_live(
 def set_memory_dynamic_min_live(
     pool: Pool, context: Context, self: Vm, min: Memory
 ) -> list[ev.Event]:
-    """Set memory_dynamic_min in database and on running VM. XenAPI reference 1.5."""
+    """Set memory_dynamic_min in database and on running VM.
+
+    This is VM.set_memory_dynamic_min, but only for a Running VM.
+    """
     maximum = self.config.memory_dynamic_max
     kind = VmOperation.CHANGING_MEMORY_LIVE
     return _change_live(pool, self, kind, context, minimum=min, maximum=maximum)
@@ -150,7 +160,7 @@ def _change_live(
     needed = memory_needed(changed_vm)
     available = memory_available(pool, host, without=vm)
     if needed > max(available, memory_needed(vm)):
-        # Only in this API method, the error's amounts are in KiB (XenAPI reference 1.5).
+        # Only in this API method, the error's amounts are in KiB.
         raise HostNotEnoughFreeMemory(needed=needed // KIB, available=available // KIB)
     return [accept(vm, kind, context, host=host, arguments=requested)]
 
@@ -161,7 +171,9 @@ def set_memory_overcommit(pool: Pool, self: Vm, value: Memory) -> list[ev.Event]
 
     This trusts the guest's balloon driver. The dynamic minimum is always reserved, and so is all
     memory of a VM with PCI devices. Lowering the value is refused if the VM's host does not have
-    the additional memory. XenAPI reference 1.6.
+    the additional memory. The error is then HOST_NOT_ENOUGH_FREE_MEMORY. Overcommitted VMs share
+    their host's free memory: each gets the same fraction of the range between its reservation and
+    `memory_dynamic_max` (docs/how-to/high-availability.md#memory-overcommit).
     """
     if error := growth_error(pool, self, with_changes(self, memory_overcommit=value)):
         raise error
@@ -179,14 +191,14 @@ _STATIC_OPTIONS: Final = {**_HALTED_OPTIONS, "operation": VmOperation.CHANGING_S
 
 @call(command, **_STATIC_OPTIONS)
 def set_memory_static_max(self: Vm, value: int) -> list[ev.Event]:
-    """Set the memory_static_max field. The VM must be Halted. XenAPI reference 3."""
+    """Set the memory_static_max field. The VM must be Halted."""
     values = {"memory_static_max": value}
     return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
 
 
 @call(command, **_STATIC_OPTIONS)
 def set_memory_static_min(self: Vm, value: int) -> list[ev.Event]:
-    """Set the memory_static_min field. The VM must be Halted. XenAPI reference 3."""
+    """Set the memory_static_min field. The VM must be Halted."""
     values = {"memory_static_min": value}
     return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
 
@@ -195,7 +207,7 @@ def set_memory_static_min(self: Vm, value: int) -> list[ev.Event]:
 def set_memory_static_range(self: Vm, min: Memory, max: Memory) -> list[ev.Event]:
     """Set the static (boot-time) range of virtual memory that the VM is allowed to use.
 
-    The VM must be Halted. XenAPI reference 3.
+    The VM must be Halted.
     """
     values = {"memory_static_min": min, "memory_static_max": max}
     return _set(self, VmOperation.CHANGING_STATIC_RANGE, values)
@@ -213,7 +225,7 @@ def set_memory_limits(
     dynamic_min: Memory,
     dynamic_max: Memory,
 ) -> list[ev.Event]:
-    """Set the memory limits of this VM, which must be Halted. XenAPI reference 3."""
+    """Set the memory limits of this VM, which must be Halted."""
     values = {
         "memory_static_min": static_min,
         "memory_static_max": static_max,
@@ -225,10 +237,7 @@ def set_memory_limits(
 
 @call(command, **_LIMITS_OPTIONS)
 def set_memory(self: Vm, value: Memory) -> list[ev.Event]:
-    """Set static_max, dynamic_min and dynamic_max to this value. The VM must be Halted.
-
-    XenAPI reference 3.
-    """
+    """Set static_max, dynamic_min and dynamic_max to this value. The VM must be Halted."""
     names = ("memory_static_max", "memory_dynamic_min", "memory_dynamic_max")
     values = dict.fromkeys(names, value)
     return _set(self, VmOperation.CHANGING_MEMORY_LIMITS, values)

@@ -64,7 +64,7 @@ def advance_operation(operation: Operation, host: HostRef) -> ev.OperationAdvanc
     return ev.OperationAdvanced(task=operation.task, step=operation.step + 1, host=host)
 
 
-# The operations that a hard shutdown or reboot cancels (XenAPI reference 1.3).
+# The operations that a hard shutdown or reboot cancels.
 _PREEMPTED: Final = {
     VmOperation.HARD_SHUTDOWN: (*operations_with(Trait.CANCELLABLE), VmOperation.HARD_REBOOT),
     VmOperation.HARD_REBOOT: operations_with(Trait.CANCELLABLE),

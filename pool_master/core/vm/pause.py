@@ -18,14 +18,17 @@ from shared.xenapi.enums import PowerState, Role, VmOperation
 
 @call(operation, operation=VmOperation.PAUSE, role=Role.VM_OPERATOR)
 def pause(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
-    """Pause the specified VM, which must be Running. XenAPI reference 1.3."""
+    """Pause the specified VM, which must be Running.
+
+    The VM keeps its host and its memory.
+    """
     kind = VmOperation.PAUSE
     return [accept(vm, kind, context, host=host_for_operation(pool, vm, kind))]
 
 
 @call(operation, operation=VmOperation.UNPAUSE, role=Role.VM_OPERATOR)
 def unpause(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
-    """Resume the specified VM, which must be Paused. XenAPI reference 1.3."""
+    """Resume the specified VM, which must be Paused."""
     kind = VmOperation.UNPAUSE
     return [accept(vm, kind, context, host=host_for_operation(pool, vm, kind))]
 

@@ -93,7 +93,8 @@ def resize(
     A running guest grows immediately if it has the headroom. Any other change to a VM that is not
     Halted is stored in `pending_changes`, and takes effect at the next start or reboot. Changing
     the memory requires the role vm-power-admin. The result says why a change is pending, or that
-    the guest does not use its new size. It is empty otherwise.
+    the guest does not use its new size. It is empty otherwise. The call works in any power state.
+    See docs/how-to/resize-a-vm.md.
     """
     size = VmSize(memory=memory, vcpus=vcpus)
     _assert_may_resize(self, size, context)

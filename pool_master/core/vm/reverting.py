@@ -101,8 +101,15 @@ def revert(
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
     settings that the caller may not set.
 
-    XenAPI reference 1.4. Until all new disks are complete, only the VM's power state changes.
+    The revert restores the other settings, the disks and the VIFs. The VM also keeps its name, its
+    `blocked_operations`, and its settings for high availability, automatic starts, start order and
+    monitoring. After a revert to a plain snapshot, it stays Halted. Its VBDs cannot be changed
+    during the revert.
+
+    The refusals for lost and protected disks are OPERATION_NOT_ALLOWED. So is a revert to a working
+    snapshot that omits a disk which the VM excludes from backups.
     """
+    # Until all new disks are complete, only the VM's power state changes.
     assert_revertible(pool, snapshot)
     vm = pool.vms[snapshot.snapshot_of]
     detached = preview_revert(pool, snapshot)
@@ -118,7 +125,7 @@ def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
     """vmpool extension: return the disks that VM.revert would detach without replacing them.
 
     The entries are those of SR.preview_forget. If there are any, the call fails for a VM with
-    deletion protection, as VM.revert does. XenAPI reference 1.4.
+    deletion protection, as VM.revert does.
     """
     if not snapshot.is_a_snapshot or (vm := pool.vms.get(snapshot.snapshot_of)) is None:
         return ()

@@ -53,7 +53,7 @@ _NVRAM_OPTIONS: Final[dict[str, Any]] = {
 
 @call(command, **_NVRAM_OPTIONS)
 def set_NVRAM(self: Vm, value: dict[str, str]) -> list[ev.Event]:
-    """Set the NVRAM of a Halted VM. XenAPI reference 2.1."""
+    """Set the NVRAM of a Halted VM."""
     assert_vm_operation_allowed(self, VmOperation.CHANGING_NVRAM)
     return [_set(self, NVRAM, value)]
 
@@ -106,7 +106,9 @@ def update_secureboot_certificates_on_boot(self: Vm, mark: bool) -> list[ev.Even
     """Schedule or cancel the update of the VM's Secure Boot certificates at its next start.
 
     The VM can be in any power state. If secureboot_certificates_state is `ok`, the call fails with
-    OPERATION_NOT_ALLOWED. After the update, BitLocker may ask for its recovery key.
+    OPERATION_NOT_ALLOWED. After the update, BitLocker may ask for its recovery key. The request is
+    stored in `NVRAM:update-certificates-on-boot`. The update only adds certificates, and never
+    replaces the platform key (docs/how-to/uefi.md#update-secure-boot-certificates).
     """
     if certificates_state(self.config) is SecurebootCertificatesState.OK:
         raise OperationNotAllowed(
@@ -123,10 +125,7 @@ def update_secureboot_certificates_on_boot(self: Vm, mark: bool) -> list[ev.Even
 
 @call(command, role=Role.VM_ADMIN)
 def set_bios_strings(self: Vm, value: dict[str, str]) -> list[ev.Event]:
-    """Set the SMBIOS strings that the guest sees from its next start. They can be set once.
-
-    XenAPI reference 2.1.
-    """
+    """Set the SMBIOS strings that the guest sees from its next start. They can be set once."""
     for key, text in value.items():
         if key not in BIOS_STRINGS or not BIOS_STRING.fullmatch(text):
             raise InvalidValue(key, text[:BIOS_STRING_CHARACTERS_MAX])
@@ -153,13 +152,20 @@ def _with_bios_strings(vm: Vm, value: dict[str, str]) -> list[ev.Event]:
 
 @call(command, role=Role.VM_ADMIN)
 def set_HVM_boot_policy(self: Vm, value: str) -> list[ev.Event]:
-    """Set the HVM_boot_policy. Deprecated in favor of set_domain_type. XenAPI reference 3."""
+    """Set the HVM_boot_policy. Deprecated in favor of set_domain_type.
+
+    The VM can be in any power state.
+    """
     return [_set(self, "HVM_boot_policy", value)]
 
 
 @call(command, role=Role.VM_ADMIN)
 def set_domain_type(self: Vm, value: DomainType) -> list[ev.Event]:
-    """Set the domain_type. XenAPI reference 3."""
+    """Set the domain_type.
+
+    The VM can be in any power state. The value is only stored, and `HVM_boot_policy` does not
+    change.
+    """
     return [_set(self, "domain_type", value)]
 
 
@@ -167,7 +173,7 @@ def set_domain_type(self: Vm, value: DomainType) -> list[ev.Event]:
 def set_has_vendor_device(self: Vm, value: bool) -> list[ev.Event]:
     """Set whether Windows in the VM may search for drivers automatically.
 
-    The VM must be Halted. XenAPI reference 3.
+    The VM must be Halted.
     """
     if self.power_state is not PowerState.HALTED:
         raise VmBadPowerState(self.ref, expected=(PowerState.HALTED,), actual=self.power_state)
@@ -176,7 +182,10 @@ def set_has_vendor_device(self: Vm, value: bool) -> list[ev.Event]:
 
 @call(command, role=Role.VM_POWER_ADMIN, waits=True, operation=VmOperation.CHANGING_SHADOW_MEMORY)
 def set_HVM_shadow_multiplier(self: Vm, value: float) -> list[ev.Event]:
-    """Set the shadow memory multiplier (at least 1) of a Halted VM. XenAPI reference 1.6."""
+    """Set the shadow memory multiplier (at least 1) of a Halted VM.
+
+    A lower value is INVALID_VALUE. Neither VM.create nor a start checks the multiplier.
+    """
     assert_vm_operation_allowed(self, VmOperation.CHANGING_SHADOW_MEMORY)
     if not value >= 1.0:
         raise InvalidValue("HVM_shadow_multiplier", value)

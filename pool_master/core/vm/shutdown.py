@@ -54,7 +54,7 @@ from shared.xenapi.errors import NoHostsAvailable, OperationNotAllowed, TaskCanc
 from shared.xenapi.refs import HostRef
 
 IMAGE_DISCARDING_OPERATIONS: Final = operations_with(Trait.DISCARDS_IMAGE)
-# XenAPI reference 1.3: domain_shutdown_total_timeout.
+# xapi's domain_shutdown_total_timeout.
 SHUTDOWN_TIMEOUT_S: Final = 1200.0
 
 
@@ -65,7 +65,12 @@ SHUTDOWN_TIMEOUT_S: Final = 1200.0
     errors=("VM_SHUTDOWN_TIMEOUT",),
 )
 def clean_shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
-    """Attempt to cleanly shut down the specified Running VM. XenAPI reference 1.3."""
+    """Attempt to cleanly shut down the specified Running VM.
+
+    The guest agent is asked if it responds, and otherwise the power button is pressed every 5 s.
+    The VM is Halted when the guest has powered off. After 1200 s, the call fails with
+    VM_SHUTDOWN_TIMEOUT, and the guest keeps running.
+    """
     kind = VmOperation.CLEAN_SHUTDOWN
     accepted = accept(vm, kind, context, host=host_for_operation(pool, vm, kind))
     return [accepted, *decide_always_run_for_operation(vm, kind)]
@@ -75,7 +80,12 @@ def clean_shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
 def hard_shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Stop executing the specified VM without attempting a clean shutdown.
 
-    XenAPI reference 1.3: conflicting operations are cancelled first.
+    The memory image of a suspended VM is deleted.
+
+    The call cancels a `clean_shutdown`, `shutdown`, `clean_reboot`, `hard_reboot`, `pool_migrate`
+    or `migrate_send` that is in progress. It begins only when a conflicting migration or reboot has
+    ended, because only then is the guest's host known. If the guest has stopped in the meantime,
+    the call succeeds. It waits for a suspend or resume, which cannot be cancelled.
     """
     kind = VmOperation.HARD_SHUTDOWN
     _assert_not_stuck(pool, vm)
@@ -90,7 +100,7 @@ def hard_shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
 def shutdown(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
     """Attempt a clean shutdown of the VM, and perform a hard shutdown if that fails.
 
-    XenAPI reference 1.3: a clean shutdown is attempted only if the VM is Running.
+    A Paused or Suspended VM is stopped immediately.
     """
     kind = VmOperation.SHUTDOWN
     host = _host_for_shutdown(pool, vm, kind)

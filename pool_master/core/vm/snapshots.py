@@ -65,8 +65,14 @@ def snapshot(
     """Snapshot the specified VM, making a new VM.
 
     All disks of a running guest are captured at the same instant. The disks in `ignore_vdis` are
-    omitted. A VM with USB devices needs `ignore_vusbs`, a vmpool extension. Its snapshot has no
-    USB devices, and a revert keeps the VM's. XenAPI reference 1.4.
+    omitted. A VM with USB devices needs `ignore_vusbs`, a vmpool extension. Its snapshot has no USB
+    devices, and a revert keeps the VM's. The call works in any power state, and the new VM has
+    `is_a_snapshot`. No guest can write to its disks, although their field `read_only` is false, as
+    in XenServer.
+
+    The disks are crash-consistent, or have quiesced file systems if the guest agent responds and
+    `quiesce` is true. `snapshot_quiescence` records the result. Both fields are vmpool extensions
+    (docs/how-to/back-up-vms.md#quiesced-backups).
     """
     if not ignore_vusbs:
         assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
@@ -240,7 +246,7 @@ def copy_vifs_with_macs(
 def snapshot_with_quiesce(vm: Vm, new_name: str) -> list[ev.Event]:
     """Always fail, as current xapi does.
 
-    XenAPI reference 1.4: errors about the VM's state take precedence.
+    Errors about the VM's state take precedence. VM.snapshot itself quiesces the guest.
     """
     assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT_WITH_QUIESCE)
     raise VmSnapshotWithQuiesceNotSupported(vm.ref)

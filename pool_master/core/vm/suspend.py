@@ -85,7 +85,15 @@ from shared.xenapi.refs import NULL_VDI, HostRef
     errors=("VM_NO_SUSPEND_SR", "SR_SUSPEND_SPACE_INSUFFICIENT"),
 )
 def suspend(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
-    """Suspend the specified Running VM to disk. XenAPI reference 1.3."""
+    """Suspend the specified Running VM to disk.
+
+    The memory image is stored in the first of `VM.suspend_SR`, `pool.suspend_image_SR`,
+    `pool.default_SR` and `host.suspend_image_sr` that is file-based and plugged on the host. That
+    SR needs `memory_static_max` × 1.26 + 100 MiB of free space, or the call fails with
+    SR_SUSPEND_SPACE_INSUFFICIENT. If there is no such SR, the pool tries the SRs of the VM's disks,
+    the host's other shared and local SRs, and the host's `suspend_directory`. If that is not
+    configured either, the error is VM_NO_SUSPEND_SR.
+    """
     kind = VmOperation.SUSPEND
     host = host_for_operation(pool, vm, kind)
     image = new_image(pool, vm, context)
@@ -103,7 +111,11 @@ def suspend(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
 def resume(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool) -> list[ev.Event]:
     """Resume the specified Suspended VM. `force` skips the check of the host's CPU.
 
-    XenAPI reference 1.3 and 1.7.
+    The VM becomes Running or Paused, and its memory image is then deleted. The disks are checked
+    and the host is chosen as in VM.start. Unless `force` is set, the host needs the CPU vendor, CPU
+    features and machine type in `last_boot_CPU_flags`, and the GRUB image if that has booted the
+    guest (VM_INCOMPATIBLE_WITH_THIS_HOST). A missing image is VM_HAS_NO_SUSPEND_VDI, and the VM
+    stays Suspended.
     """
     if error := operation_error(vm, VmOperation.RESUME) or _resume_error(pool, vm):
         raise error
@@ -126,7 +138,10 @@ def resume(pool: Pool, context: Context, vm: Vm, start_paused: bool, force: bool
 def resume_on(
     pool: Pool, context: Context, vm: Vm, host: Host, *, start_paused: bool, force: bool
 ) -> list[ev.Event]:
-    """Resume the specified Suspended VM on a particular host. XenAPI reference 1.3 and 1.6."""
+    """Resume the specified Suspended VM on a particular host.
+
+    The host must meet the requirements of VM.resume.
+    """
     events = accept_resume_on(pool, context, vm, host, is_paused=start_paused, force=force)
     _assert_no_conflict(pool, vm)
     return events

@@ -149,10 +149,7 @@ def _set_default_flag(vm: VmRef, *, is_default: bool) -> ev.FieldSet:
 
 @call(command, role=Role.POOL_OPERATOR)
 def set_is_default_template(vm: Vm, value: bool) -> list[ev.Event]:
-    """Set whether the specified VM is a default template, which cannot be destroyed.
-
-    XenAPI reference 1.2.
-    """
+    """Set whether the specified VM is a default template, which cannot be destroyed."""
     if vm.is_default_template == value:
         return []
     return [_set_default_flag(vm.ref, is_default=value)]

@@ -69,7 +69,14 @@ def uninstall(pool: Pool, context: Context, self: Vm, confirmed: DisksByVm) -> l
     deletes each confirmed disk. That task does not exist if the disk no longer belongs to the VM.
     Above 500 objects, the pool deletes the snapshots afterwards, and the result omits their disks.
 
-    XenAPI reference 1.2.
+    The caller needs its role for each object in `confirmed`. Any other object is
+    OPERATION_NOT_ALLOWED. Each object is checked as by VM.destroy or VDI.destroy, which may fail
+    with OPERATION_BLOCKED or SR_HAS_NO_PBDS, for example. The call cancels merges of the disks, and
+    waits for them and for other operations.
+
+    One log record destroys the VM and its snapshots, and starts the deletion of each disk, which
+    continues under the next leader. A disk whose deletion fails remains without a VM. A disk that
+    no longer belongs to the VM is kept.
     """
     objects = get_uninstalled_objects(pool, self)
     _assert_confirmed(pool, self, objects=objects, confirmed=confirmed)
@@ -94,10 +101,11 @@ def get_uninstalled_objects(pool: Pool, self: Vm) -> DisksByVm:
 
     Disks that another VM has, ISOs, disks that were attached to a snapshot later, and read-only
     disks without the key `owner` in their VBD's `other_config` are kept. So is the VM's last
-    replica. The result does not depend on whether the VM can be deleted now.
-
-    XenAPI reference 1.2. This is the only definition of what a user deletes with a VM.
+    replica. The result does not depend on whether the VM can be deleted now. The result omits all
+    snapshots of the VM's replication to another host: the last replica is kept for
+    `replication-keep-days`, and the pool deletes the others.
     """
+    # This is the only definition of what a user deletes with a VM.
     left_to_replication = {ref for refs in replica_cleanup(pool, self).values() for ref in refs}
     snapshots = (VmRef(x) for x in pool.linked_refs("VM.snapshots", self.ref))
     refs = (self.ref, *(x for x in snapshots if x not in left_to_replication))

@@ -74,9 +74,10 @@ def create_working_snapshot(
     A backup omits its excluded disks with `ignore_vdis`. It also omits the VM's `lost_disks`,
     with which no other purpose is allowed.
 
-    The snapshot for an `export` has the VM's name and is no template, so that it is imported as that
-    VM. Its `target` is any UUID. The pool deletes it when it is idle and a day old.
-    XenAPI reference 6.9.
+    The snapshot for an `export` has the VM's name and is no template, so that it is imported as
+    that VM. Its `target` is any UUID. The pool deletes it when it is idle and a day old. `purpose`
+    is `backup`, `site_replication` or `export`. A pool to which the VM is not replicated is
+    OPERATION_NOT_ALLOWED. A working snapshot that is renamed becomes an ordinary snapshot.
     """
     if created_vm(context) in pool.vms:
         return []
@@ -108,7 +109,7 @@ def complete_working_snapshot(self: Vm) -> list[ev.Event]:
     """vmpool extension: record that the resumable transfer of a working snapshot has finished.
 
     The call has no effect on any other VM, such as a snapshot that a user has taken over or that
-    the pool is deleting. XenAPI reference 6.9.
+    the pool is deleting.
     """
     working = self.working_snapshot
     if working is None or working.state is not SnapshotState.INCOMPLETE:

@@ -29,9 +29,9 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 
-# A conflicting call is retried when the object that blocks it changes (XenAPI reference 1.0, point
-# 4). That change can be missed if it happens while the call is being rejected, so the call is also
-# retried with exponential backoff between these limits.
+# A conflicting call is retried when the object that blocks it changes. That change can be missed if
+# it happens while the call is being rejected, so the call is also retried with exponential backoff
+# between these limits.
 RETRY_DELAY_MIN_S: Final = 0.5
 RETRY_DELAY_MAX_S: Final = 20.0
 

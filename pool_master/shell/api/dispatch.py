@@ -3,7 +3,7 @@
 Queries read the pool state, and all changes go through the log writer. Every error is returned as a
 failure with a XenAPI code. An accepted call is completed even if its client disconnects. A call
 that conflicts with a running operation waits for that operation and is then retried
-(XenAPI reference 1.0, point 4).
+(docs/reference/xenapi.md#how-a-call-is-processed).
 """
 
 import asyncio

@@ -336,7 +336,7 @@ class EventCalls:
     async def _inject(self, caller: Caller, request: EventInject, services: LeaderServices) -> str:
         """Mark an object as modified, and return the token from just before that event.
 
-        See XenAPI reference 4.6.
+        See docs/reference/xenapi.md#events.
 
         Raises:
             HandleInvalid: the class or the object does not exist.

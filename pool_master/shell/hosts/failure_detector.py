@@ -1,4 +1,4 @@
-"""Failure detection: declares hosts dead or unreachable (I12, XenAPI reference 6.2).
+"""Failure detection: declares hosts dead or unreachable (I12).
 
 Problem: once a host is declared dead (`HostDeclaredDead`), its VMs may restart elsewhere. If the
 host is only isolated and still runs them, the result is split brain.

@@ -1,4 +1,4 @@
-"""JSON-RPC: decodes calls and encodes results (XenAPI reference 4.1).
+"""JSON-RPC: decodes calls and encodes results (docs/reference/xenapi.md#encodings).
 
 - Version 2.0 is used if the request specifies it, and otherwise version 1.0.
 - A request needs an ID, which the response repeats, because XenAPI has no notifications. Parameters

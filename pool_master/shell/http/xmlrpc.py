@@ -1,4 +1,4 @@
-"""XML-RPC: decodes calls and encodes results (XenAPI reference 4.1).
+"""XML-RPC: decodes calls and encodes results (docs/reference/xenapi.md#encodings).
 
 Encoding:
 

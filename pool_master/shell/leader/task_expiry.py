@@ -23,8 +23,8 @@ from shared.protocol.codec import datetime_from_us
 from shared.xenapi.enums import TaskStatus
 from shared.xenapi.errors import XenApiError
 
-# XenAPI reference 4.5: finished tasks are destroyed after 65 minutes. If there are more than
-# FINISHED_MAX, the oldest are destroyed earlier.
+# Finished tasks are destroyed after 65 minutes. If there are more than FINISHED_MAX, the oldest are
+# destroyed earlier.
 AGE_MAX: Final = timedelta(minutes=65)
 FINISHED_MAX: Final = FINISHED_TASKS.total_max
 BATCH_SIZE_MAX: Final = 500

@@ -1,4 +1,4 @@
-"""API sessions (XenAPI reference 4.4).
+"""API sessions (docs/reference/xenapi.md#sessions-and-roles).
 
 Sessions exist only in the memory of one master, so clients log in again after a leader change. They
 expire and their number is limited, because some clients never log out. A subject's sessions end

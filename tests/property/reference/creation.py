@@ -1,6 +1,6 @@
 """Model of the calls that create, copy, change and destroy VMs.
 
-See XenAPI reference 1.2, 1.5 and 3.
+See docs/api/VM.md.
 """
 
 from dataclasses import replace
@@ -40,7 +40,7 @@ class Making(Rules):
         return Foreseen(effect=effect)
 
     def vm_destroy(self, ref: str) -> Foreseen:
-        """XenAPI reference 1.2: the disks stay."""
+        """The disks stay."""
         if error := self.operation_error(ref, "destroy"):
             return refused(*error)
 
@@ -170,7 +170,7 @@ class Making(Rules):
         return Foreseen(effect=effect)
 
     def vm_set_is_a_template(self, ref: str, value: bool) -> Foreseen:
-        """XenAPI reference 1.2: no check at all for false."""
+        """No check at all for false."""
         error = self.operation_error(ref, "make_into_template") if value else ()
         if error and not self.vms[ref].is_template:
             return refused(*error)
@@ -215,7 +215,7 @@ class Making(Rules):
         return self.new_range(ref, "changing_memory_live", self.vms[ref].memory[1], int(most))
 
     def new_range(self, ref: str, operation: str, least: int, most: int) -> Foreseen:
-        """XenAPI reference 1.5."""
+        """See docs/api/VM.md#memory-and-vcpus."""
         vm = self.vms[ref]
         if error := self.operation_error(ref, operation):
             return refused(*error)
@@ -228,7 +228,7 @@ class Making(Rules):
         return Foreseen(effect=lambda _answer: setattr(vm, "memory", wanted))
 
     def vm_set_memory_overcommit(self, ref: str, amount: str) -> Foreseen:
-        """XenAPI reference 1.6."""
+        """See docs/api/VM.md#assert_can_boot_here."""
         vm = self.vms[ref]
         rise = self.needs(replace(vm, overcommit=int(amount))) - self.needs(vm)
         if vm.host in self.hosts and rise > self.free(vm.host):

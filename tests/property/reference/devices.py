@@ -1,6 +1,6 @@
 """Model of the calls for disks, drives and interfaces.
 
-See XenAPI reference 5, and XenAPI's classes VBD, VDI and VIF.
+See XenAPI's classes VBD, VDI and VIF.
 """
 
 from typing import Any

@@ -1,6 +1,6 @@
 """Model of the calls that start, stop, migrate and suspend a guest.
 
-See XenAPI reference 1.3, 6.1 and 6.6.
+See docs/api/VM.md.
 """
 
 from tests.property.reference.rules import (
@@ -53,7 +53,7 @@ class Power(Rules):
         return self.simple(ref, "hard_reboot", RUNNING, attaches=True)
 
     def vm_pool_migrate(self, ref: str, host: str, _options: dict[str, str]) -> Foreseen:
-        """XenAPI reference 6.6. To where it is already: nothing happens, or it is refused."""
+        """To where it is already: nothing happens, or it is refused."""
         if host not in self.hosts:
             return self.no_such_host(ref, host, "pool_migrate")
         if error := self.operation_error(ref, "pool_migrate"):
@@ -67,7 +67,7 @@ class Power(Rules):
         return Foreseen(effect=lambda _answer: self.becomes(ref, RUNNING, host))
 
     def vm_power_state_reset(self, ref: str) -> Foreseen:
-        """XenAPI reference 6.1: never while its host can be asked."""
+        """Never while its host can be asked."""
         vm = self.vms[ref]
         if vm.power_state in ALIVE:
             return refused("HOST_IS_LIVE", vm.host)

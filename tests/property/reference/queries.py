@@ -1,6 +1,6 @@
 """Model of the calls that change a running guest or query allowed operations.
 
-See XenAPI reference 1.1, 1.5 and 1.6.
+See docs/api/VM.md.
 """
 
 from collections.abc import Callable

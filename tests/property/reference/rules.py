@@ -14,7 +14,7 @@ NULL: Final = "OpaqueRef:NULL"
 HALTED, PAUSED, RUNNING, SUSPENDED = "Halted", "Paused", "Running", "Suspended"
 ALIVE: Final = (RUNNING, PAUSED)
 DEVICES_MAX: Final = {"VBD": 255, "VIF": 16}
-# XenAPI reference 2.1, in the words of the error.
+# docs/api/VM.md#operations, in the words of the error.
 STATES: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys(("start", "start_on", "clone", "copy", "provision"), (HALTED,)),
     **dict.fromkeys(("make_into_template", "changing_memory_limits", "changing_VCPUs"), (HALTED,)),
@@ -157,7 +157,7 @@ class Rules:
     def operation_error(  # noqa: PLR0911 - one return a case
         self, ref: str, operation: str
     ) -> tuple[str, ...]:
-        """XenAPI reference 1.0.1."""
+        """See docs/api/VM.md#assert_operation_valid."""
         vm = self.vms[ref]
         if operation in vm.blocked:
             return ("OPERATION_BLOCKED", ref, vm.blocked[operation])
@@ -191,7 +191,7 @@ class Rules:
         return [vif for vif in self.vifs.values() if vif.vm == vm]
 
     def needs(self, vm: Vm) -> int:
-        """XenAPI reference 1.6, memory accounting."""
+        """See docs/api/host.md#compute_free_memory."""
         least = max(vm.memory[0], min(vm.memory[1], vm.memory[3]))
         return max(least, vm.memory[3] - vm.overcommit) + vm.overhead
 
@@ -220,7 +220,7 @@ class Rules:
         return found
 
     def boot_errors(self, ref: str, host: str) -> list[tuple[str, ...]]:
-        """XenAPI reference 1.6."""
+        """See docs/api/VM.md#assert_can_boot_here."""
         vm = self.vms[ref]
         found: list[tuple[str, ...]] = [
             ("VM_REQUIRES_NETWORK", ref, vif.network)
@@ -243,7 +243,7 @@ class Rules:
         )
 
     def becomes(self, ref: str, power_state: str, host: str = NULL) -> None:
-        """XenAPI reference 1.0.3."""
+        """See docs/api/VM.md#power-states."""
         vm = self.vms[ref]
         vm.power_state = power_state
         vm.host = host if power_state in ALIVE else NULL

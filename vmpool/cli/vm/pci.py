@@ -1,7 +1,7 @@
 """`vmpool vm add-pci` and `remove-pci`, and the PCI devices in `vmpool vm show`.
 
-Each list of requests (XenAPI reference 5.14) is replaced in one call. An address that was removed
-and added again would lose its binding to the hardware, and a group its slot in the guest.
+Each list of requests is replaced in one call. An address that was removed and added again would
+lose its binding to the hardware, and a group its slot in the guest.
 """
 
 from collections.abc import Iterable, Mapping

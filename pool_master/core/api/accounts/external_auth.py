@@ -68,7 +68,8 @@ class EnableExternalAuth:
     `auth_type` is LDAP, or AD with the domain as `service_name`. The keys of `config` are url,
     ca-certificate, user, pass, base, user-dn, user-filter, group-base, group-filter and
     group-attribute. The leader tests the settings first. The password is not written to the event
-    log. XenAPI reference 4.4.
+    log. For AD, the pool does not join the domain, but stores `user` and `pass` to search it over
+    LDAP. The other keys are the options of the command (docs/reference/accounts.md#directories).
     """
 
     pool: PoolRef
@@ -89,7 +90,7 @@ class EnableExternalAuth:
 class DisableExternalAuth:
     """Remove the pool's LDAP directory, and end the sessions of its users.
 
-    `config` is ignored. Subjects keep their roles. XenAPI reference 4.4.
+    `config` is ignored. Subjects keep their roles.
     """
 
     pool: PoolRef

@@ -227,7 +227,8 @@ class EventGetTables:
     Each class is returned as one list per field, all in the same order. `fields` maps class names,
     as in event.from, to the requested fields; an empty list selects all fields. If `refs` is given,
     only those objects are returned. Pass the returned `token` to event.from to receive later
-    changes.
+    changes. The result is `{tables, token}`. For 10,000 VMs, the call is several times faster than
+    fetching their records.
     """
 
     fields: dict[str, tuple[str, ...]]
@@ -236,7 +237,11 @@ class EventGetTables:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EventInject:
-    """Inject an artificial event on an object, and return its token for use as a barrier."""
+    """Inject an artificial event on an object, and return its token for use as a barrier.
+
+    The token is smaller than the token of that event. A client that has received the event has also
+    received all earlier events.
+    """
 
     cls: str
     ref: str

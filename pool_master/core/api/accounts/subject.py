@@ -1,4 +1,4 @@
-"""The API class `subject`: users, groups and API tokens (XenAPI reference 4.4).
+"""The API class `subject`: users, groups and API tokens (docs/reference/xenapi.md#sessions-and-roles).
 
 The shell answers `set_password`, `create_user`, `create_token` and `create_consumer`, because they
 need secrets or randomness, and hashing is slow.
@@ -67,7 +67,7 @@ def create(
 ) -> list[Event]:
     """Create a subject, and return its reference.
 
-    The subject can log in once it has a role and a password. XenAPI reference 4.4.
+    The subject can log in once it has a role and a password.
     """
     if created_subject(context) in pool.subjects:
         return []
@@ -108,10 +108,7 @@ def _validate_new_identifier(pool: Pool, identifier: str) -> None:
 
 @call(command, role=Role.POOL_ADMIN)
 def destroy(self: Subject) -> list[Event]:
-    """Destroy a subject and end its sessions. This is also how an API token is revoked.
-
-    XenAPI reference 4.4.
-    """
+    """Destroy a subject and end its sessions. This is also how an API token is revoked."""
     return [sev.SubjectDestroyed(subject=self.ref)]
 
 
@@ -119,7 +116,7 @@ def destroy(self: Subject) -> list[Event]:
 def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
     """Add a role to a subject.
 
-    The subject's sessions end, so that it logs in again with the new role. XenAPI reference 4.4.
+    The subject's sessions end, so that it logs in again with the new role.
     """
     _assert_not_consumer(self)
     added = role_of(role)
@@ -131,7 +128,7 @@ def add_to_roles(self: Subject, role: RoleRef) -> list[Event]:
 
 @call(command, role=Role.POOL_ADMIN, errors=("OPERATION_NOT_ALLOWED",))
 def remove_from_roles(self: Subject, role: RoleRef) -> list[Event]:
-    """Remove a role from a subject, and end its sessions. XenAPI reference 4.4."""
+    """Remove a role from a subject, and end its sessions."""
     _assert_not_consumer(self)
     removed = role_of(role)
     if removed not in self.roles:
@@ -172,7 +169,7 @@ class SetPassword:
 def decide_set_password(
     pool: Pool, ref: SubjectRef, credential: str, *, is_same: bool = False
 ) -> list[Event]:
-    """Return the events that store `credential` as a user's password hash (XenAPI reference 4.4).
+    """Return the events that store `credential` as a user's password hash.
 
     `is_same` means that `credential` is only a new hash of the unchanged password.
 
@@ -251,8 +248,6 @@ def decide_create_token(
     pool: Pool, request: CreateToken, context: Context, credential: str
 ) -> list[Event]:
     """Return the events that create an API token with the hash `credential`.
-
-    XenAPI reference 4.4.
 
     Raises:
         XenApiError: the identifier is invalid or in use, the expiry time has passed, or the role or

@@ -52,7 +52,7 @@ def create(
     """Create an alert about an object.
 
     Priority 1 is critical, and 5 or higher is informational. `about` is a vmpool extension: the affected
-    part of the object. XenAPI reference 5.8.
+    part of the object.
     """
     if created_alert(context) in pool.alerts:
         return []
@@ -82,23 +82,20 @@ def resolve(pool: Pool, name: str, *, obj_uuid: str, about: str = "") -> list[ev
     """vmpool extension: resolve the active alerts with this name, object and `about` field.
 
     A client calls this when a problem that it has reported has ended. The call also succeeds if
-    there is no such alert. XenAPI reference 5.8.
+    there is no such alert.
     """
     return alerts.resolve(alerts.ALERTS_BY_SUBJECT.find(pool, (name, obj_uuid, about)))
 
 
 @call(command, role=Role.POOL_OPERATOR)
 def destroy(pool: Pool, self: Alert) -> list[ev.Event]:
-    """Destroy an alert. XenAPI reference 5.8."""
+    """Destroy an alert."""
     return [AlertsDismissed(messages=(self.ref,)), *waive_backups(pool, [self])]
 
 
 @call(command, role=Role.POOL_OPERATOR)
 def destroy_many(pool: Pool, messages: tuple[MessageRef, ...]) -> list[ev.Event]:
-    """Destroy several alerts. If one of them does not exist, none is destroyed.
-
-    XenAPI reference 5.8.
-    """
+    """Destroy several alerts. If one of them does not exist, none is destroyed."""
     refs = tuple(lookup_record(pool.alerts, "message", ref).ref for ref in messages)
     waived = waive_backups(pool, (pool.alerts[ref] for ref in refs))
     return [AlertsDismissed(messages=refs), *waived] if refs else []
@@ -109,10 +106,7 @@ _RECORDS: Final = map_of(ref_to("message"), record_of("message"))
 
 @call(query, returns=_RECORDS)
 def get(pool: Pool, cls: MessageClass, obj_uuid: str, since: datetime) -> Records:
-    """Get the alerts about an object that were created after the given time.
-
-    XenAPI reference 5.8.
-    """
+    """Get the alerts about an object that were created after the given time."""
     about = (cls, obj_uuid)
     return {
         alert.ref: _build(pool, alert)
@@ -123,7 +117,7 @@ def get(pool: Pool, cls: MessageClass, obj_uuid: str, since: datetime) -> Record
 
 @call(query, returns=_RECORDS)
 def get_since(pool: Pool, since: datetime) -> Records:
-    """Get the alerts that were created after the given time. XenAPI reference 5.8."""
+    """Get the alerts that were created after the given time."""
     return {
         alert.ref: _build(pool, alert) for alert in pool.alerts.values() if alert.timestamp > since
     }

@@ -51,7 +51,7 @@ def run(pool: Pool, context: Context, VMs: tuple[VmRef, ...], schedule: str = ""
 
     The default schedule is the unnamed one, or else the first. If a VM cannot be backed up, the
     other VMs are still processed, and the task fails at the end. An empty list is refused if the
-    schedule covers no VM. XenAPI reference 5.11.
+    schedule covers no VM.
     """
     name, vms = schedule or _default_schedule(pool), (vm_of(pool, ref).uuid for ref in VMs)
     events = _accept_job(pool, context, BackupAction.RUN, name, vms)
@@ -290,7 +290,8 @@ def check_target(
     `target` has the format of pool.set_backup_schedule. The schedule need not exist, and is not
     changed. `allow_read_only` accepts an existing store that is not writable. For S3, a missing
     repository is created, and the backup secrets named vmpool-target-check override the schedule's.
-    Cancel the task if the target does not respond.
+    Cancel the task if the target does not respond. If the target is unusable, the task fails with
+    BACKUP_FAILED, and no alert is raised.
     """
     validate_schedule_name(schedule)
     if len(target) > PATH_CHARACTERS_MAX:

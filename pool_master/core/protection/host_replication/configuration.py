@@ -73,7 +73,27 @@ def replicate(
 
     If the VM's host is declared dead, the pool fails over automatically only to a replica that is
     at most `max_loss` seconds old. 0 means no limit. An omitted `every` or `max_loss` keeps its
-    value. Both are initially 0. XenAPI reference 6.9.
+    value. Both are initially 0.
+
+    The host must not have the VM's disks. If both `host` and `sr` are null, the pool also chooses a
+    new destination when the current one becomes unsuitable. Unless it is 0, `every` is from 10 s to
+    one week. Repeating the same call starts the next replica immediately. See
+    docs/how-to/replicate-vms.md.
+
+    The checks are, in order: INVALID_VALUE; a missing or unsuitable SR (OPERATION_NOT_ALLOWED,
+    SR_HAS_NO_PBDS); and any reason why the VM could not run on that host.
+
+    The field `replication` then has these keys, except those without a value:
+
+    - `state`: `first` (no replica exists yet), `ok`, `overdue`, `ending` or `off`.
+    - `host`, `sr`: the destination. `is_anywhere`: whether the pool chose it.
+    - `every`, `max_loss`: the arguments of this call.
+    - `snapshot_time`, `next`: the times of the last and the next replica, in UTC.
+    - `size`: the space that the replica takes, in bytes.
+    - `is_copying`: whether a replica is being created.
+    - `is_config_applied`: whether the last replica was started after the last call of this method.
+    - `task`, `error`: the replication's task, and its error.
+    - `ends`: on the last replica of a destroyed VM, the time at which it will be deleted.
     """
     assert_replicable(self)
     current = self.replication
@@ -141,7 +161,7 @@ def stop_replication(pool: Pool, self: Vm, *, delete_replica: bool = False) -> l
     """vmpool extension: stop replicating the VM, and delete the working snapshots.
 
     The last replica is kept unless `delete_replica` is true. The pool does not fail over to it
-    automatically, but VM.fail_over can. XenAPI reference 6.9.
+    automatically, but VM.fail_over can.
     """
     replication = self.replication
     if not isinstance(replication, ConfiguredReplication):

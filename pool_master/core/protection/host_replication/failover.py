@@ -107,7 +107,10 @@ def add_replica(
     """vmpool extension: register copies of a snapshot's disks as a replica of its VM.
 
     `disks` maps each disk of the snapshot to its copy. The replica is a snapshot of the same VM,
-    with the same time. VM.fail_over switches the VM to it. XenAPI reference 6.9.
+    with the same time. VM.fail_over switches the VM to it. The result's field `replicates` is the
+    UUID of the copied snapshot. The call fails with OPERATION_NOT_ALLOWED if `snapshot` is not a VM
+    snapshot, if a disk has no copy or a copy of a different size, or if the VM's TPM state is
+    stored on its host. It fails with VDI_IN_USE if a copy is attached to a VM.
     """
     if created_vm(context) in pool.vms:
         return []
@@ -212,7 +215,20 @@ def fail_over(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     disk that another VM has too keeps its contents. The VM keeps that disk if the replica's hosts can
     access it, and otherwise gets the replica's disk instead. If the snapshot receives a disk of a VM
     with deletion protection, it gets that protection too.
-    TPM state that is stored on the VM's host is exchanged like the disks. XenAPI reference 6.9.
+    TPM state that is stored on the VM's host is exchanged like the disks.
+
+    The VBDs are kept too. Only the location of the VDIs' data changes, and therefore their SR. The
+    checks are, in order:
+
+    1. The argument is not a replica: OPERATION_NOT_ALLOWED.
+    2. The VM is not Halted: VM_BAD_POWER_STATE.
+    3. An operation on the VM or the replica is in progress: OTHER_OPERATION_IN_PROGRESS.
+    4. No host can access the replica: NO_HOSTS_AVAILABLE.
+    5. The VM has local TPM state, and is on the replica's host: OPERATION_NOT_ALLOWED.
+
+    With local TPM state, the replica has its own VTPM. VTPM.get_contents, VTPM.set_contents and
+    VM.revert fail with OPERATION_NOT_ALLOWED until the host has handed the state over. A start
+    waits for that.
     """
     vm = pool.vms.get(self.snapshot_of)
     if vm is None or not is_replica(pool, self):

@@ -43,7 +43,7 @@ def fail_over_site(pool: Pool, context: Context, self: Vm, *, is_planned: bool) 
 
     The VM is reverted to the replica, can then be started, and is replicated to the other pool.
     `is_planned` says that the other pool has handed the VM over. The call is refused if this pool
-    already runs the VM. XenAPI reference 6.9.
+    already runs the VM.
     """
     check_complete_replica(self)
     vm = vm_of(pool, self.snapshot_of)

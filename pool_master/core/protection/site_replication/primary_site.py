@@ -78,7 +78,10 @@ def replicate_to_pool(
     On a replica, the call sets the replication that applies once this pool runs the VM, and the
     retention in this pool. The primary site can only increase that retention.
 
-    Stopping the replication deletes its working snapshot, but no replica. XenAPI reference 6.9.
+    Stopping the replication deletes its working snapshot, but no replica. The field
+    `site_replication` reports the status with the keys in VM.replicate. It also has `pool` and
+    `keep`, and `progress` for a replica that takes long. `size` is the amount of data that was sent
+    for the last replica. See docs/how-to/second-site.md.
     """
     old = self.site_replication
     if not site and old and (source := source_of(self)):
@@ -127,7 +130,8 @@ def report_site_replica(
     With `snapshot_time`, the call records the time and `size` (in bytes) of a complete replica, and
     `missing` describes anything that is missing from it. `halted_incarnation` is the VM's last
     incarnation if the VM was Halted during the transfer, and otherwise -1. Without `snapshot_time`,
-    the call records the text `progress`.
+    the call records the text `progress`. The leader's machine calls this for the replication jobs
+    that it gets from task.get_jobs.
     """
     replication = self.site_replication
     if replication is None:
@@ -162,8 +166,11 @@ def switch_over(
 
     The VM is shut down, and the remaining changes are sent. If `is_running_remotely` is true, the
     VM already runs at the recovery site, and its data in this pool is kept as a snapshot. The
-    caller must repeat the call every minute while it waits, or else the request expires. XenAPI
-    reference 6.9.
+    caller must repeat the call every minute while it waits, or else the request expires.
+
+    `site_replication:handover_until` is the time at which the request expires. The call fails with
+    OPERATION_NOT_ALLOWED if the VM is not replicated to another pool, or if `site-handover` is
+    `refused`.
     """
     replication, name = self.site_replication, self.config.name_label
     if source_of(self):
@@ -219,7 +226,8 @@ def request_failover(
 
     `action` is planned-failover, unplanned-failover or test-failover, or "" to withdraw a request.
     `restore_point` is a prefix of the timestamp of the replica to use. By default, the newest
-    replica is used. XenAPI reference 6.9.
+    replica is used. The field `failover_request` shows a pending request. task.begin_job returns
+    the failover's task to the job that executes it.
     """
     if not action:
         return [set_state(self.ref, "failover_request", None)] if self.failover_request else []

@@ -101,7 +101,12 @@ def prepare_replica(
 
     The replica has the original's UUID and the given settings, and cannot be started. `source` is
     the name of the pool that runs the VM. A Halted VM that this pool itself has run becomes a
-    replica only if `takes_over` is true. XenAPI reference 6.9.
+    replica only if `takes_over` is true.
+
+    The replica is a Halted VM whose `blocked_operations` prevent a start, but never the revert of a
+    failover. Its `held_replica:source` names the source pool. A missing source or UUID is
+    INVALID_VALUE. An existing VM with this UUID must be Halted (VM_BAD_POWER_STATE). A snapshot is
+    OPERATION_NOT_ALLOWED, and so is a VM that needs `takes_over` without it.
     """
     if not source:
         raise InvalidValue("source", source)
@@ -166,7 +171,9 @@ def set_replica_disks(
 
     `disks` maps each userdevice to the disk's name, size, type and bootable flag. Missing disks are
     created, disks of a different size are replaced by empty ones, and unlisted disks are destroyed.
-    Complete replicas are not affected. XenAPI reference 6.9.
+    Complete replicas are not affected. The keys are `name`, `size` (bytes), `type` and `bootable`.
+    Disks are created in the default SR. The call fails with OPERATION_NOT_ALLOWED for a VM that is
+    not such a replica, and while less than a tenth of the SR is free.
     """
     _check_replica(self)
     assert_vm_operation_allowed(self, VmOperation.REVERTING)
@@ -224,7 +231,8 @@ def set_resume_point(
 
     `base` is the UUID of the source disk that was last received completely, and `base_name` is this
     pool's UUID for that content, if it differs. The first `offset` bytes of the source disk
-    `partial_disk` have been received since. Each UUID may be empty. XenAPI reference 6.9.
+    `partial_disk` have been received since. Each UUID may be empty. An unknown device, a malformed
+    UUID or an offset beyond the disk is INVALID_VALUE.
     """
     _check_replica(self)
     vbd = next((x for x in disks_of(pool, self) if x.config.userdevice == userdevice), None)
@@ -245,7 +253,7 @@ def set_resume_point(
 def get_resume_points(self: Vm) -> dict[str, StringMap]:
     """vmpool extension: return the content that each disk of a replica has, by userdevice.
 
-    The members are the parameters of VM.set_resume_point. XenAPI reference 6.9.
+    The members are the parameters of VM.set_resume_point.
     """
     return {device: encode_state(point) for device, point in self.resume_points.items()}
 
@@ -273,7 +281,11 @@ def complete_replica(
 
     `copied` is the UUID of the snapshot that was copied, and `snapshot_time` is its time by this
     pool's clock. `quiescence` is its `snapshot_quiescence`. The complete replica is kept for at
-    least this pool's minimum retention period. XenAPI reference 6.9.
+    least this pool's minimum retention period.
+
+    At most one complete replica is created for each value of `copied`. The pool deletes complete
+    replicas itself, but not before the time in `held_replica:kept_until`, which VM.retain_replica
+    postpones. The call fails with OPERATION_NOT_ALLOWED in the same cases as VM.set_replica_disks.
     """
     _check_replica(self)
     validate(copied, is_uuid, "uuid")
@@ -317,7 +329,7 @@ def convert_to_replica(pool: Pool, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the working snapshot of a site replication into a complete replica.
 
     This prepares a hand-over, after which this pool holds the VM's replicas. The other pool must
-    have received the whole snapshot. XenAPI reference 6.9.
+    have received the whole snapshot.
     """
     if _replica_state(self).copied == self.uuid:
         return []
@@ -343,7 +355,7 @@ def retain_replica(
 ) -> list[ev.Event]:
     """vmpool extension: keep a complete replica for at least `seconds` from now.
 
-    The call never shortens the replica's retention. XenAPI reference 6.9.
+    The call never shortens the replica's retention.
     """
     check_complete_replica(self)
     until = context.now.replace(microsecond=0) + timedelta(seconds=seconds)
@@ -497,8 +509,7 @@ def _refusal_alert(
 def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list[ev.Event]:
     """vmpool extension: clone a complete replica for a test failover, and return the clone.
 
-    The clone belongs to the boot test whose ID is the UUID of the replicated VM. XenAPI reference
-    6.9.
+    The clone belongs to the boot test whose ID is the UUID of the replicated VM.
     """
     check_complete_replica(self)
     if (vm := pool.vms.get(self.snapshot_of)) is None:
@@ -511,7 +522,7 @@ def clone_replica(pool: Pool, context: Context, self: Vm, new_name: str) -> list
 def promote_replica(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     """vmpool extension: turn the replica of another pool's VM into a VM that can be started.
 
-    From then on, this pool runs the VM. XenAPI reference 6.9.
+    From then on, this pool runs the VM. A snapshot is OPERATION_NOT_ALLOWED.
     """
     _check_not_snapshot(self)
     renewal = renew_generation_id(self, context.command_id) if source_of(self) else []

@@ -69,7 +69,7 @@ def create(
 ) -> list[ev.Event]:
     """Create a new VMSS instance, and return its handle.
 
-    Add VMs to it with VM.set_snapshot_schedule. XenAPI reference 5.13.
+    Add VMs to it with VM.set_snapshot_schedule.
     """
     if created_vmss(context) in pool.snapshot_schedules:
         return []
@@ -84,7 +84,8 @@ def create(
 def destroy(pool: Pool, self: Vmss, *, release_VMs: bool = False) -> list[ev.Event]:
     """Destroy the specified VMSS instance and its alerts, but keep its snapshots.
 
-    The schedule must have no VMs, unless `release_VMs`, a vmpool extension, is set.
+    The schedule must have no VMs, unless `release_VMs`, a vmpool extension, is set. A schedule that
+    still has VMs is VMSS_HAS_VM.
     """
     vms = [pool.vms[VmRef(ref)] for ref in pool.linked_refs(VMSS_VMS_LINK, self.ref)]
     if vms and not release_VMs:
@@ -102,7 +103,8 @@ def snapshot_now(pool: Pool, context: Context, vmss: Vmss) -> list[ev.Event]:
     """Run the schedule now, even if it is disabled: snapshot each VM, and delete old snapshots.
 
     If this fails for a VM, the other VMs are still processed, and the call fails with the first
-    error. XenAPI reference 5.13.
+    error. The result is an empty string. The call waits for a run that is already in progress. Each
+    run has a task. A cancelled run ends after the current VM.
     """
     if running := active_run_tasks(pool, vmss):
         raise OtherOperationInProgress("VMSS", vmss.ref, dict.fromkeys(running, "snapshot_now"))
@@ -196,7 +198,8 @@ def set_type(self: Vmss, value: VmssType) -> list[ev.Event]:
 def set_snapshot_schedule(pool: Pool, self: Vm, value: VmssRef) -> list[ev.Event]:
     """Set the schedule that takes snapshots of this VM, or null for none.
 
-    The snapshots of the previous schedule are kept. XenAPI reference 5.13.
+    The snapshots of the previous schedule are kept. Templates, snapshots and replicas cannot have a
+    schedule (OPERATION_NOT_ALLOWED).
     """
     ref = NULL_VMSS if is_null(value) else lookup_record(pool.snapshot_schedules, "VMSS", value).ref
     if ref != NULL_VMSS and not is_schedulable(self):

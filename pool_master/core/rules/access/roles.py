@@ -1,4 +1,4 @@
-"""Checks a caller's role against the lowest role of a permission (XenAPI reference 4.4).
+"""Checks a caller's role against the lowest role of a permission (docs/reference/xenapi.md#sessions-and-roles).
 
 Scopes (scopes.py), protected settings (protected_settings.py) and the objects that a replicator
 account may access (replicator.py) have additional checks.

@@ -49,7 +49,7 @@ STOPPING: Final = (HostOperation.SHUTDOWN, HostOperation.REBOOT)
 
 
 def host_operation_error(pool: Pool, host: Host, operation: HostOperation) -> XenApiError | None:
-    """Return why the operation is not allowed on the host now, or None (XenAPI reference 2.4).
+    """Return why the operation is not allowed on the host now, or None.
 
     The host must be reachable, and enabled if it is to take guests. All other operations are
     refused during an evacuation, reboot or shutdown. A reboot or shutdown needs a disabled host

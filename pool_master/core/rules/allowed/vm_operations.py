@@ -1,9 +1,9 @@
 """Decides which operations are allowed on a VM.
 
 One predicate, `operation_error`, both refuses calls and fills `allowed_operations` (I7). All code
-that needs to know whether an operation is allowed must call it. The tables are XenAPI's
-(XenAPI reference 1.0.1, 2.1 and 2.3) and are complete, so an API method that is added later already
-has its row. Every advertised operation is implemented, as an API method or over HTTP.
+that needs to know whether an operation is allowed must call it. The tables are XenAPI's and are
+complete, so an API method that is added later already has its row. Every advertised operation is
+implemented, as an API method or over HTTP.
 """
 
 from functools import partial
@@ -40,7 +40,7 @@ _Op = VmOperation
 
 ALLOWED_POWER_STATES: Final = {name: row.states for name, row in ROWS.items()}
 
-# In the order of allowed_operations (XenAPI reference 2.1, column "advertised").
+# In the order of allowed_operations.
 ADVERTISED: Final = (
     _Op.CHANGING_DYNAMIC_RANGE,
     _Op.CHANGING_NVRAM,
@@ -135,7 +135,7 @@ def operation_error(
 ) -> XenApiError | None:
     """Return why `operation` is not allowed on `vm` now, or None if it is.
 
-    The checks run in the order of XenAPI reference 1.0.1.
+    The checks run in the order that VM.assert_operation_valid documents.
 
     Args:
         is_host_offline: the VM's host is dead or unreachable (`Pool.is_host_offline`).
@@ -194,7 +194,7 @@ def assert_vm_operation_allowed(vm: Vm, kind: VmOperation) -> None:
 
 
 def _is_allowed_concurrently(operation: VmOperation, vm: Vm) -> bool:
-    """Return whether the operation may run during the VM's current ones (XenAPI reference 2.3)."""
+    """Return whether the operation may run during the VM's current ones."""
     running = tuple(vm.current_operations.values())
     if operation in _ALWAYS:
         return True
@@ -275,7 +275,7 @@ def _is_immobile(vm: Vm) -> bool:
 def allowed_operations(
     vm: Vm, *, is_host_offline: bool = False, cannot_migrate: bool = False
 ) -> tuple[VmOperation, ...]:
-    """Return the operations allowed on `vm` now, in XenAPI's order (XenAPI reference 2.2).
+    """Return the operations allowed on `vm` now, in XenAPI's order.
 
     Most idle VMs have the same result, so it is cached. The cache key must contain everything about
     an idle VM that `operation_error` reads.

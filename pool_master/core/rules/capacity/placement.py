@@ -1,8 +1,8 @@
 """VM placement: which hosts can boot a VM, which host is chosen, and resource accounting.
 
-Placement never uses measured free memory (XenAPI reference 1.6), only the memory committed
-(promised) to VMs, out of the host's `allocatable_memory`. That amount can shrink below the
-committed memory, which only prevents further commitments (docs/design/placement.md#memory).
+Placement never uses measured free memory, only the memory committed (promised) to VMs, out of the
+host's `allocatable_memory`. That amount can shrink below the committed memory, which only prevents
+further commitments (docs/design/placement.md#memory).
 
 A VM counts on every host on which it resides or holds a reservation. A migrating VM therefore
 counts twice, and a starting VM counts from the acceptance of its operation (I8). Memory that is
@@ -297,8 +297,8 @@ def _must_be_placed_now(pool: Pool, vm: Vm) -> bool:
 def boot_error(pool: Pool, vm: Vm, host: HostRef) -> XenApiError | None:
     """Return why the VM could not boot on the host, or None if it could.
 
-    The checks run in the order of XenAPI reference 1.6, followed by whether the disks can be
-    attached. Merges in flight do not count, and the VM's power state is not checked.
+    The checks run in the order that VM.assert_can_boot_here documents, followed by whether the
+    disks can be attached. Merges in flight do not count, and the VM's power state is not checked.
     """
     return next(boot_errors(pool, vm, [host]))
 
@@ -602,7 +602,7 @@ def choose_among(
 def choose_host(
     pool: Pool, vm: Vm, chance: float, *, without: tuple[HostRef, ...] = (), bands: int = FINE_BANDS
 ) -> HostRef:
-    """Choose the host on which to start a VM, by the rules of scheduler.py (XenAPI reference 1.7).
+    """Choose the host on which to start a VM, by the rules of scheduler.py.
 
     Args:
         chance: a random number in [0, 1) that selects among the best hosts, so that simultaneous

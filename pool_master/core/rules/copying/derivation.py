@@ -78,7 +78,7 @@ _VM_POLICIES: Final = tuple(
     f"other_config:{setting.key}"
     for setting in (BACKUP_EXPECT, FILESYSTEM_FULL, MAINTENANCE, RTO, VM_BALANCE)
 )
-# The columns are the members of `Derivation`, in order. Clones follow XenAPI reference 1.2. A
+# The columns are the members of `Derivation`, in order. Clones follow VM.clone's docstring. A
 # migrated guest keeps its identity. A new generation ID shows Windows domain controllers that they
 # were rolled back. A clone gets no TPM state, because a secret that two VMs share is no longer
 # secret. A restored VM keeps its TPM, because its encrypted disks are useless without it.

@@ -144,7 +144,7 @@ def hosts_with_network(pool: Pool, ref: NetworkRef) -> list[HostRef]:
 def is_internal(pool: Pool, network: Network) -> bool:
     """Return whether the network is internal: managed, without PIFs, and not assumed to be shared.
 
-    The host that runs its VMs creates the bridge on demand (XenAPI reference 1.6).
+    The host that runs its VMs creates the bridge on demand.
     """
     has_pifs = bool(pool.linked_refs("network.PIFs", network.ref))
     return network.config.managed and not has_pifs and not _is_assumed_shared(network)

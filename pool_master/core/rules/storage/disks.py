@@ -54,7 +54,7 @@ from shared.xenapi.refs import (
 )
 
 _BOOTING: Final = operations_with(Trait.BOOTS)
-# XenAPI reference 1.1: "0" to "254".
+# The device numbers are "0" to "254".
 DISKS_MAX: Final = 255
 # A clone or snapshot of a disk with this many images is a full copy. Debian 13's libvirt cannot
 # parse QEMU's description of a chain with more than 25 nodes. One node is reserved for the filter

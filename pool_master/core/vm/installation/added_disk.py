@@ -38,8 +38,8 @@ class AddDisk:
     A null `SR` is the default SR. An empty `name_label` or `userdevice` is chosen by the pool. With
     `plug`, a running guest gets the disk immediately. Without `force`, the disk must not leave the
     VM unable to start. The call also fails with the errors of VDI.create, VBD.create and VBD.plug.
-    The disk remains after VM_PCI_BUS_FULL, and if the leader changes during the plug. XenAPI
-    reference 1.2.
+    The disk remains after VM_PCI_BUS_FULL, and if the leader changes during the plug. The rules are
+    those of pool.apply_changes. The result is the new VDI.
     """
 
     self: VmRef

@@ -49,7 +49,8 @@ class GetImages:
     """vmpool extension: return the entries of the image catalog. Nothing is downloaded.
 
     Each entry has the keys name, description, user and template. `template` is the reference of the
-    downloaded image, or empty if the pool has no usable one. XenAPI reference 1.2.
+    downloaded image, or empty if the pool has no usable one. An image is usable if a live host can
+    access it. See docs/how-to/cloud-images.md.
     """
 
 
@@ -71,7 +72,14 @@ class DownloadImage:
     """vmpool extension: return the template of a catalog image, and download it if necessary.
 
     A null `SR` means the default SR. With `refresh`, the image is downloaded again if its publisher
-    lists another checksum. XenAPI reference 1.2.
+    lists another checksum. `refresh` requires a role for the whole pool. The previous template is
+    then renamed, and loses its mark. Concurrent calls for one image share the download, and report
+    its progress. An unknown name is VALUE_NOT_SUPPORTED. A failed download or a wrong checksum is
+    IMPORT_ERROR. Failures and leader changes are handled as in VM.install.
+
+    The template's `catalog_image` is the image's name, and `catalog_checksum` is its verified
+    SHA-256 or SHA-512 digest. Only the pool sets these fields, and it clears them when the template
+    becomes a VM. Users with scoped roles can read and clone a template with `catalog_image`.
     """
 
     name: str

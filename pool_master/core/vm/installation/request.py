@@ -48,8 +48,108 @@ class InstallVm:
     """vmpool extension: create a complete, halted VM with its devices, and return its reference.
 
     `template` is a template, a snapshot or null. `record` has the name, and the fields that differ
-    from the template's or from the defaults. If the call fails, the pool removes everything that
-    it has created. The parameters are not written to the event log.
+    from the template's or from the defaults. If the call fails, the pool removes everything that it
+    has created. The parameters are not written to the event log. The pool makes the ordinary calls,
+    such as VM.clone and VBD.create, with the caller's rights.
+
+    ```python
+    session.xenapi.VM.install(
+        template,
+        {"name_label": "web", "memory_static_max": str(2 << 30), "tags": ["shop"]},
+        [{"template_disk": "0", "virtual_size": str(20 << 30)}],
+        [iso],
+        [{"network": network}],
+    )
+    ```
+
+    The VM gets the disks and NICs of `template`, and the disks in its `other_config:disks`. If the
+    template has a TPM, the VM gets an empty one. `CDs` are VDIs. Empty drives of the template are
+    used first, and only the first CD is bootable.
+
+    Without a template, `record` needs `memory_static_max` as well as `name_label`, and is passed to
+    VM.create. With a template, each value that differs is set with its setter, and needs that
+    setter's role. Maps are merged, and tags are added. Settings with which no host could start the
+    VM are refused, unless the template already has such settings or the record has a `uuid`.
+    `memory_static_max` is the default of the dynamic limits, and each of `VCPUs_max` and
+    `VCPUs_at_startup` is the default of the other. The firmware is `HVM_boot_params:firmware`, and
+    the folder is `other_config:folder`. A UEFI VM without variables gets boot entries if a disk has
+    a `source`, or the record has a `uuid` (docs/how-to/uefi.md#boot-entries-of-imported-vms).
+
+    Each member of `disks` has these keys:
+
+    - `virtual_size`, `SR`, `type`: as in VDI.create. The default SR is that of `options`, or else
+      the pool's.
+    - `name_label`: by default `NAME disk`, with a number if there are several. A name that another
+      disk of the VM has gets a number too.
+    - `userdevice`, `bootable`: as in VBD.create. By default, the next free number and true.
+    - `source`: a VDI to clone or copy, `upload` or `import_file`. A smaller copy or file grows to
+      `virtual_size`. Without a source, the disk is empty.
+    - `template_disk`: changes the template's disk with this index instead of adding one. The disks
+      in `other_config:disks` count first, and a `source` replaces them. An existing disk can only
+      grow or be renamed.
+
+    Each member of `VIFs` has these keys:
+
+    - `network`, `MAC`, `disconnected`: as in VIF.create. If the record has a `uuid`, a `MAC` that
+      another VM has is refused.
+    - `device`: by default, the next free number. The number of a template's NIC changes that NIC,
+      or removes it if `network` is NULL.
+    - `network:KEY`: instead of `network`, the description of a foreign network for VM.import_VIF.
+      The NIC is omitted if the caller may not create that network.
+
+    `options` has these keys:
+
+    - `SR`: the SR of all new disks that name none, and of those in `other_config:disks`.
+    - `full_copy`: with `true`, the template's disks are copied to `SR` instead of cloned. They are
+      also copied if the host of `record.affinity`, or else a host with `SR`, cannot access them.
+      Without `SR`, the pool then chooses one on that host. The template's CDs that no host with
+      `SR` can access are ejected.
+    - `TPM`: `true`, `false` or `if_supported`.
+    - `detect_firmware`, `detect_OS`: with `true`, the partition table of the first new disk can
+      select UEFI, or the `platform` keys for Windows. The record's keys take precedence.
+    - `assert_can_start`: with `true`, the call is refused if VM.start would be. Without `SR` and
+      `record.affinity`, the pool first tries a full copy of the template on the three other hosts
+      with the most free memory.
+
+    `cloud_init` has these keys:
+
+    - `user_data`, `network_config`: in base64. The VM gets a seed disk in the SR of its first disk,
+      instead of a copy of the template's seed disk, from which it inherits omitted settings
+      (docs/how-to/cloud-images.md#set-the-user-the-password-and-the-address).
+    - `ssh_keys`: public keys, one per line.
+    - `user`, `password`: the user that replaces the image's default user, and its password, of
+      which the guest gets only a hash. The user is recorded in `other_config:login-user`.
+    - `address`, `gateway`, `dns`: static addresses with prefix lengths for the first NIC, one
+      gateway for each IP version, and up to three DNS servers, separated by spaces or commas. They
+      exclude `network_config`. The addresses are recorded in `other_config:static-address`.
+    - `guest_agent`: with `true`, the guest installs the QEMU guest agent at its first boot.
+
+    `OVF_properties` is the OVF environment of a VM without a template: at most 1,000 properties and
+    512 KiB (docs/how-to/import-and-export.md#ovf-properties). Its disk has the key
+    `ovf-environment` in `VBD.other_config`, with which a read-only disk appears as a CD drive.
+
+    The pool first tries the whole installation on a copy of its state. A refusal therefore creates
+    nothing, not even a task for `Async.VM.install`. Bad input is INVALID_VALUE, VALUE_NOT_SUPPORTED
+    or FIELD_TYPE_ERROR, whose first parameter names the field, such as `disks[1].virtual_size`.
+    Memory sizes keep their MEMORY_CONSTRAINT_VIOLATION codes, with the parameter
+    `record.memory_static_max`. Unlike VM.create, the call refuses unknown fields. Other refusals
+    have the code of the ordinary call.
+
+    After a later failure or task.cancel, the task ends when the pool has removed the new objects. A
+    disk that cannot be deleted at that time is deleted later. A VM whose start was accepted is
+    never removed. A leader change fails the task with INSTALLATION_INTERRUPTED. A call that repeats
+    an `Idempotency-Key` gets the outcome of the first call, so use a new key to try again.
+
+    Uploads need `Async.VM.install`:
+
+    1. Wait until the task's `other_config:uploads` lists the disks, separated by spaces.
+    2. Fill each `upload` disk with `PUT /import_raw_vdi`. Create each `import_file` disk with
+       `PUT /import_file?installation=TASK`. Do not pass the installation as `task_id`.
+    3. Add `uploads_complete` with the value `true` to the task's `other_config`, and wait for the
+       task.
+
+    The installation fails with VDI_IO_ERROR if an upload breaks, or if no upload is running and the
+    task has not changed for 60 seconds. task.set_progress counts as a change.
     """
 
     template: VmRef

@@ -19,10 +19,11 @@ from tests.support.spec import given
 
 
 def rename(vm: Vm, host: Host, name: str = "") -> list[ev.Event]:
-    """Rename the VM. For nobody.
+    """Rename the VM.
 
-    XenAPI reference 1.2: this is for readers of the code.
+    For nobody.
     """
+    # This is for readers of the code.
     return [ev.FieldSet(object_class="VM", ref=vm.ref, field=name, value=host.uuid)]
 
 
@@ -47,6 +48,7 @@ def test_every_declared_method_belongs_to_a_class() -> None:
 
 def test_a_method_has_the_name_parameters_and_docstring_of_its_function() -> None:
     assert (MESSAGE.name, MESSAGE.doc) == ("rename", "Rename the VM. For nobody.")
+    assert MESSAGE.request.__doc__ == rename.__doc__
     assert [(x.name, x.type) for x in MESSAGE.parameters] == [
         ("vm", ref_to("VM")),
         ("host", ref_to("host")),
