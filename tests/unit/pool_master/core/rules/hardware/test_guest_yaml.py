@@ -47,7 +47,7 @@ def test_the_refusal_names_the_cause_and_no_secret(settings: dict[str, Any], cau
         b"#cloud-config-archive\n- type: text/x-shellscript\n",
         b"#!/bin/sh\n" + BAD,
         b"## template: jinja\n#cloud-config\n{% if x %}\n" + BAD,
-        gzip.compress(b"#cloud-config\n" + BAD),
+        gzip.compress(b"#cloud-config\n" + BAD, mtime=0),
     ],
 )
 def test_other_user_data_passes_unchanged(data: bytes) -> None:
