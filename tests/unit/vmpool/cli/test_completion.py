@@ -36,7 +36,7 @@ OTHER_NAMES = {
     *("sr create --ceph", "sr create --ceph-pool", "sr create --ceph-user"),
     *("directory enable --bind-user", "directory enable --group-attribute"),
     *("sr relocate location", "sr relocate --ceph-pool", "host accept-change bridge"),
-    *("vm create --guest-user", "vm import --guest-user"),
+    *("vm create --guest-user", "vm import --guest-user", "vm import --property"),
     *("pci create-group name", "pool proxy --as", "backup restore --made-by"),
     *("vmware plan --vmware-user", "vmware plan --network", "pool restore --from"),
     *(f"vmware {verb} vms" for verb in ("copy", "test", "cutover", "rollback")),

@@ -136,7 +136,7 @@ def test_a_waiting_vm_keeps_its_internal_network_on_its_reserved_host() -> None:
     example.when_called("network.create", {"name_label": "internal"}).then_apply()
     created, started = guest("app", order=1)
     with_vif(example.and_given(created), vm=APP)
-    with_vif(example.and_given(started, halted("other", 1)), vm=OTHER)
+    with_vif(example.and_given(started, halted("other", 1)), mac="02:00:00:00:00:02", vm=OTHER)
     look(example.when_lost(HOST).then_apply())
     reserved = example.pool.restarts[APP].host
     (elsewhere,) = {HOST_2, HOST_3} - {reserved}

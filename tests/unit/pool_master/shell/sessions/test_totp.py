@@ -189,7 +189,8 @@ def test_the_list_of_entry_points_is_complete() -> None:
         if getattr(node, "attr", getattr(node, "id", "")) in checks
     }
     assert callers == {
-        *("accounts._verify_password_hash", "sessions._authenticate"),
+        *("accounts._verify_password_hash", "accounts._authenticate_ldap"),
+        *("directory.authenticate", "sessions._authenticate"),
         *("sessions.login", "sessions.reauthenticate", "sessions.authorize_metrics"),
     }
 
