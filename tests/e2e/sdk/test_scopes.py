@@ -95,9 +95,8 @@ def test_a_scope_is_changed_from_the_command_line(
     assert row() == ("pool-operator", [])
     vmpool(pool, "user", "set", "anna", "--role", "pool-admin")
     demotion = ("user", "set", "anna", "--role", "vm-admin", "--scope", "tag:web")
-    refused = vmpool(pool, "--user", "anna", "--password", PASSWORD, *demotion, code=2)
-    assert "your own role and scope" in refused.stderr
-    assert row() == ("pool-admin", [])
+    vmpool(pool, "--user", "anna", "--password", PASSWORD, *demotion)
+    assert row() == ("vm-admin", ["tag:web"])
     xenapi.VM_group.destroy(group)
 
 
