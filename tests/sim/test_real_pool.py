@@ -20,6 +20,8 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
 from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
+from shared.protocol.vtpm import INCOMING_VTPM
+from shared.xenapi.virtual_hardware import BOOT_FLAGS
 from tests.sim.installed_pool import extended, installed, write_export
 from tests.support.facts import vm_created
 from vmpool.simulator.clients import replication_client
@@ -153,8 +155,9 @@ def test_a_host_reports_the_hardware_of_the_real_host() -> None:
             simulated = world.checks.pool.hosts[real.ref]
             for name in ("cpu_info", "hypervisor", "usb_devices"):
                 assert getattr(simulated, name) == getattr(real, name)
-            # The simulated agent adds its own capability.
-            assert {*simulated.capabilities} == {*real.capabilities, GENERATIONS_CAPABILITY}
+            # The simulated agent adds its own capabilities.
+            own = (GENERATIONS_CAPABILITY, INCOMING_VTPM, BOOT_FLAGS)
+            assert {*simulated.capabilities} == {*real.capabilities, *own}
         assert list(world.checks.pool.pifs.items()) == list(POOL.pool.pifs.items())
 
 

@@ -77,13 +77,14 @@ class _IndexState:
         self.members: dict[Any, _Member | None] = {}
         self.groups: dict[Hashable, dict[Any, int]] = {}  # The position of each row, by key.
         self.totals: dict[Hashable, int] = {}
+        self.shared: dict[Hashable, None] = {}  # The keys in `groups` that have several rows.
         self.pending: dict[Any, None] = {}  # The rows that were written since the last read.
 
     def copy(self) -> "_IndexState":
         twin = _IndexState(self.base)
         twin.members, twin.totals = dict(self.members), dict(self.totals)
         twin.groups = {key: dict(group) for key, group in self.groups.items()}
-        twin.pending = dict(self.pending)
+        twin.pending, twin.shared = dict(self.pending), dict(self.shared)
         return twin
 
     def note_write(self, row: Any, *, is_gone: bool) -> None:
@@ -114,6 +115,10 @@ class _IndexState:
                 del self.groups[key][row]
                 if self.base is None and not self.groups[key]:
                     del self.groups[key], self.totals[key]
+            if len(self.groups.get(key, ())) > 1:
+                self.shared[key] = None
+            else:
+                self.shared.pop(key, None)
         self.members[row] = new
         if new is None and self.base is None:
             del self.members[row]
@@ -215,6 +220,13 @@ class Cache:
         index = self._index(rule)
         groups = index.groups if index.base is None else index.base.groups | index.groups
         return sorted(cast("Any", key) for key, group in groups.items() if group)
+
+    def shared_keys(self, rule: IndexRule) -> list[Any]:
+        """Return the keys that several rows of an index have, sorted."""
+        self._begin_read()
+        index = self._index(rule)
+        inherited = (x for x in index.base.shared if x not in index.groups) if index.base else ()
+        return sorted(cast("Any", key) for key in (*index.shared, *inherited))
 
     def total(self, rule: IndexRule, key: Hashable) -> int:
         """Return the total weight of the rows that have this key in the index."""
@@ -428,6 +440,7 @@ class Cache:
                     groups[key], totals[key] = {}, 0
                 groups[key][row] = position
                 totals[key] += weight
+        index.shared = {key: None for key, group in groups.items() if len(group) > 1}
         return index
 
     def _inherit(self, rule: IndexRule, base: _IndexState) -> _IndexState:

@@ -81,6 +81,10 @@ class Index(Generic[R]):
         """Return the keys that any record has, sorted."""
         return pool.cache.keys(self._rule)
 
+    def shared_keys(self, pool: Pool) -> list[Any]:
+        """Return the keys that several records have, without a scan. Not for cached functions."""
+        return pool.cache.shared_keys(self._rule)
+
     def total(self, pool: Pool, key: Hashable = True) -> int:  # noqa: FBT002
         """Return the total weight of the records with this key, in constant time."""
         return pool.cache.total(self._rule, key)

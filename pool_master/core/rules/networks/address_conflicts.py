@@ -10,7 +10,7 @@ from typing import Final
 
 from pool_master.core.rules.networks.vifs import vifs_of, vifs_with_mac
 from pool_master.core.rules.storage.disks import disks_of
-from pool_master.core.state.derived import Index, cached
+from pool_master.core.state.derived import Index
 from pool_master.core.state.network import Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd
@@ -107,13 +107,10 @@ def _is_in_use(pool: Pool, vif: Vif) -> bool:
 
 def duplicate_vifs(pool: Pool) -> list[Vif]:
     """Return the VIFs of running guests that share a MAC address in a network."""
-    groups = ([x for x in _LINKED.find(pool, key) if _is_in_use(pool, x)] for key in _shared(pool))
+    vifs_with_mac(pool, "")  # This builds an index that would otherwise delay the first start.
+    shared = (_LINKED.find(pool, key) for key in _LINKED.shared_keys(pool))
+    groups = ([vif for vif in vifs if _is_in_use(pool, vif)] for vifs in shared)
     return [vif for group in groups if len(group) > 1 for vif in group]
-
-
-@cached
-def _shared(pool: Pool) -> tuple[tuple[NetworkRef, str], ...]:
-    return tuple(key for key in _LINKED.keys(pool) if _LINKED.total(pool, key) > 1)
 
 
 def static_addresses(vm: Vm) -> list[str]:
