@@ -1,1 +1,1 @@
-import"./chunk-DXPY25BH.js";
+import"./chunk-REMN44SS.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-37RKD65X.js";import"./chunk-X64OSXZ7.js";import"./chunk-MPBR6OVC.js";import"./chunk-R624FU4M.js";import"./chunk-QGM442AU.js";import"./chunk-AKNINQV2.js";import"./chunk-Q2EUMMNA.js";import"./chunk-DXPY25BH.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-A6DO6HJM.js";import"./chunk-P6QHS43P.js";import"./chunk-PD5ZO3J2.js";import"./chunk-HUN64X2W.js";import"./chunk-NGQKR6YX.js";import"./chunk-HGGETEO3.js";import"./chunk-DXPY25BH.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-VO2MWM43.js";import"./chunk-CHXRKNHL.js";import"./chunk-QGM442AU.js";import"./chunk-AKNINQV2.js";import"./chunk-DXPY25BH.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
