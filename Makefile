@@ -1,5 +1,5 @@
 # Start with `make run` or `make test`. Each target first sets up .venv, which is quick if it is up to date.
-.PHONY: run quick test test-system test-servers check bench faults mutants release-check seeds ageing audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-nats-server clean setup
+.PHONY: run quick test test-system test-servers check bench faults mutants release-check seeds ageing audit lab-up lab-down docs docs-site page package install release release-site check-tag lock pin-python pin-nats-server clean setup
 .DEFAULT_GOAL := run
 
 HOSTS ?= 3
@@ -118,6 +118,12 @@ check-tag:
 lock:
 	@deploy/setup.sh --to-run
 	@$(PYTHON) -m deploy.package.lock $(UPGRADE)
+
+# Pins conda-forge's newest build of the series in .python-version in deploy/dependencies/python.json.
+pin-python:
+	@deploy/setup.sh --to-run
+	@$(PYTHON) -m pip install --quiet --require-hashes --requirement requirements/conda-forge.txt
+	@$(PYTHON) -m deploy.dependencies.conda_forge pin
 
 # Pins Debian testing's current version of nats-server in deploy/dependencies/nats-server.json.
 pin-nats-server:

@@ -76,7 +76,7 @@ class Workload:
             for number in range(CHANGED_BLOCKS):
                 client.read(number)
 
-    def measure(self, operation: Callable[["Workload"], None], count: int) -> tuple[float, float]:
+    def measure(self, operation: Callable[[Workload], None], count: int) -> tuple[float, float]:
         """Return the pool's CPU time and the elapsed time per operation, in milliseconds."""
         cpu_ns, began_ns = self._cpu_ns(), time.perf_counter_ns()
         for _ in range(count):

@@ -96,7 +96,7 @@ class _MovingVm:
     Its disk has `size_mib` of random data, in one of every `spread` clusters.
     """
 
-    def __init__(self, lab_pool: "LabPool", sr: str, size_mib: int, *, spread: int) -> None:
+    def __init__(self, lab_pool: LabPool, sr: str, size_mib: int, *, spread: int) -> None:
         from tests.e2e.sdk.devices import a_disk, plugged
 
         self._lab_pool, self._api, self._size = lab_pool, lab_pool.api, size_mib * MIB * spread
@@ -134,7 +134,7 @@ class _MovingVm:
         print(f"baseline {baseline_s:.2f} s (CPU: {baseline_cpu_s:.2f})", flush=True)
         return _Round(duration_s, baseline_s, used.total() * TICK_S, baseline_cpu_s)
 
-    def _cpu_ticks(self, *, is_moved: bool = False) -> "Counter[str]":
+    def _cpu_ticks(self, *, is_moved: bool = False) -> Counter[str]:
         """Return the CPU ticks of the pool's processes, by their role in the next or last move."""
         pids, used = self._lab_pool.pool.pids, Counter[str]()
         roles = ("receiver", "sender") if is_moved else ("sender", "receiver")
@@ -186,7 +186,7 @@ def _children_cpu_s() -> float:
     return usage.ru_utime + usage.ru_stime
 
 
-def _peak_memory_mib(lab_pool: "LabPool", action: Callable[[], None]) -> float:
+def _peak_memory_mib(lab_pool: LabPool, action: Callable[[], None]) -> float:
     """Run `action`, and return the highest total resident memory of the processes on the hosts."""
     lab, totals = lab_pool.lab, [0]
 

@@ -42,7 +42,7 @@ class StallMonitor:
         self.collection_ms = [0.0, 0.0, 0.0]
         self._began = 0.0
 
-    def __enter__(self) -> "StallMonitor":
+    def __enter__(self) -> StallMonitor:
         gc.callbacks.append(self._on_collection)
         self._watching = asyncio.create_task(self._watch())
         return self

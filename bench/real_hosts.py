@@ -25,7 +25,7 @@ COMMAND_TIMEOUT_S: Final = 300.0
 
 
 @contextmanager
-def real_hosts(data: Path, name: str, *, hosts: int = 2) -> Iterator["LabPool"]:
+def real_hosts(data: Path, name: str, *, hosts: int = 2) -> Iterator[LabPool]:
     """Run a pool of lab hosts with libvirt and QEMU during the block."""
     from tests.support.lab.guests import LabPool
 

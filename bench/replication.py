@@ -84,7 +84,7 @@ def measure_replication(data: Path, area_mib: int = AREA_MIB) -> list[BenchmarkR
     ]
 
 
-def _start_writing_guest(lab_pool: "LabPool", name: str, sr: str, area_mib: int) -> "Guest":
+def _start_writing_guest(lab_pool: LabPool, name: str, sr: str, area_mib: int) -> Guest:
     """Start a guest that writes continuously to a fully allocated disk of `area_mib`."""
     api = lab_pool.api
     guest = lab_pool.guest(name, PV_args=f"vmpool.writes={area_mib}")
@@ -114,9 +114,7 @@ class _Round:
         changed: an estimate of the bytes that the replicated guest changed.
     """
 
-    def __init__(
-        self, lab_pool: "LabPool", guests: Sequence["Guest"], sr: str, area_mib: int
-    ) -> None:
+    def __init__(self, lab_pool: LabPool, guests: Sequence[Guest], sr: str, area_mib: int) -> None:
         self._api, self._replicated = lab_pool.api, guests[0]
         name = self._api.VM.get_name_label(self._replicated.vm)
         replicate = ("vm", "replicate", name)

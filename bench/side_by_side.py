@@ -91,7 +91,7 @@ class InstalledPool(CleanMachine):
         self._started.append(process)
         until(self._is_ready, what=f"the pool of {self.tree} is ready", timeout_s=READY_TIMEOUT_S)
 
-    def client(self) -> "Client":
+    def client(self) -> Client:
         """Return a new client that is logged in as root."""
         password = (self.directory / "etc/vmpool/password").read_text().strip()
         return Client(self.address, self.directory / "etc/pki/CA/cacert.pem", password)
@@ -99,7 +99,7 @@ class InstalledPool(CleanMachine):
     def _is_ready(self) -> bool:
         try:
             metrics = self.client().call("host_metrics.get_all_records")
-        except (OSError, http.client.HTTPException, Refused):
+        except OSError, http.client.HTTPException, Refused:
             return False
         return any(record["live"] for record in metrics.values())
 

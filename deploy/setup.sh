@@ -16,9 +16,13 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 readonly VENV=.venv LOG=.venv/setup.log STAMP=.venv/setup.stamp
 readonly DRIVER=connection-driver/libvirt_driver_qemu.so
 readonly ATTEMPTS_MAX=4 APT_TIMEOUT_S=1200 PIP_TIMEOUT_S=1200 UV_TIMEOUT_S=300
+PYTHON_VERSION=$(<.python-version)
+readonly PYTHON_VERSION NODE_VERSION=26
 # Prints the real path of the interpreter, even from a virtual environment or a shim. It fails if
-# the interpreter is too old.
-readonly WHICH_PYTHON='import sys; print(sys._base_executable) if sys.version_info >= (3, 11) else sys.exit(1)'
+# the interpreter is of another series, or cannot create an environment and build libvirt-python.
+readonly WHICH_PYTHON="import ensurepip, os, sys, sysconfig, venv
+os.stat(sysconfig.get_path('include') + '/Python.h')
+print(sys._base_executable) if sys.version.startswith('$PYTHON_VERSION.') else sys.exit(1)"
 # Prints the path of the pip wheel that is bundled with Python.
 readonly WHICH_PIP='import ensurepip, glob, sysconfig
 directories = sysconfig.get_config_var("WHEEL_PKG_DIR"), ensurepip.__path__[0] + "/_bundled"
@@ -28,7 +32,9 @@ print(max(wheel for directory in directories for wheel in glob.glob(f"{directory
 readonly LOCKED=(--require-hashes --no-build-isolation)
 readonly PIP_OPTIONS=(--disable-pip-version-check --no-input)
 readonly SYSTEM_PYTHON=/usr/bin/python3
-readonly PYTHONS=(python3 python3.13 python3.12 python3.11 python3.14)
+# Debian's stable releases have older versions of Python and Node.js. If the machine has no other
+# installation, they come from conda-forge.
+readonly OWN_PYTHON=$VENV/python NODE=$VENV/node CONDA_FORGE=deploy/dependencies/conda_forge.py
 
 # Each line has a Debian package, and a command that succeeds if its content is installed.
 readonly SYSTEM_PACKAGES=(
@@ -66,7 +72,6 @@ readonly TEST_PACKAGES=(
     "webkit2gtk-driver command -v WebKitWebDriver"
     "webkitgtk-webdriver command -v WebKitWebDriver" # its name after Debian 13
     "xvfb command -v Xvfb"
-    "npm command -v npm"
     "restic command -v restic"
     "fuse3 command -v fusermount3"
     "bindfs command -v bindfs"
@@ -144,22 +149,29 @@ main() {
         report_missing "$missing"
         announce_nats_fallback
         install_for_tests
+        install_test_programs
         install_clients
         return
     fi
+    remove_unusable_venv
+    python=$(pick_python)
+    missing=$(missing_packages "$python")
     prepare_venv_directory
     if [[ -n $missing ]] || ! guest_kernel_known; then
         install_packages "$missing" &
         # Meanwhile, install the Python packages that need no system packages.
-        if [[ -n $python && -z $(missing_python_packages "$python") ]]; then
+        if [[ -n $python ]]; then
             create_venv "$python"
             install_locked "$LOCK_FILES" || true
         fi
         wait
-        python=$(pick_python)
-        missing=$(missing_packages "$python")
     fi
-    [[ -n $python ]] || die_without_python
+    if [[ -z $python ]]; then
+        install_python ||
+            die "python$PYTHON_VERSION was not found, and could not be downloaded: install it with its headers, or install python3-venv and check the access to conda-forge"
+        python=$(pick_python)
+    fi
+    missing=$(missing_packages "$python")
     report_missing "$missing"
     install_for_tests &
     compile_byte_code "$python" pool_master host_agent vmpool shared deploy &
@@ -167,6 +179,7 @@ main() {
     install_vmpool
     compile_byte_code "$VENV/bin/python" "$VENV/lib" &
     install_nats_server
+    install_test_programs
     wait
     install_clients
     {
@@ -184,37 +197,17 @@ report() { printf 'setup: %s\n' "$*"; }
 
 pick_python() {
     local name
-    # Prefer the distribution's Python, which is built with optimizations. Self-built interpreters
-    # often are not, and are about 25% slower.
-    if "$SYSTEM_PYTHON" -c "$WHICH_PYTHON" &>/dev/null && [[ -z $(missing_python_packages "$SYSTEM_PYTHON") ]]; then
-        echo "$SYSTEM_PYTHON"
-        return
-    fi
-    for name in "${PYTHONS[@]}"; do
+    for name in "$PWD/$OWN_PYTHON/bin/python$PYTHON_VERSION" "python$PYTHON_VERSION"; do
         "$name" -c "$WHICH_PYTHON" 2>/dev/null && return
     done
     true
 }
 
-# Prints the Debian packages for the missing parts of a Python installation.
-missing_python_packages() {
-    local python=$1 name
-    # The package names of the distribution's default python3 have no minor version.
-    name=$("$python" -c 'import sys; print("python%d.%d" % sys.version_info[:2])')
-    [[ $python -ef $SYSTEM_PYTHON ]] && name=python3
-    "$python" -c 'import ensurepip, venv' 2>/dev/null || echo "$name-venv"
-    [[ -e $("$python" -c 'import sysconfig; print(sysconfig.get_path("include"))')/Python.h ]] || echo "$name-dev"
-}
-
 missing_packages() {
-    local python=$1 packages=()
-    if [[ -z $python ]]; then
-        packages+=(python3 python3-venv python3-dev)
-    else
-        mapfile -t packages < <(missing_python_packages "$python")
-    fi
-    packages+=("$(filter_missing "${SYSTEM_PACKAGES[@]}")")
-    echo "${packages[*]}"
+    local python=$1 needs=("${SYSTEM_PACKAGES[@]}")
+    # The distribution's Python and its pip download the required Python.
+    [[ -n $python ]] || needs+=("python3-venv $SYSTEM_PYTHON -c 'import ensurepip'")
+    filter_missing "${needs[@]}"
 }
 
 # Takes lines in the format of SYSTEM_PACKAGES, and prints the packages whose check fails.
@@ -234,7 +227,7 @@ guest_kernel_known() {
 fingerprint() {
     local python=$1 missing=$2
     {
-        cat pyproject.toml deploy/setup.sh requirements/* deploy/dependencies/nats-server.json
+        cat pyproject.toml deploy/setup.sh requirements/* deploy/dependencies/*.json
         pwd
         echo "$python $("${python:-true}" --version) without: $missing"
     } | sha256sum
@@ -262,13 +255,6 @@ die_without_libvirt() {
     report "the tests require libvirt and QEMU. To install them and the other programs that tests use, run:"
     # shellcheck disable=SC2046 # split the list into packages
     report "    sudo apt-get install --no-install-recommends $missing $(filter_known_to_apt $(filter_missing "${TEST_PACKAGES[@]}"))"
-    exit 1
-} >&2
-
-die_without_python() {
-    report "Python 3.11 or newer is required, but was not found under any of these names: ${PYTHONS[*]}"
-    report "on Debian 12 or Ubuntu 24.04, run: apt-get install python3 python3-venv python3-dev"
-    report "on Ubuntu 22.04, run: apt-get install python3.11 python3.11-venv python3.11-dev"
     exit 1
 } >&2
 
@@ -300,7 +286,7 @@ install_packages() {
     retry as_root timeout "$APT_TIMEOUT_S" apt-get -q -o Acquire::Retries=3 -o DPkg::Lock::Timeout=300 update || true
     local wanted
     # shellcheck disable=SC2086 # split the list into packages
-    wanted=$(filter_known_to_apt $(substitute_newer_python "$missing"))
+    wanted=$(filter_known_to_apt $missing)
     [[ -z $wanted ]] || apt_install "$wanted"
 }
 
@@ -328,8 +314,6 @@ install_for_tests() {
     if [[ -n $known ]] && can_be_root; then
         apt_install "$known"
     fi
-    [[ $OPTION != --for-release-check ]] || has_minio || install_from_conda_forge "$MINIO" "${MINIO_PACKAGES[@]}" ||
-        report "the tests of S3 are skipped without minio and mc: install them or micromamba, or see $LOG"
     command -v apt-get >/dev/null || return 0
     [[ -d $RSYSLOG ]] || unpack_into "$RSYSLOG" "${RSYSLOG_PACKAGES[@]}" ||
         report "rsyslog could not be downloaded, so its test is skipped: see $LOG"
@@ -337,12 +321,24 @@ install_for_tests() {
         report "Ceph could not be unpacked, so its tests will fail: see $LOG"
 }
 
+install_test_programs() {
+    [[ $OPTION != --to-run ]] || return 0
+    has_node || { install_from_conda_forge "$NODE" "nodejs=$NODE_VERSION" && ln -sf ../node/bin/{node,npm} "$VENV/bin"; } ||
+        report "the web UI cannot be built without Node.js $NODE_VERSION: install it, or see $LOG"
+    [[ $OPTION != --for-release-check ]] || has_minio || install_from_conda_forge "$MINIO" "${MINIO_PACKAGES[@]}" ||
+        report "the tests of S3 are skipped without minio and mc: install them, or see $LOG"
+}
+
+has_node() {
+    PATH=$VENV/bin:$PATH node --eval "process.exit(parseInt(process.versions.node) < $NODE_VERSION ? 1 : 0)" 2>/dev/null
+}
+
 # Installs the third-party clients that the release check runs against a pool.
 install_clients() {
     [[ $OPTION == --for-release-check || $OPTION == --for-clients ]] || return 0
     install_locked ansible || report "Ansible could not be installed, so its tests will fail: see $LOG"
     PATH=$OPENTOFU/bin:$PATH type tofu &>/dev/null || install_from_conda_forge "$OPENTOFU" "$OPENTOFU_PACKAGE" ||
-        report "the provider's tests will fail without OpenTofu: install it or micromamba, or see $LOG"
+        report "the provider's tests will fail without OpenTofu: install it, or see $LOG"
     cmp --silent "$XEN_API_LOCK/package-lock.json" "$XEN_API/package-lock.json" || install_xen_api ||
         report "xen-api could not be installed with npm, so its test will fail: see $LOG"
     [[ -d $PROMETHEUS ]] || unpack_into "$PROMETHEUS" prometheus ||
@@ -352,7 +348,7 @@ install_clients() {
 install_xen_api() {
     local work=$XEN_API.new
     rm -rf "$work" "$XEN_API" && cp --recursive "$XEN_API_LOCK" "$work" &&
-        retry env -C "$work" timeout "$UV_TIMEOUT_S" npm ci --ignore-scripts --no-fund --no-audit &&
+        retry env -C "$work" PATH="$PWD/$VENV/bin:$PATH" timeout "$UV_TIMEOUT_S" npm ci --ignore-scripts --no-fund --no-audit &&
         mv "$work" "$XEN_API"
 }
 
@@ -362,8 +358,8 @@ has_minio() {
 
 # Takes a directory and packages.
 install_from_conda_forge() {
-    run_logged timeout "$UV_TIMEOUT_S" micromamba create --yes --prefix "$PWD/$1" \
-        --override-channels --channel conda-forge "${@:2}"
+    install_locked conda-forge &&
+        retry timeout "$UV_TIMEOUT_S" "$VENV/bin/python" -P "$CONDA_FORGE" programs "$PWD/$1" "${@:2}"
 }
 
 # Takes a directory and packages. The directory exists only when it is complete.
@@ -421,31 +417,31 @@ filter_known_to_apt() {
     echo "${known[*]}"
 }
 
-# If the distribution's python3 is too old but a newer version is also packaged, use that version.
-substitute_newer_python() {
-    local missing=$1 name version
-    if [[ " $missing " == *" python3 "* ]]; then
-        version=$(LC_ALL=C apt-cache policy python3 | sed -n 's/^ *Candidate: \([0-9]*\.[0-9]*\).*/\1/p')
-        if ! printf '3.11\n%s\n' "${version:-0}" | sort --version-sort --check=silent; then
-            for name in python3.13 python3.12 python3.11; do
-                if [[ -n $(apt-cache show "$name-venv" 2>/dev/null) ]]; then
-                    missing=${missing/python3 python3-venv python3-dev/$name $name-venv $name-dev}
-                    break
-                fi
-            done
-        fi
-    fi
-    echo "$missing"
-}
-
 # --- the virtual environment
 
+# The scripts in a virtual environment contain its path, so recreate it if it was moved or copied,
+# or if its Python is gone or outdated.
+remove_unusable_venv() {
+    [[ -d $VENV ]] || return 0
+    {
+        "$VENV/bin/python" -c "import pip; $WHICH_PYTHON" && grep -F "$PWD/" "$VENV/bin/pip" &&
+            { [[ ! -d $OWN_PYTHON ]] || cmp deploy/dependencies/python.json "$OWN_PYTHON/python.json"; }
+    } &>/dev/null || rm -rf "$VENV"
+}
+
+install_python() {
+    local wheel work=$OWN_PYTHON.new
+    report "downloading Python $PYTHON_VERSION into $OWN_PYTHON"
+    rm -rf "$work"
+    wheel=$("$SYSTEM_PYTHON" -c "$WHICH_PIP" 2>>"$LOG") &&
+        retry timeout "$UV_TIMEOUT_S" "$SYSTEM_PYTHON" "$wheel/pip" "${PIP_OPTIONS[@]}" install --require-hashes \
+            --only-binary=:all: --target "$work/installer" --requirement requirements/conda-forge.txt &&
+        retry env PYTHONPATH="$work/installer" timeout "$UV_TIMEOUT_S" "$SYSTEM_PYTHON" "$CONDA_FORGE" python \
+            "$PWD/$work/root" "$PWD/$OWN_PYTHON" &&
+        cp deploy/dependencies/python.json "$work/root" && mv "$work/root" "$OWN_PYTHON" && rm -rf "$work"
+}
+
 prepare_venv_directory() {
-    # The scripts in a virtual environment contain its path, so recreate it if it was moved or
-    # copied. After an upgrade of the system's Python, it no longer finds its packages, such as pip.
-    if [[ -d $VENV ]] && ! { "$VENV/bin/python" -c "import pip; $WHICH_PYTHON" && grep -F "$PWD/" "$VENV/bin/pip"; } &>/dev/null; then
-        rm -rf "$VENV"
-    fi
     mkdir -p "$VENV"
     rm -f "$STAMP"
     : >"$LOG"

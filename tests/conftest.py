@@ -187,7 +187,7 @@ def collect_leaks() -> list[str]:
     """Run the garbage collector, and return the warnings and errors that finalizers raise."""
     leaks: list[str] = []
 
-    def record(unraisable: "sys.UnraisableHookArgs") -> None:
+    def record(unraisable: sys.UnraisableHookArgs) -> None:
         allocation = tracemalloc.get_object_traceback(unraisable.object)
         leaks.append(
             "\n".join([repr(unraisable.exc_value), *(allocation.format() if allocation else ())])

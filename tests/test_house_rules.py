@@ -581,7 +581,8 @@ def test_a_fixed_sleep_is_found(source: str) -> None:
     assert [*unexplained_sleeps(source)] == [1]
 
 
-def test_timeouts_cannot_discard_a_cancellation() -> None:
-    """In Python 3.11, `wait_for` discards one that coincides with the result. Use `timeout`."""
+def test_nothing_needs_a_function_that_portable_builds_of_python_lack() -> None:
+    """They are built for glibc 2.17. `shared.process.descriptors` has replacements."""
+    missing = re.compile(r"\b(os|signal)\.(pidfd_|memfd_create|copy_file_range|RWF_|P_PIDFD)")
     texts = {name_of(path): path.read_text(encoding="utf-8") for path in python_files(*PRODUCT)}
-    assert [name for name, text in texts.items() if "asyncio.wait_for(" in text] == []
+    assert [name for name, text in texts.items() if missing.search(text)] == []

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the web UI from ui/src into pool_master/ui, from where the masters serve it. Requires npm.
+# Builds the web UI from ui/src into pool_master/ui, from where the masters serve it. Requires Node.js 26.
 #
 # The build fails if the formatter, the linter or the type checker finds a fault.
 #
@@ -13,7 +13,7 @@ export LC_ALL=C
 readonly OUT=../pool_master/ui
 
 command -v npm >/dev/null || {
-    echo "ui/build.sh: npm was not found. Install it: sudo apt-get install npm" >&2
+    echo "ui/build.sh: npm was not found. Run: make page" >&2
     exit 1
 }
 # Download only the files in package-lock.json. Install scripts and npx could download other files

@@ -99,7 +99,7 @@ class Event:
     entry: Mapping[str, str] = field(repr=False)
 
     @classmethod
-    def from_entry(cls, entry: Mapping[str, str]) -> "Event":
+    def from_entry(cls, entry: Mapping[str, str]) -> Event:
         """Return the event for an entry of `event.get_log`, or for a decoded NATS message."""
         converted: dict[str, Any] = {
             **entry,

@@ -170,7 +170,7 @@ class SimulatedPool:
         """
         return self._incident.pool.hosts[self._running_vm(vm).resident_on].name_label
 
-    def simulate(self, *failures: PowerFailure, expects_outage: bool = True) -> "Failover":
+    def simulate(self, *failures: PowerFailure, expects_outage: bool = True) -> Failover:
         """Simulate the failures until the pool restarts no more VMs, and return the result.
 
         Failures that stop no protected VM test nothing. Hypothesis then discards the example, and
@@ -197,7 +197,7 @@ class SimulatedPool:
             )
         return Failover(self, failures, vms, tuple(steps))
 
-    def single_failures(self, *, fence_device_responds: bool = False) -> Iterator["Failover"]:
+    def single_failures(self, *, fence_device_responds: bool = False) -> Iterator[Failover]:
         """Simulate the failure of each machine, and yield the results in which a protected VM stops.
 
         There is at least one, because the pool has a running protected VM.

@@ -74,7 +74,7 @@ def measure_directory_backups(data: Path) -> list[BenchmarkResult]:
     return [*results, *costs]
 
 
-def _checksum_costs(lab_pool: "LabPool", directory: Path) -> list[BenchmarkResult]:
+def _checksum_costs(lab_pool: LabPool, directory: Path) -> list[BenchmarkResult]:
     """Measure backups and restores with and without checksums, for each of CHECKSUM_ROWS."""
     rounds = [_checksum_round(lab_pool, directory, number) for number in range(CHECKSUM_ROUNDS)]
     results = []
@@ -89,7 +89,7 @@ def _checksum_costs(lab_pool: "LabPool", directory: Path) -> list[BenchmarkResul
     return results
 
 
-def _checksum_round(lab_pool: "LabPool", directory: Path, number: int) -> list[tuple[float, float]]:
+def _checksum_round(lab_pool: LabPool, directory: Path, number: int) -> list[tuple[float, float]]:
     """Return, for each of CHECKSUM_ROWS, the seconds with and without checksums."""
     vmpool = (Path(sys.executable).with_name("vmpool"),)
     commands = (vmpool, (sys.executable, "-m", "bench.without_checksums"))
@@ -127,14 +127,14 @@ def _elapsed_and_cpu_s(*argv: str | Path) -> tuple[float, float]:
     return elapsed_s, after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
-def _destroy_restored_vm(lab_pool: "LabPool") -> None:
+def _destroy_restored_vm(lab_pool: LabPool) -> None:
     (vm,) = lab_pool.api.VM.get_by_name_label("again")
     for vbd in lab_pool.api.VM.get_VBDs(vm):
         lab_pool.api.VDI.destroy(lab_pool.api.VBD.get_VDI(vbd))
     lab_pool.api.VM.destroy(vm)
 
 
-def _start_guests(lab_pool: "LabPool", uri: str) -> None:
+def _start_guests(lab_pool: LabPool, uri: str) -> None:
     """Start a VM with DATA_MIB of random data on its disk, and its twin in plain libvirt."""
     from tests.e2e.sdk.devices import a_disk, plugged
 
@@ -158,7 +158,7 @@ def _start_guests(lab_pool: "LabPool", uri: str) -> None:
     run("virsh", "-c", uri, "start", TWIN)
 
 
-def _time_vmpool(lab_pool: "LabPool", directory: Path) -> tuple[float, float, float]:
+def _time_vmpool(lab_pool: LabPool, directory: Path) -> tuple[float, float, float]:
     """Return the seconds for vmpool's full backup, incremental backup and restore."""
     backup = (Path(sys.executable).with_name("vmpool"), "--data", lab_pool.pool.data, "backup")
     os.sync()

@@ -236,7 +236,7 @@ def _qemu_state(host: LabHost, vm_uuid: str) -> str:
     try:
         pid = int((host.directory / f"run/libvirt/qemu/{NAME_PREFIX}{vm_uuid}.pid").read_text())
         lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     status = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
     is_killed = int(status["ShdPnd"], 16) & (1 << (signal.SIGKILL - 1))

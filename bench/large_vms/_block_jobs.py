@@ -52,7 +52,7 @@ def _create_nodes(base: Path, size: int) -> Iterator[str]:
 
 
 @contextmanager
-def _storage_daemon(nodes: Sequence[str]) -> Iterator["subprocess.Popen[str]"]:
+def _storage_daemon(nodes: Sequence[str]) -> Iterator[subprocess.Popen[str]]:
     argv = ["qemu-storage-daemon", "--chardev=stdio,id=qmp", "--monitor=chardev=qmp", *nodes]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as daemon:
         try:

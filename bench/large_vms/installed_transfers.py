@@ -163,7 +163,7 @@ class Transfers:
             results.append(BenchmarkResult(name=f"  {process}, peak", value=memory_mib, unit="MiB"))
         return results
 
-    def _observe(self, action: Callable[[], object]) -> tuple[float, "_Usage"]:
+    def _observe(self, action: Callable[[], object]) -> tuple[float, _Usage]:
         os.sync()
         for image in (*self._images(self._second), *self._shared.glob("store/**/*.qcow2")):
             discard_page_cache(image)
@@ -171,7 +171,7 @@ class Transfers:
         with polling_in_background(usage.sample, pause_s=SAMPLE_INTERVAL_S):
             return time_call(action), usage
 
-    def _renewals(self) -> "Counter[float]":
+    def _renewals(self) -> Counter[float]:
         """Return how many lease renewals of both hosts have taken at most each number of seconds."""
         counts = Counter[float]()
         for machine in (self._first, self._second):

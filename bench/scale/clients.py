@@ -196,7 +196,7 @@ def probing_stalls(cluster: RealisticCluster) -> Iterator[Any]:
             try:
                 connection.request("GET", "/health")
                 connection.getresponse().read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 connection.close()
             now_s = used_s()
             longest_s.value, before_s = max(longest_s.value, now_s - before_s), now_s

@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from bench.scale.cpu_meter import LEASE_REQUESTS, CpuMeter, LeaderSteps
 from bench.scale.guests import WorkingGuests
@@ -38,8 +38,6 @@ from vmpool.simulator.runs.simulation import suppress_logging
 from vmpool.simulator.runs.topology import ASSUMED_BOOT_TIME_S
 from vmpool.simulator.world.cluster import Machine
 from vmpool.simulator.world.processes import SimulationLoop, run_world
-
-T = TypeVar("T")
 
 # Covers the election, the first inventories and the first reports of the guests' load.
 WARM_UP_S: Final = 120.0
@@ -97,7 +95,7 @@ class RunFailed(Exception):
     """A run did not finish, so the pool is in no state for further runs."""
 
 
-def simulate(size: Size, options: Options, main: Callable[["SimulatedPool"], Awaitable[T]]) -> T:
+def simulate[T](size: Size, options: Options, main: Callable[[SimulatedPool], Awaitable[T]]) -> T:
     """Start a simulated pool of this size, and return the result of `main`."""
 
     async def start(loop: SimulationLoop) -> T:

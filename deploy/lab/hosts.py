@@ -300,7 +300,7 @@ class Lab:
         pid_file = host.directory / "holder.pid"
         try:
             pid = int(pid_file.read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         # The PID may have been reused.
         return pid if command_of(pid) == _holder_command(pid_file) else None

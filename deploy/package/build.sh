@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds a wheel, a Debian package and the package's SBOM into dist/. The package is specific to the
-# Debian or Ubuntu release on which this script runs, because it contains a virtual environment with
-# all dependencies for that release's Python version.
+# Debian or Ubuntu release on which this script runs, because libvirt-python is built for that
+# release's libvirt. It contains the pinned Python, and a virtual environment with all dependencies.
 #
 # The package also contains the signer's public key, and machines accept updates that are signed by
 # that key. This script signs the package (signing.py), unless VMPOOL_KEYRING is set. That variable
@@ -16,7 +16,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 
 # pip would skip packages that it finds on PYTHONPATH, such as vmpool itself in a clone.
 unset PYTHONPATH
-readonly INSTALL_DIRECTORY=/opt/vmpool DIST=dist SYSTEM_PYTHON=/usr/bin/python3
+readonly INSTALL_DIRECTORY=/opt/vmpool DIST=dist
 readonly PYTHON=.venv/bin/python GUEST_DIRECTORY=deploy/lab
 readonly PIP=("$PYTHON" -m pip --disable-pip-version-check --quiet)
 readonly LOCKED=(--require-hashes --only-binary=:all: --requirement)
@@ -35,6 +35,7 @@ main() {
     "${PIP[@]}" "${BUILD[@]}" --wheel-dir "$DIST" .
     rm -f "$GUEST_DIRECTORY"/*.img
     chmod 755 "$root"
+    install_python "$root"
     build_environment "$root" "$DIST/vmpool-$version-py3-none-any.whl"
     # dpkg needs 0.2.0~dev0 in place of 0.2.0.dev0.
     version=$("$PYTHON" -c 'import sys, shared.protocol.package_versions as v; print(v.to_debian_version(sys.argv[1]))' "$version")
@@ -51,9 +52,19 @@ build_guest_disk() {
     "$PYTHON" -c 'import pathlib, sys, deploy.lab.guest as g; g.build_disk(pathlib.Path(sys.argv[1]))' "$GUEST_DIRECTORY"
 }
 
+install_python() {
+    local directory=$1$INSTALL_DIRECTORY/python
+    "${PIP[@]}" install --no-compile "${LOCKED[@]}" requirements/conda-forge.txt
+    "$PYTHON" -m deploy.dependencies.conda_forge python "$directory" "$INSTALL_DIRECTORY/python"
+    rm -r "$directory"/{include,share/man,lib/pkgconfig,lib/python3.[0-9][0-9]/{idlelib,tkinter,turtledemo}}
+    find "$directory/bin" ! -type d ! -name 'python3.[0-9][0-9]' -delete
+    find "$directory" \( -name '*.a' -o -name '*.pyc' -o -name CACHEDIR.TAG \) -delete
+    chmod -R go-w "$directory"
+}
+
 build_environment() {
     local root=$1 wheel=$2 venv=$1$INSTALL_DIRECTORY/.venv
-    "$SYSTEM_PYTHON" -m venv --without-pip "$venv"
+    "$root$INSTALL_DIRECTORY"/python/bin/python3* -m venv --without-pip "$venv"
     local install=("${PIP[@]}" --python "$venv/bin/python" install --no-compile)
     if ! "$PYTHON" -m deploy.dependencies.nats_server install "$venv"; then
         [[ -n ${VMPOOL_TEST_PACKAGE:-} ]] || exit 1
@@ -65,12 +76,17 @@ build_environment() {
     # Without an index, this fails if the lock files lack one of vmpool's requirements.
     "${install[@]}" --no-index "$wheel" build/wheels/*.whl
     rm "$venv"/bin/[Aa]ctivate*
-    # Scripts and configuration files contain the temporary installation path, so remove that
-    # prefix.
+}
+
+# Scripts, links and configuration files contain the temporary installation path.
+relocate_environment() {
+    local root=$1 venv=$1$INSTALL_DIRECTORY/.venv python
+    python=$(realpath "$venv/bin/python")
+    ln --symbolic --force --relative "$python" "$venv/bin/${python##*/}"
     find "$venv" -name direct_url.json -delete
     grep --recursive --files-with-matches --binary-files=without-match --fixed-strings "$root" "$venv" |
         xargs --no-run-if-empty sed --in-place "s|$root||g"
-    "$venv/bin/python" -m compileall -q -s "$root" "$venv/lib"
+    "$python" -m compileall -q -f -j 0 -s "$root" -p / "$venv/lib" "${python%/bin/*}/lib/${python##*/}"
 }
 
 write_sbom() {
@@ -92,6 +108,7 @@ build_package() {
     architecture=$(dpkg --print-architecture)
     name=$DIST/vmpool_$version+${release}_$architecture
     write_sbom "$root" "$name.cdx.json"
+    relocate_environment "$root"
     write_man_pages "$root"
     # Provide /opt/vmpool/deploy, as an installation from a clone does.
     (cd "$root$INSTALL_DIRECTORY" && ln -s .venv/lib/python3*/site-packages/deploy deploy)
@@ -100,7 +117,8 @@ build_package() {
 
 The package also contains virt-firmware as a separate program, in source form. It is licensed under
 the GNU GPL, version 2 (/usr/share/common-licenses/GPL-2). The license of each bundled Python package
-is in its .dist-info directory under $INSTALL_DIRECTORY/.venv/lib.
+is in its .dist-info directory under $INSTALL_DIRECTORY/.venv/lib. Those of Python itself and of its
+libraries are in $INSTALL_DIRECTORY/python/licenses.
 END
     gzip --best --no-name <CHANGELOG.md >"$root/usr/share/doc/vmpool/changelog.gz"
     mkdir -p "${keyring%/*}"
@@ -114,8 +132,6 @@ END
 }
 
 print_control_file() {
-    local next
-    next=$("$SYSTEM_PYTHON" -c 'import sys; print("%d.%d" % (sys.version_info[0], sys.version_info[1] + 1))')
     cat <<END
 Package: vmpool
 Version: $1
@@ -124,9 +140,9 @@ Installed-Size: $3
 Section: admin
 Priority: optional
 Maintainer: The vmpool developers
-Depends: python3 (>= $("$SYSTEM_PYTHON" -c 'import sys; print("%d.%d" % sys.version_info[:2])')), python3 (<< $next), libvirt0, iproute2, nftables, passwd, ca-certificates, gpgv, tzdata
+Depends: libgcc-s1, libstdc++6, libcrypt1, libvirt0, iproute2, nftables, passwd, ca-certificates, gpgv, tzdata
 Recommends: libvirt-daemon-system, apparmor, bubblewrap, dnsmasq-base, nfs-common, qemu-system-x86, qemu-utils, ovmf, grub-pc-bin, swtpm-tools, restic, fuse3, chrony | time-daemon
-Suggests: python3-guestfs, python3-venv, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils
+Suggests: python3-guestfs, virt-v2v, nbdkit, ceph-common, lvm2, open-iscsi, multipath-tools, sg3-utils
 Description: pool manager for libvirt hosts with a XenAPI-compatible API
  Starts, migrates, suspends and clones VMs on a pool of hosts, and restarts them
  on another host if their host fails. \`vmpool pool init\` creates a pool, and

@@ -64,7 +64,7 @@ class Record:
     fixes: list[str] = field(default_factory=list)
 
     @classmethod
-    def read(cls, root: Path) -> "Record":
+    def read(cls, root: Path) -> Record:
         """Return the record of the project in `root`, or an empty one."""
         if not (root / RECORD).exists():
             return cls()

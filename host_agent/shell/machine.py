@@ -109,7 +109,7 @@ def _stored_identity() -> MachineIdentity:
     """
     try:
         return msgspec.json.decode(IDENTITY_FILE.read_bytes(), type=MachineIdentity)
-    except (FileNotFoundError, msgspec.DecodeError):
+    except FileNotFoundError, msgspec.DecodeError:
         return store_identity()
 
 

@@ -29,7 +29,7 @@ log = structlog.get_logger(__name__)
 
 
 @asynccontextmanager
-async def serving_requests(bus: Bus, topic: str, router: "RequestRouter") -> AsyncIterator[None]:
+async def serving_requests(bus: Bus, topic: str, router: RequestRouter) -> AsyncIterator[None]:
     """Serve the masters' requests on `topic` while the block runs.
 
     The block does not wait for the subscription, which is retried until the bus is connected.

@@ -65,7 +65,7 @@ class AlertType:
     priority: int
     description: str
     remedy: str = ""
-    resolved_by: tuple["AlertType", ...] = ()
+    resolved_by: tuple[AlertType, ...] = ()
     until: str = ""
     link: Link = Link.OBJECT
     outlives_object: bool = False

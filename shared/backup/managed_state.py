@@ -9,7 +9,6 @@ See docs/design/backups.md#the-engine.
 
 from collections.abc import Mapping
 from datetime import datetime
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -17,8 +16,6 @@ from msgspec import Struct
 from shared.protocol.codec import EPOCH
 from shared.xenapi.enums import JobPurpose, SnapshotPurpose, SnapshotState
 from shared.xenapi.refs import derive
-
-State = TypeVar("State", bound=Struct)
 
 
 class OwningJob(Struct, frozen=True, gc=False):
@@ -51,7 +48,7 @@ class WorkingSnapshot(Struct, frozen=True, gc=False):
     target: str
     state: SnapshotState = SnapshotState.COMPLETE
 
-    def in_state(self, state: SnapshotState) -> "WorkingSnapshot":
+    def in_state(self, state: SnapshotState) -> WorkingSnapshot:
         """Return the value for a snapshot of the same target in another state."""
         return WorkingSnapshot(self.purpose, self.target, state)
 
@@ -82,7 +79,7 @@ def encode_state(state: Struct | None) -> dict[str, str]:
     return {} if state is None else {k: str(x) for k, x in msgspec.to_builtins(state).items()}
 
 
-def decode_state(fields: Mapping[str, str], state_type: type[State]) -> State | None:
+def decode_state[State: Struct](fields: Mapping[str, str], state_type: type[State]) -> State | None:
     """Return the value that the API has sent as a map of strings; None for an empty map.
 
     Raises:

@@ -36,7 +36,7 @@ class ResumePoint(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=Fals
     partial_disk: str = ""
     offset: int = 0
 
-    def reconcile(self, disk: str, size: int, content: str) -> "ResumePoint":
+    def reconcile(self, disk: str, size: int, content: str) -> ResumePoint:
         """Return the actual resume point after the target has reported a content ID mismatch.
 
         If the response to a part was lost, for example because a master at the target died, the

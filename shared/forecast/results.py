@@ -157,7 +157,7 @@ class Forecast(Struct, frozen=True, kw_only=True):
         """The text of each assumption."""
         return tuple(each.text for each in self.assumed)
 
-    def restricted_to(self, vms: Container[str]) -> "Forecast":
+    def restricted_to(self, vms: Container[str]) -> Forecast:
         """Return the forecast for a user who may see only the VMs with these references (I32).
 
         The text of a defect may name any VM, so it is replaced.

@@ -43,7 +43,7 @@ class Node:
     """
 
     attributes: Mapping[str, Allowed] = field(default_factory=dict)
-    children: Mapping[str, "Node"] = field(default_factory=dict)
+    children: Mapping[str, Node] = field(default_factory=dict)
     text: str = ""
     essential: tuple[str, ...] = ()
     count_max: int = 1
@@ -341,7 +341,7 @@ def parse_hardware(text: str) -> Element | None:
     """Return the root element, or None if the text is not well-formed XML without entities."""
     try:
         root: Element = defusedxml.ElementTree.fromstring(text)
-    except (ParseError, ValueError, LookupError):  # The last two: entities and unknown encodings.
+    except ParseError, ValueError, LookupError:  # The last two: entities and unknown encodings.
         return None
     return root
 

@@ -86,7 +86,7 @@ class PciDevice(Struct, frozen=True, kw_only=True, omit_defaults=True):
         model = self.vendor_id, self.device_id, self.subsystem_vendor_id, self.subsystem_device_id
         return self.address, *model
 
-    def is_same_as(self, other: "PciDevice") -> bool:
+    def is_same_as(self, other: PciDevice) -> bool:
         """Return whether two reports describe the same hardware at the same address.
 
         Serial numbers count if both reports have one. Whoever stores a device must therefore retain

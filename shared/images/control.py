@@ -43,7 +43,7 @@ class CommandControl:
         self.is_cancelled = is_cancelled
         self.space = space
 
-    def part(self, number: int, count: int) -> "CommandControl":
+    def part(self, number: int, count: int) -> CommandControl:
         """Return a `CommandControl` that reports progress as part `number` (from 0) of `count` equal parts."""
 
         def on_progress(share: float) -> None:

@@ -132,7 +132,7 @@ async def read_padded(image: OpenImage, start: int, length: int) -> bytes:
 
 async def list_extents(
     options: ImageOptions, size: int, control: CommandControl | None
-) -> AsyncGenerator[list[Extent], None]:
+) -> AsyncGenerator[list[Extent]]:
     """Yield the extents of a disk's first `size` bytes in ascending order, in batches.
 
     The output of `qemu-img map` is parsed while it arrives, so a fragmented disk neither needs much

@@ -17,7 +17,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 from shared.images.formats.parts import DiskRange, FileRange, Part, Zeros
 from shared.images.options import ImageOptions
@@ -26,8 +26,6 @@ from shared.process.background import shield, start_process, wait_for_exit
 from shared.process.threads import directories_of, in_sr_thread
 from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
-
-T = TypeVar("T")
 
 # Generous, because qemu-nbd runs with a low priority and the machine may be very busy.
 START_TIMEOUT_S: Final = 120.0
@@ -280,7 +278,7 @@ class BlockingNbdClient:
             buffer = buffer[count:]
 
 
-async def retry_during_merges(layers: Sequence[str], read: Callable[[], Awaitable[T]]) -> T:
+async def retry_during_merges[T](layers: Sequence[str], read: Callable[[], Awaitable[T]]) -> T:
     """Return the result of `read`, retrying up to once for each backing file in `layers`.
 
     The backing files may be merged and deleted, one after another, while `read` opens them. Only
@@ -347,7 +345,7 @@ async def open_nbd_image(options: ImageOptions, *, writes: bool) -> AsyncIterato
 
 
 @asynccontextmanager
-async def serve_image(
+async def serve_image[T](
     options: ImageOptions, connect: Callable[[str], Awaitable[T]], *, writes: bool, name: str = ""
 ) -> AsyncIterator[T]:
     """Run qemu-nbd for an image during the block, and yield a connection to it.
@@ -431,7 +429,7 @@ def _can_bypass_cache(options: ImageOptions) -> bool:
         os.close(file)
 
 
-async def _connect_when_ready(
+async def _connect_when_ready[T](
     process: subprocess.Popen[bytes], stderr: IO[bytes], connect: Callable[[], Awaitable[T]]
 ) -> T:
     """Retry `connect` until qemu-nbd has opened the image, has exited or has timed out.

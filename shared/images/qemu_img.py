@@ -24,12 +24,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import Final, ParamSpec
+from typing import Final
 from urllib.parse import parse_qsl, urlsplit
 
 from shared.images.control import CANCEL_POLL_INTERVAL_S, CommandControl, sr_full_error
 from shared.images.options import KEY_ID, TLS_ID, TLS_OPTION, ImageOptions
 from shared.process.background import start_process, wait_for_exit
+from shared.process.descriptors import memfd_create
 from shared.process.threads import directories_of, in_sr_thread
 from shared.protocol.foreign_addresses import TLS_HOSTNAME
 from shared.protocol.storage import DiskSpec, StorageConfig
@@ -48,7 +49,6 @@ _TARGET_OPTIONS: Final = "--target-image-opts"
 ImageResolver = Callable[[StorageConfig, str, str, tuple[str, ...]], Awaitable[ImageOptions]]
 _DEFAULT_DIRECTORY: Final = Path("/")
 _DEVICES: Final = Path("/dev")
-_P = ParamSpec("_P")
 
 
 def file_driver(path: Path) -> str:
@@ -157,7 +157,7 @@ async def stream_output(
     control: CommandControl | None = None,
     key: bytes = b"",
     success: tuple[int, ...] = (0,),
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Run qemu-img in a sandbox, and yield its standard output. Closing the generator kills it.
 
     The sandbox gives access only to the images in `arguments`, and to the directory of each `Path`
@@ -217,10 +217,10 @@ async def stream_output(
     raise lock_error(text[-500:]) or SrBackendFailure(str(code), "", text[-500:])
 
 
-def _with_whole_output(
-    stream: Callable[_P, AsyncGenerator[bytes, None]],
-) -> Callable[_P, Coroutine[None, None, bytes]]:
-    async def collect(*arguments: _P.args, **options: _P.kwargs) -> bytes:
+def _with_whole_output[**P](
+    stream: Callable[P, AsyncGenerator[bytes]],
+) -> Callable[P, Coroutine[None, None, bytes]]:
+    async def collect(*arguments: P.args, **options: P.kwargs) -> bytes:
         return b"".join([chunk async for chunk in stream(*arguments, **options)])
 
     return collect
@@ -289,7 +289,7 @@ def pass_key(key: bytes) -> Iterator[tuple[tuple[str, ...], tuple[int, ...]]]:
     if not key:
         yield (), ()
         return
-    descriptor = os.memfd_create("key")
+    descriptor = memfd_create("key")
     try:
         os.write(descriptor, base64.b64encode(key))
         secret = f"secret,id={KEY_ID},format=base64,file=/proc/self/fd/{descriptor}"

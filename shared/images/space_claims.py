@@ -74,7 +74,7 @@ class SpaceRequest:
 
 
 @contextmanager
-def claim_space(request: SpaceRequest) -> Iterator["SpaceClaim"]:
+def claim_space(request: SpaceRequest) -> Iterator[SpaceClaim]:
     """Hold a claim while the block runs. The block must call `check` between its writes.
 
     Raises:

@@ -148,7 +148,7 @@ async def _cluster_runs(
     *,
     unit: int,
     select: Callable[[Extent], bool],
-) -> "array[int]":
+) -> array[int]:
     """Return the runs of clusters that the selected extents of an image touch.
 
     The result is a flat array of cluster numbers: first, end, first, end... Each end is exclusive.
@@ -161,7 +161,7 @@ async def _cluster_runs(
     return runs
 
 
-def _add_runs(runs: "array[int]", ranges: Iterable[tuple[int, int]], unit: int) -> None:
+def _add_runs(runs: array[int], ranges: Iterable[tuple[int, int]], unit: int) -> None:
     """Append ascending (start, length) byte ranges as runs of `unit`-sized clusters.
 
     A range that touches or overlaps the last run extends that run.
@@ -174,12 +174,12 @@ def _add_runs(runs: "array[int]", ranges: Iterable[tuple[int, int]], unit: int) 
             runs.extend((first, end))
 
 
-def _length(runs: "array[int]") -> int:
+def _length(runs: array[int]) -> int:
     """Return the number of clusters in the runs."""
     return sum(runs[1::2]) - sum(runs[::2])
 
 
-def _overlap(left: "array[int]", right: "array[int]") -> int:
+def _overlap(left: array[int], right: array[int]) -> int:
     """Return the number of clusters that are in both lists of runs."""
     total = at_left = at_right = 0
     while at_left < len(left) and at_right < len(right):

@@ -81,7 +81,7 @@ async def watch_space(
     try:
         async with in_background(watch):
             yield CommandControl(outer.on_progress, lambda: bool(shortages) or outer.is_cancelled())
-    except (Cancelled, SrBackendFailure):  # libvirt does not report why a block job has failed.
+    except Cancelled, SrBackendFailure:  # libvirt does not report why a block job has failed.
         if shortages and not outer.is_cancelled():
             raise shortages[0] from None
         raise

@@ -11,7 +11,7 @@ leader's checks.
 import re
 from collections.abc import Callable
 from ipaddress import ip_address
-from typing import Final, NewType, TypeGuard, TypeVar
+from typing import Final, NewType, TypeGuard
 
 from shared.xenapi.errors import InvalidValue
 
@@ -69,10 +69,8 @@ _URL: Final = re.compile(r"https?://[!-~]+", re.IGNORECASE)
 _MAILBOX: Final = r"\w[\w.!#$%&'*+/=?^`{|}~-]*(@[\w.-]+)?"
 _MAIL_ADDRESS: Final = re.compile(rf"{_MAILBOX}|[\w .'-]+ <{_MAILBOX}>")
 
-N = TypeVar("N")
 
-
-def validate(text: str, is_valid: Callable[[str], TypeGuard[N]], field: str) -> N:
+def validate[N](text: str, is_valid: Callable[[str], TypeGuard[N]], field: str) -> N:
     """Return `text` as the type that `is_valid` checks for.
 
     Raises:

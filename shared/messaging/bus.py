@@ -84,7 +84,7 @@ class Bus(Protocol):
         """
         ...
 
-    async def serve(self, subject: str, handler: Handler) -> "Subscription":
+    async def serve(self, subject: str, handler: Handler) -> Subscription:
         """Respond to requests on `subject` with the result of `handler(subject, data)`.
 
         `subject` may contain wildcards. If the handler returns None, no response is sent.

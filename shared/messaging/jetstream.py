@@ -325,7 +325,7 @@ class JetStream:
             await _wait_before_retry(deadline, f"no stream responds on {subject}")
 
     @contextlib.asynccontextmanager
-    async def _publish_slot(self, deadline: float) -> AsyncGenerator[None, None]:
+    async def _publish_slot(self, deadline: float) -> AsyncGenerator[None]:
         if self._publishes.locked():
             try:
                 async with asyncio.timeout_at(deadline):

@@ -89,7 +89,7 @@ async def connect(
     name: str,
     credentials: Credentials | None = None,
     timeout_s: float = 10.0,
-) -> "NatsBus":
+) -> NatsBus:
     """Connect to one of `urls`. The connection then reconnects automatically and indefinitely.
 
     Raises:
@@ -126,7 +126,7 @@ async def connect_in_background(
     name: str,
     credentials: Credentials,
     ping_interval_s: float = PING_INTERVAL_S,
-) -> AsyncIterator["NatsBus"]:
+) -> AsyncIterator[NatsBus]:
     """Yield a bus immediately, connect it in the background, and close it after the block.
 
     Until a server accepts the connection, requests wait and then time out. A caller that need not

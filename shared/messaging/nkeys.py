@@ -91,7 +91,7 @@ def is_signed(data: bytes, signature: bytes, public: str) -> bool:
     key = Ed25519PublicKey.from_public_bytes(public_key_bytes(public))
     try:
         key.verify(binascii.a2b_base64(signature), data)
-    except (InvalidSignature, binascii.Error):
+    except InvalidSignature, binascii.Error:
         return False
     return True
 

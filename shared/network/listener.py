@@ -186,7 +186,7 @@ class LimitedListener:
         for _ in range(ACCEPT_BATCH_MAX):
             try:
                 connection, address = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 self._warn("listener.accept_failed", str(error))

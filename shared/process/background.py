@@ -7,13 +7,12 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from subprocess import DEVNULL, CompletedProcess, Popen
 from threading import Thread
-from typing import IO, Any, Final, TypeVar
+from typing import IO, Any, Final
 
+from shared.process.descriptors import memfd_create, pidfd_open
 from shared.process.internal_errors import STOPPING, InternalErrorHandler, function_name
 from shared.process.launcher_client import spawn
 from shared.process.threads import in_sr_thread
-
-T = TypeVar("T")
 
 # How long to wait for a killed process. Stalled storage can delay its exit.
 _KILL_TIMEOUT_S: Final = 1.0
@@ -74,7 +73,7 @@ async def run_program_async(argv: Sequence[str], *, timeout_s: float) -> Complet
 
 def _memory_file() -> IO[bytes]:
     """Return an anonymous file that needs no space on a disk."""
-    return open(os.memfd_create("output"), "ab+")
+    return open(memfd_create("output"), "ab+")
 
 
 def _read_text(file: IO[bytes]) -> str:
@@ -118,7 +117,7 @@ async def wait_for_exit(process: Popen[bytes]) -> int:
     """Wait for a process to exit, and return its exit code."""
     if process.poll() is None:
         loop, exited = asyncio.get_running_loop(), asyncio.Event()
-        handle = os.pidfd_open(process.pid)
+        handle = pidfd_open(process.pid)
         loop.add_reader(handle, exited.set)
         try:
             await exited.wait()
@@ -128,7 +127,7 @@ async def wait_for_exit(process: Popen[bytes]) -> int:
     return process.wait()
 
 
-async def shield(awaitable: Awaitable[T]) -> T:
+async def shield[T](awaitable: Awaitable[T]) -> T:
     """Await `awaitable` and return its result, but let it continue if the caller is cancelled.
 
     After such a cancellation, its exception is discarded. Since Python 3.14, asyncio.shield would
@@ -141,6 +140,6 @@ async def shield(awaitable: Awaitable[T]) -> T:
     return future.result()
 
 
-def _mark_exception_retrieved(future: asyncio.Future[T]) -> None:
+def _mark_exception_retrieved[T](future: asyncio.Future[T]) -> None:
     if not future.cancelled():
         future.exception()

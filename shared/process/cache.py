@@ -6,20 +6,15 @@ recently stored. Reading an entry never changes the order. For a large cache wit
 evictions, pass an `OrderedDict`, which finds its oldest entry in constant time.
 """
 
-from typing import TypeVar
 
-K = TypeVar("K")
-V = TypeVar("V")
-
-
-def store_newest(cache: dict[K, V], key: K, value: V, *, size_max: int) -> None:
+def store_newest[K, V](cache: dict[K, V], key: K, value: V, *, size_max: int) -> None:
     """Store a value as the newest entry, even if the key exists, and enforce the size limit."""
     cache.pop(key, None)
     cache[key] = value
     evict_oldest(cache, size_max)
 
 
-def evict_oldest(cache: dict[K, V], size_max: int) -> list[K]:
+def evict_oldest[K, V](cache: dict[K, V], size_max: int) -> list[K]:
     """Remove the oldest entries until at most `size_max` remain, and return their keys."""
     evicted = []
     while len(cache) > size_max:

@@ -10,13 +10,11 @@ import os
 from collections.abc import Mapping
 from dataclasses import Field, field, fields
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from shared.process.documents import read_toml_file
-
-T = TypeVar("T")
 
 
 class ConfigError(ValueError):
@@ -36,7 +34,7 @@ def setting(default: Any, meaning: str) -> Any:
     return field(default=default, metadata={"meaning": meaning})
 
 
-def load_settings(
+def load_settings[T](
     settings: type[T],
     path: Path | None,
     *,

@@ -3,14 +3,11 @@
 import asyncio
 import socket
 from collections.abc import Coroutine
-from typing import TypeVar
 
 from shared.process.threads import SharedExecutor
 
-T = TypeVar("T")
 
-
-def run(coroutine: Coroutine[object, object, T]) -> T:
+def run[T](coroutine: Coroutine[object, object, T]) -> T:
     """Run a coroutine to completion on uvloop if it is installed, otherwise on asyncio's loop."""
     try:
         import uvloop  # noqa: PLC0415 - an optional wheel
@@ -19,7 +16,7 @@ def run(coroutine: Coroutine[object, object, T]) -> T:
     return uvloop.run(_run_with_threads(coroutine))
 
 
-async def _run_with_threads(coroutine: Coroutine[object, object, T]) -> T:
+async def _run_with_threads[T](coroutine: Coroutine[object, object, T]) -> T:
     """Prepare the loop's threads for a later thread shortage, and run the coroutine."""
     loop = asyncio.get_running_loop()
     loop.set_default_executor(SharedExecutor(thread_name_prefix="asyncio"))

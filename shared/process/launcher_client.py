@@ -145,7 +145,7 @@ class LaunchedProcess(subprocess.Popen[Any]):
         super().__init__(argv, **streams)
 
     def _execute_child(self, *arguments: Any) -> None:
-        """Replace the private method in which `Popen` forks. Its signature is that of Python 3.11."""
+        """Replace the private method in which `Popen` forks."""
         sys.audit("subprocess.Popen", self._settings.argv[0], self.args, None, None)
         stdin, _, _, stdout, _, stderr = pipes = arguments[10:16]
         streams = [x if x >= 0 else own for own, x in enumerate((stdin, stdout, stderr))]

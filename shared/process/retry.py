@@ -2,13 +2,9 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
-E = TypeVar("E", bound=Exception)
 
 
-def retry(
+def retry[T, E: Exception](
     attempt: Callable[[], T],
     errors: tuple[type[E], ...],
     *,

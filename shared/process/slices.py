@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 T = TypeVar("T")
 
 
-def in_slices(items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
+def in_slices[T](items: Iterable[T], size: int) -> AsyncIterator[list[T]]:
     """Return the items in lists of at most `size`, and yield to the event loop after each full one.
 
     Items are taken on demand, so the work of a generator is sliced too. Fewer than `size` items
@@ -37,11 +37,11 @@ async def run_in_slices(steps: Iterable[object], size: int) -> None:
 class Pacer:
     """Lets any number of tasks take turns, so that the loop runs only `turns` per iteration."""
 
-    def __init__(self, turns: int = 1, parent: "Pacer | None" = None) -> None:
+    def __init__(self, turns: int = 1, parent: Pacer | None = None) -> None:
         self._turn, self._parent = asyncio.Semaphore(turns), parent
         self._shares = WeakValueDictionary[str, Pacer]()
 
-    def share_of(self, owner: str) -> "Pacer":
+    def share_of(self, owner: str) -> Pacer:
         """Return the pacer for one owner's tasks, which queue for a turn one at a time.
 
         Owners thus alternate, however many tasks each of them has.

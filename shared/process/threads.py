@@ -154,7 +154,7 @@ _sr_threads: Final = PartitionedThreads(THREADS_PER_SR_MAX, "sr")
 os.register_at_fork(after_in_child=_sr_threads.reset)
 
 
-async def in_sr_thread(
+async def in_sr_thread[*Ts, T](
     sr: str | Path | frozenset[str],
     call: Callable[[*Ts], T],
     *arguments: *Ts,
@@ -181,7 +181,7 @@ async def in_sr_thread(
     return future.result()
 
 
-async def on_sr_file(call: Callable[[Path, *Ts], T], file: Path, *arguments: *Ts) -> T:
+async def on_sr_file[*Ts, T](call: Callable[[Path, *Ts], T], file: Path, *arguments: *Ts) -> T:
     """Return `call(file, *arguments)`, which runs in a thread of the SR that contains the file."""
     return await in_sr_thread(file.parent, call, file, *arguments)
 

@@ -7,11 +7,9 @@ which defaults to the class name. Every decoding error is a DecodeError.
 
 import functools
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
-
-T = TypeVar("T")
 
 EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _ENCODER: Final = msgspec.msgpack.Encoder()
@@ -46,7 +44,7 @@ def encode(value: object) -> bytes:
     return _ENCODER.encode(value)
 
 
-def decode(data: bytes | msgspec.Raw, annotation: type[T]) -> T:
+def decode[T](data: bytes | msgspec.Raw, annotation: type[T]) -> T:
     """Return the typed value in `data`; parts annotated as msgspec.Raw are not decoded.
 
     Raises:
@@ -65,7 +63,7 @@ def _decoder(annotation: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(annotation)
 
 
-def from_plain(plain: object, annotation: type[T]) -> T:
+def from_plain[T](plain: object, annotation: type[T]) -> T:
     """Convert a value made of basic msgpack or JSON types to the annotated type.
 
     Raises:

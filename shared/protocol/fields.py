@@ -1,10 +1,8 @@
 """Copies fields by name between types, such as from a report to an event and on to a record."""
 
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct
-
-StructT = TypeVar("StructT", bound=Struct)
 
 # The field names that each pair of types has in common, cached because replay must be fast.
 _SHARED_FIELDS: Final[dict[tuple[type, type], list[str]]] = {}
@@ -18,6 +16,8 @@ def matching_fields(kind: type[Struct], source: object) -> dict[str, Any]:
     return {name: getattr(source, name) for name in _SHARED_FIELDS[pair]}
 
 
-def struct_from(kind: type[StructT], source: object, /, **overrides: Any) -> StructT:
+def struct_from[StructT: Struct](
+    kind: type[StructT], source: object, /, **overrides: Any
+) -> StructT:
     """Build a `kind` from the same-named attributes of `source`, with `overrides` on top."""
     return kind(**matching_fields(kind, source) | overrides)

@@ -17,6 +17,6 @@ class LogMark(Struct, frozen=True, kw_only=True):
     hash: bytes
     signature: str
 
-    def is_after(self, other: "LogMark | None") -> bool:
+    def is_after(self, other: LogMark | None) -> bool:
         """Return whether this mark is newer than `other`."""
         return other is None or (self.term, self.position) > (other.term, other.position)

@@ -13,7 +13,7 @@ class Hardware(Struct, frozen=True, omit_defaults=True):
     serial: str = ""
     cards: tuple[str, ...] = ()
 
-    def is_same(self, other: "Hardware") -> bool:
+    def is_same(self, other: Hardware) -> bool:
         """Return whether two hardware identities may belong to the same machine.
 
         The serials must be equal. Because all boards of a model may share a serial, one MAC address

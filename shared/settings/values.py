@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from shared.limits.ranges import Range, clamp_time
 from shared.schedules.recurrence import Recurrence, parse_recurrence, parse_time_of_day, split_zone
@@ -20,11 +20,9 @@ COUNT_MAX: Final = 999_999
 # A key that is at least this similar to a setting's name is assumed to be a typo.
 TYPO_SIMILARITY_MIN: Final = 0.9
 
-T_co = TypeVar("T_co", covariant=True)
-
 
 @dataclass(frozen=True, slots=True)
-class ValueType(Generic[T_co]):
+class ValueType[T_co]:
     """The valid values of a setting, and their parser.
 
     Attributes:
@@ -50,7 +48,7 @@ class ValueType(Generic[T_co]):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Setting(Generic[T_co]):
+class Setting[T_co]:
     """The definition of one `other_config` key.
 
     Attributes:

@@ -135,7 +135,7 @@ def latest_renewal(trusted: x509.Certificate, offered: bytes) -> x509.Certificat
             and _is_issued_by(each, trusted)
             and key_fingerprint(each) == key_fingerprint(trusted)
         ]
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return trusted
     # The serial number breaks ties, so that all machines choose the same certificate.
     return max([trusted, *renewals], key=lambda x: (x.not_valid_after_utc, x.serial_number))

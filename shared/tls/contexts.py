@@ -155,7 +155,7 @@ class _ReloadingContext(ssl.SSLContext):
     _loaded_mtime_ns: int
 
     @classmethod
-    def from_ca_file(cls, file: Path) -> "_ReloadingContext":
+    def from_ca_file(cls, file: Path) -> _ReloadingContext:
         """Return a context like `ssl.create_default_context(cafile=file)`.
 
         The context also rejects revoked certificates (`reject_revoked`).

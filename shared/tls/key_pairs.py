@@ -5,7 +5,6 @@ neither the file nor the cause of a failure. It therefore gets only what has bee
 """
 
 import errno
-import os
 import ssl
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from shared.process.descriptors import memfd_create
 from shared.tls.pem_files import PRIVATE_KEY, read_pem_file
 
 
@@ -29,7 +29,7 @@ def load_key_pair(context: ssl.SSLContext, certificate: Path, key: Path) -> None
         OSError: A file cannot be used. The error names the file and the cause.
     """
     private = _read_key(key).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-    with open(os.memfd_create("key-pair"), "wb", buffering=0) as file:
+    with open(memfd_create("key-pair"), "wb", buffering=0) as file:
         file.write(read_chain_as_pem(certificate).encode() + private)
         try:
             context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
@@ -49,7 +49,7 @@ def read_chain(path: Path) -> list[x509.Certificate]:
     text = read_pem_file(path)
     try:
         rest = x509.load_pem_x509_certificates(text.encode())
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         rest = []
     if len(rest) < max(1, text.count("-----BEGIN CERTIFICATE-----")):
         raise _unusable(path, "a certificate in it is incomplete or damaged: copy it again")
@@ -75,7 +75,7 @@ def _read_key(path: Path) -> PrivateKeyTypes:
         return load_pem_private_key(pem, password=None, unsafe_skip_rsa_key_validation=True)
     except TypeError:
         reason = "the key is encrypted: remove its passphrase with `openssl pkey -in FILE`"
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         reason = "the key is incomplete, damaged, or not a key for TLS: copy it again"
     raise _unusable(path, reason)
 

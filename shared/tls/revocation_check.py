@@ -50,7 +50,7 @@ def is_revoked(serial: int, serials: Path) -> bool:
     """Return whether the `revoked-serials` file at `serials` lists a serial number."""
     try:
         return str(serial).encode() in serials.read_bytes().split()
-    except (FileNotFoundError, PermissionError):  # The client is not a service of the pool.
+    except FileNotFoundError, PermissionError:  # The client is not a service of the pool.
         return False
 
 

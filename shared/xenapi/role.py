@@ -19,7 +19,7 @@ class Role(StrEnum):
     POOL_OPERATOR = "pool-operator"
     POOL_ADMIN = "pool-admin"
 
-    def includes(self, other: "Role") -> bool:
+    def includes(self, other: Role) -> bool:
         """Return whether this role has all the permissions of `other`."""
         order = tuple(Role)
         return order.index(other) <= order.index(self)

@@ -34,7 +34,7 @@ async def migrate(cluster: Cluster, guest: DomainConfig) -> None:
     await cluster.a.migrate(guest.vm_uuid, guest.incarnation, TO_B)
 
 
-async def begin_migration(cluster: Cluster, guest: DomainConfig) -> "asyncio.Task[None]":
+async def begin_migration(cluster: Cluster, guest: DomainConfig) -> asyncio.Task[None]:
     moving = asyncio.create_task(migrate(cluster, guest))
     async with asyncio.timeout(60):
         while True:

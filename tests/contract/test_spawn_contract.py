@@ -17,6 +17,7 @@ import pytest
 
 from shared.process import launcher_client
 from shared.process.background import run_program_async
+from shared.process.descriptors import memfd_create
 from shared.process.launcher_client import LAUNCHER, spawn
 from shared.process.programs import run_program
 from shared.untrusted.sandbox import _landlock_ruleset, start_sandboxed
@@ -62,7 +63,7 @@ def test_a_program_gets_its_settings(tmp_path: Path) -> None:
 
 @on_both
 def test_a_program_inherits_exactly_the_descriptors_that_it_is_given() -> None:
-    files = [os.memfd_create(f"file{index}") for index in range(12)]
+    files = [memfd_create(f"file{index}") for index in range(12)]
     given = files[::-2]
     try:
         with spawn(["sleep", "1000"], pass_fds=given) as process:

@@ -281,7 +281,9 @@ def test_an_unconvertible_guest_gets_advice(
 ) -> None:
     subprocess.run(["sh", "-ec", UNCONVERTIBLE[error]], cwd=tmp_path, check=True)
     names = "".join(sorted(x.stem for x in tmp_path.glob("*.img")))
-    (tmp_path / "vm.ovf").write_bytes(ovf("".join(map(disk, names, range(2))), disks=names))
+    (tmp_path / "vm.ovf").write_bytes(
+        ovf("".join(map(disk, names, range(2), strict=False)), disks=names)
+    )
     done = vmpool(own_pool, "vm", "import", str(tmp_path / "vm.ovf"), "--convert", code=1)
     assert error in " ".join(done.stderr.split())
     ref = client.call("VM.get_by_uuid", done.stdout.strip())

@@ -446,7 +446,9 @@ def test_an_idle_web_ui_and_xen_orchestra_add_at_most_10_events_in_an_hour(
     async def idle() -> None:
         with suppress(TimeoutError):
             async with asyncio.timeout(3_601.0):
-                await asyncio.gather(follow_log(), *map(follow_objects, users, (4.0, 60.0)))
+                await asyncio.gather(
+                    follow_log(), *map(follow_objects, users, (4.0, 60.0), strict=False)
+                )
 
     teams.pool.loop.run_until_complete(idle())
     added = [x.event for x in audited.log if x.actor.address]

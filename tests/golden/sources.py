@@ -7,13 +7,19 @@ from functools import cache
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 ROOT: Final = Path(__file__).parents[2]
 # Modules of the optional dependencies, which may be missing.
-OPTIONAL: Final = ("grpc", "libvirt", "libvirtaio", "libvirt_qemu", "rfc3161_client", "tf")
+OPTIONAL: Final = (
+    "grpc",
+    "libvirt",
+    "libvirtaio",
+    "libvirt_qemu",
+    "rattler",
+    "rfc3161_client",
+    "tf",
+)
 
 
 @cache
@@ -42,7 +48,7 @@ def product_modules() -> dict[str, ModuleType]:
     return modules
 
 
-def product_subclasses(base: type[T]) -> list[type[T]]:
+def product_subclasses[T](base: type[T]) -> list[type[T]]:
     """Return the direct and indirect subclasses of `base` that the product defines."""
     product_modules()
     found = list(base.__subclasses__())

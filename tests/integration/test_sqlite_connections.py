@@ -24,7 +24,7 @@ async def use_replica(path: Path) -> None:
 
 
 @types.coroutine
-def cancel_at_suspension(work: Awaitable[None], number: int) -> Generator[Any, None, None]:
+def cancel_at_suspension(work: Awaitable[None], number: int) -> Generator[Any]:
     """Await `work`, and cancel the current task when `work` suspends for the `number`th time."""
     steps = work.__await__()
     for suspension, future in enumerate(steps, 1):

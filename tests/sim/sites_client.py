@@ -57,7 +57,7 @@ def target_of(name: str) -> Target:
 class SitesClient(PoolClient):
     """A client of one of the pools, on a machine of one of them."""
 
-    def __init__(self, sites: "TwoSites", pool: "Pool", session: Session | None = None) -> None:
+    def __init__(self, sites: TwoSites, pool: Pool, session: Session | None = None) -> None:
         super().__init__(target_of(pool.name))
         self.pool, self.session = pool, session or pool.session
         self._sites = sites

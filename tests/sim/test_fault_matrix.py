@@ -56,7 +56,7 @@ class ScriptedPool:
     `spoil` is called before each response. The fault begins at 0 s, and is repaired at 130 s.
     """
 
-    spoil: Callable[["ScriptedPool", float], object]
+    spoil: Callable[[ScriptedPool, float], object]
     is_faulty: bool = False
     start_error: str = ""
 

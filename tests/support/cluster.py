@@ -393,7 +393,7 @@ def _try_login(address: str) -> tuple[str, list[str]]:
     try:
         connection.request("POST", "/", body, {"Content-Type": "text/xml"})
         (response,), _ = xmlrpc.client.loads(connection.getresponse().read())
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return "", []
     finally:
         connection.close()

@@ -57,7 +57,7 @@ class NetworkNamespace:
     inode: int
 
     @classmethod
-    def current(cls) -> "NetworkNamespace":
+    def current(cls) -> NetworkNamespace:
         """Return the namespace of the calling thread."""
         path = Path("/proc/thread-self").resolve() / "ns/net"
         return cls(path, path.stat().st_ino)
@@ -167,12 +167,12 @@ def run_forked(
 
 def fork_vmpool(
     words: list[str], *, environment: dict[str, str], files: list[str]
-) -> "ForkedProcess":
+) -> ForkedProcess:
     """Start `vmpool` with the arguments `words`; `files` are its stdin, stdout and stderr."""
     return ForkedProcess(f"{CLI_PACKAGE}.app", ["vmpool", *words], environment, files)
 
 
-def start_process(argv: list[str], log: Path) -> "subprocess.Popen[bytes] | ForkedProcess":
+def start_process(argv: list[str], log: Path) -> subprocess.Popen[bytes] | ForkedProcess:
     """Start a process that appends its output to `log`. Services use the fork server."""
     if program := service_argv(argv):
         files = [os.devnull, str(log), str(log)]

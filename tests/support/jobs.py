@@ -1,16 +1,14 @@
 """Helpers for the job queue, both in a unit test's `Example` and in a running pool."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from pool_master.core.jobs.job_queue import current_jobs
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.jobs import QueuedJob, decode_job, encode_job
 from tests.support.spec import Example
 
-Kind = TypeVar("Kind", bound=QueuedJob)
 
-
-def queued_jobs(example: Example, kind: type[Kind]) -> list[Kind]:
+def queued_jobs[Kind: QueuedJob](example: Example, kind: type[Kind]) -> list[Kind]:
     """Return the queued jobs of one kind, encoded and decoded as for a client."""
     queue = current_jobs(example.pool, datetime_from_us(example.now_us))
     return [job for each in queue if isinstance(job := decode_job(encode_job(each)), kind)]

@@ -53,7 +53,7 @@ class LoginPool:
         self.root = ""
         self._directory = directory
 
-    async def start_leader(self) -> "LoginPool":
+    async def start_leader(self) -> LoginPool:
         """Replace the leader by another master, which shares only the log and the secret store."""
         self.sessions = Sessions(
             {"root": User.with_password("root", "secret")},

@@ -148,7 +148,7 @@ def _is_stopped(pid: int) -> bool:
 def _state(stat: Path) -> str:
     try:
         return stat.read_text().rpartition(")")[2].split()[0]
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return ""
 
 

@@ -59,6 +59,6 @@ async def can_read_events(directory: Path, url: str) -> bool:
             await client.jetstream().get_last_msg(
                 settings["stream"], settings["subject"], direct=True
             )
-    except (NatsError, OSError):
+    except NatsError, OSError:
         return False
     return True

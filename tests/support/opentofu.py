@@ -53,7 +53,7 @@ class Tofu:
             config.setdefault(section, {}).setdefault(kind, {})[name] = arguments
         (self.directory / "main.tf.json").write_text(json.dumps(config))
 
-    def start(self, command: str, *words: str) -> "subprocess.Popen[str]":
+    def start(self, command: str, *words: str) -> subprocess.Popen[str]:
         """Start a command in a process group of its own."""
         approval = ["-auto-approve"] if command in {"apply", "destroy"} else []
         return subprocess.Popen(

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import XenAPI
 
@@ -56,11 +56,10 @@ MASTER_UNAVAILABLE_ERRORS: Final = (
 )
 _PROC: Final = Path("/proc")
 
-T = TypeVar("T")
 Process = ForkedProcess | subprocess.Popen[bytes]
 
 
-def until(
+def until[T](
     condition: Callable[[], T],
     *,
     what: str,

@@ -69,7 +69,7 @@ def realistic_pool(hosts: int, vms: int) -> Pool:
     return realistic_log([host_uuid(number) for number in range(1, hosts + 1)], vms).pool
 
 
-def realistic_log(host_uuids: Sequence[str], vms: int, *, now: datetime = START_TIME) -> "PoolLog":
+def realistic_log(host_uuids: Sequence[str], vms: int, *, now: datetime = START_TIME) -> PoolLog:
     """Return the event log and the state of a realistic pool that is created at about `now`."""
     rng = random.Random(1)
     sizes = rng.choices(list(SIZES), list(SIZES.values()), k=vms)

@@ -23,7 +23,7 @@ CALL_TIMEOUT_S: Final = 30.0
 class User:
     """A user who is logged in with a token."""
 
-    def __init__(self, teams: "Teams", token: str) -> None:
+    def __init__(self, teams: Teams, token: str) -> None:
         self._teams, self.token = teams, token
         self.log_in()
 

@@ -90,12 +90,12 @@ class Example:
         """The current virtual time, in microseconds since the Unix epoch."""
         return BEGINNING_US + int(self._elapsed_s * 1_000_000)
 
-    def after(self, seconds: float) -> "Example":
+    def after(self, seconds: float) -> Example:
         """Advance the virtual time by `seconds`."""
         self._elapsed_s += seconds
         return self
 
-    def and_given(self, *events: ev.Event) -> "Example":
+    def and_given(self, *events: ev.Event) -> Example:
         """Append and apply more events."""
         self.record(events)
         return self
@@ -147,7 +147,7 @@ class Example:
             label=label,
         )
 
-    def skip_commands(self, count: int) -> "Example":
+    def skip_commands(self, count: int) -> Example:
         """Give the next command the number `count` + 1, and return this example.
 
         Use this if given events have used the earlier tasks, or to simulate a client's retry.
@@ -155,7 +155,7 @@ class Example:
         self._commands = count
         return self
 
-    def when(self, request: object) -> "Outcome":
+    def when(self, request: object) -> Outcome:
         """Run the decision for an API request object or a HostReport, without applying it."""
         if isinstance(request, HostReport):
             return self._outcome(lambda c: decide_report(self.pool, request, c), "report")
@@ -172,7 +172,7 @@ class Example:
 
         return self._outcome(decide_and_answer, method)
 
-    def when_called(self, method: str, *arguments: Any) -> "Outcome":
+    def when_called(self, method: str, *arguments: Any) -> Outcome:
         """Decide a call of an API method with these wire values, omitting the session."""
 
         def decide(context: Context) -> list[ev.Event]:
@@ -201,7 +201,7 @@ class Example:
         evidence: str = "lease expired",
         *,
         silence_us: int | None = None,
-    ) -> "Outcome":
+    ) -> Outcome:
         """Decide the consequences of declaring a host dead."""
         return self._outcome(
             lambda _c: decide_lease_lost(self.pool, host, evidence, silence_us=silence_us), "lost"
@@ -215,7 +215,7 @@ class Example:
         journal: str = "j1",
         epoch: int = 1,
         sequence: int | None = None,
-    ) -> "Outcome":
+    ) -> Outcome:
         """Decide a report of host `number`. `sequence` defaults to the next one in its journal."""
         uuid = host_uuid(number)
         last = self._reports.get(f"{uuid}/{journal}", 0)
@@ -234,7 +234,7 @@ class Example:
         *,
         command_id: str = "",
         number: int | None = None,
-    ) -> "Outcome":
+    ) -> Outcome:
         """Decide a report that the current step of command `operation` has succeeded.
 
         By default, the report comes from the host that executes the step. `number` selects another
@@ -258,7 +258,7 @@ class Example:
         *parameters: str,
         observation: DomainObservation | None = None,
         was_started: bool = True,
-    ) -> "Outcome":
+    ) -> Outcome:
         """Decide a report that the current step of command `operation` has failed with `code`."""
         running = self.operation(operation)
         vm = self.pool.vms[running.vm]
@@ -274,7 +274,7 @@ class Example:
         )
         return self.when_host_reports(body, number=self._number_of(running.host))
 
-    def when_unsendable(self, error: XenApiError) -> "Outcome":
+    def when_unsendable(self, error: XenApiError) -> Outcome:
         """Decide the consequences if the only pending host command fails to be sent with `error`."""
         ((host, command),) = plan_all_commands(self.pool)
         return self._outcome(
@@ -284,7 +284,7 @@ class Example:
     def _number_of(self, host: HostRef) -> int:
         return next(number for number in range(1, 100) if host_ref(number) == host)
 
-    def _outcome(self, decide: Callable[[Context], list[ev.Event]], label: str) -> "Outcome":
+    def _outcome(self, decide: Callable[[Context], list[ev.Event]], label: str) -> Outcome:
         context = self.next_context(label)
         try:
             return Outcome(self, decide(context), None, label)

@@ -436,7 +436,7 @@ def completion_words() -> tuple[list[str], str]:
     return words[1:cursor], "".join(words[cursor : cursor + 1])
 
 
-def app_for(words: list[str], prefix: str = "") -> "typer.Typer":
+def app_for(words: list[str], prefix: str = "") -> typer.Typer:
     """Return the typer application with only the command that the arguments name.
 
     If they name no known command, it has all commands that start with `prefix`, for help,
@@ -457,7 +457,7 @@ def app_for(words: list[str], prefix: str = "") -> "typer.Typer":
     return _unwrap_help(app)
 
 
-def _load_group(name: str, command: str, prefix: str) -> "typer.Typer":
+def _load_group(name: str, command: str, prefix: str) -> typer.Typer:
     """Load a command group with only `command`, or else all subcommands with the prefix."""
     full_group, subcommands = _load(GROUPS[name]), SUBCOMMANDS.get(name, {})
     selected = _select_names(
@@ -470,7 +470,7 @@ def _load_group(name: str, command: str, prefix: str) -> "typer.Typer":
     return _unwrap_help(group)
 
 
-def _unwrap_help(app: "typer.Typer") -> "typer.Typer":
+def _unwrap_help(app: typer.Typer) -> typer.Typer:
     """Join the lines of each paragraph in the help of an application's commands, and return it.
 
     Typer keeps the line breaks of a docstring, which look ragged on a narrower terminal. The
@@ -490,7 +490,7 @@ def _select_names(names: list[str], typed: str, prefix: str) -> list[str]:
     return [typed] if typed in names else [name for name in names if name.startswith(prefix)]
 
 
-def _with_commands(app: "typer.Typer", names: list[str]) -> "typer.Typer":
+def _with_commands(app: typer.Typer, names: list[str]) -> typer.Typer:
     """Return a copy of an application with only the named commands.
 
     This saves the milliseconds that typer takes to inspect the parameters of every command.
@@ -501,7 +501,7 @@ def _with_commands(app: "typer.Typer", names: list[str]) -> "typer.Typer":
     return reduced
 
 
-def _name_of(command: "typer.models.CommandInfo") -> str:
+def _name_of(command: typer.models.CommandInfo) -> str:
     assert command.callback is not None
     return command.name or command.callback.__name__.replace("_", "-")
 

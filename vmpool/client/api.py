@@ -26,12 +26,12 @@ StringMap = dict[str, str]
 Fields = dict[str, object]
 
 
-def api(client: PoolClient) -> "Api":
+def api(client: PoolClient) -> Api:
     """Return the API's classes, whose methods are called with `client.call`."""
     return cast("Api", _Proxy(client.call))
 
 
-def task_api(client: PoolClient, progress: Progress, label: str) -> "Api":
+def task_api(client: PoolClient, progress: Progress, label: str) -> Api:
     """Return the API's classes, whose methods run as tasks, with the errors of `run_task`.
 
     A call waits for its task, and reports the progress under `label`. Only methods that return a

@@ -57,7 +57,7 @@ class Session:
     `handle` is the session's reference. It is empty until `login` has succeeded.
     """
 
-    def __init__(self, connection: "Connection") -> None:
+    def __init__(self, connection: Connection) -> None:
         self._connection = connection
         self._request_ids = count(1)
         self.handle = ""
@@ -203,7 +203,7 @@ def open_connection(target: Target, server: str) -> http.client.HTTPConnection:
     return connection
 
 
-def _connection_to(target: Target, server: str, response_timeout_s: float) -> "Connection":
+def _connection_to(target: Target, server: str, response_timeout_s: float) -> Connection:
     """Return an unopened connection to an http, https or unix: server URL.
 
     Raises:

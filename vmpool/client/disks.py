@@ -79,7 +79,7 @@ def create_disk(
     *,
     sr: str = "",
     other_config: Mapping[str, str] | None = None,
-    job: "OwningJob | None" = None,
+    job: OwningJob | None = None,
 ) -> str:
     """Create an empty disk of `size` bytes, and return its reference.
 
@@ -103,7 +103,7 @@ def provisional_disk(
     *,
     sr: str,
     other_config: Mapping[str, str] | None = None,
-    job: "OwningJob | None" = None,
+    job: OwningJob | None = None,
 ) -> Iterator[str]:
     """Create an empty disk, yield its reference, and destroy it only if the block fails.
 

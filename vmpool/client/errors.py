@@ -41,7 +41,7 @@ class ApiError(ClientError):
         self.names: dict[str, str] = {}
 
     @classmethod
-    def from_http_body(cls, body: bytes) -> "ApiError":
+    def from_http_body(cls, body: bytes) -> ApiError:
         """Return the error in an HTTP response, whose code and parameters are joined by spaces."""
         text = body.decode(errors="replace").strip()
         return cls(text.split(maxsplit=_PARAMETER_COUNTS.get(text.partition(" ")[0], -1)))

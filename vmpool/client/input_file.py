@@ -72,7 +72,7 @@ class InputFile:
         return data
 
     @contextmanager
-    def as_seekable(self) -> Iterator["InputFile"]:
+    def as_seekable(self) -> Iterator[InputFile]:
         """Yield this file if it is seekable, and otherwise a sparse temporary copy.
 
         Raises:

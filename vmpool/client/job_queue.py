@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from threading import Event, Thread
-from typing import Final, TypeVar
+from typing import Final
 
 from shared.xenapi.jobs import WORKER_HEARTBEAT_INTERVAL_S, AnyJob, QueuedJob, decode_job
 from vmpool.client.alerts import describe_error
@@ -23,7 +23,6 @@ from vmpool.client.errors import (
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.settings import Target
 
-JobT = TypeVar("JobT", bound=QueuedJob)
 # The data of a busy worker between two heartbeats. A worker that only waits or polls moves less.
 BUSY_BYTES_MIN: Final = 256 << 10
 
@@ -85,7 +84,9 @@ def find_job(client: PoolClient, job_id: str) -> AnyJob | None:
     return next((each for each in list_jobs(client) if each.id == job_id), None)
 
 
-def run_and_report(target: Target, job: JobT, run: Callable[[Target, JobT], str | None]) -> None:
+def run_and_report[JobT: QueuedJob](
+    target: Target, job: JobT, run: Callable[[Target, JobT], str | None]
+) -> None:
     """Call `run(target, job)`, and end the job in the pool with its result or its error.
 
     `run` returns the job's result, or None if it has none. A `ClientError` that is reported is not

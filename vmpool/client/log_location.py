@@ -38,7 +38,7 @@ class LogLocation:
     name: str
     config_file: Path
     nats_urls: tuple[str, ...]
-    credentials: "Credentials"
+    credentials: Credentials
     replica_path: Path
     replicas: int = 1
     checkpoint_file: Path | None = None
@@ -95,7 +95,7 @@ def _location_from_config(config: Path) -> LogLocation:
 
 
 @asynccontextmanager
-async def log_connection(location: LogLocation, name: str) -> AsyncIterator["NatsBus"]:
+async def log_connection(location: LogLocation, name: str) -> AsyncIterator[NatsBus]:
     """Yield a connection to the log's NATS servers, with `name` as the client name.
 
     Raises:
@@ -120,7 +120,7 @@ async def log_connection(location: LogLocation, name: str) -> AsyncIterator["Nat
 @asynccontextmanager
 async def restore_log(
     location: LogLocation, paths: list[Path], remedy: str, confirm: Any = lambda _plan: True
-) -> AsyncIterator[tuple["RestorePlan", int, "EventLog", "LogReplica"]]:
+) -> AsyncIterator[tuple[RestorePlan, int, EventLog, LogReplica]]:
     """Append the records that the event log lacks from the log replicas at `paths`.
 
     Once the restore has begun, no master can start until the block has ended. If the block fails, a

@@ -4,7 +4,7 @@ import difflib
 import re
 from collections.abc import Iterable, Mapping
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from vmpool.client.errors import ApiError, NotFound
 from vmpool.client.pool_client import REFERENCE_PREFIX, PoolClient, read_sr_names
@@ -13,7 +13,6 @@ from vmpool.client.tables import read_tables
 if TYPE_CHECKING:
     from shared.settings.values import Setting
 
-T = TypeVar("T")
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 _UUID_PREFIX: Final = re.compile(r"[0-9a-fA-F]{4,}[0-9a-fA-F-]*")
@@ -166,7 +165,7 @@ def _ambiguity_message(class_name: str, text: str, count: int, records: dict[str
     return f"{count} {class_name}s match {text!r}; specify one by UUID: {', '.join(shown)}{more}"
 
 
-def pool_setting(client: PoolClient, setting: "Setting[T]") -> T:
+def pool_setting[T](client: PoolClient, setting: Setting[T]) -> T:
     """Return the value of one of the pool's settings."""
     (pool,) = client.call("pool.get_all")
     return setting.value_in(client.call("pool.get_other_config", pool))

@@ -197,7 +197,7 @@ class PoolClient:
             if self._session is not None:
                 self._session.set_timeout(self._response_timeout_s)
 
-    def open_console_socket(self, location: str) -> "socket.socket":
+    def open_console_socket(self, location: str) -> socket.socket:
         """Return a socket that is connected to the console at `location`, using this session.
 
         Raises:
@@ -211,7 +211,7 @@ class PoolClient:
         with _translate_errors(self.server):
             return open_console(self._route, self.server, location, self._session.handle)
 
-    def connection(self) -> "tuple[http.client.HTTPConnection, str]":
+    def connection(self) -> tuple[http.client.HTTPConnection, str]:
         """Return a new connection to the leader for a transfer, and the session reference to send."""
         from vmpool.client.connections import open_connection
 
@@ -220,7 +220,7 @@ class PoolClient:
                 self.login()
             return open_connection(self._route, self.server), self._session.handle
 
-    def host_connection(self, server: str) -> "tuple[http.client.HTTPConnection, str]":
+    def host_connection(self, server: str) -> tuple[http.client.HTTPConnection, str]:
         """Return a connection for a transfer that was redirected to `server`, and a path prefix.
 
         If that host is unreachable or untrusted, the connection is to the API, which forwards
@@ -346,7 +346,7 @@ class PoolClient:
         self.disconnect()
         self._session, self.server = session, server
 
-    def _authenticate(self, session: "Session", server: str) -> None:
+    def _authenticate(self, session: Session, server: str) -> None:
         """Log `session` in at `server` with the password, and a one-time code if required.
 
         A code is valid only once, so a session that needed one is cached, and reused while it is

@@ -5,7 +5,7 @@ While a master restarts and another takes over, calls fail for several seconds.
 
 import time
 from collections.abc import Callable, Container, Mapping
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shared.process.retry import retry
 from shared.settings.ha_timeout import TIMEOUT_S_MAX
@@ -27,10 +27,8 @@ LEADER_CHANGES_MAX: Final = 5
 # Long enough for the largest disks, but finite, because an unattended update must end.
 TRANSFER_WAIT_TIMEOUT_S: Final = 24 * 3_600.0
 
-T = TypeVar("T")
 
-
-def retry_on_leader_change(
+def retry_on_leader_change[T](
     client: PoolClient, operation: Callable[[], T], notify: Callable[[str], object]
 ) -> T:
     """Return the result of `operation`, which is run again from the start after a leader change.
@@ -64,7 +62,7 @@ def _wait_for_leader(client: PoolClient) -> None:
     retry(reconnect, errors, timeout_s=LEADER_WAIT_TIMEOUT_S, delay_s=LEADER_RETRY_DELAY_S)
 
 
-def retry_until_success(
+def retry_until_success[T](
     target: Target, operation: Callable[[PoolClient], T], *, timeout_s: float, final_code: str = ""
 ) -> T:
     """Call `operation` in a new session every second until it succeeds, and return its result.

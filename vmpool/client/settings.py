@@ -208,7 +208,7 @@ def _root_login(
         return None
     try:
         return MachineLogin((data / str(name)).read_text().strip(), is_service=False)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
 
 

@@ -521,7 +521,7 @@ def _open_for_writing(path: Path) -> Iterator[BinaryIO]:
             yield file
     except http.client.HTTPException:
         raise
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         raise
     except OSError as error:
         raise OperationError(f"{path} cannot be written: {error.strerror}") from error
@@ -572,7 +572,7 @@ def _request(
         with suppress(ClientError):
             client.call("task.cancel", task)
         raise
-    except (Unreachable, ApiError):
+    except Unreachable, ApiError:
         # The host reports a failure to the client before it reports to the leader.
         with suppress(Unreachable):
             _poll_task(client, task, TASK_ERROR_TIMEOUT_S)

@@ -119,7 +119,7 @@ class _Conversion:
         targets = [clones[disk["snapshot_of"]] for disk in saved]
         with ExitStack() as stack:
             with self._progress.track_task(f"Converting {self.name}") as meter:
-                sources = [*map(self._source, saved, targets)]
+                sources = [*map(self._source, saved, targets, strict=False)]
                 overlays = converted_overlays(
                     sources, request, drivers=options.drivers, meter=meter
                 )

@@ -223,7 +223,7 @@ class _Sandbox:
         try:
             parsed = json.loads(line)
             kind, text = str(parsed["type"]), str(parsed["message"])
-        except (ValueError, LookupError, TypeError, RecursionError):
+        except ValueError, LookupError, TypeError, RecursionError:
             kind, text = "", line
         text = " ".join(text.encode(errors="replace").decode().split())
         text = sanitize_line(text[:_MESSAGE_CHARACTERS_MAX])

@@ -220,7 +220,7 @@ async def _cancel(master_tasks: asyncio.Task[None] | None) -> None:
 
 
 def _master_tasks(
-    store: PlanStore, member: "Member", plan: Plan, services: ServiceManager, jobs: PeriodicJobs
+    store: PlanStore, member: Member, plan: Plan, services: ServiceManager, jobs: PeriodicJobs
 ) -> dict[str, Callable[[], Awaitable[None]]]:
     """Return the long-running tasks of a master's machine, by name."""
     local_api = member.local_api_target(plan)
@@ -256,7 +256,7 @@ def _master_tasks(
     return tasks
 
 
-async def _serve_membership(store: PlanStore, member: "Member") -> None:
+async def _serve_membership(store: PlanStore, member: Member) -> None:
     async with _serving(make_app(store, ROOT / MASTER_DATA / PACKAGES, member.leave), PORT):
         await asyncio.Event().wait()
 

@@ -74,7 +74,7 @@ def download_packages(directory: Path) -> None:
     directory.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=directory.parent) as work:
         # The environment of the Debian package has no pip.
-        advice = "run `sudo apt-get install python3-venv`"
+        advice = "install the module venv for this Python"
         _run([sys.executable, "-I", "-m", "venv", f"{work}/pip"], advice)
         pip = [f"{work}/pip/bin/python", "-I", "-m", "pip", "install", "--quiet", "--no-input"]
         pip += ["--require-hashes", "--only-binary=:all:", f"--requirement={_lock_file()}"]

@@ -86,7 +86,7 @@ def serve() -> None:
         server.stop(STOP_GRACE_PERIOD_S).wait()
 
 
-def _handler(provider: "_Provider", name: str) -> Any:
+def _handler(provider: _Provider, name: str) -> Any:
     """Return the gRPC handler for a method of the provider. An error becomes a diagnostic."""
     messages = getattr(pb, name)
 

@@ -45,7 +45,7 @@ class Attribute:
         is_same: tells whether a recorded value means the same as a configured one.
     """
 
-    type: "str | tuple[str, str] | Attributes"
+    type: str | tuple[str, str] | Attributes
     change: Change = Change.UPDATE
     is_required: bool = False
     is_sensitive: bool = False

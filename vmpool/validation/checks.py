@@ -8,7 +8,7 @@ fails by raising `CheckFailed`, any other `ClientError` or an `OSError`, and is 
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 from pool_master.core.rules.formatting import join_truncated
 from shared.backup.managed_state import OwningJob
@@ -21,7 +21,6 @@ from vmpool.client.progress import BackgroundProgress, Progress
 if TYPE_CHECKING:
     from vmpool.client.api_methods import Api
 
-T = TypeVar("T")
 
 # Enough for a few operations on a server that needs 80 s to start a VM, and 125 s to migrate it.
 CHECK_TIMEOUT_S: Final = 600.0
@@ -67,12 +66,12 @@ class Context:
     cleanups: list[Callable[[PoolClient], object]] = field(default_factory=list)
 
     @property
-    def api(self) -> "Api":
+    def api(self) -> Api:
         """The API, for calls that the master answers alone."""
         return api(self.client)
 
     @property
-    def tasks(self) -> "Api":
+    def tasks(self) -> Api:
         """The API, for operations that hosts execute. The runner can cancel their tasks."""
         return task_api(self.client, self.progress, "Validation")
 
@@ -128,7 +127,7 @@ def skipped(area: Area, subject: str, name: str, why: CheckSkipped) -> Series:
     return Series((Check(area=area, subject=subject, name=name, action=skip, remedy=why.remedy),))
 
 
-def poll(probe: Callable[[], T | None], timeout_s: float) -> T | None:
+def poll[T](probe: Callable[[], T | None], timeout_s: float) -> T | None:
     """Call `probe` until it returns a true value, and return that value; None after the timeout."""
     deadline = time.monotonic() + timeout_s
     while not (found := probe()):

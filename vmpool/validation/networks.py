@@ -139,7 +139,7 @@ def _choose_members(
     return chosen and [host for host in hosts if host in selected or host in usable]
 
 
-def _check_network(guests: "_Guests", network: str, members: list[str], context: Context) -> str:
+def _check_network(guests: _Guests, network: str, members: list[str], context: Context) -> str:
     client = context.client
     record = client.call("network.get_record", network)
     pifs = _attached_pifs([client.call("PIF.get_record", x) for x in record["PIFs"]])
@@ -177,7 +177,7 @@ def _check_network(guests: "_Guests", network: str, members: list[str], context:
 
 
 def _probe_hosts(
-    guests: "_Guests", client: PoolClient, macs: dict[str, str], mtu: int
+    guests: _Guests, client: PoolClient, macs: dict[str, str], mtu: int
 ) -> dict[str, Connectivity]:
     """Survey the hosts in `macs`, and return the results for _RAW and for each tested protocol.
 

@@ -41,7 +41,7 @@ class Probe:
         context.defer(lambda _client: self.console.close())
 
     @classmethod
-    def create(cls, context: Context, place: Place, networks: Sequence[str] = ()) -> "Probe":
+    def create(cls, context: Context, place: Place, networks: Sequence[str] = ()) -> Probe:
         """Return a new halted guest."""
         name = f"validation on {place.host_name}"
         vm = create_guest(
@@ -54,7 +54,7 @@ class Probe:
         )
         return cls(context, vm, place.host)
 
-    def copy_in(self, vm: str) -> "Probe":
+    def copy_in(self, vm: str) -> Probe:
         """Return the probe for a halted copy of this VM, which must have the same records."""
         copy = Probe(self._context, vm, self.host)
         copy.written = dict(self.written)

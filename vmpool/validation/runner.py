@@ -308,7 +308,7 @@ def printable(text: str) -> str:
     return line if excess <= 0 else f"{line[: half - 3]}...{line[-half:]}"
 
 
-def _in_thread(work: Callable[[], T]) -> Future[T]:
+def _in_thread[T](work: Callable[[], T]) -> Future[T]:
     """Start `work` in a daemon thread, which does not delay the exit of the process if it hangs."""
     future: Future[T] = Future()
 

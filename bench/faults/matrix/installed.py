@@ -46,7 +46,7 @@ WARM_UP_S: Final = 16.0
 
 
 @contextmanager
-def installed_pool(package: Path, name: str) -> Iterator["InstalledPool"]:
+def installed_pool(package: Path, name: str) -> Iterator[InstalledPool]:
     """Yield a new pool with the GUESTS. `name` must differ between concurrent pools."""
     with matrix_machines(package, name) as machines:
         pool = InstalledPool(machines)

@@ -67,13 +67,13 @@ def run_cells(
 ) -> None:
     """Run the cells on concurrent pools, and begin none after the monotonic time `deadline`."""
     results.mkdir(parents=True, exist_ok=True)
-    with multiprocessing.Manager() as manager:
+    with multiprocessing.get_context("fork").Manager() as manager:
         queue: Queue[str] = manager.Queue()
         for name in names:
             queue.put(name)
         # After Ctrl-C, an executor would kill its processes while they remove their machines.
         runs = [
-            multiprocessing.Process(
+            multiprocessing.get_context("fork").Process(
                 target=_run_queue, args=(queue, package, results, f"matrix{n}-", deadline)
             )
             for n in range(min(pools, len(names)))
@@ -86,9 +86,7 @@ def run_cells(
         raise ChildProcessError("a pool has failed; its traceback is printed above")
 
 
-def _run_queue(
-    queue: "Queue[str]", package: Path, results: Path, lab: str, deadline: float
-) -> None:
+def _run_queue(queue: Queue[str], package: Path, results: Path, lab: str, deadline: float) -> None:
     """Run cells on one pool. That pool is replaced only if it does not recover after a cell."""
     version = run(
         "git", "-C", str(Path(__file__).parent), "describe", "--always", "--dirty"
@@ -111,7 +109,7 @@ def _run_queue(
             print(f"{name}: {result}", *result.problems, *details, sep="\n  ", flush=True)
 
 
-def _take(queue: "Queue[str]", deadline: float) -> Iterator[str]:
+def _take(queue: Queue[str], deadline: float) -> Iterator[str]:
     with suppress(Empty):
         while time.monotonic() < deadline:
             yield queue.get_nowait()

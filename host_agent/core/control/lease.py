@@ -378,7 +378,7 @@ class LeaseGuard:
         granted = grant.unbound or self.unbound
         return granted if granted.version > self.unbound.version else self.unbound
 
-    def with_removal(self, now: float) -> "LeaseGuard":
+    def with_removal(self, now: float) -> LeaseGuard:
         """Return the state after learning that the host was removed from the pool.
 
         All guests must be killed immediately, so the lease and the grace period are over, and no
@@ -403,7 +403,7 @@ class LeaseGuard:
         *,
         sent_at: float,
         known_peers: Mapping[str, str] | None = None,
-    ) -> "LeaseGuard":
+    ) -> LeaseGuard:
         """Return the state after a grant. A grant that does not extend the lease changes nothing.
 
         The lease and the grace period are timed from `sent_at`. The state takes the grant's
@@ -454,7 +454,7 @@ class LeaseGuard:
         """The time from which this host may be isolated: a third of the lease has passed unrenewed."""
         return self.valid_until - self.lease_s * 2 / 3
 
-    def with_promises(self, promise_s: float, *, asked_at: float) -> "LeaseGuard":
+    def with_promises(self, promise_s: float, *, asked_at: float) -> LeaseGuard:
         """Return the state after all peers have promised to start nothing for `promise_s` seconds.
 
         The grace period is extended to `promise_s` after `asked_at`, when the promises were
@@ -466,7 +466,7 @@ class LeaseGuard:
         run_until = asked_at + promise_s - self._promise_margin_s
         return replace(self, run_until=max(self.run_until, run_until))
 
-    def without_promises(self) -> "LeaseGuard":
+    def without_promises(self) -> LeaseGuard:
         """Return the state without the extension of the grace period that peers' promises gave.
 
         The peers can then be released. This host's own promises to its peers are unchanged.
@@ -475,7 +475,7 @@ class LeaseGuard:
 
     def with_peer_responses(
         self, answers: Mapping[str, PeerResponse | None], promise_s: float, *, asked_at: float
-    ) -> "LeaseGuard":
+    ) -> LeaseGuard:
         """Return the state after requesting a promise of `promise_s` from all peers at `asked_at`.
 
         `answers` are by peer UUID, and None means no response. The grace period is extended only if
@@ -500,7 +500,7 @@ class LeaseGuard:
             promise_s = min(promise_s, answer.promise_s_max)
         return self.with_promises(promise_s, asked_at=asked_at)
 
-    def with_peer_report(self, leased_s: float, host_epoch: int, *, now: float) -> "LeaseGuard":
+    def with_peer_report(self, leased_s: float, host_epoch: int, *, now: float) -> LeaseGuard:
         """Return the state that kills the guests, if a peer's report implies a failover.
 
         That is the case if the peer knows that this host was declared dead, or if self-fencing is
@@ -517,7 +517,7 @@ class LeaseGuard:
         is_overdue = now >= self.fence_at and leased_s >= self.tolerated_outage_s
         return self.with_failover(now) if is_declared_dead or is_overdue else self
 
-    def with_failover(self, now: float) -> "LeaseGuard":
+    def with_failover(self, now: float) -> LeaseGuard:
         """Return the state after learning that the pool may be restarting this host's guests.
 
         The grace period is cut off at `now`, or at the end of a lease that is still valid.
@@ -531,7 +531,7 @@ class LeaseGuard:
             must_kill=True,
         )
 
-    def without_promises_to(self, dead: Mapping[str, float]) -> "LeaseGuard":
+    def without_promises_to(self, dead: Mapping[str, float]) -> LeaseGuard:
         """Return the state without the promises to dead peers.
 
         `dead` maps their uuids to the end of each promise when the lease was requested. A promise
@@ -542,7 +542,7 @@ class LeaseGuard:
         }
         return replace(self, promises=remaining)
 
-    def answer_peer(self, request: PeerRequest, now: float) -> tuple[PeerResponse, "LeaseGuard"]:
+    def answer_peer(self, request: PeerRequest, now: float) -> tuple[PeerResponse, LeaseGuard]:
         """Return the response to a peer's lease query, and this host's new state.
 
         The response states whether this host's lease is `Valid`, for how long it has held leases,
@@ -566,7 +566,7 @@ class LeaseGuard:
         promise_s = 0.0 if has_lease else request.promise_s
         return response, self.with_promise_to(request.asker, promise_s, now)
 
-    def with_promise_to(self, peer_uuid: str, promise_s: float, now: float) -> "LeaseGuard":
+    def with_promise_to(self, peer_uuid: str, promise_s: float, now: float) -> LeaseGuard:
         """Return the state after promising `peer_uuid` to start nothing for `promise_s` seconds.
 
         Expired promises are dropped. With a `promise_s` of 0, no new promise is made. A promise

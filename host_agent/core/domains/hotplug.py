@@ -111,7 +111,7 @@ def parse_block_size(response: str) -> int | None:
 def _returned(response: str) -> object:
     try:
         parsed = json.loads(response)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     return parsed.get("return") if isinstance(parsed, dict) else None
 

@@ -231,7 +231,7 @@ def decode_metadata(element: Element) -> DomainMetadata | None:
     """Return the content of vmpool's metadata element, or None if it is unreadable."""
     try:
         config = decode(base64.b64decode(element.text or "", validate=True), DomainConfig)
-    except (DecodeError, binascii.Error):
+    except DecodeError, binascii.Error:
         return None
     return DomainMetadata(vm_uuid=config.vm_uuid, incarnation=config.incarnation, config=config)
 

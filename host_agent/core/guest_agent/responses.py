@@ -64,7 +64,7 @@ def parse_agent_version(answer: str) -> str:
     """Return the guest agent's version from its JSON response to `guest-info`, or ""."""
     try:
         parsed = json.loads(answer)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     info = parsed.get("return") if isinstance(parsed, dict) else None
     version = info.get("version") if isinstance(info, dict) else None

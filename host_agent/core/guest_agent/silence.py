@@ -34,13 +34,13 @@ class AgentSilence:
             return False
         return True if self.is_responding else None
 
-    def after_failure(self, now_s: float) -> "AgentSilence":
+    def after_failure(self, now_s: float) -> AgentSilence:
         """Return the state after a query that got no response."""
         interval_s = 0.0 if self.failed_at_s is None else now_s - self.failed_at_s
         remaining_s = self.remaining_s - min(interval_s, COUNTED_INTERVAL_S_MAX)
         return replace(self, is_responding=False, failed_at_s=now_s, remaining_s=remaining_s)
 
-    def after_pause(self) -> "AgentSilence":
+    def after_pause(self) -> AgentSilence:
         """Return the state of a guest that was found paused, which gets the full timeout again."""
         return AgentSilence(remaining_s=max(self.remaining_s, SILENCE_TIMEOUT_S))
 

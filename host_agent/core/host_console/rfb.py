@@ -76,7 +76,7 @@ class RfbServer:
                 self.output += each.pixels
             self._is_update_requested = False
 
-    def _run_protocol(self) -> Generator[int, bytes, None]:
+    def _run_protocol(self) -> Generator[int, bytes]:
         """Run the protocol as a generator that yields a byte count and is sent those bytes.
 
         It performs the handshake without authentication, announces the screen's size, pixel format
@@ -100,7 +100,7 @@ class RfbServer:
         while True:
             yield from self._handle_message((yield 1)[0])
 
-    def _handle_message(self, kind: int) -> Generator[int, bytes, None]:
+    def _handle_message(self, kind: int) -> Generator[int, bytes]:
         match kind:
             case 0:
                 self._format = _parse_pixel_format((yield 19))

@@ -92,7 +92,7 @@ def answered_procedure(data: bytes) -> int | None:
     return int(number) if (program, kind) == (_REMOTE, _REPLY) else None
 
 
-def _read_parameters(procedure: Procedure, reader: "_Reader", driver: str) -> Call:
+def _read_parameters(procedure: Procedure, reader: _Reader, driver: str) -> Call:
     if procedure is Procedure.OPEN:
         opened = reader.text() if reader.number() else ""
         if opened != driver:

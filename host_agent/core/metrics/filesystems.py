@@ -48,7 +48,7 @@ def parse_filesystems(response: str) -> tuple[Filesystem, ...] | None:
         return None
     try:
         parsed = json.loads(response)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     entries = parsed.get("return") if isinstance(parsed, dict) else None
     if not isinstance(entries, list):

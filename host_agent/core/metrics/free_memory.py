@@ -27,7 +27,7 @@ class FreeMemory:
     guests: frozenset[str] = frozenset()
     guests_changed_at_s: float = 0.0
 
-    def after_sample(self, values: MetricValues, now_s: float) -> "FreeMemory":
+    def after_sample(self, values: MetricValues, now_s: float) -> FreeMemory:
         """Return the state after a sample. A report is due if `reported` has changed."""
         state = self
         if values.keys() != self.guests:

@@ -98,7 +98,7 @@ class SustainedUsage:
         """Whether the last reading exceeds the amount, but has not lasted yet."""
         return self.amount is not None and self.samples[-1].needed > self.amount
 
-    def with_reading(self, reading: MemoryReading, reserve: int, *, now: float) -> "SustainedUsage":
+    def with_reading(self, reading: MemoryReading, reserve: int, *, now: float) -> SustainedUsage:
         """Return the state after a reading at the monotonic time `now`.
 
         The amount rises to the lowest usage of the last GROWTH_DELAY_S. It falls to the highest

@@ -74,7 +74,7 @@ class Entry(Struct, frozen=True, kw_only=True):
         """Return whether the entry refers to this interface."""
         return re.search(rf"{_DEVICE}{re.escape(interface)}(?!\S)", self.text) is not None
 
-    def on_bridge(self, interface: str, bridge: str) -> "Entry":
+    def on_bridge(self, interface: str, bridge: str) -> Entry:
         """Return the entry with `bridge` in place of `interface`."""
         pattern = rf"{_DEVICE}{re.escape(interface)}(?![^\s:])"
         return replace(self, text=re.sub(pattern, rf"\1 {bridge}", self.text))

@@ -33,7 +33,7 @@ class Protected:
     def __bool__(self) -> bool:
         return bool(self.ips or self.macs)
 
-    def without(self, other: "Protected") -> "Protected":
+    def without(self, other: Protected) -> Protected:
         """Return the addresses that are not in `other`."""
         return Protected(self.ips - other.ips, self.macs - other.macs)
 
@@ -49,7 +49,7 @@ class Segment:
     tagged: Mapping[int, Protected]
     is_isolated: bool = False
 
-    def without(self, other: Protected) -> "Segment":
+    def without(self, other: Protected) -> Segment:
         """Return the segment for a guest that may claim the addresses in `other`."""
         tagged = {tag: each.without(other) for tag, each in self.tagged.items()}
         return Segment(self.untagged.without(other), tagged, self.is_isolated)

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import anyio
 
@@ -19,12 +19,10 @@ from shared.process.background import in_background
 from shared.protocol.storage import DiskSpec
 from shared.xenapi.errors import SrFull
 
-T = TypeVar("T")
-
 PROGRESS_INTERVAL_S: Final = 2.0
 
 
-async def run_with_space_claim(
+async def run_with_space_claim[T](
     claim: AbstractAsyncContextManager[CommandControl],
     job: Callable[[CommandControl], Awaitable[T]],
     *,

@@ -139,7 +139,7 @@ Handler = Callable[[Host, PendingCommand, A], Awaitable[Result]]
 HANDLERS: Final[dict[type[HostAction], Handler[Any]]] = {}
 
 
-def command_handler(function: Handler[A]) -> Handler[A]:
+def command_handler[A](function: Handler[A]) -> Handler[A]:
     """Register a function as the handler of the action type of its third parameter.
 
     If that type is a union, the function handles each of its members.

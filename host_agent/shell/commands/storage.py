@@ -102,7 +102,7 @@ async def _(host: Host, _pending: PendingCommand, inspect: InspectStorage) -> Re
     try:
         with _relocation_timeout():
             found = await _attach_and_scan(host, inspect.storage)
-    except (XenApiError, OSError):
+    except XenApiError, OSError:
         await _release(host, inspect.storage)
         raise
     await _release(host, inspect.storage)
@@ -241,7 +241,7 @@ async def _copy_vtpm(
     try:
         if copy is not None:
             await host.hypervisor.copy_vtpm(copy)
-    except (XenApiError, OSError):
+    except XenApiError, OSError:
         if not host.has_lost_lease(pending):
             await host.storage.roll_back_disks(created)
         raise
@@ -280,7 +280,7 @@ async def _create_and_post_install(
                 activation = host.storage.activate(spec.storage, {spec.name: True})
                 await holds.enter_async_context(activation)
             await host.scripts.run(script, specs, control)
-    except (XenApiError, OSError):
+    except XenApiError, OSError:
         await host.storage.roll_back_disks(specs)
         raise
     return seen

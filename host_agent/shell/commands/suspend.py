@@ -115,7 +115,7 @@ async def _write_image(
                 return await host.storage.commit_reserved(storage, name)
             except HypervisorUnavailable:
                 raise
-            except (XenApiError, OSError):
+            except XenApiError, OSError:
                 await host.storage.delete(storage, name)
                 raise
 

@@ -210,5 +210,5 @@ def read_pool_bridges(data_directory: Path) -> PoolBridges:
     """Return the pool's bridges as the agent has stored them for `vmpool doctor`, or none."""
     try:
         return msgspec.json.decode((data_directory / BRIDGES_FILE).read_bytes(), type=PoolBridges)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return PoolBridges()

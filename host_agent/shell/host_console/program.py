@@ -133,7 +133,7 @@ def _serve(view: View, command: tuple[str, ...]) -> bool:
         while _relay(view, terminal):
             if os.waitpid(login, os.WNOHANG)[0]:
                 return True
-    except (OSError, RfbError):
+    except OSError, RfbError:
         return False
     finally:
         os.close(terminal)

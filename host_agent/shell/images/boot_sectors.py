@@ -53,7 +53,7 @@ def _is_bootable(disk: DiskConfig) -> bool:
         return True
     try:
         sector = _first_sector(disk)
-    except (OSError, ValueError, struct.error, UnsafeImage, SrBackendFailure):
+    except OSError, ValueError, struct.error, UnsafeImage, SrBackendFailure:
         return True
     # A sector with only a partition table begins with zeros instead of boot code.
     return sector.endswith(_SIGNATURE) and sector[:2] != sector[2:4]

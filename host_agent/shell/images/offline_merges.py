@@ -173,7 +173,7 @@ async def _rewrite(image: NbdImage, extent: Extent, control: CommandControl) -> 
 
 async def extents_to_pull(
     chain: Sequence[Path], merge: MergeImages, control: CommandControl
-) -> AsyncGenerator[Extent, None]:
+) -> AsyncGenerator[Extent]:
     """Yield the extents that the image `chain[0]` reads from its backing file `chain[1]`.
 
     A pull must copy these extents. Zero extents are skipped if there is no lower image

@@ -137,7 +137,7 @@ class _KnownPeers:
     addresses: str = ""
 
     @classmethod
-    def of(cls, host: str, address: str, others: Mapping[str, str] | None) -> "_KnownPeers":
+    def of(cls, host: str, address: str, others: Mapping[str, str] | None) -> _KnownPeers:
         if others is None:
             return cls()
         return cls(others, peers_digest(others), addresses_digest({**others, host: address}))

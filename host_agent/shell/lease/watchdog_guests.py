@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from host_agent.shell.lease.watchdog_workers import Worker
+from shared.process.descriptors import pidfd_open, pidfd_send_signal
 
 SCAN_INTERVAL_S = 2.0
 URGENT_SCAN_INTERVAL_S = 0.15
@@ -45,7 +46,7 @@ class Process:
     def send_signal(self, signum: int) -> bool:
         """Send a signal, and return whether that succeeded."""
         try:
-            signal.pidfd_send_signal(self.pidfd, signum)
+            pidfd_send_signal(self.pidfd, signum)
         except OSError:
             return False
         return True
@@ -69,7 +70,7 @@ class Guest(Process):
     """
 
     def __init__(self, pid: int) -> None:
-        super().__init__(os.pidfd_open(pid))
+        super().__init__(pidfd_open(pid))
         self.pid, self.found_at = pid, time.monotonic()
         self.threads: list[int] = []
         self.observation = UNOBSERVED
@@ -287,7 +288,7 @@ def _is_running(pid: int, name_prefix: str) -> bool:
     """Return whether the process exists, is no zombie, and has a name with this prefix."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
     name, _, rest = stat.partition(b"(")[2].rpartition(b") ")
     # A thread may have reused the PID. Only threads have no exit signal.

@@ -22,7 +22,7 @@ from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import anyio
 import structlog
@@ -40,6 +40,7 @@ from host_agent.shell.lease.watchdog_takeover import (
 )
 from host_agent.shell.ports.watchdog import KILL_ALL, FencingOptions
 from shared.hardware.host_facts import KernelWatchdog, WatchdogState
+from shared.process.descriptors import pidfd_open
 from shared.process.launcher_client import spawn
 from shared.protocol.fencing_exemptions import ALL_VMS, NONE_UNBOUND, UnboundGuests
 from shared.settings.ha_timeout import TIMEOUT_S_MIN
@@ -59,7 +60,6 @@ ORDERS_BYTES_MAX: Final = 1 << 20
 
 NO_DEVICE: Final = KernelWatchdog(state=WatchdogState.DISABLED)
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -455,7 +455,7 @@ class PipeWatchdog:
             if older.pid is None:
                 # Its successor could not terminate it.
                 raise WatchdogError("the start of the previous watchdog process has not finished")
-            signals[Process(os.pidfd_open(older.pid))] = self._signal_for(older.device)
+            signals[Process(pidfd_open(older.pid))] = self._signal_for(older.device)
         for previous in self._predecessors:
             signals[previous.process] = self._signal_for(previous.device)
         arguments = [str(self._directory), *device]
@@ -480,7 +480,7 @@ class PipeWatchdog:
         return json.dumps(order).encode() + b"\n"
 
 
-async def _read_in_thread(read: Callable[[], T]) -> T:
+async def _read_in_thread[T](read: Callable[[], T]) -> T:
     with anyio.move_on_after(START_TIMEOUT_S):
         return await anyio.to_thread.run_sync(read, abandon_on_cancel=True)
     raise WatchdogError("reading the state of the previous watchdog timed out")

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 from host_agent.shell.lease.watchdog import BOOT_ID, STATE_FILE
 from host_agent.shell.lease.watchdog_guests import Process
+from shared.process.descriptors import memfd_create, pidfd_open
 
 # The next agent, which may be of another version, searches for this name.
 MEMORY_FILE_NAME: Final = "vmpool-watchdog-order"
@@ -37,7 +38,7 @@ class OrderMemory:
     """Two memory files that are written in turn, so that one always has a complete order."""
 
     def __init__(self) -> None:
-        self.descriptors = [os.memfd_create(MEMORY_FILE_NAME) for _ in range(2)]
+        self.descriptors = [memfd_create(MEMORY_FILE_NAME) for _ in range(2)]
 
     def store(self, order: bytes) -> None:
         """Replace the older order. Raises OSError if the machine is out of memory."""
@@ -62,7 +63,7 @@ def find_watchdogs(directory: Path) -> list[RunningWatchdog]:
     for pid in (int(name) for name in os.listdir("/proc") if name.isdigit()):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
             if os.getsid(pid) == pid:
-                process = Process(os.pidfd_open(pid))
+                process = Process(pidfd_open(pid))
                 arguments = _watchdog_arguments(pid)
                 if arguments and _resolve_for(pid, arguments[0]).samefile(directory):
                     found.append(RunningWatchdog(pid, process, "".join(arguments[1:2])))

@@ -104,7 +104,7 @@ async def adopt_domain(call: Call, config: DomainConfig, vtpms: LocalVtpms) -> D
         await _store_tpm_state(call, config, vtpms)
     try:
         await call(lambda link: link.on_libvirt(lambda libvirt: _adopt(libvirt, config)))
-    except (OperationNotAllowed, VmBadPowerState):
+    except OperationNotAllowed, VmBadPowerState:
         if config.has_vtpm:
             await _discard_tpm_copy(config, vtpms)
         raise

@@ -214,7 +214,6 @@ class DomainChangeTracker:
 
     async def wait(self, timeout_s: float) -> None:
         """Wait until a domain is queued or `wake` is called, for at most `timeout_s`."""
-        # Avoid `wait_for`, which can swallow a cancellation before Python 3.12.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 await self._wake.wait()

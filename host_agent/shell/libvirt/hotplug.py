@@ -81,5 +81,5 @@ def _execute(domain: Any, command: str, arguments: dict[str, object] | None = No
     request = json.dumps({"execute": command, "arguments": arguments or {}})
     try:
         return str(libvirt_qemu.qemuAgentCommand(domain, request, GUEST_AGENT_TIMEOUT_S, 0))
-    except (libvirt.libvirtError, UnicodeError, SystemError):
+    except libvirt.libvirtError, UnicodeError, SystemError:
         return ""

@@ -1227,7 +1227,7 @@ class LibvirtHypervisor:
                     # elsewhere.
                     await self.vtpms.on_guest_stopped(vm_uuid)
                 return self._tracker.compare(vm_uuid, status, hint)
-        except (HypervisorUnavailable, asyncio.CancelledError):
+        except HypervisorUnavailable, asyncio.CancelledError:
             self._tracker.enqueue(vm_uuid, hint)
             raise
 

@@ -9,19 +9,20 @@ import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import libvirt
 
 from host_agent.shell.libvirt.jobs import OPERATION, SAVES_MEMORY, current_job
 
-T = TypeVar("T")
 # Returns the completed fraction of a call, or None if that is unknown.
 ProgressQuery = Callable[[], Awaitable[float | None]]
 QUERIES_PER_TIMEOUT: Final = 120
 
 
-async def wait_while_progressing(call: Awaitable[T], query: ProgressQuery, timeout_s: float) -> T:
+async def wait_while_progressing[T](
+    call: Awaitable[T], query: ProgressQuery, timeout_s: float
+) -> T:
     """Return the result of `call`, which may take `timeout_s` after its latest progress.
 
     Raises:

@@ -175,7 +175,7 @@ class MetricsArchive:
 
     def _select(
         self, request: ReadMetrics, after_s: int, until_s: int
-    ) -> Generator[tuple[int, str, bytes], None, None]:
+    ) -> Generator[tuple[int, str, bytes]]:
         """Yield the time, VM UUID and data of the request's rows in a time range, oldest first."""
         names = request.vm_uuids
         if names is not None:

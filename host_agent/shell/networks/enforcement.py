@@ -45,7 +45,7 @@ def read_status(data_dir: Path) -> FilterStatus | None:
     """Return the frame filter's status file, or None if it is missing or corrupt."""
     try:
         return msgspec.json.decode((data_dir / STATUS_FILE).read_bytes(), type=FilterStatus)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

@@ -53,7 +53,7 @@ async def _accepts_connection(address: GuestAddress, port: int) -> bool:
     try:
         async with asyncio.timeout(PROBE_TIMEOUT_S):
             _, writer = await asyncio.open_connection(address, port)
-    except (OSError, OverflowError):
+    except OSError, OverflowError:
         return False
     writer.close()
     return True

@@ -47,6 +47,6 @@ def resolve(name: str) -> list[str]:
     """
     try:
         found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return sorted({str(ip) for ip in parse_addresses(str(each[4][0]) for each in found)})

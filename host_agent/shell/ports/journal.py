@@ -85,7 +85,7 @@ class JournalDamagedError(OSError):
     """The journal cannot be read."""
 
 
-async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> "SqliteJournal":
+async def open_journal(path: Path, *, commands_max: int, changes_max: int) -> SqliteJournal:
     """Open or create the journal at `path`, and record this start of the agent as a new epoch.
 
     Args:

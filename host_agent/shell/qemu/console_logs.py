@@ -170,7 +170,7 @@ class ConsoleLogs:
             return owner, int(hidden)
         except FileNotFoundError:
             return "", 0
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return "damaged", 0
 
     def _set_owner(self, vm_uuid: str, owner: str, hidden: int) -> None:

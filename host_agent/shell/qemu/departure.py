@@ -20,6 +20,7 @@ import re
 from typing import Final
 
 from host_agent.shell.qemu.pid_files import pid_link, run_directory
+from shared.process.descriptors import pidfd_open
 
 # If the destination has not confirmed the migration, the phase is confirm3_cancelled instead.
 _CONFIRMED: Final = re.compile(rb"<job [^>]*\basync='migration out'[^>]* phase='confirm3'")
@@ -34,12 +35,12 @@ async def wait_for_hand_over(uri: str, vm_uuid: str) -> bool:
         pid_file = pid_link(run_directory(uri), vm_uuid).resolve()
         await _wait_for_exit(int(pid_file.read_text()))
         return bool(_CONFIRMED.search(pid_file.with_suffix(".xml").read_bytes()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 
 async def _wait_for_exit(pid: int) -> None:
-    loop, has_ended, process = asyncio.get_running_loop(), asyncio.Event(), os.pidfd_open(pid)
+    loop, has_ended, process = asyncio.get_running_loop(), asyncio.Event(), pidfd_open(pid)
     try:
         loop.add_reader(process, has_ended.set)
         await has_ended.wait()

@@ -60,7 +60,7 @@ def nvram_template(*, has_secure_boot: bool) -> Path | None:
             if _is_suitable(descriptor, has_secure_boot=has_secure_boot):
                 template = Path(descriptor["mapping"]["nvram-template"]["filename"])
                 return template if template.is_file() else None
-        except (OSError, ValueError, KeyError, TypeError):
+        except OSError, ValueError, KeyError, TypeError:
             continue  # Like libvirt, skip an unreadable descriptor.
     return None
 

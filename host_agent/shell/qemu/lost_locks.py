@@ -26,6 +26,7 @@ import structlog
 
 from host_agent.shell.qemu.processes import find_guests, is_iso
 from shared.limits.names import is_device
+from shared.process.descriptors import pidfd_open
 from shared.process.threads import PartitionedThreads
 
 PROBE_TIMEOUT_S: Final = 2.0
@@ -105,7 +106,7 @@ def _locked_images(pid: int) -> list[int]:
 
 def duplicate_descriptor(pid: int, number: int) -> int:
     """Duplicate another process's file descriptor, sharing its open file description."""
-    process = os.pidfd_open(pid)
+    process = pidfd_open(pid)
     try:
         duplicate = ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_GETFD, process, number, 0)
         if duplicate < 0:

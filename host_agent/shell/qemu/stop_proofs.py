@@ -29,6 +29,7 @@ from host_agent.shell.ports.start_requests import StartRequests
 from host_agent.shell.qemu.pid_files import embedded_root, pid_link, run_directory
 from host_agent.shell.qemu.processes import find_guests, network_namespace
 from shared.process.cache import store_newest
+from shared.process.descriptors import pidfd_open, pidfd_send_signal
 
 DAEMON_NAMES: Final = ("libvirtd", "virtqemud")
 KILLED_GUESTS_MAX: Final = 10_000
@@ -62,7 +63,7 @@ def read_stat(pid: int | str) -> ProcessStat | None:
     """
     try:
         text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     number, _, rest = text.partition(" (")
     name, _, rest = rest.rpartition(") ")
@@ -92,10 +93,10 @@ def has_exited(process: ProcessId) -> bool:
 def signal_process(process: ProcessId, number: signal.Signals) -> None:
     """Send a signal to a process, and never to a later user of its PID."""
     with contextlib.suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(process.pid)
+        pidfd = pidfd_open(process.pid)
         try:
             if not has_exited(process):
-                signal.pidfd_send_signal(pidfd, number)
+                pidfd_send_signal(pidfd, number)
         finally:
             os.close(pidfd)
 
@@ -118,7 +119,7 @@ def _is_local_qemu(uri: str) -> bool:
 def _process_of(pid_file: Path) -> ProcessStat | None:
     try:
         return read_stat(int(pid_file.read_text()))
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
 
 

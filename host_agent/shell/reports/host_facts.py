@@ -70,6 +70,6 @@ def read_facts(data_dir: Path) -> AgentFacts | None:
     """Return the facts of the running agent, or None if it has stored none or no agent runs."""
     try:
         facts = msgspec.json.decode((data_dir / STATUS_FILE).read_bytes(), type=AgentFacts)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
     return facts if facts.boot_id == boot_id() and Path(f"/proc/{facts.pid}").exists() else None

@@ -106,7 +106,6 @@ class FabricChangeTracker:
         The returned domains are removed from the queue.
         """
         if not self._changed:
-            # Avoid asyncio.wait_for, which can swallow a cancellation before Python 3.12.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._wait_s()):
                     await self._wake.wait()

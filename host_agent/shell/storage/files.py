@@ -21,7 +21,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from shutil import rmtree
-from typing import Final, TypeVar
+from typing import Final
 
 import structlog
 from msgspec import structs
@@ -98,7 +98,6 @@ DISKS_MAX: Final = 30_000
 _UUID_BYTES: Final = 36
 _SECTOR_BYTES: Final = 512
 
-T = TypeVar("T")
 
 log = structlog.get_logger(__name__)
 
@@ -599,7 +598,7 @@ def _verified_directory(storage: StorageConfig) -> Path:
     return directory
 
 
-def _while_verified(storage: StorageConfig, call: Callable[[Path], T]) -> T:
+def _while_verified[T](storage: StorageConfig, call: Callable[[Path], T]) -> T:
     """Call a function of the SR's directory. An unmount meanwhile must not look like an empty SR."""
     result = call(_verified_directory(storage))
     _verified_directory(storage)

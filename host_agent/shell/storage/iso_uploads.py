@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from host_agent.shell.storage.isos import ensure_library_directory, observe_directory, observe_iso
 from shared.images.control import CommandControl
@@ -26,7 +26,6 @@ from shared.storage.drivers.directory import LOCATION
 from shared.xenapi.errors import LocationNotUnique, SrBackendFailure
 from shared.xenapi.refs import derive
 
-T = TypeVar("T")
 # Always create a new file: never open an existing one, or follow a symlink.
 _CREATE_FLAGS: Final = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 # The hypervisor may run as a different user than the agent.
@@ -83,7 +82,7 @@ async def delete(
     return await _run_write(storage, change)
 
 
-async def _run_write(storage: StorageConfig, change: Callable[[], T]) -> T:
+async def _run_write[T](storage: StorageConfig, change: Callable[[], T]) -> T:
     """Run `change` in a thread, and convert an OSError to SrBackendFailure."""
 
     def write() -> T:

@@ -4,7 +4,7 @@ import dataclasses
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from functools import partial
-from typing import Concatenate, ParamSpec, TypeVar, cast
+from typing import Concatenate, cast
 
 from msgspec.structs import replace
 
@@ -18,16 +18,13 @@ from shared.protocol.storage import DiskSpec, StorageConfig, StorageObservation
 from shared.storage.sr_types import SrDriver
 from shared.xenapi.errors import SrUnknownDriver
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
-
-def _route(
+def _route[**P, T](
     method: Callable[Concatenate[Storage, StorageConfig, P], T],
-) -> Callable[Concatenate["StorageRouter", StorageConfig, P], T]:
+) -> Callable[Concatenate[StorageRouter, StorageConfig, P], T]:
     """Return a method that forwards a `Storage` method to the driver for the SR's type."""
 
-    def call(router: "StorageRouter", sr: StorageConfig, /, *args: P.args, **named: P.kwargs) -> T:
+    def call(router: StorageRouter, sr: StorageConfig, /, *args: P.args, **named: P.kwargs) -> T:
         return cast("T", getattr(router._driver_for(sr), method.__name__)(sr, *args, **named))
 
     return call

@@ -529,7 +529,7 @@ async def _find(rbd: Rbd, *wanted: str) -> set[str]:
     return names
 
 
-async def _retry_while_busy(attempt: Callable[[], Awaitable[T]]) -> T:
+async def _retry_while_busy[T](attempt: Callable[[], Awaitable[T]]) -> T:
     """Repeat `attempt` for up to BUSY_TIMEOUT_S while an image is still open."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + BUSY_TIMEOUT_S

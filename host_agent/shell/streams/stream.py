@@ -155,7 +155,7 @@ class ExportStream(Stream):
         self._files = files
         self._withheld = b""
 
-    def __reduce__(self) -> tuple[type["ExportStream"], tuple[object, ...]]:
+    def __reduce__(self) -> tuple[type[ExportStream], tuple[object, ...]]:
         """Pickle only the description of the content, so that another process can read it too."""
         arguments = (self._path, self._disk_size, self.layout, self._stored, self._files)
         return ExportStream, arguments

@@ -12,6 +12,7 @@ from host_agent.shell.streams import packing
 from host_agent.shell.streams.stream import RESULT_TIMEOUT_S, ExportStream, Stream
 from host_agent.shell.streams.zero_copy import ClientGoneError, await_receipt, send, send_pipe
 from shared.images.nbd import PIECE_BYTES
+from shared.process.descriptors import memfd_create
 from shared.process.launcher_client import spawn
 from shared.process.own_python import PYTHON_COMMAND
 from shared.xenapi.errors import VdiIoError
@@ -60,7 +61,7 @@ class VmExportStream(Stream):
             request.send_header("Transfer-Encoding", "chunked")
         request.send_header("Connection", "close")
         request.end_headers()
-        progress = os.memfd_create("progress")
+        progress = memfd_create("progress")
         try:
             job = packing.PackingJob(
                 self._index, self._disks, self._compression, is_chunked, progress

@@ -1,7 +1,7 @@
 """Applies events about the hosts' access to SRs on shared LUNs and in Ceph."""
 
 from collections.abc import Callable, Container, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.log import sr_access_events as aev
@@ -13,8 +13,6 @@ from pool_master.core.state.with_changes import with_changes
 from shared.protocol.codec import datetime_from_us
 from shared.protocol.sr_access import BlocklistOrder
 from shared.xenapi.refs import HostRef, PbdRef, SrRef
-
-T = TypeVar("T")
 
 
 @applies
@@ -146,7 +144,7 @@ def _create(pool: Pool, event: aev.SrKeyIssued | aev.RbdClientsRecorded) -> None
         _store(pool, event.sr_uuid, (*pool.sr_access.get(event.sr_uuid, ()), new))
 
 
-def _without(entries: dict[str, T], gone: Container[str]) -> dict[str, T]:
+def _without[T](entries: dict[str, T], gone: Container[str]) -> dict[str, T]:
     return {key: value for key, value in entries.items() if key not in gone}
 
 

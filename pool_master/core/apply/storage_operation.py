@@ -6,7 +6,7 @@ has scanned the SR (see `scan_due`). A failed scan is retried.
 """
 
 from datetime import datetime, timedelta
-from typing import Final, TypeVar
+from typing import Final
 
 from pool_master.core.apply.applies import applies
 from pool_master.core.apply.operation_task import begin_task, move_task
@@ -33,8 +33,6 @@ from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.xenapi.enums import StorageOperation, VdiOperation, VmOperation
 from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
-
-Mark = TypeVar("Mark")
 
 SR_MARKS: Final = {
     StorageTask.ATTACH: StorageOperation.PLUG,
@@ -202,7 +200,7 @@ def _unmark(pool: Pool, operation: StorageOperationRecord) -> Touched:
     return touched
 
 
-def without_task(marks: dict[TaskRef, Mark], task: TaskRef) -> dict[TaskRef, Mark]:
+def without_task[Mark](marks: dict[TaskRef, Mark], task: TaskRef) -> dict[TaskRef, Mark]:
     """Return a copy of a `current_operations` map without the task's entry."""
     return {key: kind for key, kind in marks.items() if key != task} or EMPTY_MAP
 

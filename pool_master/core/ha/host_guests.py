@@ -75,7 +75,7 @@ class HostGuests(tuple[Guest, ...]):
     """The protected VMs of one host, with a summary that is computed only once."""
 
     @classmethod
-    def of(cls, guests: tuple[Guest, ...]) -> "HostGuests":
+    def of(cls, guests: tuple[Guest, ...]) -> HostGuests:
         """Return the guests as an instance, and keep their summary if they already are one."""
         return guests if isinstance(guests, HostGuests) else cls(guests)
 

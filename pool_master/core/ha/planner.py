@@ -121,7 +121,7 @@ class Layout:
         """Return a hash that is cheap to compute, because every decision looks up a cached plan."""
         return hash((tuple(self.capacity.memory.values()), len(self.unplaced)))
 
-    def without_hosts(self, hosts: Iterable[HostRef]) -> "Layout":
+    def without_hosts(self, hosts: Iterable[HostRef]) -> Layout:
         """Return the layout after these hosts have failed. Their protected VMs become unplaced."""
         lost = dict.fromkeys(hosts)
         return Layout(
@@ -132,7 +132,7 @@ class Layout:
             unplaced=(*self.unplaced, *(g for host in lost for g in self.guests.get(host, ()))),
         )
 
-    def without_guests(self, is_removed: Callable[[Guest, HostRef], bool]) -> "Layout":
+    def without_guests(self, is_removed: Callable[[Guest, HostRef], bool]) -> Layout:
         """Return the layout in which the VMs selected by `is_removed(guest, host)` are unplaced.
 
         Their capacity is released on their hosts.
@@ -164,7 +164,7 @@ class Layout:
     def _placing_around_held_memory(self, guests: list[Guest]) -> Work[HostAssignments | None]:
         return Restrictions(self.capacity, self.guests, self.unplaced).placing(guests)
 
-    def with_placements(self, placements: HostAssignments) -> "Layout":
+    def with_placements(self, placements: HostAssignments) -> Layout:
         """Return the layout after the unplaced VMs have been assigned to the given hosts."""
         capacity, guests, unplaced = self.capacity.without(), dict(self.guests), []
         for guest in self.unplaced:
@@ -175,11 +175,11 @@ class Layout:
                 unplaced.append(guest)
         return Layout(capacity, guests, tuple(unplaced))
 
-    def with_all_placed(self) -> "Layout | None":
+    def with_all_placed(self) -> Layout | None:
         """Return the result of `placing_all`."""
         return finish(self.placing_all())
 
-    def placing_all(self) -> "Work[Layout | None]":
+    def placing_all(self) -> Work[Layout | None]:
         """Return the layout with every unplaced VM assigned to a host, or None if they do not fit."""
         if not self.unplaced:
             return self
@@ -188,7 +188,7 @@ class Layout:
         placements = found or (yield from placing_all(guests, self.capacity))
         return None if placements is None else self.with_placements(placements)
 
-    def protectable_subset(self) -> "Layout":
+    def protectable_subset(self) -> Layout:
         """Return the layout reduced to the VMs that have a host and could restart on another one.
 
         Unplaced VMs are placed first, and dropped if they do not fit. A single VM that cannot fail

@@ -140,7 +140,7 @@ def _current_version_struct(name: str, event: type[Event]) -> type[Struct]:
 
 
 _CURRENT_EVENT_UNION: Final = functools.reduce(
-    or_, map(_current_version_struct, EVENT_TYPES, EVENT_TYPES.values())
+    or_, map(_current_version_struct, EVENT_TYPES, EVENT_TYPES.values(), strict=False)
 )
 _BODY: Final = (int, int, int, bytes, list.__class_getitem__(_CURRENT_EVENT_UNION))
 _unpack_current: Final = msgspec.msgpack.Decoder(tuple.__class_getitem__(_BODY)).decode

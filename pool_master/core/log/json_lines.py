@@ -208,7 +208,7 @@ def _is_part_of(part: Any, whole: Any) -> bool:
     if isinstance(part, dict) and isinstance(whole, dict):
         return all(key in whole and _is_part_of(part[key], whole[key]) for key in part)
     if isinstance(part, list) and isinstance(whole, list):
-        return len(part) == len(whole) and all(map(_is_part_of, part, whole))
+        return len(part) == len(whole) and all(map(_is_part_of, part, whole, strict=False))
     return bool(part == whole)
 
 

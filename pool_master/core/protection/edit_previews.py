@@ -64,7 +64,7 @@ def preview_set_backup_schedule(
             len(_expired_backups(new, x, now) - _expired_backups(old, x, now)) for x in records
         )
         expiring = sum(len(_expired_backups(new, x, now)) for x in records)
-        is_shorter = any(map(lt, astuple(_retention(new)), astuple(_retention(old))))
+        is_shorter = any(map(lt, astuple(_retention(new)), astuple(_retention(old)), strict=False))
         needs_scan = int(bool(new.time) and (is_shorter or not old.time))
     return {
         "restore_points": sum(len(each.backups) for each in records),

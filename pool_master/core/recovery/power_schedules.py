@@ -299,7 +299,7 @@ def _stop(draft: Draft, vm: Vm) -> bool:
     try:
         assert_vm_operation_allowed(vm, VmOperation.CLEAN_SHUTDOWN)
         shutdown_events = shutdown(draft.pool, vm_context, vm)
-    except (OtherOperationInProgress, HostOffline):
+    except OtherOperationInProgress, HostOffline:
         return False
     except XenApiError as error:
         draft.add(*_finish_action(vm, order, vm_context, " ".join(error.description)))

@@ -7,7 +7,7 @@ See docs/design/guests.md#rate-limits.
 """
 
 from collections.abc import Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from pool_master.core.state.network import VifConfig
 from pool_master.core.state.pool import Pool
@@ -20,8 +20,6 @@ from shared.xenapi.refs import VbdRef, VifRef, VmRef
 from shared.xenapi.virtual_hardware import IOPS, KBPS, RATE_LIMIT
 
 LIMIT_ROLE: Final = Role.POOL_OPERATOR
-
-Config = TypeVar("Config", VifConfig, VbdConfig)
 
 
 def limit_of(config: VifConfig | VbdConfig) -> DeviceLimit:
@@ -43,7 +41,7 @@ def protected_limit(config: VifConfig | VbdConfig) -> DeviceLimit:
     return NO_LIMIT if config.qos_self_imposed else limit_of(config)
 
 
-def with_limit_of(config: Config, other: Config) -> Config:
+def with_limit_of[Config: (VifConfig, VbdConfig)](config: Config, other: Config) -> Config:
     """Return `config` with the rate limit of another device."""
     return with_changes(
         config,
@@ -53,7 +51,7 @@ def with_limit_of(config: Config, other: Config) -> Config:
     )
 
 
-def without_limit(config: Config) -> Config:
+def without_limit[Config: (VifConfig, VbdConfig)](config: Config) -> Config:
     """Return `config` with the default QoS settings."""
     return with_changes(
         config, qos_algorithm_type="", qos_algorithm_params={}, qos_self_imposed=False

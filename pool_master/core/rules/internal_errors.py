@@ -11,7 +11,7 @@ with a state that may be wrong (I4).
 
 from collections.abc import Callable, Iterable
 from traceback import walk_tb
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from pool_master.core.log.events import Event, TaskFailed
 from pool_master.core.rules.alerts import ALERTS_BY_NAME
@@ -29,8 +29,6 @@ ALERTS_MAX: Final = 50
 NAME_CHARACTERS_MAX: Final = 200
 TEXT_CHARACTERS_MAX: Final = 500
 FRAMES_SHOWN: Final = 3
-
-Result = TypeVar("Result")
 
 
 class VmStep(NamedTuple):
@@ -74,7 +72,9 @@ def contain_errors(
         return [*fallback(), *internal_error_alert(pool, subject, describe_exception(error))]
 
 
-def isolate(draft: Draft, subject: Subject, step: Callable[[], Result], fallback: Result) -> Result:
+def isolate[Result](
+    draft: Draft, subject: Subject, step: Callable[[], Result], fallback: Result
+) -> Result:
     """Return the result of `step`, or add an alert to the draft and return `fallback` if it raises.
 
     `subject` is the same as for `contain_errors`. Events that `step` added to the draft before it

@@ -1,7 +1,5 @@
 """Looks up records by reference, and raises XenAPI's HANDLE_INVALID for unknown references."""
 
-from typing import TypeVar
-
 from pool_master.core.state.host import Host
 from pool_master.core.state.network import Network
 from pool_master.core.state.pool import Pool
@@ -19,11 +17,8 @@ from shared.xenapi.refs import (
     VmRef,
 )
 
-K = TypeVar("K", bound=str)
-V = TypeVar("V")
 
-
-def lookup_record(table: Records[K, V], object_class: str, ref: K) -> V:
+def lookup_record[K: str, V](table: Records[K, V], object_class: str, ref: K) -> V:
     """Return the record with this reference. `object_class` is the XenAPI class for the error.
 
     Raises:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
-from typing import Annotated, Any, Final, TypeVar, Union, cast, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, Union, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import NODEFAULT, Struct, structs
@@ -32,7 +32,6 @@ EMPTY_MAP: Final[dict[Any, Any]] = {}  # Shared by all records; never modify it.
 NO_ENTRIES: Final[Any] = msgspec.field(default_factory=lambda: EMPTY_MAP)
 
 StringMap = dict[str, str]
-Metadata = TypeVar("Metadata")
 
 
 class Qualifier(StrEnum):
@@ -106,8 +105,8 @@ class WireType:
 
     kind: Kind
     name: str = ""
-    item: "WireType | None" = None
-    key: "WireType | None" = None
+    item: WireType | None = None
+    key: WireType | None = None
     enum: type[StrEnum] | None = None
 
     def __str__(self) -> str:
@@ -456,7 +455,7 @@ def parameters_of(request: type) -> tuple[Parameter, ...]:
     )
 
 
-def _metadata(annotation: Any, kind: type[Metadata]) -> Metadata | None:
+def _metadata[Metadata](annotation: Any, kind: type[Metadata]) -> Metadata | None:
     """Return the annotation's first metadata item of this type, or None."""
     return next((x for x in getattr(annotation, "__metadata__", ()) if isinstance(x, kind)), None)
 

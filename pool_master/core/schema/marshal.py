@@ -94,7 +94,7 @@ class WireRecord(dict[str, Any]):
         self.json: bytes | None = None
         self._parts: tuple[tuple[tuple[str, ...], WireRecord], ...] = ()
 
-    def select_fields(self, names: tuple[str, ...]) -> "WireRecord":
+    def select_fields(self, names: tuple[str, ...]) -> WireRecord:
         """Return a record with only the named fields.
 
         The last two selections are cached, because clients of one kind request the same fields.
@@ -293,7 +293,7 @@ def _float(value: Any, name: str) -> float:
         raise FieldTypeError(name)
     try:
         number = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         raise FieldTypeError(name) from None
     if not math.isfinite(number):
         # Neither JSON nor XML-RPC can represent infinity or NaN, and NaN would not compare equal

@@ -9,7 +9,7 @@ copy or import calls `clamp_record`.
 import functools
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct, structs
 
@@ -20,8 +20,6 @@ from shared.limits.ranges import UNCHANGED, Enforcement, Range
 from shared.settings.definitions import settings_of
 from shared.settings.values import Setting
 from shared.xenapi.errors import InvalidValue
-
-Record = TypeVar("Record", bound=Struct)
 
 VALUE_CHARACTERS_MAX: Final = 60
 CREATING_METHODS: Final = ("create", "create_for_job", "create_with_VLAN", "create_with_bond")
@@ -136,7 +134,9 @@ def validate_keys(name: str, rules: KeyRules, given: Mapping[str, str]) -> None:
         raise InvalidValue(f"{name}:{key}", f"{given[key][:VALUE_CHARACTERS_MAX]} ({problem})")
 
 
-def clamp_record(class_name: str, record: Record) -> tuple[Record, list[Adjustment]]:
+def clamp_record[Record: Struct](
+    class_name: str, record: Record
+) -> tuple[Record, list[Adjustment]]:
     """Return the record with every number clamped to its range, and a list of the changes.
 
     An entry of a string map is removed if no valid value is close to its value. A numeric setting

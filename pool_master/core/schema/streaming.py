@@ -11,14 +11,12 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import closing
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any, Final, TypeAlias, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 # A computation that yields wherever it may be interrupted, and then returns its result.
-Steps: TypeAlias = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 # The same for a computation with steps of any size: it yields the number of VMs handled in each.
-Work: TypeAlias = Generator[int, None, T]
+type Work[T] = Generator[int, None, T]
 VMS_PER_STEP: Final = 50
 
 # The wire records that one part builds, and the stored values that one part reads.
@@ -37,7 +35,7 @@ class Streamed:
     """
 
     is_map: bool
-    parts: Iterable["Part"]
+    parts: Iterable[Part]
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +46,7 @@ class Member:
     value: Streamed
 
 
-Part: TypeAlias = list[Any] | dict[Any, Any] | Member
+type Part = list[Any] | dict[Any, Any] | Member
 
 
 def record_cost(class_name: str) -> int:
@@ -56,14 +54,14 @@ def record_cost(class_name: str) -> int:
     return _RECORD_COSTS.get(class_name, 1)
 
 
-def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
+def batches[T](items: Iterable[T], size: int) -> Iterator[list[T]]:
     """Yield the items in lists of at most `size`. They are copied first, so a table may be passed."""
     remaining = iter(list(items))
     while batch := list(islice(remaining, size)):
         yield batch
 
 
-def in_parts(
+def in_parts[T](
     items: Collection[T], size: int, build: Callable[[list[T]], Any], *, is_map: bool = False
 ) -> Any:
     """Return `build(items)`, which is streamed if there are more than `size` items.
@@ -107,7 +105,7 @@ def collect(value: Any) -> Steps[Any]:
     return whole
 
 
-def in_steps(work: Work[T]) -> Steps[T]:
+def in_steps[T](work: Work[T]) -> Steps[T]:
     """Run the work, yield whenever it has handled VMS_PER_STEP VMs, and return its result."""
     count = 0
     with closing(work):
@@ -122,7 +120,7 @@ def in_steps(work: Work[T]) -> Steps[T]:
                 yield
 
 
-def finish(steps: Generator[object, None, T]) -> T:
+def finish[T](steps: Generator[object, None, T]) -> T:
     """Run all steps without interruption, and return the result."""
     while True:
         try:

@@ -72,7 +72,7 @@ class _Member(Struct, gc=False):
 class _IndexState:
     """The content of an index. In a fork, it holds only the differences from `base`."""
 
-    def __init__(self, base: "_IndexState | None") -> None:
+    def __init__(self, base: _IndexState | None) -> None:
         self.base = base
         self.members: dict[Any, _Member | None] = {}
         self.groups: dict[Hashable, dict[Any, int]] = {}  # The position of each row, by key.
@@ -80,7 +80,7 @@ class _IndexState:
         self.shared: dict[Hashable, None] = {}  # The keys in `groups` that have several rows.
         self.pending: dict[Any, None] = {}  # The rows that were written since the last read.
 
-    def copy(self) -> "_IndexState":
+    def copy(self) -> _IndexState:
         twin = _IndexState(self.base)
         twin.members, twin.totals = dict(self.members), dict(self.totals)
         twin.groups = {key: dict(group) for key, group in self.groups.items()}
@@ -98,7 +98,7 @@ class _IndexState:
             return self.members.get(row)
         return self.base.member(row)
 
-    def holder_of(self, key: Hashable) -> "_IndexState":
+    def holder_of(self, key: Hashable) -> _IndexState:
         return self if self.base is None or key in self.groups else self.base
 
     def move(self, row: Any, old: _Member | None, new: _Member | None) -> None:
@@ -131,7 +131,7 @@ class Cache:
     """
 
     def __init__(
-        self, tables: Mapping[str, Records[Any, Any]], make_pool: Callable[["Reader"], Any]
+        self, tables: Mapping[str, Records[Any, Any]], make_pool: Callable[[Reader], Any]
     ) -> None:
         self.tables, self.make_pool = tables, make_pool
         self._changes: list[Change] = []
@@ -157,7 +157,7 @@ class Cache:
         self._base_generation = self._base_version = 0
         self._different: Sources = {}
 
-    def fork(self, tables: Mapping[str, Records[Any, Any]]) -> "Cache":
+    def fork(self, tables: Mapping[str, Records[Any, Any]]) -> Cache:
         """Return the cache for forks of this cache's tables."""
         self._begin_read()
         twin = Cache(tables, self.make_pool)
@@ -176,7 +176,7 @@ class Cache:
             twin._positions = {table: dict(x) for table, x in self._positions.items()}
         return twin
 
-    def _attach(self, base: "Cache") -> None:
+    def _attach(self, base: Cache) -> None:
         self._base, self._base_generation = base, base._generation
         self._inputs, self._last_position = base._inputs, base._last_position
 
@@ -309,7 +309,7 @@ class Cache:
         for reader in self._readers.get(source, ()):
             self._mark(reader)
 
-    def _mark_base_readers(self, base: "Cache", source: Source) -> None:
+    def _mark_base_readers(self, base: Cache, source: Source) -> None:
         for reader in base._readers.get(source, ()):
             if reader not in self._results:
                 self._mark(reader)
@@ -359,7 +359,7 @@ class Cache:
             return self._results.get(call)
         return self._base._clean_result(call)
 
-    def _compute(self, call: Source, *, caller: "Reader | None" = None) -> Any:
+    def _compute(self, call: Source, *, caller: Reader | None = None) -> Any:
         reader, is_computed = Reader(self), False
         try:
             value = call[0](self.make_pool(reader), *call[1])

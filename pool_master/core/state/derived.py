@@ -11,17 +11,16 @@ of a module.
 import functools
 import inspect
 from collections.abc import Callable, Hashable, Iterator
-from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from pool_master.core.state.cache import IndexRule
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
-
-def cached(function: Callable[Concatenate[Pool, P], R]) -> Callable[Concatenate[Pool, P], R]:
+def cached[**P, R](
+    function: Callable[Concatenate[Pool, P], R],
+) -> Callable[Concatenate[Pool, P], R]:
     """Cache a function's results until a row that it has read is written.
 
     The function may read the pool's tables, indexes and other cached functions. It must not call
@@ -46,7 +45,7 @@ def refresh_inputs(pool: Pool, function: Callable[..., object]) -> Iterator[None
     return pool.cache.refresh_inputs(inspect.unwrap(function))
 
 
-class Index(Generic[R]):
+class Index[R]:
     """An index of a table's records by a key, which is built when it is first read.
 
     Args:

@@ -221,8 +221,8 @@ class Pool:
     # changes.
     wire_records: dict[str, Any] = attribute(default_factory=dict, repr=False, compare=False)
     # The open views of this pool by their `id`, and for a view the pool that it shows.
-    views: dict[int, "Pool"] = attribute(default_factory=dict, repr=False, compare=False)
-    origin: "Pool | None" = attribute(default=None, repr=False, compare=False)
+    views: dict[int, Pool] = attribute(default_factory=dict, repr=False, compare=False)
+    origin: Pool | None = attribute(default=None, repr=False, compare=False)
     tables: dict[str, Records[str, Any]] = attribute(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -230,7 +230,7 @@ class Pool:
         self.tables = {name: getattr(self, table) for name, table in TABLE_OF_CLASS.items()}
         self.cache = Cache({name: getattr(self, name) for name in TABLE_TYPES}, _ObservedPool)
 
-    def fork(self) -> "Pool":
+    def fork(self) -> Pool:
         """Return a copy-on-write fork to which events can be applied tentatively.
 
         The fork has no stamps, because only events in the log count as changes. It has no
@@ -249,7 +249,7 @@ class Pool:
         return fork
 
     @contextmanager
-    def view(self) -> Iterator["Pool"]:
+    def view(self) -> Iterator[Pool]:
         """Provide the current state, which stays the same while further events are applied.
 
         Opening a view takes constant time. While it is open, each commit saves the entries that it
@@ -278,7 +278,7 @@ class Pool:
         is_latest = stamp is not None and stamp is current.stamps.get(ref)
         return current.wire_records if is_latest else None
 
-    def merge_fork(self, fork: "Pool") -> None:
+    def merge_fork(self, fork: Pool) -> None:
         """Apply a fork's changes to this pool. The fork must not be used afterwards.
 
         Only `core/apply` may call this. Stamps and tombstones are not updated (see

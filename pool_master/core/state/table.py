@@ -26,7 +26,7 @@ from collections.abc import (
     ValuesView,
 )
 from itertools import chain, filterfalse
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from msgspec import Struct
 
@@ -100,7 +100,7 @@ class Table(dict[K, V]):
     def _take(self, key: K) -> V:
         return _first_pop(self, key)
 
-    def fork(self) -> "Fork[K, V]":
+    def fork(self) -> Fork[K, V]:
         """Return a copy-on-write fork in constant time. The table must not change meanwhile."""
         return Fork(self)
 
@@ -245,7 +245,7 @@ class _Items(ItemsView[K, V]):
         yield from reversed(dict.items(self._mapping))
 
 
-class Fork(MutableMapping[K, V], Generic[K, V]):
+class Fork[K, V](MutableMapping[K, V]):
     """A copy-on-write fork of a table, which stores only its changes.
 
     The base must not change, except for the keys that were passed to `preserve`.
@@ -261,7 +261,7 @@ class Fork(MutableMapping[K, V], Generic[K, V]):
         self.name = ""
         self.log: list[Change] | None = None  # As in `Table`.
 
-    def fork(self) -> "Fork[K, V]":
+    def fork(self) -> Fork[K, V]:
         """Return an independent fork of the same base, with a copy of this fork's changes."""
         twin: Fork[K, V] = Fork(self._base)
         twin._changes = dict(self._changes)

@@ -465,7 +465,7 @@ def parse_template_disks(vm: Vm) -> list[dict[str, str]]:
         return []
     try:
         root = defusedxml.ElementTree.fromstring(text)
-    except (ParseError, ValueError):
+    except ParseError, ValueError:
         raise InvalidValue("other_config:disks", text[:200]) from None
     return [dict(disk.attrib) for disk in root.iter("disk")]
 

@@ -22,7 +22,7 @@ from shared.xenapi.errors import HostOffline
 
 CommandResult = CommandSucceeded | CommandFailed
 
-SAGAS: Final[dict[VmOperation, "Saga"]] = {}
+SAGAS: Final[dict[VmOperation, Saga]] = {}
 
 
 def fail_on_host_loss(

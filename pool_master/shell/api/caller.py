@@ -224,7 +224,7 @@ class Caller:
 
         return decide_with_access_check
 
-    def call_of(self, method: str, values: list[Any]) -> "Caller":
+    def call_of(self, method: str, values: list[Any]) -> Caller:
         """Return the same user's call of another method, or raise PermissionDenied."""
         model, api_method = method_table()[method]
         assert_role(self.session.role, api_method.least_role, method)

@@ -303,7 +303,7 @@ class EventCalls:
         has_changes: HasChanges,
         services: LeaderServices,
         *,
-        change: "asyncio.Future[None]",
+        change: asyncio.Future[None],
         timeout_s: float,
     ) -> bool:
         """Check `has_changes` after `change` and each later commit. Return False after the timeout.

@@ -84,7 +84,7 @@ class JoinTokenCreators:
         """
         try:
             creator = msgspec.json.decode(description, type=_Creator)
-        except (msgspec.DecodeError, UnicodeError):
+        except msgspec.DecodeError, UnicodeError:
             return True
         factor = creator.file_factor
         return (

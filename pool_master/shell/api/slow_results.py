@@ -1,16 +1,14 @@
 """Reuses the result of a slow query, so that polling clients cannot occupy the leader."""
 
 from collections.abc import Callable, Hashable
-from typing import Final, Generic, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 # A result is reused only if it took at least SLOW_S to compute.
 SLOW_S: Final = 0.25
 MAX_AGE_S: Final = 60.0
 
 
-class SlowResult(Generic[T]):
+class SlowResult[T]:
     """A cache for one result. `clock` returns monotonic seconds."""
 
     def __init__(self, clock: Callable[[], float]) -> None:

@@ -212,7 +212,7 @@ class AuditIndex:
                 found = sorted((sequence for (sequence,) in rows), reverse=is_backwards)
         return found, last
 
-    def rows(self, query: str) -> Generator[tuple[object, ...], None, None]:
+    def rows(self, query: str) -> Generator[tuple[object, ...]]:
         """Yield the result of an SQL query, for a comparison with another index."""
         with self._transaction() as connection:
             yield from connection.execute(query)

@@ -81,7 +81,7 @@ class HostDisk:
         self.is_handed_over = False
 
     async def open(
-        self, length: int = 0, *, is_direct: bool = False, others: Collection["HostDisk"] = ()
+        self, length: int = 0, *, is_direct: bool = False, others: Collection[HostDisk] = ()
     ) -> int:
         """Wait until the host is ready, and return the size of the content in bytes.
 
@@ -131,7 +131,7 @@ class HostDisk:
             self._hole_end = max(self._hole_end, offset + response.hole)
         return response.data or bytes(length)
 
-    async def read_chunks(self, size: int, step: int) -> AsyncGenerator[tuple[int, bytes], None]:
+    async def read_chunks(self, size: int, step: int) -> AsyncGenerator[tuple[int, bytes]]:
         """Yield (offset, data) for the first `size` bytes, in chunks of `step` bytes.
 
         Chunks are read ahead and yielded in order. Chunks within holes may be skipped, except for

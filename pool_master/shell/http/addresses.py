@@ -63,7 +63,7 @@ async def is_leader_at(address: str, port: int, *, uses_tls: bool) -> bool:
             )
             writer.write(b"GET /health HTTP/1.1\r\nHost: master\r\nConnection: close\r\n\r\n")
             return b" 200 " in await reader.readline()
-    except (OSError, ValueError):  # OSError includes TimeoutError.
+    except OSError, ValueError:  # OSError includes TimeoutError.
         return False
     finally:
         if writer is not None:

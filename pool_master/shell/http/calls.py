@@ -8,18 +8,16 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 # The values that a client may send. Integers may arrive as strings, and dates are in UTC.
 # None stands for an ambiguous XML-RPC date.
-JsonLike: TypeAlias = (
-    "str | int | float | bool | datetime | list[JsonLike] | dict[str, JsonLike] | None"
-)
+type JsonLike = str | int | float | bool | datetime | list[JsonLike] | dict[str, JsonLike] | None
 
 # The values that the server may return. None stands for void, and is allowed only as the whole
 # value. Keys are strings or integers.
-WireValue: TypeAlias = (
-    "str | bool | int | float | datetime | Sequence[WireValue] | Mapping[Any, WireValue] | None"
+type WireValue = (
+    str | bool | int | float | datetime | Sequence[WireValue] | Mapping[Any, WireValue] | None
 )
 
 INT64_MIN: Final = -(2**63)

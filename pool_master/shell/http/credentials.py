@@ -47,7 +47,7 @@ def credentials_of(request: Request) -> HttpCredentials:
 def _parse_basic_auth(text: str) -> HttpCredentials:
     try:
         decoded = base64.b64decode(text, validate=True).decode()
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         return HttpCredentials()
     user, _, password = decoded.partition(":")
     return HttpCredentials(user=user, password=password)

@@ -174,7 +174,7 @@ class Forwarder:
                 raise
         return leader
 
-    async def _wait_until_lost(self, scope: Scope, address: str, splice: "_Splice") -> None:
+    async def _wait_until_lost(self, scope: Scope, address: str, splice: _Splice) -> None:
         """Return once the master at `address` neither leads nor responds.
 
         A former leader that responds still completes its requests, such as its own step-down.

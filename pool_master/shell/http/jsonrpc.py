@@ -14,7 +14,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import orjson
 
@@ -33,7 +33,7 @@ from pool_master.shell.http.calls import (
 )
 from pool_master.shell.http.streaming import Syntax
 
-RequestId: TypeAlias = "str | int | float | None"
+type RequestId = str | int | float | None
 
 PARSE_ERROR: Final = -32700
 INVALID_REQUEST: Final = -32600

@@ -2,7 +2,7 @@
 
 import ipaddress
 from dataclasses import dataclass
-from typing import ClassVar, Final, TypeAlias
+from typing import ClassVar, Final
 from urllib.parse import urlsplit
 
 from starlette.datastructures import Headers
@@ -73,7 +73,7 @@ class Remote:
         return f"pages at {client_network(self.address)}" if self.is_cross_site else self.address
 
 
-Peer: TypeAlias = LocalRoot | Remote
+type Peer = LocalRoot | Remote
 
 
 def peer_of(scope: Scope) -> Peer:

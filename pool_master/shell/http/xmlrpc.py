@@ -22,7 +22,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from decimal import Decimal
-from typing import Final, TypeAlias
+from typing import Final
 from xml.etree.ElementTree import Element, TreeBuilder
 from xml.parsers import expat
 
@@ -337,7 +337,7 @@ SYNTAX: Final = Syntax(
     b"",
 )
 
-_Put: TypeAlias = Callable[[str], object]
+type _Put = Callable[[str], object]
 
 
 def _write(value: WireValue, put: _Put) -> None:

@@ -91,7 +91,7 @@ class RecipientsRefused(DeliveryFailed):
         deferred: the channel for those whose refusal is temporary, or None.
     """
 
-    def __init__(self, mail: "Mail", responses: Mapping[str, tuple[int, bytes]]) -> None:
+    def __init__(self, mail: Mail, responses: Mapping[str, tuple[int, bytes]]) -> None:
         refusals = (f"{x} ({y[0]} {y[1].decode(errors='replace')})" for x, y in responses.items())
         super().__init__(f"{mail.server} refuses {', '.join(refusals)}")
         self.statuses = {address: status for address, (status, _) in responses.items()}

@@ -48,7 +48,7 @@ class ChangeNotifier:
         for ref in list(self._waiting):
             self.wake(ref)
 
-    def next_change(self, ref: str) -> "asyncio.Future[None]":
+    def next_change(self, ref: str) -> asyncio.Future[None]:
         """Return a future that completes at the object's next change, or when the term ends.
 
         `ref` may be ANY. The caller must check `has_ended` first, because a future that is created
@@ -60,7 +60,7 @@ class ChangeNotifier:
         future.add_done_callback(partial(self._remove_waiter, ref))
         return future
 
-    def _remove_waiter(self, ref: str, future: "asyncio.Future[None]") -> None:
+    def _remove_waiter(self, ref: str, future: asyncio.Future[None]) -> None:
         waiting = self._waiting.get(ref)
         if waiting is not None:
             waiting.discard(future)

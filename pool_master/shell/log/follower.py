@@ -121,7 +121,7 @@ async def assert_readable_format(event_log: EventLog) -> None:
     try:
         last = await event_log.last()
         error = "" if last is None else format_problem(unseal(last.data))
-    except (LogUnavailable, LogDamaged, RecordDamaged):
+    except LogUnavailable, LogDamaged, RecordDamaged:
         return
     if error:
         raise UnsupportedLogFormat(error)
@@ -502,7 +502,7 @@ async def open_if_usable(
     return pool, head
 
 
-def decode_events(data: bytes) -> "list[RecordedEvent]":
+def decode_events(data: bytes) -> list[RecordedEvent]:
     """Return the events in the bytes of a verified record; empty for a foreign message."""
     return events_of(None if is_foreign(data) else unseal(data))
 

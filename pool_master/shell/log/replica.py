@@ -207,7 +207,7 @@ class LogReplica:
 
     def __init__(
         self,
-        writer: "_WriteConnection",
+        writer: _WriteConnection,
         reader: Database,
         archive: Archive,
         *,
@@ -692,7 +692,7 @@ class _WriteConnection:
             self._thread.shutdown()
 
 
-async def await_completion(future: asyncio.Future[T]) -> T:
+async def await_completion[T](future: asyncio.Future[T]) -> T:
     """Return the future's result. If cancelled, wait for it to finish, then raise CancelledError."""
     try:
         return await shield(future)
@@ -701,7 +701,7 @@ async def await_completion(future: asyncio.Future[T]) -> T:
         raise
 
 
-def _run_transaction(
+def _run_transaction[T](
     function: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection
 ) -> T:
     connection.execute("BEGIN IMMEDIATE")

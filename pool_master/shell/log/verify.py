@@ -184,8 +184,8 @@ async def verify(
 async def _walk_both(
     log: EventLog,
     replica: LogReplica | None,
-    stream: "_Walk",
-    local: "_Walk",
+    stream: _Walk,
+    local: _Walk,
     progress: Progress,
     *,
     pause_s: float,
@@ -213,8 +213,8 @@ async def _walk_both(
 async def _skip_to_stream_start(
     log: EventLog,
     replica: LogReplica | None,
-    stream: "_Walk",
-    local: "_Walk",
+    stream: _Walk,
+    local: _Walk,
     *,
     pause_s: float,
 ) -> bool:
@@ -242,7 +242,7 @@ async def _skip_to_stream_start(
     return True
 
 
-def _missing_start_findings(stream: "_Walk") -> list[Finding]:
+def _missing_start_findings(stream: _Walk) -> list[Finding]:
     """Return a finding if the stream has lost records at its start that were not archived."""
     if stream.begins_after <= stream.archived:
         return []

@@ -98,7 +98,7 @@ class Proposal:
     done: asyncio.Future[list[RecordedEvent]] = field(init=False)
 
     @staticmethod
-    def from_context(context: Context, decide: Callable[[Pool], list[Event]]) -> "Proposal":
+    def from_context(context: Context, decide: Callable[[Pool], list[Event]]) -> Proposal:
         """Return a proposal with the actor, command ID and label (as the cause) of `context`."""
         return Proposal(decide, context.actor, context.command_id, context.label)
 

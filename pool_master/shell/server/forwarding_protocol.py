@@ -49,7 +49,7 @@ class ForwardingHttpProtocol(BoundedHttpProtocol):
         # Set while a request is parsed for the second time.
         self._outcome: Outcome | None = None
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         """Keep the bytes of a request's header, and pass the data on."""
         if self._is_between_requests and self._is_idle():
             self._received = [data]

@@ -179,7 +179,7 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         """Return how many written bytes the client has not acknowledged; 1 if the socket is closed."""
         try:
             in_flight = unacknowledged_bytes(self.transport.get_extra_info("socket"))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 1
         return int(self.transport.get_write_buffer_size()) + in_flight
 
@@ -270,7 +270,7 @@ class BoundedHttpProtocol(HttpToolsProtocol):
 
     # Data and callbacks of the parser
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes) -> None:  # type: ignore[override]
         """Pass received data to the HTTP parser, or to the connection's tunnel if it has one.
 
         A malformed request is rejected with status 400, and an oversized header with 431.
@@ -361,7 +361,7 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         tunnel = Tunnel(self.transport, self.flow, rest, on_begin=self._leave_http)
         self.scope[TUNNEL] = tunnel  # type: ignore[typeddict-unknown-key]
         try:
-            super().on_headers_complete()
+            self._start_request()
         except httptools.HttpParserError as error:
             self._reject_malformed(error)
             return
@@ -430,7 +430,19 @@ class BoundedHttpProtocol(HttpToolsProtocol):
         if not self.parser.should_upgrade():
             if not self._is_announcement():
                 self._calls.begin_request()
-            super().on_headers_complete()
+            self._start_request()
+
+    def _start_request(self) -> None:
+        """Pass the request to the application, also without the Host header that uvicorn demands.
+
+        Scripts write the request for a console or a transfer by hand, and often omit it.
+        """
+        lacks_host = all(name != b"host" for name, _ in self.headers)
+        if lacks_host:
+            self.headers.append((b"host", b""))
+        super().on_headers_complete()
+        if lacks_host:
+            self.headers.pop()
 
     def _is_announcement(self) -> bool:
         """Return whether a forwarding machine has sent this request ahead of its client's first."""

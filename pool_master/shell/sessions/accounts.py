@@ -101,7 +101,7 @@ class User:
     digest: bytes
 
     @classmethod
-    def with_password(cls, name: str, password: str, role: Role = Role.POOL_ADMIN) -> "User":
+    def with_password(cls, name: str, password: str, role: Role = Role.POOL_ADMIN) -> User:
         """Return a user with this password."""
         return cls(name, role, _digest(password))
 

@@ -72,7 +72,7 @@ class LdapDirectory:
         """Test the certificate, the bind account and the search settings."""
         await self._query(_Connection.check)
 
-    async def _query(self, query: Callable[["_Connection"], Result]) -> Result:
+    async def _query(self, query: Callable[[_Connection], Result]) -> Result:
         """Run a blocking query in a thread, on each server in turn until one responds.
 
         Each server has SERVER_TIMEOUT_S, and each failure is logged.
@@ -106,7 +106,7 @@ class _Connection:
         self._socket: ssl.SSLSocket | None = None
         self._is_aborted = False
 
-    def run(self, query: Callable[["_Connection"], Result]) -> Result:
+    def run(self, query: Callable[[_Connection], Result]) -> Result:
         """Connect, return the result of the query, and disconnect.
 
         Raises:

@@ -73,7 +73,7 @@ class LoginAttempt:
     verifier: str
 
     @classmethod
-    def generate(cls) -> "LoginAttempt":
+    def generate(cls) -> LoginAttempt:
         """Return a login attempt with new random secrets."""
         return cls(*(secrets.token_urlsafe(32) for _ in range(3)))
 
@@ -269,7 +269,7 @@ class OidcProvider:
 
         try:
             return jwt.decode(token, self._key_set(), algorithms=ALGORITHMS)
-        except (errors.JoseError, ValueError):
+        except errors.JoseError, ValueError:
             if time.monotonic() - self._keys_fetched_at < KEY_REFRESH_INTERVAL_S:
                 raise
             self._keys = None

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 import structlog
@@ -16,7 +16,6 @@ STORE_TIMEOUT_S: Final = 5.0
 QUEUE_TIMEOUT_S: Final = 10.0
 ATTEMPTS_MAX: Final = 10
 
-Entry = TypeVar("Entry")
 Result = TypeVar("Result")
 
 
@@ -27,7 +26,7 @@ class SecretStoreUnavailable(OperationNotAllowed):
         super().__init__("the masters' secret store does not respond: try again")
 
 
-class SecretMap(Generic[Entry]):
+class SecretMap[Entry]:
     """A map of secret entries by ID, stored as JSON in one NATS key.
 
     Without a `key`, as in simulations, the store is always unavailable.

@@ -93,7 +93,7 @@ class TransferAccess:
         self.api.sessions.revocation_listeners.append(self._grants.revoke)
 
     @asynccontextmanager
-    async def authorize(self, request: Request, method: str) -> AsyncIterator["TransferCaller"]:
+    async def authorize(self, request: Request, method: str) -> AsyncIterator[TransferCaller]:
         """Authorize an HTTP request, and yield its caller.
 
         Until the block ends, the request occupies one slot of the user's quota and is listed in
@@ -169,7 +169,7 @@ class TransferCaller:
         return outcome.value
 
     @asynccontextmanager
-    async def task(self, ref: TaskRef) -> AsyncIterator["ClientTask"]:
+    async def task(self, ref: TaskRef) -> AsyncIterator[ClientTask]:
         """Yield the client's task for a multi-step transfer, and finish it with the block.
 
         The task succeeds if the block completes, and fails if the block raises. `ref` is NULL_TASK
@@ -353,7 +353,7 @@ class ClientTask:
     logged_progress: float = 0.0
     result: str = ""
 
-    def part(self, number: int, count: int) -> "ClientTask":
+    def part(self, number: int, count: int) -> ClientTask:
         """Return a view of the task for part `number` (from 0) of `count` equal parts."""
         return ClientTask(self.caller, self.ref, number / count, 1 / count, number / count)
 

@@ -171,7 +171,7 @@ class DownloadEndpoint:
         """Serve one request."""
         await serve_download(self._send, scope, receive, send)
 
-    async def _send(self, request: Request, response: "Download") -> None:
+    async def _send(self, request: Request, response: Download) -> None:
         async with self.access.authorize(request, self.method) as caller:
             response.before_start = caller.requester.record_disclosure
             response.record_redirect(self.access.host_urls)
@@ -414,7 +414,7 @@ async def rechunk(body: AsyncIterator[bytes], size: int = CHUNK_BYTES_MAX) -> As
 
 
 async def _export(
-    send_tar: DownloadHandler, caller: TransferCaller, request: Request, response: "Download"
+    send_tar: DownloadHandler, caller: TransferCaller, request: Request, response: Download
 ) -> None:
     """Handle GET /export_raw_vdi by redirecting the client or streaming the disk.
 

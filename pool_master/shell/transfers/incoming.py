@@ -169,7 +169,7 @@ class IncomingVms:
             request = MigrationRequest(
                 ticket=str(fields["ticket"]), move=str(fields["move"]), stage=Stage.CHECK
             )
-        except (ValueError, LookupError, TypeError, msgpack.UnpackException):
+        except ValueError, LookupError, TypeError, msgpack.UnpackException:
             return False
         return self._has_credentials(request, pool)
 

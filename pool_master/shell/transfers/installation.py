@@ -143,7 +143,7 @@ class Installations:
         return installed_vm(identity)
 
 
-def installer_for(access: TransferAccess, caller: Caller, services: LeaderServices) -> "Installer":
+def installer_for(access: TransferAccess, caller: Caller, services: LeaderServices) -> Installer:
     """Return the installer for an API call, as a client that may write disks. It has no task."""
     requester = Requester(access.api, caller.session, services, IMPORT_DISK, Audit.NOTHING)
     transfer_caller = TransferCaller(access, requester, LocalRoot())
@@ -154,7 +154,7 @@ async def run_installer(
     access: TransferAccess,
     caller: Caller,
     services: LeaderServices,
-    work: Callable[["Installer"], Awaitable[None]],
+    work: Callable[[Installer], Awaitable[None]],
 ) -> None:
     """Run `work` under the call's task, which exists. On any error, abandon the task."""
     installer = installer_for(access, caller, services)
@@ -171,7 +171,7 @@ async def run_installer(
         await installer.abandon(errors.InternalError(describe_exception(error)))
 
 
-async def _install(installer: "Installer", request: InstallVm) -> None:
+async def _install(installer: Installer, request: InstallVm) -> None:
     plan, image = await installer.retry(partial(_prepare, installer, request))
     disk_steps = steps.disk_steps(plan)
     if not plan.uploads:
@@ -189,7 +189,7 @@ async def _install(installer: "Installer", request: InstallVm) -> None:
     await installer.finish(plan, plan.vm)
 
 
-async def _prepare(installer: "Installer", request: InstallVm) -> tuple[Plan, bytes]:
+async def _prepare(installer: Installer, request: InstallVm) -> tuple[Plan, bytes]:
     """Return a plan that has passed its trial, and the content of its seed disk, if any.
 
     The seed disk is the plan's last disk. It is in the SR of the VM's first disk, so that it does

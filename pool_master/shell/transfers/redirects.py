@@ -161,7 +161,7 @@ class DirectUpload:
                     if isinstance(response, UploadHeader):
                         header, index = response, index + response.index
                         _check_index(header)
-        except (TransferBroken, TimeoutError):
+        except TransferBroken, TimeoutError:
             return None
         return replace(header, index=index)
 

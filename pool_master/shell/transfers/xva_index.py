@@ -36,7 +36,7 @@ Record = dict[str, Any]
 _thread_lock: Final = asyncio.Lock()
 
 
-async def parse_index_async(index: bytes) -> "list[VmImport]":
+async def parse_index_async(index: bytes) -> list[VmImport]:
     """Return the VMs in an XVA index, without blocking the event loop.
 
     Raises:
@@ -49,7 +49,7 @@ async def parse_index_async(index: bytes) -> "list[VmImport]":
     return [decode(vm, VmImport) for vm in decode(found, list[bytes])]
 
 
-def _encode_vms(imports: "list[VmImport]") -> list[bytes]:
+def _encode_vms(imports: list[VmImport]) -> list[bytes]:
     """Encode each VM for the parent process, enforcing the limits on number and size."""
     if len(imports) > VMS_MAX:
         raise ImportFailed(f"the archive contains {len(imports)} VMs, but the limit is {VMS_MAX}")

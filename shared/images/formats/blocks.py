@@ -58,7 +58,7 @@ class Blocks:
         for page, mask in self._masks(start // BLOCK_BYTES, -(-(start + length) // BLOCK_BYTES)):
             self._pages[page] = mask if mask is _FULL_PAGE else self._pages[page] | mask
 
-    def grown_to(self, size: int) -> "Blocks":
+    def grown_to(self, size: int) -> Blocks:
         """Return the same blocks as a set for a disk that is at least as large."""
         grown = Blocks(size)
         grown._pages[: len(self._pages)] = self._pages
@@ -70,7 +70,7 @@ class Blocks:
         within.add(start, end - start)
         self._pages = self.select(within, is_member=True)._pages
 
-    def select(self, other: "Blocks", *, is_member: bool) -> "Blocks":
+    def select(self, other: Blocks, *, is_member: bool) -> Blocks:
         """Return the intersection with `other` if `is_member`, or else the difference.
 
         Both sets must be for disks of the same size.

@@ -254,7 +254,7 @@ def _table_count(size: int) -> int:
     return -(-size // (_ENTRIES * _CLUSTER))
 
 
-def _entries(read: Read, offset: int, count: int) -> "array[int]":
+def _entries(read: Read, offset: int, count: int) -> array[int]:
     entries = array("Q", read(offset, 8 * count))
     entries.byteswap()
     return entries

@@ -25,7 +25,7 @@ def decode_key(key: str) -> bytes:
     try:
         data = base64.b64decode(key, validate=True) if len(key) <= _KEY_CHARACTERS_MAX else b""
         kind, length = _KEY_HEADER.unpack_from(data)
-    except (ValueError, struct.error):
+    except ValueError, struct.error:
         data, kind, length = b"", 0, 0
     if not kind or length < 16 or len(data) != _KEY_HEADER.size + length:
         raise InvalidValue(KEY, "must be the output of `ceph auth get-key client.USER`")

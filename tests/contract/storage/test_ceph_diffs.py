@@ -65,7 +65,7 @@ class Disk:
                 await image.flush()
                 self.content[start : start + length] = data
 
-    async def clone(self, *options: str) -> "Disk":
+    async def clone(self, *options: str) -> Disk:
         clone = Disk(self.rbd, self.content.copy())
         snapshot = images.Snapshot(self.name, images.snapshot_name(clone.name))
         await images.take_snapshot(self.rbd, snapshot)
@@ -76,7 +76,7 @@ class Disk:
         self.content += bytes(OBJECT_BYTES // 2 + 512)
         await self.rbd.run("resize", "--no-progress", f"--size={len(self.content)}B", self.name)
 
-    async def listed(self, base: "Disk | None" = None) -> set[int] | None:
+    async def listed(self, base: Disk | None = None) -> set[int] | None:
         """Return the blocks with data, or those that differ from `base`, according to Ceph."""
         blocks = Blocks(len(self.content))
         if base is None:

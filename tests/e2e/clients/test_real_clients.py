@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping
@@ -113,7 +114,8 @@ def test_ansible_creates_changes_and_removes_a_vm(cluster: RunningCluster) -> No
 
 def test_xen_api_manages_a_vm_and_follows_its_events(cluster: RunningCluster) -> None:
     output = run(
-        *("node", HERE / "life_cycle.cjs", leader_url(cluster), USER, PASSWORD),
+        shutil.which("node", path=f"{sys.prefix}/bin") or "node",
+        *(HERE / "life_cycle.cjs", leader_url(cluster), USER, PASSWORD),
         NODE_PATH=installed("xen-api/node_modules"),
         NODE_EXTRA_CA_CERTS=ca_file(cluster),
     )

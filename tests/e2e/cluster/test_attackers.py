@@ -104,7 +104,7 @@ async def attack(cluster: RunningCluster, who: str, own: str, victim: str, vm: s
         async with intruder(url, login) as client:
             try:
                 answer = await client.request(subject, message, timeout=ANSWER_S)
-            except (NoRespondersError, NatsTimeoutError, MaxPayloadError):
+            except NoRespondersError, NatsTimeoutError, MaxPayloadError:
                 return False
             return b'"error"' not in answer.data  # as where an account has no JetStream
 

@@ -92,7 +92,7 @@ class Bench:
         """Return whether the crash is still pending."""
         return self._crash_file.exists()
 
-    def call(self, method: str, *parameters: Any) -> "Outcome":
+    def call(self, method: str, *parameters: Any) -> Outcome:
         """Make one call in a thread of its own; the connection may be cut."""
         outcome = Outcome()
 

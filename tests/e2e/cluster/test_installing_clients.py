@@ -37,7 +37,7 @@ class Stage:
     sr_name: str
 
     @contextmanager
-    def running(self, *words: str) -> Iterator["subprocess.Popen[str]"]:
+    def running(self, *words: str) -> Iterator[subprocess.Popen[str]]:
         """Run a `vmpool vm` command that creates its disks in the SR."""
         options = ("--sr", self.sr_name)
         with subprocess.Popen(
@@ -54,7 +54,7 @@ class Stage:
                 command.kill()
 
     @contextmanager
-    def creating(self) -> Iterator[tuple["subprocess.Popen[str]", Callable[[], None]]]:
+    def creating(self) -> Iterator[tuple[subprocess.Popen[str], Callable[[], None]]]:
         """Hold `vm create --disk` at its disk. Yield the command, and a function that ends the hold.
 
         The agent is frozen only when the command has started up and reads its record, because the

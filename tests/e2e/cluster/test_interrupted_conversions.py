@@ -34,7 +34,7 @@ CASES = [
 @contextmanager
 def stopped_before(
     cluster: RunningCluster, step: str, uuid: str
-) -> Iterator["subprocess.Popen[bytes]"]:
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run `vmpool vm convert` up to a step, and yield its stopped process."""
     argv = [sys.executable, "-m", conversions.__name__, str(overlays.SCRIPT), STEPS[step]]
     argv += [*cluster_options(cluster), "vm", "convert", uuid]

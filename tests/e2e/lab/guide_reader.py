@@ -78,9 +78,9 @@ class Step:
     """
 
     on: str = ""
-    before: Callable[["Reader"], object] = lambda _: None
-    values: Callable[["Reader"], Mapping[str, str]] = lambda _: {}
-    after: Callable[["Reader", str], object] = lambda *_: None
+    before: Callable[[Reader], object] = lambda _: None
+    values: Callable[[Reader], Mapping[str, str]] = lambda _: {}
+    after: Callable[[Reader, str], object] = lambda *_: None
 
 
 # The steps of a guide, by the beginning of their command.

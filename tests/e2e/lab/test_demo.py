@@ -78,7 +78,7 @@ class Observer:
         self._is_over = threading.Event()
         self._thread = threading.Thread(target=self._observe, daemon=True)
 
-    def __enter__(self) -> "Observer":
+    def __enter__(self) -> Observer:
         self._thread.start()
         return self
 

@@ -18,6 +18,7 @@ from typing import Final
 import pytest
 
 from deploy.lab.hosts import LabHost
+from shared.process.descriptors import pidfd_open
 from tests.e2e.lab.marks import NEEDS_REAL_GUESTS
 from tests.e2e.sdk.devices import vif
 from tests.support.lab import frames as f
@@ -47,7 +48,7 @@ class GuestPort:
                     continue
                 for info in (process / "fdinfo").iterdir():
                     if name := info.read_text().partition("iff:")[2].strip():
-                        handle = os.pidfd_open(int(process.name))
+                        handle = pidfd_open(int(process.name))
                         copy = ctypes.CDLL(None).syscall(_PIDFD_GETFD, handle, int(info.name), 0)
                         os.close(handle)
                         return name, copy

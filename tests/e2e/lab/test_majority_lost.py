@@ -4,7 +4,7 @@ test_recovery_guides.py follows the runbooks on installed machines with real gue
 """
 
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -67,7 +67,7 @@ def interrupt_recovery(survivor: CleanMachine) -> None:
     with subprocess.Popen(argv, cwd="/") as command:
         until((survivor.directory / REQUEST).exists, what="the request is stored")
         command.kill()
-    steps = {
+    steps: dict[str, Callable[[], object]] = {
         "the store is set aside": lambda: [*survivor.directory.glob("var/lib/*/nats/before-*")],
         "the arbiter is configured": (survivor.directory / ARBITER).exists,
         "the log is being restored": lambda: [

@@ -127,7 +127,7 @@ def parts(machine: BootedMachine) -> int:
         with client_of([machine]) as client:
             (vm,) = client.call("VM.get_by_name_label", "web")
             return stored_resume_points(client, vm).get("0", NO_RESUME_POINT).offset
-    except (ClientError, ValueError):  # There is no master or no replica yet.
+    except ClientError, ValueError:  # There is no master or no replica yet.
         return 0
 
 

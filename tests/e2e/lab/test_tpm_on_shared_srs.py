@@ -79,7 +79,7 @@ class TpmGuest:
     secrets: frozenset[bytes] = frozenset()
 
     @classmethod
-    def create(cls, stage: LabPool, sr: str) -> "TpmGuest":
+    def create(cls, stage: LabPool, sr: str) -> TpmGuest:
         guest = stage.guest("vault", PV_args=f"{FAST_TICKS} vmpool.mark=vault vmpool.seal=1")
         plugged(stage.api, guest.vm, a_disk(stage.api, sr))
         stage.api.VTPM.create(guest.vm, False)

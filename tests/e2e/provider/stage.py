@@ -136,7 +136,7 @@ class Managed:
         assert not replacing
         return plan
 
-    def apply(self, **changes: Any) -> "Managed":
+    def apply(self, **changes: Any) -> Managed:
         """Change the configuration and apply it. The next plan must be empty."""
         self.config |= changes
         if (plan := self.plan()) != self.state:

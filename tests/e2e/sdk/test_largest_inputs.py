@@ -100,7 +100,7 @@ class Work:
         self._watching = threading.Thread(target=self._watch)
         self.longest = self.total = 0.0
 
-    def __enter__(self) -> "Work":
+    def __enter__(self) -> Work:
         self._before = self._worked()
         self._watching.start()
         return self

@@ -442,7 +442,7 @@ async def main(names: list[str]) -> None:
                     await check_row(stage, ROWS[name])
                 else:
                     result = "unsupported"
-            except (AssertionError, KeyError, OSError, subprocess.CalledProcessError):
+            except AssertionError, KeyError, OSError, subprocess.CalledProcessError:
                 result = traceback.format_exc() + doctor()
             sys.stdout.write(json.dumps([name, result]) + "\n")
             sys.stdout.flush()

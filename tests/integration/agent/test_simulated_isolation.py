@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import pytest
 from msgspec.structs import replace
@@ -30,7 +30,6 @@ pytestmark = [
     pytest.mark.skipif(not can_create_bridges(), reason="needs root and ip"),
 ]
 
-T = TypeVar("T")
 MAC: Final = "02:00:00:00:00:01"
 SERVER: Final = "192.0.2.1"
 
@@ -63,7 +62,7 @@ async def host_with_guest(directory: Path) -> AsyncIterator[FakeLeader]:
             program.end(process)
 
 
-async def query(leader: FakeLeader, request: ProbePort | ProbeStorage, result: type[T]) -> T:
+async def query[T](leader: FakeLeader, request: ProbePort | ProbeStorage, result: type[T]) -> T:
     topic = leader.topics.requests(HOST)
     response = await leader.bus.request(topic, encode(request), timeout_s=PROBE_TIMEOUT_S)
     return decode(response, result)

@@ -1,7 +1,6 @@
 """Processes that stand in for guests, and checks of what a watchdog does to them."""
 
 import json
-import os
 import signal
 import subprocess
 import time
@@ -16,6 +15,7 @@ import pytest
 from host_agent.shell.lease.watchdog_guests import Process
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from host_agent.shell.ports.watchdog import FencingOptions
+from shared.process.descriptors import pidfd_open
 from tests.support.pool import until
 
 SLEEPER = "sleep"
@@ -75,7 +75,7 @@ async def eventually(is_so: Callable[[], object]) -> None:
 def is_running(pid: int) -> bool:
     """Whether any of its threads runs: the first one may be dead already, while others still hold the pipes."""
     with suppress(OSError):
-        return not Process(os.pidfd_open(pid)).has_exited()
+        return not Process(pidfd_open(pid)).has_exited()
     return False
 
 

@@ -107,7 +107,7 @@ def other() -> str:
     return own_network("other").name
 
 
-def connect(host: LabHost) -> "closing[libvirt.virConnect]":
+def connect(host: LabHost) -> closing[libvirt.virConnect]:
     return closing(libvirt.open(host.migrate_uri))
 
 

@@ -32,7 +32,7 @@ class ExpectedDisk:
 
     data: bytes
 
-    def after_write(self, offset: int, data: bytes) -> "ExpectedDisk":
+    def after_write(self, offset: int, data: bytes) -> ExpectedDisk:
         """Return the disk after a write."""
         return ExpectedDisk(self.data[:offset] + data + self.data[offset + len(data) :])
 
@@ -49,7 +49,7 @@ class ExpectedDisk:
             for part in layout.parts(0, layout.size)
         )
 
-    def after_resize(self, size: int) -> "ExpectedDisk":
+    def after_resize(self, size: int) -> ExpectedDisk:
         """Return the disk after it has grown to `size` bytes."""
         return ExpectedDisk(self.data.ljust(size, b"\0"))
 

@@ -195,7 +195,7 @@ def _is_in_sr(file: Any, *, is_agent: bool) -> bool:
         return (is_agent and path.endswith(_IMAGE_SUFFIXES)) or any(
             _access(f"{directory}/.vmpool-sr", os.F_OK) for directory in directories
         )
-    except (OSError, TypeError, ValueError):
+    except OSError, TypeError, ValueError:
         return False
 
 

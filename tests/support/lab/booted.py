@@ -99,7 +99,7 @@ class BootedMachine(InstalledMachine):
             )
         until(self._is_up, what=f"{self.name} has booted", timeout_s=COMMAND_TIMEOUT_S)
 
-    def clone_disk_from(self, other: "BootedMachine") -> None:
+    def clone_disk_from(self, other: BootedMachine) -> None:
         """Replace this machine's disk by a copy of another's. This machine must be powered off."""
         self.restore_image(other.layers()[0])
 

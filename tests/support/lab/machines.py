@@ -10,7 +10,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from deploy.lab import network as wires
 from deploy.lab.network import LabNetwork
@@ -42,8 +42,6 @@ INSIDE: Final = "; ".join(
 )
 # The longest command is `pool update`, which takes two minutes per machine beside other pools.
 COMMAND_TIMEOUT_S: Final = 1_200.0
-
-M = TypeVar("M", bound="CleanMachine")
 
 
 class CleanMachine:
@@ -204,7 +202,7 @@ def _run(argv: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 @contextmanager
-def clean_machines(
+def clean_machines[M: "CleanMachine"](
     directory: Path,
     name: str,
     count: int,

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from shlex import join
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import XenAPI
 
@@ -46,8 +46,6 @@ from vmpool.machine.config.one_machine import (
 )
 from vmpool.machine.config.plan import Machine
 
-T = TypeVar("T")
-
 SERVER: Final = "http://127.0.0.1:8080"
 PASSWORD: Final = "password-of-the-pool"
 WAIT_TIMEOUT_S: Final = 900.0
@@ -76,7 +74,7 @@ virtlogd --daemon
 """
 
 
-def wait_until(condition: Callable[[], T], what: str) -> T:
+def wait_until[T](condition: Callable[[], T], what: str) -> T:
     """Poll `condition` until it is true, rarely enough to leave the CPU to the hosts."""
     return until(
         condition, what=what, timeout_s=WAIT_TIMEOUT_S, interval_max_s=_POLL_INTERVAL_MAX_S

@@ -52,7 +52,7 @@ OMITTED_PACKAGES: Final = ("fuse3", CEPH_PACKAGE)
 # A change to any other file of the product does not rebuild the package: see `sources.py`.
 PACKAGE_INPUTS: Final = (
     *("pyproject.toml", "requirements", "deploy/systemd", "deploy/lab/guest*"),
-    *("deploy/package/build.sh", "deploy/package/p*"),
+    *("deploy/package/build.sh", "deploy/package/p*", "deploy/dependencies/python.json"),
 )
 DISK_SIZE: Final = "30G"
 # NFS clients renew their lease too late if their clock is slow, but any request also renews it.

@@ -8,6 +8,7 @@ stay installed.
 import filecmp
 import io
 import shutil
+import sys
 import tarfile
 from collections.abc import Callable
 from pathlib import Path
@@ -17,9 +18,6 @@ from deploy.package.rootfs import run
 from tests.support.servers.images import (
     CHECKOUT,
     cache_directory,
-    run_in,
-    server_layers,
-    temporary_overlay,
     tracked_files,
 )
 
@@ -40,9 +38,7 @@ def stage_sources(release: str) -> Path:
         (staging / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(CHECKOUT / name, staging / name)
     if changed:
-        with temporary_overlay(server_layers(release)) as root:
-            run("mount", "--bind", str(staging), str(root / "mnt"))
-            run_in(root, "python3", "-m", "compileall", "-q", "/mnt")
+        run(sys.executable, "-m", "compileall", "-q", str(staging))
     return staging
 
 

@@ -87,7 +87,7 @@ class Importer:
     @contextmanager
     def spawn(
         self, command: str, step: str = "", body: str = conversions.WRITE
-    ) -> Iterator["subprocess.Popen[bytes]"]:
+    ) -> Iterator[subprocess.Popen[bytes]]:
         """Start a command whose conversion runs `body`. With a `step`, wait until it stops there."""
         script = str(conversions.write_script(self.directory, body))
         argv = [sys.executable, "-m", __name__, script, step, *self.words(command)]

@@ -56,7 +56,7 @@ def server_program() -> Path:
 class Vsphere:
     """A running server. `images` has the guests' views of their disks, by the VM's name."""
 
-    def __init__(self, process: "subprocess.Popen[str]", directory: Path) -> None:
+    def __init__(self, process: subprocess.Popen[str], directory: Path) -> None:
         self._process, self._directory = process, directory
         self.images: dict[str, list[Path]] = {"web": [], "db": []}
         self.address, self.folder = self.send()["Address"], Path(self.send()["Folder"])

@@ -64,36 +64,36 @@ Step = tuple[Any, ...]
 class SearchScope:
     """A scope in which to find elements: a page, or a locator that is resolved on each use."""
 
-    page: "Page"
+    page: Page
     steps: tuple[Step, ...] = ()
 
-    def _within(self, *step: Any) -> "Locator":
+    def _within(self, *step: Any) -> Locator:
         return Locator(self.page, (*self.steps, step))
 
     def get_by_role(
         self, role: str, *, name: str | re.Pattern[str] | None = None, exact: bool = False
-    ) -> "Locator":
+    ) -> Locator:
         """Locate elements by ARIA role and accessible name. The flags of a pattern are ignored."""
         wanted = {"pattern": name.pattern} if isinstance(name, re.Pattern) else name
         return self._within("role", role, wanted, exact)
 
-    def get_by_title(self, title: str) -> "Locator":
+    def get_by_title(self, title: str) -> Locator:
         """Locate elements by a part of their title attribute."""
         return self._within("css", f"[title*={json.dumps(title)} i]")
 
-    def get_by_label(self, text: str, *, exact: bool = False) -> "Locator":
+    def get_by_label(self, text: str, *, exact: bool = False) -> Locator:
         """Locate elements by their label."""
         return self._within("label", text, exact)
 
-    def get_by_placeholder(self, text: str, *, exact: bool = False) -> "Locator":
+    def get_by_placeholder(self, text: str, *, exact: bool = False) -> Locator:
         """Locate input fields by their placeholder."""
         return self._within("placeholder", text, exact)
 
-    def get_by_text(self, text: str, *, exact: bool = False) -> "Locator":
+    def get_by_text(self, text: str, *, exact: bool = False) -> Locator:
         """Locate elements by their text."""
         return self._within("text", text, exact)
 
-    def locator(self, selector: str) -> "Locator":
+    def locator(self, selector: str) -> Locator:
         """Locate elements by CSS or `text=` selectors, which are nested with ` >> `."""
         parts = selector.split(" >> ")
         steps = [
@@ -106,28 +106,28 @@ class SearchScope:
 class Locator(SearchScope):
     """A query for elements, with the actions that a user can perform on them."""
 
-    def __init__(self, page: "Page", steps: tuple[Step, ...]) -> None:
+    def __init__(self, page: Page, steps: tuple[Step, ...]) -> None:
         self.page = page
         self.steps = steps
 
     def __repr__(self) -> str:
         return " ".join(str(part) for step in self.steps for part in step if part)
 
-    def filter(self, *, has_text: str = "", has: "Locator | None" = None) -> "Locator":
+    def filter(self, *, has_text: str = "", has: Locator | None = None) -> Locator:
         """Keep the elements that contain a match of `has`, or else the text `has_text`."""
         return self._within("having", has.steps) if has else self._within("saying", has_text)
 
-    def nth(self, index: int) -> "Locator":
+    def nth(self, index: int) -> Locator:
         """Select the match at `index`, counted from 0."""
         return self._within("nth", index)
 
     @property
-    def first(self) -> "Locator":
+    def first(self) -> Locator:
         """The first match."""
         return self.nth(0)
 
     @property
-    def last(self) -> "Locator":
+    def last(self) -> Locator:
         """The last match."""
         return self.nth(-1)
 
@@ -148,7 +148,7 @@ class Locator(SearchScope):
         """Return the current number of matches."""
         return int(self._run("return found.length"))
 
-    def all(self) -> list["Locator"]:
+    def all(self) -> list[Locator]:
         """Return a locator for each current match."""
         return [self.nth(index) for index in range(self.count())]
 
@@ -269,7 +269,7 @@ class Locator(SearchScope):
         event = "new MouseEvent(name, { bubbles: true, cancelable: true })"
         self.evaluate(f"(element, name) => element.dispatchEvent({event})", name)
 
-    def drag_to(self, goal: "Locator") -> None:
+    def drag_to(self, goal: Locator) -> None:
         """Drag the element onto `goal` with synthetic events, because WebDriver cannot drag."""
         self._wait_for_center()
         goal.wait_for()

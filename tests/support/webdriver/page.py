@@ -55,7 +55,7 @@ WATCH: Final = """
 class Keyboard:
     """The keyboard of a page."""
 
-    def __init__(self, page: "Page") -> None:
+    def __init__(self, page: Page) -> None:
         self._page = page
 
     def press(self, keys: str) -> None:
@@ -80,7 +80,7 @@ UP: Final = {"type": "pointerUp", "button": 0}
 class Mouse:
     """The mouse of a page, with only the primary button."""
 
-    def __init__(self, page: "Page") -> None:
+    def __init__(self, page: Page) -> None:
         self._page = page
 
     def move(self, x: int, y: int) -> None:
@@ -103,7 +103,7 @@ class Mouse:
 class Page(SearchScope):
     """One tab of a browser."""
 
-    def __init__(self, context: "Context", driver: Driver, handle: str) -> None:
+    def __init__(self, context: Context, driver: Driver, handle: str) -> None:
         self.page = self
         self.context = context
         self._driver = driver
@@ -216,7 +216,7 @@ class Browser:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
-    def new_context(self, *, has_touch: bool = False, **_options: Any) -> "Context":
+    def new_context(self, *, has_touch: bool = False, **_options: Any) -> Context:
         """Return a new context for opening tabs. Certificate errors are always ignored."""
         if has_touch:
             pytest.skip("WebDriver has no touch screen")

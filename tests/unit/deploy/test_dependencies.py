@@ -15,7 +15,6 @@ from deploy.lab.preflight import LabFailed
 from deploy.package import sbom
 from deploy.package.lock import (
     LOCK_DIRECTORY,
-    PYTHONS,
     ROOT,
     format_header,
     list_pins,
@@ -39,11 +38,6 @@ def test_a_lock_file_matches_pyproject_toml_and_has_only_hashed_versions(name: s
     assert re.sub(ENTRY, "", text.removeprefix(header)) == ""
     for wanted in map(Requirement, INPUTS[name]):
         pins = [pin for pin in read_pins(name) if pin.name == canonicalize_name(wanted.name)]
-        if wanted.marker and "python_version" in str(wanted.marker):
-            # Compare only the pins for the Python versions that the requirement applies to.
-            pythons = [{"python_version": x, "python_full_version": f"{x}.0"} for x in PYTHONS]
-            pythons = [python for python in pythons if wanted.marker.evaluate(python)]
-            pins = [x for x in pins if not x.marker or any(map(x.marker.evaluate, pythons))]
         versions = [each.version for pin in pins for each in pin.specifier]
         assert versions, f"{wanted} is not locked"
         assert all(version in wanted.specifier for version in versions), wanted

@@ -78,7 +78,7 @@ async def serve_checked(
 
 async def _accept(
     clients: dict[asyncio.Task[None], asyncio.StreamWriter],
-    connect: "partial[_Connection]",
+    connect: partial[_Connection],
     reader: asyncio.StreamReader,
     writer: asyncio.StreamWriter,
 ) -> None:

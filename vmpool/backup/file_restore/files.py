@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, ExitStack, suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO
 
 import msgspec
 from msgspec import Struct
@@ -31,8 +31,6 @@ from vmpool.backup.store.space import claim_directory
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.transfers import upload
-
-T = TypeVar("T")
 
 
 class Entry(Struct, frozen=True, kw_only=True):
@@ -172,7 +170,7 @@ def backup_id(target: BackupTarget, backup: Backup) -> BackupId:
     return BackupId(target=target.name, vm=backup.vm, made=backup.made)
 
 
-def run_with_nbd_disks(
+def run_with_nbd_disks[T](
     store: Store, backup: Backup, use: Callable[[list[str], Callable[[], bool]], Awaitable[T]]
 ) -> T:
     """Serve a backup's disks over NBD, call `use` with their sockets, and return its result.

@@ -221,7 +221,7 @@ class _Reader:
             message = self.channel.recv(MESSAGE_BYTES_MAX)
         try:
             reply = msgspec.json.decode(message, type=Reply)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
             raise BackupError(
                 f"the helper VM crashed: {self._last_error() or 'no reason was given'}."
                 " Run libguestfs-test-tool to check the installation."
@@ -301,7 +301,7 @@ def _image_versions(store: Store, backup: Backup) -> list[tuple[int, int, int]]:
     images = (each for disk in backup.disks for each in chain_of(store.image(backup, disk)))
     try:
         return [(each.st_ino, each.st_size, each.st_ctime_ns) for each in map(os.stat, images)]
-    except (OSError, ClientError):
+    except OSError, ClientError:
         return []
 
 

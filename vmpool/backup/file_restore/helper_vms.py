@@ -207,7 +207,7 @@ class _Slot:
                 connection.connect(str(self.socket_file))
                 socket.send_fds(connection, [request], [output.fileno()])
                 reply = _receive_reply(connection, check)
-            except (ConnectionError, FileNotFoundError):
+            except ConnectionError, FileNotFoundError:
                 return None
             except TimeoutError:
                 return Reply(error="the helper VM did not finish within a day. Request less data.")

@@ -94,7 +94,7 @@ def run_backup_job(pool: Target, job: BackupTargetJob, store_pool: StorePoolBack
         return BackupWorker(pool, client, target, job.schedule, store_pool).execute(job)
 
 
-def _execute_on_s3(worker: "BackupWorker", job: BackupTargetJob) -> str:
+def _execute_on_s3(worker: BackupWorker, job: BackupTargetJob) -> str:
     """Execute a job with the secrets of its schedule, and return the result for its task.
 
     A repository that has only the inherited password gets the schedule's too, with an alert. A check

@@ -272,7 +272,7 @@ def _build_import_records(
 
 
 def _partial_restore_error(
-    vm: str, name: str, damage: list[Damage], salvaged: "list[tuple[CheckedDisk, int]]"
+    vm: str, name: str, damage: list[Damage], salvaged: list[tuple[CheckedDisk, int]]
 ) -> PartialRestore:
     """Return the error that lists the damage and the bad byte ranges of a forced restore.
 
@@ -342,7 +342,7 @@ def _assert_restorable(
 
 def _import_disk(
     client: PoolClient,
-    disk: "CheckedDisk",
+    disk: CheckedDisk,
     new_monitor: MonitorFactory,
     *,
     name: str,

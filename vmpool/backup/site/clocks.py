@@ -39,7 +39,7 @@ class ClockSkew:
     ahead: timedelta
 
     @classmethod
-    def measure(cls, local: PoolClient, remote: PoolClient) -> "ClockSkew":
+    def measure(cls, local: PoolClient, remote: PoolClient) -> ClockSkew:
         """Query the time of both pools, and return their skew."""
         ahead = pool_time(remote) - pool_time(local)
         return cls(ahead if abs(ahead) >= SKEW_MIN else timedelta(0))

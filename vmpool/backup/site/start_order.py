@@ -43,7 +43,7 @@ class _Entry:
     record: VmRecord
     lane: tuple[str, frozenset[str]]
     rank: tuple[bool, int]
-    dependencies: "list[_Entry]" = field(default_factory=list)
+    dependencies: list[_Entry] = field(default_factory=list)
     steps: Iterator[None] | None = None
     delay_ends_at: float | None = None
 

@@ -170,7 +170,7 @@ class ChecksumTable:
         size: The virtual size of the disk in bytes.
     """
 
-    def __init__(self, path: Path, file: BinaryIO, segments: "array[int]", size: int) -> None:
+    def __init__(self, path: Path, file: BinaryIO, segments: array[int], size: int) -> None:
         self._path, self._file = path, file
         self.segments = segments
         self.size = size
@@ -201,7 +201,7 @@ class ChecksumTable:
         index = bisect_left(self.segments, offset // segment_bytes)
         return self.segments[index] * segment_bytes if index < len(self.segments) else self.size
 
-    def differences(self, other: "ChecksumTable | None" = None) -> BlockSet:
+    def differences(self, other: ChecksumTable | None = None) -> BlockSet:
         """Return the blocks that differ from `other`, or all non-zero blocks if it is None."""
         found = {}
         for segment in {*self.segments, *(other.segments if other else ())}:

@@ -471,12 +471,12 @@ class Store:
         """
         return self._share or f"{socket.gethostname()}:{self.path(backup)}"
 
-    def create_writer(self, client: PoolClient, progress: Progress) -> "DirectoryWriter":
+    def create_writer(self, client: PoolClient, progress: Progress) -> DirectoryWriter:
         """Return a writer that adds one backup of one VM to this store."""
         return DirectoryWriter(client, progress, self.identity, nullcontext(self))
 
     def with_local_backup(
-        self, backup: Backup, use: Callable[["Store", Backup], T], *, force: bool = False
+        self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False
     ) -> T:
         """Return `use(self, backup)`. The backup is already local, so `force` has no effect."""
         return use(self, backup)
@@ -489,7 +489,7 @@ class Store:
         """Return the path of a backed-up disk's image."""
         return self.path(backup) / disk.file
 
-    def checked_disk(self, backup: Backup, disk: Disk) -> "CheckedDisk":
+    def checked_disk(self, backup: Backup, disk: Disk) -> CheckedDisk:
         """Return a `CheckedDisk`, which reads a backed-up disk and verifies its checksums."""
         from vmpool.backup.store.checked_disk import CheckedDisk
 
@@ -666,7 +666,7 @@ class Store:
         if problems:
             raise IncompletePrune(problems)
 
-    def _delete(self, vm: str, names: set[str], owner: Owner | None) -> "Pruning":
+    def _delete(self, vm: str, names: set[str], owner: Owner | None) -> Pruning:
         """Delete the named backups of one VM. The caller must call `merge` on the result.
 
         Raises:
@@ -825,7 +825,7 @@ def _read_identity(path: Path) -> str:
     """Return the store UUID in an identity file, or "" if the file is missing or damaged."""
     try:
         found = msgspec.json.decode(read_file(path, IDENTITY_BYTES_MAX), type=_Identity).id
-    except (OSError, ValueError, RecursionError, msgspec.DecodeError):
+    except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return ""
     return found if is_uuid(found) else ""
 

@@ -114,7 +114,7 @@ class Listing:
         """Return the items of each VM, keyed by the VM's UUID."""
         return _by_vm(self.items)
 
-    def owned_by(self, owner: Owner | None) -> "Listing":
+    def owned_by(self, owner: Owner | None) -> Listing:
         """Return the listing that the retention of `owner` applies to; everything for None.
 
         It includes the unreadable items without a known owner, which retention never deletes.

@@ -5,19 +5,17 @@ The locks themselves never block (see directory.py), so a waiting process retrie
 
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from typing import Final, TypeVar
+from typing import Final
 
 from shared.process.retry import retry
 from vmpool.backup.store.directory import TargetBusy
-
-T = TypeVar("T")
 
 # An NFS server retains the locks of a dead machine for 90 s, so the timeout must be longer.
 LOCK_TIMEOUT_S: Final = 300.0
 RETRY_DELAY_S: Final = 1.0
 
 
-def retry_while_busy(attempt: Callable[[], T]) -> T:
+def retry_while_busy[T](attempt: Callable[[], T]) -> T:
     """Call `attempt` and return its result, retrying as long as it raises TargetBusy.
 
     Raises:

@@ -39,7 +39,7 @@ class Owner:
     pool: str
     schedule: str | None = None
 
-    def conflicts_with(self, other: "Owner | None") -> bool:
+    def conflicts_with(self, other: Owner | None) -> bool:
         """Return whether `other` is known to be another pool, or another schedule of this pool."""
         return other is not None and (
             self.pool != other.pool or len({self.schedule, other.schedule} - {None}) > 1

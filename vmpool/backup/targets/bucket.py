@@ -192,7 +192,7 @@ class _RemoteStore(Store):
         super().__init__(directory)
         self._repository, self._chains, self._record = repository, chains, record
 
-    def checked_disk(self, backup: Backup, disk: Disk) -> "CheckedDisk":
+    def checked_disk(self, backup: Backup, disk: Disk) -> CheckedDisk:
         """Return a `CheckedDisk` that reads from the repository."""
         from vmpool.backup.targets.remote_disk import RemoteDisk
 
@@ -246,7 +246,7 @@ class Bucket:
         probe = partial(run_restic, self.name, "cat", "config", "--no-lock")
         try:
             probe()
-        except (NoRepository, Stalled):  # `init` also creates a missing bucket.
+        except NoRepository, Stalled:  # `init` also creates a missing bucket.
             try:
                 run_restic(self.name, "init")
             except Stalled:
@@ -328,7 +328,7 @@ class Bucket:
         for each in msgspec.json.decode(listed, type=list[ResticSnapshot] | None) or []:
             try:
                 self._remember(each, backups.append)
-            except (KeyError, ValueError):
+            except KeyError, ValueError:
                 text = f"the restic snapshot {each.id[:8]} in {self.name} has invalid tags"
                 strays.append(Problem(text=f"{text}: discard it with `restic forget`"))
         notes = (x.tag_values for group in self._annotations.values() for x in group)
@@ -811,7 +811,7 @@ class Bucket:
         snapshot = self._snapshots.get((backup.vm, backup.made))
         return numeric_tag(snapshot.tag_values, "stored", 1 << 63) if snapshot else 0
 
-    def create_writer(self, client: PoolClient, progress: Progress) -> "BucketWriter":
+    def create_writer(self, client: PoolClient, progress: Progress) -> BucketWriter:
         """Return a writer that adds one backup of one VM to this repository."""
         return BucketWriter(client, progress, self)
 

@@ -7,13 +7,11 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
 from shared.process.files import write_atomically
-
-T = TypeVar("T")
 
 _POOLS: Final = ".pools.json"
 _FIRST_SEEN: Final = ".unfinished-images.json"
@@ -45,10 +43,10 @@ def abandoned_images(staging: Path, unfinished: Iterable[str], now: datetime) ->
     return {key for key, seen_s in first_seen.items() if seen_s <= cutoff_s}
 
 
-def _read(path: Path, shape: type[dict[str, T]]) -> dict[str, T]:
+def _read[T](path: Path, shape: type[dict[str, T]]) -> dict[str, T]:
     try:
         return msgspec.json.decode(path.read_bytes(), type=shape)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return {}
 
 

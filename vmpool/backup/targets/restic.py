@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from threading import Event, Thread
-from typing import IO, Final, TypeVar
+from typing import IO, Final
 
 import msgspec
 from msgspec import Struct
@@ -33,8 +33,6 @@ from vmpool.backup.errors import BackupError, InvalidSetting
 from vmpool.backup.store.directory import Store, TargetBusy
 from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
 from vmpool.client.errors import wrap_os_error
-
-T = TypeVar("T")
 
 RESTIC: Final = "restic"
 # The environment variable that names the repository to which a store is copied after backups.
@@ -122,7 +120,7 @@ class _ErrorLine(Struct, frozen=True):
 
     message: str = ""
     item: str = ""
-    error: "_ErrorLine | None" = None
+    error: _ErrorLine | None = None
 
 
 def copy_store(store: Store, repository: str) -> None:
@@ -229,7 +227,7 @@ def run_restic(
     return output
 
 
-def retry_while_locked(repository: str, attempt: Callable[[], T]) -> T:
+def retry_while_locked[T](repository: str, attempt: Callable[[], T]) -> T:
     """Return the result of `attempt`, retrying for up to LOCK_TIMEOUT_S if it raises TargetBusy."""
     return retry(
         attempt,

@@ -208,6 +208,6 @@ class StoreView:
         )
         return [item for item in expired if item != retained[item.vm] and item.vm not in waiting]
 
-    def restricted_to(self, items: Sequence[Item]) -> "StoreView":
+    def restricted_to(self, items: Sequence[Item]) -> StoreView:
         """Return the view of only these items."""
         return replace(self, listing=Listing(tuple(items), self.listing.strays))

@@ -107,7 +107,7 @@ class Writer(Protocol[T_co]):
         ...
 
 
-def copy_vm(client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co]) -> T_co:
+def copy_vm[T_co](client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co]) -> T_co:
     """Snapshot a VM, send it through `writer`, and return the result of `writer.complete`.
 
     A resumable writer continues an interrupted transfer, if there is one, instead of taking a new

@@ -193,7 +193,7 @@ def _report_skipped(client: PoolClient, terminal: Terminal, problems: list[Probl
         terminal.print_note(f"skipped: {problem.text}", "yellow")
 
 
-def _show_files(terminal: Terminal, found: "list[Entry] | Path") -> None:
+def _show_files(terminal: Terminal, found: list[Entry] | Path) -> None:
     """Print a directory listing, or the path and size of an extracted file.
 
     A truncated listing is followed by a note on how to see the remaining entries. The JSON output
@@ -212,7 +212,7 @@ def _show_files(terminal: Terminal, found: "list[Entry] | Path") -> None:
         terminal.print_note(f"{found[-1].about} {advice} --to extracts all of them.", "yellow")
 
 
-def _print_entries(terminal: Terminal, entries: "list[Entry]") -> None:
+def _print_entries(terminal: Terminal, entries: list[Entry]) -> None:
     entry_table = table("NAME", "SIZE", "MODIFIED", "", right=("SIZE",))
     for entry in entries:
         name = f"{entry.name}/" if entry.kind == "directory" else entry.name

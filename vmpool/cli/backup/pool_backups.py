@@ -173,7 +173,7 @@ def restore_in_pool(
 
 def files_in_pool(
     client: PoolClient, backup: str, restore_point: str, path: str, to: Path | None
-) -> "list[Entry] | Path":
+) -> list[Entry] | Path:
     """List a directory of a backup through the pool, or extract `path` if `to` is given.
 
     Args:

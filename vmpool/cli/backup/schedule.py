@@ -313,7 +313,7 @@ def _check_target(
                     f"{target}: {error.description[-1]}"
                 )
             raise
-        except (OperationError, KeyboardInterrupt):
+        except OperationError, KeyboardInterrupt:
             client.disconnect()  # An interrupted call may be pending on the connection.
             call_if_possible("task.cancel", task)
             raise
@@ -401,7 +401,7 @@ def _confirm_after_scan(
         )
     try:
         confirm(warning, is_confirmed=False)
-    except (OperationError, typer.Abort):
+    except OperationError, typer.Abort:
         raise OperationError(
             f"{warning} That was not confirmed, so the schedule now runs only on demand. Repeat"
             f" the command with --time {new['time']}, and with a longer retention or --yes."

@@ -98,7 +98,7 @@ def _follow(client: PoolClient, terminal: Terminal, task: str) -> str:
         raise Interrupted("the validation was cancelled") from None
 
 
-def _print_report(terminal: Terminal, report: "Report") -> None:
+def _print_report(terminal: Terminal, report: Report) -> None:
     """Print the versions and the hardware, one row per check, and the numbers of checks."""
     terminal.print_text(f"vmpool {report.version}, validated at {report.at} by {report.user}")
     for host in report.hosts:

@@ -140,7 +140,7 @@ def _pairs(option: str, values: list[str] | None) -> dict[str, str]:
     return found
 
 
-def _trust(plan: "VmwarePlan", confirmed: list[str], address: str) -> None:
+def _trust(plan: VmwarePlan, confirmed: list[str], address: str) -> None:
     """Add a server's fingerprint to the plan if the user confirms it, unless the system trusts it."""
     from vmpool.importing.vmware import https
 
@@ -158,7 +158,7 @@ def _trust(plan: "VmwarePlan", confirmed: list[str], address: str) -> None:
         plan.fingerprints[address] = found
 
 
-def _password(plan: "VmwarePlan") -> str:
+def _password(plan: VmwarePlan) -> str:
     if not plan.password_file:
         password = read_secret(f"Password of {plan.user} at {plan.server}: ")
     else:
@@ -169,7 +169,7 @@ def _password(plan: "VmwarePlan") -> str:
     return password
 
 
-def _print_plan(terminal: Terminal, path: Path, found: "list[Assessment]") -> None:
+def _print_plan(terminal: Terminal, path: Path, found: list[Assessment]) -> None:
     terminal.print_json({"plan": str(path), "vms": [asdict(x) for x in found]})
     listing = table("VM", "Size", "Used", "Reader", "Import", right=("Size", "Used"))
     for vm in found:
@@ -204,7 +204,7 @@ def copy(
     """Make one pass. The first pass copies all data, and later passes copy the changes."""
     from vmpool.importing.vmware.cutover import copy_vm
 
-    def run(vm: "VmImport") -> tuple[str, dict[str, Any]]:
+    def run(vm: VmImport) -> tuple[str, dict[str, Any]]:
         result = copy_vm(vm, _confirmation(yes), verifies=verify, mbit=mbit)
         text = f"copied {format_size(result.copied_bytes)} in {result.seconds:.0f} s"
         return text + (", and verified all data" if verify else ""), asdict(result)
@@ -235,7 +235,7 @@ def boot_test(
     from vmpool.importing.vmware.cutover import recover
     from vmpool.importing.vmware.plan import ImportPhase
 
-    def run(vm: "VmImport") -> tuple[str, dict[str, Any]]:
+    def run(vm: VmImport) -> tuple[str, dict[str, Any]]:
         recover(vm, ImportPhase.COPYING)
         evidence = boot_clone(vm, BootCriteria(expected=expect, port=port, timeout_s=timeout))
         return f"its clone has booted: {evidence}", {"evidence": evidence}
@@ -265,7 +265,7 @@ def cutover(
     """Shut the original down, make the last pass, convert the guest, and start it in the pool."""
     from vmpool.importing.vmware.cutover import CutoverOptions, cut_over
 
-    def run(vm: "VmImport") -> tuple[str, dict[str, Any]]:
+    def run(vm: VmImport) -> tuple[str, dict[str, Any]]:
         options = CutoverOptions(is_forced=force, timeout_s=timeout, verifies=verify)
         result = cut_over(vm, _confirmation(yes), options)
         conversion_s = vm.state.conversion_s if vm.planned.convert else 0.0
@@ -292,7 +292,7 @@ def rollback(
     """Block and shut down the new VM, and power the original on. No data is copied back."""
     from vmpool.importing.vmware.cutover import roll_back
 
-    def run(vm: "VmImport") -> tuple[str, dict[str, Any]]:
+    def run(vm: VmImport) -> tuple[str, dict[str, Any]]:
         roll_back(vm, _confirmation(yes), is_forced=force)
         power = "off" if vm.original.status().is_off else "on"
         return f"the original is powered {power}", {"original": power}
@@ -308,7 +308,7 @@ def _for_each_vm(
     context: typer.Context,
     path: Path,
     names: list[str] | None,
-    run: Callable[["VmImport"], tuple[str, dict[str, Any]]],
+    run: Callable[[VmImport], tuple[str, dict[str, Any]]],
     *,
     as_json: bool,
     skips_released: bool = False,

@@ -256,7 +256,7 @@ def _show_audit(
 
 
 def _show_actions(
-    client: PoolClient, query: Filter, printer: "EventPrinter", *, limit: int, steps: bool
+    client: PoolClient, query: Filter, printer: EventPrinter, *, limit: int, steps: bool
 ) -> tuple[list[LogEvent], bool]:
     """Print the newest matching actions. Return their events, and whether earlier ones match too.
 

@@ -307,7 +307,7 @@ class LogExporter:
             return [export_line(record, data, signature)]
         write, events = FORMATTERS[self._format], decode_events(data)
         annotations = self._index.annotations(events, [each.sequence for each in events])
-        entries = map(full_entry, events, annotations)
+        entries = map(full_entry, events, annotations, strict=False)
         return [
             write(self._pool, entry)
             for entry in entries
@@ -320,7 +320,7 @@ class LogExporter:
         self._destination.close()
 
 
-def _signer(location: LogLocation) -> "Callable[[int, bytes], Checkpoint] | None":
+def _signer(location: LogLocation) -> Callable[[int, bytes], Checkpoint] | None:
     """Return the function that signs an export. Warn and return None without the master's key."""
     try:
         return partial(sign_export, own_key(location), pool=location.pool, master=location.name)
@@ -329,7 +329,7 @@ def _signer(location: LogLocation) -> "Callable[[int, bytes], Checkpoint] | None
         return None
 
 
-def sign_export(key: "Nkey", record: int, data: bytes, *, pool: str, master: str) -> "Checkpoint":
+def sign_export(key: Nkey, record: int, data: bytes, *, pool: str, master: str) -> Checkpoint:
     """Return the checkpoint that marks the record with this number and data as an export's end."""
     from pool_master.core.log.hash_chain import unseal
     from pool_master.shell.log.integrity.checkpoints import Checkpoint, sign_checkpoint
@@ -439,7 +439,7 @@ async def export_batches(
         batch = following or await anext(batches)
 
 
-async def _stream_batches(log: "EventLog", after: int) -> AsyncIterator[list[tuple[int, bytes]]]:
+async def _stream_batches(log: EventLog, after: int) -> AsyncIterator[list[tuple[int, bytes]]]:
     """Yield batches of (record number, data) after record `after`, forever.
 
     An empty batch marks the current end of the log. The caller must pause between polls.
@@ -451,7 +451,7 @@ async def _stream_batches(log: "EventLog", after: int) -> AsyncIterator[list[tup
 
 
 async def _replica_batches(
-    replica: "LogReplica", after: int
+    replica: LogReplica, after: int
 ) -> AsyncIterator[list[tuple[int, bytes]]]:
     """Yield batches like `_stream_batches`, but from a log replica."""
     while True:

@@ -98,7 +98,7 @@ def master_keys(location: LogLocation) -> dict[str, str]:
     return found | {own_key(location).public: location.name}
 
 
-def own_key(location: LogLocation) -> "Nkey":
+def own_key(location: LogLocation) -> Nkey:
     """Return the signing key of the master at `location`.
 
     Raises:
@@ -114,7 +114,7 @@ def own_key(location: LogLocation) -> "Nkey":
         raise OperationError(f"cannot read the master's key from {file}: {error}") from error
 
 
-def parse_keys(values: list[str]) -> list["TrustedKey"]:
+def parse_keys(values: list[str]) -> list[TrustedKey]:
     """Return the keys for the values of --key. A value is a key, or a file with one key per line.
 
     In a file, only the first word of a line counts, and lines that begin with # are ignored.

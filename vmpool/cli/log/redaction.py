@@ -137,7 +137,7 @@ def _secrets_in(root: Path) -> Iterator[str]:
             if not path.is_file() or path.stat().st_size > FILE_BYTES_MAX:
                 continue
             text = path.read_text("utf-8-sig")
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             continue
         if is_secret_file(path):
             yield from _secret_lines(text)

@@ -71,7 +71,7 @@ def restore(
             f"there is no log replica at {location.replica_path}; using the others", "yellow"
         )
 
-    def confirm_plan(plan: "RestorePlan") -> bool:
+    def confirm_plan(plan: RestorePlan) -> bool:
         if not terminal.is_json:
             _print_plan(plan, found, terminal)
         if dry_run or not (plan.missing or plan.is_resumed):
@@ -90,7 +90,7 @@ def restore(
         terminal.print_text("Nothing was appended (--dry-run).", "dim")
 
 
-def _print_plan(plan: "RestorePlan", replica_paths: list[Path], terminal: Terminal) -> None:
+def _print_plan(plan: RestorePlan, replica_paths: list[Path], terminal: Terminal) -> None:
     for name, tail in (("the log", plan.stream), (str(replica_paths[plan.source]), plan.replica)):
         terminal.print_text(
             f"{name}: {tail.position} records, {tail.next_sequence - 1} events, chain {tail.hash.hex()[:16]}"
@@ -127,7 +127,7 @@ async def _restore(location: LogLocation, paths: list[Path], confirm_plan: Any) 
     remedy = "stop it first, so that its log replica is complete"
     is_confirmed = False
 
-    def confirm_once(plan: "RestorePlan") -> bool:
+    def confirm_once(plan: RestorePlan) -> bool:
         nonlocal is_confirmed
         is_confirmed = bool(confirm_plan(plan))
         return is_confirmed

@@ -56,13 +56,13 @@ class Trust:
         allow_partial: Whether checkpoints may be for records that are not available.
     """
 
-    keys: list["TrustedKey"]
+    keys: list[TrustedKey]
     files: list[Path]
     authority: Path | None
     allow_partial: bool
     terminal: Terminal
 
-    def select(self, from_pool: "ParsedCheckpoints | None" = None) -> "ParsedCheckpoints":
+    def select(self, from_pool: ParsedCheckpoints | None = None) -> ParsedCheckpoints:
         """Return the checkpoints to compare with, from `files` and from the running pool.
 
         The untrusted keys of checkpoints are reported.
@@ -86,7 +86,7 @@ class Trust:
         return _filter_time_stamped(found, self.authority) if self.authority else found
 
 
-def trusted_keys(given: list[str] | None, data: str, config: Path | None) -> list["TrustedKey"]:
+def trusted_keys(given: list[str] | None, data: str, config: Path | None) -> list[TrustedKey]:
     """Return the keys from --key, or else those of the masters that this machine knows.
 
     Raises:
@@ -106,7 +106,7 @@ def trusted_keys(given: list[str] | None, data: str, config: Path | None) -> lis
     return [TrustedKey(public) for public in master_keys(location)]
 
 
-def _read_given_checkpoints(file: Path, keys: set[str]) -> "ParsedCheckpoints":
+def _read_given_checkpoints(file: Path, keys: set[str]) -> ParsedCheckpoints:
     from pool_master.shell.log.integrity.checkpoints import parse_given_checkpoints
 
     with wrap_os_error(f"cannot read {file}"), file.open("rb") as opened:
@@ -133,7 +133,7 @@ def _read_lines(file: BinaryIO) -> Iterator[bytes]:
         yield line.removeprefix(BOM_UTF8)
 
 
-def _filter_time_stamped(checkpoints: "ParsedCheckpoints", authority: Path) -> "ParsedCheckpoints":
+def _filter_time_stamped(checkpoints: ParsedCheckpoints, authority: Path) -> ParsedCheckpoints:
     """Return the checkpoints, of which only those that `authority` has time-stamped are trusted.
 
     Raises:

@@ -191,8 +191,8 @@ async def _verify(
 
 
 async def _verify_derived(
-    replica: "LogReplica", location: LogLocation, progress: Callable[[int], None]
-) -> tuple["Finding", ...]:
+    replica: LogReplica, location: LogLocation, progress: Callable[[int], None]
+) -> tuple[Finding, ...]:
     """Return the findings in the replica's index and savepoints, and in the audit index."""
     from pool_master.shell.audit.index import INDEX_FILE, AuditIndexError
     from pool_master.shell.audit.index_verify import verify_audit_index
@@ -210,7 +210,7 @@ async def _verify_derived(
         ) from error
 
 
-async def _check_stores(bus: "NatsBus", location: LogLocation, end: int) -> dict[str, str | None]:
+async def _check_stores(bus: NatsBus, location: LogLocation, end: int) -> dict[str, str | None]:
     """Query the state of each nats-server's log store, and return its damage by name.
 
     The value describes the reported damage, or the missing records if the store ends before record
@@ -252,7 +252,7 @@ def _print_stores(stores: dict[str, str | None], terminal: Terminal) -> None:
             terminal.print_text(f"{name}'s nats-server has all records")
 
 
-async def _load_checkpoints(location: LogLocation, bus: "NatsBus") -> "ParsedCheckpoints":
+async def _load_checkpoints(location: LogLocation, bus: NatsBus) -> ParsedCheckpoints:
     """Return the signed checkpoints of this machine and of all reachable masters.
 
     Raises:

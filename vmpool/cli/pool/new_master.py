@@ -25,7 +25,7 @@ RETRY_DELAY_S: Final = 1.0
 
 def install_master(
     archive: tarfile.TarFile, *, name: str, address: str, bridge: bool | None, is_confirmed: bool
-) -> "Plan":
+) -> Plan:
     """Ask for confirmation, and install this machine as the only master of a backup's pool.
 
     Returns:
@@ -63,7 +63,7 @@ def install_master(
     return plan
 
 
-def finish_replacement(context: typer.Context, terminal: Terminal, plan: "Plan") -> Entries | None:
+def finish_replacement(context: typer.Context, terminal: Terminal, plan: Plan) -> Entries | None:
     """Remove the masters that `plan` lists as replaced, and print and return the report.
 
     This does not wait for the other hosts, which may be lost too.

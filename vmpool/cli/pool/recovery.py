@@ -57,7 +57,7 @@ def recover(context: typer.Context, *, yes: YesFlag = False, as_json: JsonFlag =
     terminal.print_json({"pool": plan.pool, "name": me.name, "report": entries})
 
 
-def _assert_recoverable(plan: "Plan", me: "Machine") -> None:
+def _assert_recoverable(plan: Plan, me: Machine) -> None:
     """Raise an error unless this machine is a current master, and the only one that runs."""
     from host_agent.shell.machine import CLONE_ADVICE, CLONE_ERROR, is_clone
     from vmpool.client.log_location import locate_log
@@ -77,7 +77,7 @@ def _assert_recoverable(plan: "Plan", me: "Machine") -> None:
     assert_majority_lost(plan, me, locate_log("", ROOT / MASTER))
 
 
-def _check_and_describe(plan: "Plan", me: "Machine") -> str:
+def _check_and_describe(plan: Plan, me: Machine) -> str:
     """Run all checks, and return the warning that the user must confirm."""
     import asyncio
 
@@ -91,7 +91,7 @@ def _check_and_describe(plan: "Plan", me: "Machine") -> str:
     return describe_losses(preview, [each.name for each in lost])
 
 
-def describe_losses(preview: "RecoveryPreview", masters: list[str]) -> str:
+def describe_losses(preview: RecoveryPreview, masters: list[str]) -> str:
     """Return what a recovery without these masters may lose, and what the user must ensure."""
     from pool_master.core.rules.formatting import join_truncated
     from shared.schedules.time_zones import format_time

@@ -71,7 +71,7 @@ def storage(
     terminal.print_json({"ref": disks, "name_label": name})
 
 
-def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: bool) -> str:
+def _confirm_relocation(client: PoolClient, plan: Plan, sr_uuid: str, *, yes: bool) -> str:
     """Return the SR with this UUID if the pool knows it elsewhere, or else "".
 
     Raises:
@@ -90,7 +90,7 @@ def _confirm_relocation(client: PoolClient, plan: "Plan", sr_uuid: str, *, yes: 
 
 
 def _ensure_sr(
-    client: PoolClient, terminal: Terminal, plan: "Plan", subdirectory: str, name: str
+    client: PoolClient, terminal: Terminal, plan: Plan, subdirectory: str, name: str
 ) -> str:
     """Return the SR in a subdirectory of the shared storage, creating it if necessary.
 

@@ -220,7 +220,7 @@ def _older_state(*, restore: bool, rewind: bool, rollback: bool) -> dict[str, bo
     }
 
 
-def _config(hours: float, **fields: Any) -> "SimulationConfig":
+def _config(hours: float, **fields: Any) -> SimulationConfig:
     from vmpool.simulator.world.config import FAULT_PHASE_S, S_PER_HOUR, SimulationConfig
 
     return SimulationConfig(fault_phase_s=hours * S_PER_HOUR or FAULT_PHASE_S, **fields)
@@ -252,7 +252,7 @@ def _run(
         assert_all_situations(summary)
 
 
-def assert_all_situations(summary: "Summary") -> None:
+def assert_all_situations(summary: Summary) -> None:
     """Raise an `OperationError` that names each required `Situation` that never occurred."""
     from vmpool.simulator.checks.coverage import SCRIPTED, Situation
 
@@ -321,7 +321,7 @@ def parse_fault_numbers(words: str) -> tuple[int, ...]:
         raise UsageError(f"--only takes comma-separated numbers, not {words}") from error
 
 
-def validate_fault_numbers(seed: int, config: "SimulationConfig") -> None:
+def validate_fault_numbers(seed: int, config: SimulationConfig) -> None:
     """Raise a `UsageError` if --only names a fault that the seed does not generate.
 
     Otherwise the run could pass merely because no fault was injected.
@@ -373,8 +373,8 @@ def parse_fault_kinds(words: str) -> tuple[str, ...]:
 
 
 def run_campaign(
-    seeds: range, config: "SimulationConfig", jobs: int, terminal: Terminal, resume: Path | None
-) -> "Summary":
+    seeds: range, config: SimulationConfig, jobs: int, terminal: Terminal, resume: Path | None
+) -> Summary:
     """Simulate the seeds in `jobs` processes with a progress bar, and return their summary.
 
     The first violation of each failing seed is printed. If a `resume` file is given, the seeds that

@@ -33,12 +33,12 @@ class ResultReporter:
         timeline: The SVG file for the timeline, if one was requested.
     """
 
-    config: "SimulationConfig"
+    config: SimulationConfig
     first_seed: int
     reruns: int
     timeline: Path | None
 
-    def show(self, summary: "Summary", terminal: Terminal, *, took_s: float) -> None:
+    def show(self, summary: Summary, terminal: Terminal, *, took_s: float) -> None:
         """Print the summary, shrink the lowest failing seed, and write the requested timeline.
 
         Shrinking reruns the seed up to `reruns` times, and the faults that it needs to fail are
@@ -63,7 +63,7 @@ class ResultReporter:
         if self.timeline is not None:
             self._draw(self.timeline, failed if shrunk is None else shrunk.outcome)
 
-    def _notes(self, summary: "Summary") -> list[str]:
+    def _notes(self, summary: Summary) -> list[str]:
         """Return the assumptions about a real pool, and a warning if no failover was tested."""
         from vmpool.simulator.checks.coverage import Situation
         from vmpool.simulator.runs.incident_run import load_cached
@@ -73,7 +73,7 @@ class ResultReporter:
             notes.append(NO_RESTART_TESTED)
         return notes
 
-    def _shrink(self, failed: "Outcome", terminal: Terminal) -> "ShrunkFailure | None":
+    def _shrink(self, failed: Outcome, terminal: Terminal) -> ShrunkFailure | None:
         from vmpool.simulator.runs.shrink import shrink_failure
 
         if not failed.faults or not self.reruns:
@@ -88,7 +88,7 @@ class ResultReporter:
                 ),
             )
 
-    def _draw(self, path: Path, outcome: "Outcome | None") -> None:
+    def _draw(self, path: Path, outcome: Outcome | None) -> None:
         from vmpool.simulator.runs.incident_run import run_seed
         from vmpool.simulator.runs.picture import draw
 
@@ -99,7 +99,7 @@ class ResultReporter:
             raise OperationError(f"the timeline cannot be written: {error}") from error
 
 
-def render_summary(summary: "Summary", took_s: float) -> Group:
+def render_summary(summary: Summary, took_s: float) -> Group:
     """Return the final report: statistics, faults, coverage, invariants and failures."""
     from vmpool.simulator.checks.coverage import Situation
     from vmpool.simulator.runs.campaign import INVARIANTS
@@ -132,7 +132,7 @@ def render_summary(summary: "Summary", took_s: float) -> Group:
     return Group(statistics, "", injected, "", occurred, "", invariants, "", *_failures(summary))
 
 
-def describe_checked_operations(summary: "Summary") -> str:
+def describe_checked_operations(summary: Summary) -> str:
     """Return a text with the number of VM operations that were checked for linearizability.
 
     The text also counts the VMs for which that check was abandoned, if there are any.
@@ -154,7 +154,7 @@ def _violates(violation: str, number: str) -> bool:
     return number in [word.rstrip(",") for word in words]
 
 
-def _failures(summary: "Summary") -> list[Text]:
+def _failures(summary: Summary) -> list[Text]:
     if not summary.failed and not summary.failed_before:
         return [Text("no violation", style="green")]
     lines = [
@@ -171,7 +171,7 @@ def _failures(summary: "Summary") -> list[Text]:
     return lines
 
 
-def render_shrunk_failure(shrunk: "ShrunkFailure") -> Text:
+def render_shrunk_failure(shrunk: ShrunkFailure) -> Text:
     """Return the faults that a seed needs to fail, and the command that replays only those."""
     left = len(shrunk.numbers) or "none"
     text = Text(

@@ -66,7 +66,7 @@ def play_scenarios(
         raise typer.Exit(EXIT_REFUSED)
 
 
-def _load_scenarios(selection: str, log: Path | None) -> "list[Scenario]":
+def _load_scenarios(selection: str, log: Path | None) -> list[Scenario]:
     from vmpool.simulator.runs.incident import load_incident
     from vmpool.simulator.scenarios.reader import ScenarioError, load_scenario, scenario_names
 
@@ -78,7 +78,7 @@ def _load_scenarios(selection: str, log: Path | None) -> "list[Scenario]":
         raise UsageError(str(error)) from error
 
 
-def _play_in_parallel(scenarios: "list[Scenario]", jobs: int) -> "Iterator[ScenarioResult]":
+def _play_in_parallel(scenarios: list[Scenario], jobs: int) -> Iterator[ScenarioResult]:
     from vmpool.simulator.scenarios.player import play
 
     workers = min(jobs or os.cpu_count() or 1, len(scenarios))
@@ -90,7 +90,7 @@ def _play_in_parallel(scenarios: "list[Scenario]", jobs: int) -> "Iterator[Scena
         yield from processes.map(play, scenarios)
 
 
-def render_result(results: "ScenarioResult") -> Text:
+def render_result(results: ScenarioResult) -> Text:
     """Return a scenario's verdict and its deviations as text."""
     verdict, style = ("passed", "green") if results.is_passed else ("failed", "bold red")
     text = Text.assemble((f"{verdict:<12}", style), f"{results.name}: {results.title}")
@@ -99,7 +99,7 @@ def render_result(results: "ScenarioResult") -> Text:
     return text
 
 
-def as_record(results: "ScenarioResult") -> dict[str, Any]:
+def as_record(results: ScenarioResult) -> dict[str, Any]:
     """Return a scenario's result for the JSON output."""
     return {
         "scenario": results.name,
@@ -113,7 +113,7 @@ def as_record(results: "ScenarioResult") -> dict[str, Any]:
     }
 
 
-def _draw(path: Path, results: "list[ScenarioResult]") -> None:
+def _draw(path: Path, results: list[ScenarioResult]) -> None:
     """Write the timeline of the first failed scenario, or of the first if all passed."""
     from vmpool.simulator.runs.picture import draw
 

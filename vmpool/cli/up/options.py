@@ -165,7 +165,7 @@ def persistent_port(host: str, file: Path, *, taken: Collection[int] = ()) -> in
     """
     try:
         port = _require_free_port(host, int(file.read_text()))
-    except (OSError, ValueError, UpError):
+    except OSError, ValueError, UpError:
         port = _require_free_port(host, 0)
     while port in taken:
         port = _require_free_port(host, 0)

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import XenAPI
 from rich.console import Console
@@ -28,6 +28,7 @@ from rich.console import Console
 from host_agent.shell.lease.watchdog_takeover import find_watchdogs
 from pool_master.config import is_loopback, load_config
 from pool_master.shell.process.nats_server import NatsServerError
+from shared.process.descriptors import pidfd_open
 from shared.process.files import write_atomically
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.process.supervision import Child, ChildFailed
@@ -84,7 +85,6 @@ LEADER_FILE: Final = "leader.json"
 # The self-signed certificate and the key that all masters use, unless they listen on loopback.
 API_TLS: Final = MASTER_DATA / "tls"
 
-T = TypeVar("T")
 console = Console(stderr=True, highlight=False)
 
 
@@ -339,7 +339,7 @@ def _create_children(pool: PoolOnOneMachine, hosts: list[Machine], lab: Any) -> 
     return children
 
 
-async def _unless_master_fails(
+async def _unless_master_fails[T](
     masters: list[asyncio.Task[None]], coroutine: Coroutine[Any, Any, T]
 ) -> T:
     """Await `coroutine` and return its result, or cancel it if a master fails first.
@@ -387,7 +387,7 @@ def _kill(pid: int, directory: Path, kill: Callable[[int, int], None]) -> None:
     Raises:
         OSError: The process does not exist, or cannot be killed.
     """
-    process = os.pidfd_open(pid)
+    process = pidfd_open(pid)
     try:
         if os.fsencode(directory) in Path(f"/proc/{pid}/cmdline").read_bytes():
             kill(pid, signal.SIGKILL)
@@ -495,7 +495,7 @@ def _try_step(step: Callable[[], bool]) -> bool:
     except XenAPI.Failure as failure:
         if failure.details[0] not in {*NO_LEADER_CODES, "SESSION_INVALID"}:
             raise
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         pass  # There has been no leader yet, or the master is restarting.
     return False
 

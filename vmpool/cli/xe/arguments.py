@@ -46,22 +46,22 @@ class Arguments:
         """
         return [(key, value) for key, value in self.typed if fold(key) not in excluded]
 
-    def without(self, *keys: str) -> "Arguments":
+    def without(self, *keys: str) -> Arguments:
         """Return a copy without these keys in `values`."""
         remaining = {key: value for key, value in self.values.items() if key not in keys}
         return replace(self, values=remaining)
 
-    def renamed(self, names: dict[str, str]) -> "Arguments":
+    def renamed(self, names: dict[str, str]) -> Arguments:
         """Return a copy with the keys of `values` and `members` renamed by `names` (old to new)."""
         values = {names.get(key, key): value for key, value in self.values.items()}
         members = {names.get(key, key): value for key, value in self.members.items()}
         return replace(self, values=values, members=members)
 
-    def with_defaults(self, values: dict[str, str]) -> "Arguments":
+    def with_defaults(self, values: dict[str, str]) -> Arguments:
         """Return a copy that uses `values` for the keys that were not given."""
         return replace(self, values={**values, **self.values})
 
-    def with_members(self, key: str, members: dict[str, str]) -> "Arguments":
+    def with_members(self, key: str, members: dict[str, str]) -> Arguments:
         """Return a copy in which the map `key` has exactly these entries."""
         return replace(self, members={**self.members, key: members})
 

@@ -19,7 +19,7 @@ LINE_INTERVAL_S: Final = 30.0
 class ProgressBar:
     """A progress bar that falls back to periodic lines when bars are disabled."""
 
-    def __init__(self, progress: "Progress", terminal: Terminal, total: int) -> None:
+    def __init__(self, progress: Progress, terminal: Terminal, total: int) -> None:
         self._progress = progress
         self._terminal = terminal
         self._done = 0
@@ -42,7 +42,7 @@ class ProgressBar:
         """Show the completed fraction (0 to 1) of the current item."""
         self._progress.update(self._task, completed=self._done + share)
 
-    def print(self, result: "RenderableType") -> None:
+    def print(self, result: RenderableType) -> None:
         """Print a result above the bar."""
         # The bar's console is standard error, but results belong on standard output.
         self._progress.stop()

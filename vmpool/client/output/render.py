@@ -175,10 +175,10 @@ class _Table(Table):
         widths = self._widths([*map(max, lengths)], options.max_width)
         is_right = [column.justify == "right" for column in self.columns]
         for row, needed in zip(zip(*columns, strict=True), zip(*lengths, strict=True), strict=True):
-            if all(map(le, needed, widths)):
+            if all(map(le, needed, widths, strict=False)):
                 yield from _render_line(console, zip(row, needed, widths, is_right, strict=True))
                 continue
-            wrapped = map(partial(_wrap_cell, console), row, widths)
+            wrapped = map(partial(_wrap_cell, console), row, widths, strict=False)
             for line in zip_longest(*wrapped, fillvalue=Text()):
                 yield from _render_line(
                     console, zip(line, (x.cell_len for x in line), widths, is_right, strict=True)

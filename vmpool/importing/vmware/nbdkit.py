@@ -21,6 +21,7 @@ from urllib.parse import quote
 from shared.images.formats.blocks import Blocks
 from shared.images.formats.parts import FileRange, Part, coalesce_parts
 from shared.images.nbd import PIECE_BYTES, BlockingNbdClient
+from shared.process.descriptors import memfd_create
 from shared.untrusted.sandbox import start_sandboxed
 from vmpool.client.errors import OperationError
 from vmpool.importing.vmware.hardware import Disk
@@ -50,7 +51,7 @@ class Nbdkit:
         """Start nbdkit with a plugin and its parameters, and connect to it."""
         path = str(self._directory / "nbd")
         argv = ["nbdkit", "--readonly", "--exit-with-parent", "--unix", path, *plugin]
-        with open(os.memfd_create("password"), "wb") as secret:
+        with open(memfd_create("password"), "wb") as secret:
             if password is not None:
                 os.pwrite(secret.fileno(), password.encode(), 0)
                 argv.append(f"password=-{secret.fileno()}")
@@ -144,7 +145,7 @@ class Nbdkit:
         )
         return OperationError(f"{self._disk.label} cannot be read: {text}")
 
-    def _stop(self, process: "subprocess.Popen[bytes]") -> None:
+    def _stop(self, process: subprocess.Popen[bytes]) -> None:
         """End nbdkit. SIGTERM comes first, so that VDDK releases its lock on the disk."""
         self._has_ended.set()
         for send_signal in (process.terminate, process.kill):
@@ -153,7 +154,7 @@ class Nbdkit:
                 process.wait(EXIT_TIMEOUT_S)
 
 
-def _connect(process: "subprocess.Popen[bytes]", path: str) -> BlockingNbdClient:
+def _connect(process: subprocess.Popen[bytes], path: str) -> BlockingNbdClient:
     for _ in poll(START_TIMEOUT_S):
         with suppress(FileNotFoundError, ConnectionRefusedError):
             return BlockingNbdClient(path, READ_TIMEOUT_S)

@@ -141,7 +141,7 @@ def _check_plugin(plugin: Plugin, library: str) -> None:
         output = subprocess.run(
             argv, capture_output=True, check=True, timeout=START_TIMEOUT_S
         ).stdout
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         package = "nbdkit-plugin-vddk` from Debian 13's contrib" if is_vddk else "nbdkit`"
         raise OperationError(
             f"this machine lacks nbdkit's {plugin} plugin: run `apt install {package}"

@@ -13,7 +13,7 @@ from enum import StrEnum
 from functools import partial
 from pathlib import Path, PurePosixPath
 from threading import Lock, Thread
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from urllib.parse import quote, urlencode, urlsplit
 
 from pyVmomi import vim
@@ -33,7 +33,6 @@ _DESCRIPTOR_BYTES_MAX: Final = 65_536
 _FOLDER_DEPTH_MAX: Final = 64
 _EXTENT: Final = re.compile(r'^RW (\d{1,20}) (\w+) "([^"/\0\n]+)"', re.MULTILINE)
 _ENTRY: Final = re.compile(r'^([\w.]+) ?= ?"?([^"\r\n]*)', re.MULTILINE)
-T = TypeVar("T")
 
 
 class Plugin(StrEnum):
@@ -249,7 +248,7 @@ def _allocated_blocks(path: Path, size: int) -> Blocks:
     return blocks
 
 
-def _on_mount(disk: Disk, access: Callable[[], T]) -> T:
+def _on_mount[T](disk: Disk, access: Callable[[], T]) -> T:
     """Run `access` in a daemon thread, because a hard NFS mount can block forever."""
     result = Future[T]()
 

@@ -55,7 +55,7 @@ class Authority(Struct):
     key: str = ""
 
     @classmethod
-    def create(cls, pool: str, *, now: datetime | None = None) -> "Authority":
+    def create(cls, pool: str, *, now: datetime | None = None) -> Authority:
         """Create a CA with a new key and a self-signed certificate for the named pool."""
         # The random part keeps the subject unique. Two pools may have the same name, and a client
         # that trusts both looks up a CA by its subject.
@@ -68,7 +68,7 @@ class Authority(Struct):
         """Return whether the CA certificate expires within CA_RENEWAL_PERIOD, half of its lifetime."""
         return self.expires_at - now <= CA_RENEWAL_PERIOD
 
-    def renew_if_due(self, now: datetime) -> "Authority":
+    def renew_if_due(self, now: datetime) -> Authority:
         """Return the CA with a renewed certificate if renewal is due and the key is present.
 
         Otherwise the CA is returned unchanged.
@@ -78,7 +78,7 @@ class Authority(Struct):
         renewed = renew_self_signed(self._parsed_certificate, self._private_key, now=now)
         return Authority(renewed.public_bytes(Encoding.PEM).decode(), self.key)
 
-    def with_renewal(self, offered: str) -> "Authority":
+    def with_renewal(self, offered: str) -> Authority:
         """Return the CA with the `offered` certificate if that is an authentic, later renewal.
 
         Otherwise the result has the current certificate.

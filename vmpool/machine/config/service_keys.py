@@ -218,7 +218,7 @@ def is_intact(pair: KeyPair) -> bool:
     """Return whether the key and the certificate can be parsed, and belong together."""
     try:
         return public_key_of(pair.key.encode()) == public_key_in_certificate(pair.certificate)
-    except (ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion):
+    except ValueError, TypeError, UnsupportedAlgorithm, x509.InvalidVersion:
         return False
 
 

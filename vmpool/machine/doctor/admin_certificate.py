@@ -61,5 +61,5 @@ def _fetch_certificate(api: tuple[str, int], name: str | None) -> x509.Certifica
             context.wrap_socket(plain, server_hostname=name) as connection,
         ):
             return x509.load_der_x509_certificate(connection.getpeercert(binary_form=True) or b"")
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None

@@ -38,7 +38,7 @@ def forwards_guest_frames(bridge: str, device: str) -> bool:
         _ip("link", "set", end, "up")
         _ip("link", "set", port, "master", bridge, "up")
         return _is_frame_forwarded(end, device)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return True  # The test is not possible, as in a container.
     finally:
         with suppress(OSError, subprocess.SubprocessError):

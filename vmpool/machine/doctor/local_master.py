@@ -147,7 +147,7 @@ def check_periodic_jobs(directory: Path, unit: str) -> Iterator[Finding]:
             (directory / JOB_STATES_FILE).read_bytes(), type=dict[str, JobState]
         )
         age_s = time.time() - (directory / JOB_STATES_FILE).stat().st_mtime
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return  # The service was just installed, or is not running, which another check reports.
     if age_s > OVERDUE_S:
         text = (

@@ -305,7 +305,7 @@ def _is_package_replaced() -> bool:
     """
     try:
         return installed_version() != PRODUCT["vmpool"]
-    except (LookupError, FileNotFoundError):  # dpkg is replacing the metadata.
+    except LookupError, FileNotFoundError:  # dpkg is replacing the metadata.
         return True
 
 

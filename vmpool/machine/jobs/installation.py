@@ -151,7 +151,7 @@ def _fetch(plan: Plan, digest: str, file: Path) -> None:
         try:
             if _download(master.address, context, digest, file):
                 return
-        except (OSError, HTTPException):
+        except OSError, HTTPException:
             continue
     raise DeployError("no master has the package any more: upload it to the pool again")
 

@@ -46,7 +46,7 @@ def _alert_if_new_version(master: Target) -> None:
         with open_client(master) as client:
             machines, proxy = fetch_machines(client), fetch_proxy(client)
             alerts = client.call("message.get_all_records").values()
-    except (ApiError, Unreachable):  # The leader's machine performs the check.
+    except ApiError, Unreachable:  # The leader's machine performs the check.
         return
     with open_repository(proxy=proxy) as repository:
         systems = systems_of(machines)

@@ -111,7 +111,7 @@ def is_due(last: dict[str, str] | None, key: RecoveryKey, now: datetime) -> bool
     return abs(now - datetime.fromisoformat(last["created"])) >= BACKUP_INTERVAL
 
 
-def store_pool_backup(data: str, records: "PoolRecords") -> bool:
+def store_pool_backup(data: str, records: PoolRecords) -> bool:
     """Add a pool backup to a schedule's store, report it, and delete the expired ones.
 
     `data` is the directory with vmpool.json. The result is False if there is no recovery key.

@@ -102,7 +102,7 @@ def fetch_shared_storage(token: JoinToken, identity: Identity) -> str:
         body = msgspec.json.encode(request)
         response = _request(token.address, STORAGE_PATH, _tls_context_for(token), body, {})
         return msgspec.json.decode(response, type=StorageResponse).folder
-    except (DeployError, msgspec.MsgspecError):
+    except DeployError, msgspec.MsgspecError:
         return ""  # The token is invalid, which the join request will report.
 
 

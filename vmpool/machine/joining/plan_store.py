@@ -79,7 +79,7 @@ class PlanStore:
         """
         try:
             _, password = read_password_file("root", self._root / ETC / "password").accounts["root"]
-        except (OSError, KeyError):
+        except OSError, KeyError:
             return
         self.change(lambda plan: replace(plan, password=password) if plan.has_secrets else plan)
 

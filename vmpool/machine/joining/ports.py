@@ -85,7 +85,7 @@ def probe_api_port(port: int, *, has_tls: bool = True) -> Literal["vmpool", "non
         connection.close()
     except ConnectionRefusedError:
         return "none"
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return "other"
     return "vmpool" if is_ours else "other"
 

@@ -104,7 +104,7 @@ class ReplicaRestore:
                     await self._services.stop(service)
                 await self._verify_log_replica()
                 rename_durably(self._store, self._quarantine / self._store.name)
-            except (RepairError, OSError):
+            except RepairError, OSError:
                 await self.finish()
                 raise
         await self.finish()

@@ -114,7 +114,7 @@ class PeerResync:
             await self._services.stop(NATS)
             await self._await_peers_in_sync()
             rename_durably(self._store, self._quarantine)
-        except (RepairError, OSError):
+        except RepairError, OSError:
             await self.finish()
             raise
         finally:

@@ -69,6 +69,6 @@ def read_greeting(address: str, port: int) -> dict[str, Any] | None:
         ):
             kind, _, body = stream.readline(GREETING_BYTES_MAX).partition(b" ")
         greeting = json.loads(body)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return greeting if kind == b"INFO" and isinstance(greeting, dict) else None

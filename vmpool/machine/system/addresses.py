@@ -138,7 +138,7 @@ def has_address_conflict(address: str) -> bool:
                 *_, sender_mac, sender_address, _, _ = _MESSAGE.unpack(link.recv(_MESSAGE.size))
                 if sender_address == wanted and sender_mac.hex(":") not in local_macs:
                     return True
-    except (OSError, struct.error):
+    except OSError, struct.error:
         pass
     return False
 

@@ -12,15 +12,13 @@ import math
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final, Generic, TypeVar
-
-S = TypeVar("S")
+from typing import Final
 
 STEPS_MAX: Final = 200_000
 
 
 @dataclass(frozen=True, slots=True)
-class Operation(Generic[S]):
+class Operation[S]:
     """One operation on the object.
 
     Attributes:
@@ -60,7 +58,7 @@ class CheckResult:
 
 
 @dataclass(slots=True)
-class _Frame(Generic[S]):
+class _Frame[S]:
     """A node of the depth-first search.
 
     `done` is a bit mask of the operations that have been ordered, and `low` is the first operation
@@ -74,7 +72,9 @@ class _Frame(Generic[S]):
     chosen: int = -1
 
 
-def check(operations: list[Operation[S]], initial: S, *, steps_max: int = STEPS_MAX) -> CheckResult:
+def check[S](
+    operations: list[Operation[S]], initial: S, *, steps_max: int = STEPS_MAX
+) -> CheckResult:
     """Search for a linearization of `operations`, starting in the state `initial`.
 
     The verdict is ABORTED if the search needs more than `steps_max` steps.
@@ -82,7 +82,7 @@ def check(operations: list[Operation[S]], initial: S, *, steps_max: int = STEPS_
     return _Search(operations, initial, steps_max).run()
 
 
-class _Search(Generic[S]):
+class _Search[S]:
     def __init__(self, operations: list[Operation[S]], initial: S, steps_max: int) -> None:
         ordered = sorted(operations, key=lambda each: each.called)
         closed = [each for each in ordered if each.answered < math.inf]

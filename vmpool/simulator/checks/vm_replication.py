@@ -70,7 +70,7 @@ class ReservedVms:
     are not fully set up yet.
     """
 
-    replication: "ReplicationChecks"
+    replication: ReplicationChecks
     checks: Checks
 
     def __contains__(self, ref: object) -> bool:

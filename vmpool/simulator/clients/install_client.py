@@ -168,7 +168,7 @@ class InstallClient(Client):
                 if response.status != 200:
                     raise Refused(bytes(response.body).decode().split())  # noqa: TRY301 - like a drop
             await self.session.call("task.add_to_other_config", task, UPLOADS_COMPLETE_KEY, "true")
-        except (Refused, ConnectionDropped):
+        except Refused, ConnectionDropped:
             await self._call_until_answered("task.cancel", task)
 
     async def _call_until_answered(self, method: str, *values: Any, key: str = "") -> Any:

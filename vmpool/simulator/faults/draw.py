@@ -435,7 +435,7 @@ class _FaultGenerator:
         wanted = [FAULT_KINDS[kind] for kind in kinds if kind in self._kinds]
         return [self._draw_one(wanted) for _ in range(count)] if wanted else []
 
-    def _draw_one(self, kinds: list["FaultKind"]) -> Fault:
+    def _draw_one(self, kinds: list[FaultKind]) -> Fault:
         rng = self.rng
         at = round(rng.uniform(0.0, self.scenario_s * 0.9), 3)
         longest = rng.choice((0.5, 3.0, 12.0, 30.0)) * self.time_scale

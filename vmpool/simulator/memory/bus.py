@@ -41,7 +41,7 @@ API_TIMEOUT_S = 5.0
 class MemoryService:
     """A subscription that `MemoryBus.serve` has created."""
 
-    def __init__(self, bus: "MemoryBus", subject: str, handler: Handler) -> None:
+    def __init__(self, bus: MemoryBus, subject: str, handler: Handler) -> None:
         self._bus = bus
         self._handler = handler
         self._pending_responses: set[asyncio.Future[bytes | None]] = set()
@@ -290,12 +290,12 @@ class MemoryBus:
             asyncio.get_running_loop().call_at(until, self._expire_requests, timeout_s, until)
 
 
-def _resolve(response: asyncio.Future[T], value: T) -> None:
+def _resolve[T](response: asyncio.Future[T], value: T) -> None:
     if not response.done():
         response.set_result(value)
 
 
-def _fail(response: asyncio.Future[T], error: Exception) -> None:
+def _fail[T](response: asyncio.Future[T], error: Exception) -> None:
     if not response.done():
         response.set_exception(error)
 

@@ -49,7 +49,7 @@ class MemoryJournalDisk:
         self.changes, self.named_values, self.synced_values = [], {}, {}
 
 
-async def open_memory_journal(disk: MemoryJournalDisk) -> "MemoryJournal":
+async def open_memory_journal(disk: MemoryJournalDisk) -> MemoryJournal:
     """Open the journal on the disk and record this start of the agent."""
     state = JournalState(commands_max=disk.commands_max)
     for data in (*disk.changes, *disk.named_values.values()):

@@ -50,7 +50,7 @@ class LogicalVolume:
         """The size in bytes."""
         return sum(map(len, self.extents)) * EXTENT_BYTES
 
-    def contains(self, other: "LogicalVolume") -> bool:
+    def contains(self, other: LogicalVolume) -> bool:
         """Return whether `other` is this volume, and has no extent that this version lacks."""
         return self.serial == other.serial and all(
             any(own.start <= part.start and part.stop <= own.stop for own in self.extents)
@@ -134,22 +134,22 @@ def image_key(group: str, name: str) -> str:
 class SanObserver:
     """Receives the steps that can damage data. The default methods ignore them."""
 
-    def on_open_for_writing(self, host: "Initiator", mapping: DeviceMapping, writer: str) -> None:
+    def on_open_for_writing(self, host: Initiator, mapping: DeviceMapping, writer: str) -> None:
         """Observe that a guest or a tool opens a volume, before `mapping.writer` is set."""
 
-    def on_write(self, host: "Initiator", lun: MemoryLun) -> None:
+    def on_write(self, host: Initiator, lun: MemoryLun) -> None:
         """Observe a write that the LUN accepts."""
 
-    def on_metadata_read(self, host: "Initiator", lun: MemoryLun) -> None:
+    def on_metadata_read(self, host: Initiator, lun: MemoryLun) -> None:
         """Observe that an LVM process has read the metadata that it will change."""
 
-    def on_metadata_written(self, host: "Initiator", lun: MemoryLun, *, is_stale: bool) -> None:
+    def on_metadata_written(self, host: Initiator, lun: MemoryLun, *, is_stale: bool) -> None:
         """Observe new metadata. If `is_stale`, it has overwritten the change of another host."""
 
-    def on_register(self, host: "Initiator", lun: MemoryLun) -> None:
+    def on_register(self, host: Initiator, lun: MemoryLun) -> None:
         """Observe that a host without a key has registered one."""
 
-    def on_preempt(self, host: "Initiator", lun: MemoryLun, victim: str) -> None:
+    def on_preempt(self, host: Initiator, lun: MemoryLun, victim: str) -> None:
         """Observe that `host` is about to remove the key of the host `victim`."""
 
 
@@ -178,7 +178,7 @@ class MemorySan:
         lun = self.luns[scsi_id] = MemoryLun(scsi_id=scsi_id, has_reservations=has_reservations)
         return lun
 
-    def add_host(self, name: str, stall: StorageStall | None = None) -> "Initiator":
+    def add_host(self, name: str, stall: StorageStall | None = None) -> Initiator:
         """Create and return a host. During a `stall`, its requests are queued without a limit."""
         host = self.hosts[name] = Initiator(self, name, stall or StorageStall())
         return host

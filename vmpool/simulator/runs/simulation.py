@@ -141,7 +141,7 @@ class Outcome:
     timeline: Timeline
     replay: str
 
-    def without_trace(self) -> "Outcome":
+    def without_trace(self) -> Outcome:
         """Return a copy without the trace, the timeline and the refusals, which are large."""
         return replace(self, trace=(), timeline=Timeline(float), refusals=())
 

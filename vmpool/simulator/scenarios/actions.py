@@ -76,7 +76,9 @@ class ActionRunner:
         """
         if action in self.active:
             raise NoEffect(f"{action} is already active")
-        arguments = tuple(map(self._resolve_role, VERBS[action.verb].kinds, action.arguments))
+        arguments = tuple(
+            map(self._resolve_role, VERBS[action.verb].kinds, action.arguments, strict=False)
+        )
         if VERBS[action.verb].fault is None:
             undo = SCENARIO_ACTIONS[action.verb](self, arguments)
         else:

@@ -205,7 +205,7 @@ class ScenarioRun:
             for task in (running, checking):
                 if task.done():
                     task.result()
-        except (Violation, StepFailed):
+        except Violation, StepFailed:
             pass
         except (Refused, ConnectionDropped) as error:
             self.differences.append(f"the pool of the scenario cannot be created: {error!r}")

@@ -638,7 +638,7 @@ class Cluster:
 
         process.spawn(main).add_done_callback(on_exit)
 
-    def restart_after_full_disk(self, node: "MasterNode | Host") -> None:
+    def restart_after_full_disk(self, node: MasterNode | Host) -> None:
         """Restart a process that exited because its disk was full, if there is space now.
 
         The agent of a host that is off or shutting down is not restarted.

@@ -39,7 +39,7 @@ class DirectLinks:
     is_used: bool
     chunk_delay_s: float = CHUNK_DELAY_S
     resets: int = 0
-    servers: dict[str, "MemoryStreamServer"] = field(default_factory=dict)
+    servers: dict[str, MemoryStreamServer] = field(default_factory=dict)
 
 
 class MemoryStreamServer(StreamServer):
@@ -96,7 +96,7 @@ class MemoryStreamServer(StreamServer):
         stream.on_end(problem, is_moved and sending.result.result() is None)
 
     async def _transfer(
-        self, peer: "MemoryStreamServer", sending: ExportStream, stream: ImportStream
+        self, peer: MemoryStreamServer, sending: ExportStream, stream: ImportStream
     ) -> bool:
         """Transfer all chunks, and return True when they have arrived.
 
@@ -112,7 +112,7 @@ class MemoryStreamServer(StreamServer):
             stream.transferred_bytes = sending.transferred_bytes = offset + length
         return True
 
-    async def _wait_for_peer(self, peer: "MemoryStreamServer") -> bool:
+    async def _wait_for_peer(self, peer: MemoryStreamServer) -> bool:
         """Wait until the peer is reachable. Return False on a reset, its death or a timeout."""
         hosts = self._process.name, peer._process.name
         for _ in range(round(IDLE_TIMEOUT_S / POLL_INTERVAL_S)):

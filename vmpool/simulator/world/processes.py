@@ -27,7 +27,7 @@ TEARDOWN_TIMEOUT_S = 3_600.0
 class Process:
     """A simulated process, which owns all tasks and callbacks that are created in it."""
 
-    def __init__(self, loop: "SimulationLoop", name: str) -> None:
+    def __init__(self, loop: SimulationLoop, name: str) -> None:
         self.name = name
         self.is_stopped = False
         self.is_dead = False
@@ -188,7 +188,7 @@ def ordered_cancel_scopes() -> Iterator[None]:
         scope.__init__ = original  # type: ignore[method-assign]
 
 
-def run_world(main: Callable[[SimulationLoop], Coroutine[Any, Any, T]]) -> T:
+def run_world[T](main: Callable[[SimulationLoop], Coroutine[Any, Any, T]]) -> T:
     """Run `main(loop)` on a new simulation loop, and cancel all remaining tasks afterwards."""
     loop = SimulationLoop()
     try:

@@ -73,7 +73,7 @@ class Timeline:
         for lane in list(self._open):
             self._end(lane)
 
-    def without_clock(self) -> "Timeline":
+    def without_clock(self) -> Timeline:
         """Return a copy without the clock, which can be pickled for another process.
 
         Open spans are omitted, so call `end` first.

@@ -18,12 +18,9 @@ from collections.abc import Callable, Coroutine, Mapping
 from functools import wraps
 from heapq import heappop, heappush
 from inspect import signature
-from typing import Any, NoReturn, ParamSpec, Protocol, TypeVar
+from typing import Any, NoReturn, Protocol
 
 import msgspec
-
-T = TypeVar("T")
-P = ParamSpec("P")
 
 RUN_TIMEOUT_S = 7 * 86_400.0
 # Not 0, which some code uses for "never".
@@ -40,7 +37,7 @@ class Owner(Protocol):
     @property
     def is_held(self) -> bool: ...
     @property
-    def held(self) -> "list[Event]": ...
+    def held(self) -> list[Event]: ...
 
 
 # The owner of the callbacks that are scheduled in a context.
@@ -198,7 +195,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                     event.context.run(event.callback, *event.args)
                 else:
                     self.runner(event)
-            except (SystemExit, KeyboardInterrupt):
+            except SystemExit, KeyboardInterrupt:
                 raise
             except BaseException as error:  # noqa: BLE001 - as every loop does
                 self.call_exception_handler(
@@ -218,7 +215,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
             self._soon.append(heappop(timers)[2])
 
 
-def run_virtual(main: Coroutine[Any, Any, T], *, limit_s: float = RUN_TIMEOUT_S) -> T:
+def run_virtual[T](main: Coroutine[Any, Any, T], *, limit_s: float = RUN_TIMEOUT_S) -> T:
     """Run `main` on a new virtual-time event loop, and return its result.
 
     Raises:
@@ -234,7 +231,7 @@ def run_virtual(main: Coroutine[Any, Any, T], *, limit_s: float = RUN_TIMEOUT_S)
         return runner.run(run_with_timeout())
 
 
-def virtual(test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
+def virtual[**P](test: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, None]:
     """Decorate an async test so that it runs synchronously on virtual time."""
 
     @wraps(test)

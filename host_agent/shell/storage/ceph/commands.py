@@ -25,6 +25,7 @@ from host_agent.core.domains.ceph_pools import ceph_config
 from shared.images.control import CommandControl, sr_full_error
 from shared.images.qemu_img import tool_environment
 from shared.process.background import start_process, wait_for_exit
+from shared.process.descriptors import memfd_create
 from shared.protocol.storage import StorageConfig
 from shared.untrusted.sandbox import start_sandboxed
 from shared.xenapi.errors import SrBackendFailure
@@ -248,7 +249,7 @@ async def _wait(
 
 
 def _memory_file() -> IO[bytes]:
-    return os.fdopen(os.memfd_create("rbd"), "w+b", buffering=0)
+    return os.fdopen(memfd_create("rbd"), "w+b", buffering=0)
 
 
 def _read(file: IO[bytes]) -> bytes:

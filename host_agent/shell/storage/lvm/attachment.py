@@ -49,7 +49,7 @@ async def attach_group(groups: VolumeGroups, storage: StorageConfig, *, is_new: 
                 await groups.luns.erase(storage)
                 await groups.lvm.create_group(group, [group.lun])
         await groups.activate_heartbeat(storage)
-    except (OSError, XenApiError):
+    except OSError, XenApiError:
         if not was_connected:
             with _reporting_failed_disconnect(groups, storage):
                 if has_joined:
@@ -116,7 +116,7 @@ async def destroy_group(groups: VolumeGroups, storage: StorageConfig) -> None:
     was_connected = _is_connected(groups, storage)
     try:
         await _destroy(groups, storage)
-    except (OSError, XenApiError):
+    except OSError, XenApiError:
         if not was_connected:
             with _reporting_failed_disconnect(groups, storage):
                 await detach_group(groups, storage)

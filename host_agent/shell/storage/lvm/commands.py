@@ -316,7 +316,7 @@ def _lock_for_zeroing(path: Path) -> FileIO:
     return device
 
 
-def _start(argv: Sequence[str], **streams: Any) -> "subprocess.Popen[bytes]":
+def _start(argv: Sequence[str], **streams: Any) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "LC_ALL": "C", "LVM_SUPPRESS_FD_WARNINGS": "1"}
     try:
         return spawn(argv, env=environment, start_new_session=True, **streams)

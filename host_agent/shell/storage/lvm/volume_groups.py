@@ -346,7 +346,7 @@ class VolumeGroups:
                 await self.lvm.set_tag(group, [name], DRAFT_TAG, is_set=True)
         try:
             await self._remove_draft(storage, name, exists=name in metadata.volumes)
-        except (DiskLocked, VdiInUse):
+        except DiskLocked, VdiInUse:
             # A deleted disk no longer exists once it is a draft. A scan is removing that draft
             # concurrently, or a later scan will.
             if not is_complete:

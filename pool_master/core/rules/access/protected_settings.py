@@ -10,7 +10,7 @@ docs/design/access-control.md#authorization-by-effect).
 import functools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec import Struct, structs
 
@@ -30,8 +30,6 @@ from shared.settings.definitions import (
 )
 from shared.xenapi.enums import Role, VifLockingMode
 from shared.xenapi.refs import NULL, TaskRef
-
-Record = TypeVar("Record", bound=Struct)
 
 # The protected keys of VM.other_config.
 KEY_ROLES: Final[Mapping[str, Role]] = {
@@ -134,7 +132,7 @@ def forbidden_changes(role: Role, new: Struct, old: Struct | None = None) -> lis
     return [x for x in settings if not role.includes(x.role) and x.differs(new, old)]
 
 
-def reset_settings(
+def reset_settings[Record: Struct](
     record: Record, settings: Iterable[ProtectedSetting], old: Struct | None = None
 ) -> tuple[Record, list[Adjustment]]:
     """Reset settings to their values in `old`, or to their defaults, and describe the changes.
@@ -157,14 +155,14 @@ def reset_settings(
     return record, adjustments
 
 
-def drop_forbidden(
+def drop_forbidden[Record: Struct](
     role: Role, new: Record, old: Record | None = None
 ) -> tuple[Record, list[Adjustment]]:
     """Return `new` without the changes that `role` may not make, and a description of them."""
     return reset_settings(new, forbidden_changes(role, new, old), old)
 
 
-def drop_privileges(role: Role, copy: Record) -> tuple[Record, list[Adjustment]]:
+def drop_privileges[Record: Struct](role: Role, copy: Record) -> tuple[Record, list[Adjustment]]:
     """Reset the privileges in `copy` that `role` may not set, and describe the changes.
 
     `copy` is a copy of an existing record. Its `RESTRICTIONS` are preserved.

@@ -9,11 +9,13 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
+from msgspec import Struct
+
 from pool_master.core.log.context import Context
 from pool_master.core.rules.access.protected_settings import drop_forbidden, role_of_actor
 from pool_master.core.rules.copying.derivation import Derivation, apply_part_policies
 from pool_master.core.schema.adjustment import Adjustment
-from pool_master.core.schema.ranges import Record, clamp_record
+from pool_master.core.schema.ranges import clamp_record
 from pool_master.core.state.alert import AlertRaised, new_alert_event
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import VmConfig
@@ -23,7 +25,7 @@ from shared.xenapi.enums import MessageClass
 ADJUSTMENTS_LISTED_MAX: Final = 20
 
 
-def adjust_record(
+def adjust_record[Record: Struct](
     pool: Pool, context: Context, class_name: str, record: Record, *, old: Record | None = None
 ) -> tuple[Record, list[Adjustment]]:
     """Return the record as the pool stores it for this caller, and the changes that were made.

@@ -12,7 +12,7 @@ from pool_master.core.rules.access.protected_settings import (
     protected_settings,
     reset_settings,
 )
-from pool_master.core.rules.device_limits import LIMIT_ROLE, Config, protected_limit, with_limit_of
+from pool_master.core.rules.device_limits import LIMIT_ROLE, protected_limit, with_limit_of
 from pool_master.core.rules.networks.vifs import (
     VIF_LOCK_ROLE,
     has_limited_vif,
@@ -118,7 +118,9 @@ def _is_excluded_now(pool: Pool, source: Vm, saved: VbdConfig) -> bool:
     return False
 
 
-def _with_current_limit(saved: Config, current: Config | None) -> Config:
+def _with_current_limit[Config: (VifConfig, VbdConfig)](
+    saved: Config, current: Config | None
+) -> Config:
     """Return a snapshot's device with the limit of the VM's device, if either limit is protected."""
     if current is not None and (protected_limit(saved) or protected_limit(current)):
         return with_limit_of(saved, current)

@@ -76,7 +76,7 @@ def _check_key(line: str) -> None:
         load_ssh_public_key(f"{found['type']} {found['data']}".encode())
     except UnsupportedAlgorithm:
         raise ValueError("a key of an unknown type (use Ed25519, ECDSA or RSA)") from None
-    except (ValueError, NotImplementedError):
+    except ValueError, NotImplementedError:
         raise ValueError(_DAMAGED) from None
 
 

@@ -133,7 +133,7 @@ class HostCapacity:
             memory - cpu_used * self.bands // self.cpu_total[host] * _CPU_LOAD_PENALTY
         )
 
-    def without(self, hosts: Iterable[HostRef] = ()) -> "HostCapacity":
+    def without(self, hosts: Iterable[HostRef] = ()) -> HostCapacity:
         """Return an independent copy without these hosts and the group members on them."""
         copy = HostCapacity(
             dict(self.memory),

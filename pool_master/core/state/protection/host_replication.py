@@ -12,7 +12,7 @@ it (I25, I27).
 """
 
 from datetime import datetime
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from msgspec import Struct, field
 
@@ -146,7 +146,7 @@ class _Configured(_Steps, frozen=True, kw_only=True):
         """
         return with_changes(self, replica=NULL_VM, snapshot_time=EPOCH)
 
-    def stopped(self, *, keeps_replica: bool) -> "StoppedReplication":
+    def stopped(self, *, keeps_replica: bool) -> StoppedReplication:
         """Stop replicating, and delete everything except the last replica if `keeps_replica`."""
         obsolete = self._base_refs() if keeps_replica else (self.replica, *self._base_refs())
         unused = (*self.leftover_refs, *(ref for ref in obsolete if ref != NULL_VM))
@@ -159,7 +159,7 @@ class _Configured(_Steps, frozen=True, kw_only=True):
 class StoppedReplication(_Configured, frozen=True, kw_only=True, tag="stopped"):
     """A user has stopped the replication. Only `replica` is retained, if it is set."""
 
-    def reconfigured(self, new: "IdleReplication") -> "IdleReplication":
+    def reconfigured(self, new: IdleReplication) -> IdleReplication:
         """Resume with the SR and settings of `new`. The first replica is a full copy."""
         return _convert(self, IdleReplication, unused=self.leftover_refs, **_settings_of(new))
 
@@ -197,14 +197,14 @@ class _Active(_Configured, frozen=True, kw_only=True):
         """Start the next replica immediately, because the VM has got another TPM or TPM state."""
         return with_changes(self, ordered_at=now)
 
-    def redirected(self, sr: SrRef) -> "IdleReplication":
+    def redirected(self, sr: SrRef) -> IdleReplication:
         """Replicate to another SR, which immediately gets a full copy.
 
         The last replica is retained until the new one is complete.
         """
         return with_changes(self._restarted(), sr=sr, equal={}, failure=None, not_before=EPOCH)
 
-    def rewound(self) -> "IdleReplication":
+    def rewound(self) -> IdleReplication:
         """Continue with a full copy after a pool restore, because the base may have changed.
 
         The disks of the incomplete replica are not deleted: the VM may have failed over to them.
@@ -220,12 +220,12 @@ class _Active(_Configured, frozen=True, kw_only=True):
         """The disks of the next replica."""
         return tuple(self.ahead.values())
 
-    def _restarted(self) -> "IdleReplication":
+    def _restarted(self) -> IdleReplication:
         return _convert(
             self, IdleReplication, unused=self.leftover_refs, ahead={}, started_at=EPOCH
         )
 
-    def failed_over(self, former_sr: SrRef, now: datetime) -> "IdleReplication":
+    def failed_over(self, former_sr: SrRef, now: datetime) -> IdleReplication:
         """Reverse the direction after a failover: replicate to the SR that the VM has left.
 
         The base is in that SR. It takes the replica's place, so that the next replica replaces it.
@@ -248,7 +248,7 @@ class _Active(_Configured, frozen=True, kw_only=True):
 class IdleReplication(_Active, frozen=True, kw_only=True, tag="idle"):
     """The replication waits until the next replica is due."""
 
-    def reconfigured(self, new: "IdleReplication") -> "IdleReplication":
+    def reconfigured(self, new: IdleReplication) -> IdleReplication:
         """Take the SR and settings of `new`, and start a replica immediately."""
         current = self if new.sr == self.sr else self.redirected(new.sr)
         return with_changes(current, started_at=EPOCH, **_settings_of(new))
@@ -257,11 +257,11 @@ class IdleReplication(_Active, frozen=True, kw_only=True, tag="idle"):
         """Record the clone of a disk of the last replica."""
         return with_changes(self, ahead={**self.ahead, disk: clone})
 
-    def copy_started(self, snapshot: VmRef, disks: int, now: datetime) -> "CopyingReplication":
+    def copy_started(self, snapshot: VmRef, disks: int, now: datetime) -> CopyingReplication:
         """Start a replica of `snapshot`, which must be taken after `now` (I26)."""
         return _convert(self, CopyingReplication, snapshot=snapshot, disks=disks, started_at=now)
 
-    def swapped(self, former_sr: SrRef, now: datetime) -> "IdleReplication":
+    def swapped(self, former_sr: SrRef, now: datetime) -> IdleReplication:
         """Reverse the direction after the VM has migrated to `sr`.
 
         The last replica and its base have the same content, so they swap roles.
@@ -274,7 +274,7 @@ class IdleReplication(_Active, frozen=True, kw_only=True, tag="idle"):
             ordered_at=now,
         )
 
-    def displaced(self, sr: SrRef, now: datetime) -> "IdleReplication":
+    def displaced(self, sr: SrRef, now: datetime) -> IdleReplication:
         """Replicate to another SR, because the VM has moved to `self.sr` and cannot swap."""
         return with_changes(self.redirected(sr), ordered_at=now, snapshot_time=EPOCH)
 
@@ -306,7 +306,7 @@ class CopyingReplication(_Active, frozen=True, kw_only=True, tag="copying"):
         """The disks of the next replica."""
         return (*self.copies.values(), *self.ahead.values())
 
-    def reconfigured(self, new: IdleReplication) -> "ActiveReplication":
+    def reconfigured(self, new: IdleReplication) -> ActiveReplication:
         """Take the SR and settings of `new`. The copy continues if the SR stays the same."""
         current = self if new.sr == self.sr else self.redirected(new.sr)
         return with_changes(current, **_settings_of(new))
@@ -352,10 +352,8 @@ ActiveReplication = IdleReplication | CopyingReplication
 ConfiguredReplication = IdleReplication | CopyingReplication | StoppedReplication
 Replication = IdleReplication | CopyingReplication | StoppedReplication | PendingDeletion
 
-_StateT = TypeVar("_StateT", bound=_Steps)
 
-
-def _convert(old: _Steps, state: type[_StateT], **changes: Any) -> _StateT:
+def _convert[StateT: _Steps](old: _Steps, state: type[StateT], **changes: Any) -> StateT:
     """Return a record of another state, with `changes` and the fields that both states have."""
     common = {x: getattr(old, x) for x in state.__struct_fields__ if x in old.__struct_fields__}
     return state(**common | changes)

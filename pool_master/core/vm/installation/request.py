@@ -5,7 +5,7 @@ from base64 import b64decode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from typing import Annotated, Any, Final, TypeVar
+from typing import Annotated, Any, Final
 
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.hardware.cloud_init import CloudInit, validate_cloud_init
@@ -24,7 +24,6 @@ from shared.xenapi.installation import COUNTERPART_PREFIX, IF_SUPPORTED
 from shared.xenapi.refs import NULL_SR, NetworkRef, SrRef, VdiRef, VmRef
 
 INSTALL: Final = "VM.install"
-Entry = TypeVar("Entry")
 
 
 @call(
@@ -212,7 +211,7 @@ class _CloudInitEntry:
     guest_agent: bool = False
 
 
-def parse_entry(kind: type[Entry], members: Mapping[str, str], name: str) -> Entry:
+def parse_entry[Entry](kind: type[Entry], members: Mapping[str, str], name: str) -> Entry:
     """Convert the string map `name` to the dataclass `kind`.
 
     Raises:
@@ -251,7 +250,7 @@ def parse_cloud_init(members: Mapping[str, str]) -> CloudInit | None:
     def decode(key: str) -> bytes:
         try:
             return b64decode("".join(getattr(entry, key).split()), validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             raise errors.InvalidValue(f"cloud_init.{key}", "text that is not base64") from None
 
     assert_storable(entry.ssh_keys, "cloud_init.ssh_keys")

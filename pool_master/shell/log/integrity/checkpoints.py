@@ -106,18 +106,18 @@ class ParsedCheckpoints:
     ignored: int = 0
     doubtful: tuple[Checkpoint, ...] = ()
 
-    def __add__(self, other: "ParsedCheckpoints") -> "ParsedCheckpoints":
+    def __add__(self, other: ParsedCheckpoints) -> ParsedCheckpoints:
         """Return the union of both results, without duplicate checkpoints."""
         both = dict.fromkeys((*self.checkpoints, *other.checkpoints))
         doubtful = dict.fromkeys((*self.doubtful, *other.doubtful))
         return ParsedCheckpoints(tuple(both), self.ignored + other.ignored, tuple(doubtful))
 
-    def signed_by(self, keys: Container[str]) -> "ParsedCheckpoints":
+    def signed_by(self, keys: Container[str]) -> ParsedCheckpoints:
         """Return only the checkpoints of these public nkeys, and count the others as ignored."""
         trusted = tuple(each for each in self.checkpoints if each.key in keys)
         return ParsedCheckpoints(trusted, self.ignored + len(self.checkpoints) - len(trusted))
 
-    def doubt_unless(self, is_trusted: Callable[[Checkpoint], bool]) -> "ParsedCheckpoints":
+    def doubt_unless(self, is_trusted: Callable[[Checkpoint], bool]) -> ParsedCheckpoints:
         """Return a copy in which the checkpoints that are not trusted have become doubtful."""
         trusted: list[Checkpoint] = []
         others: list[Checkpoint] = []
@@ -159,7 +159,7 @@ def _decode_checkpoints(lines: Iterable[bytes]) -> ParsedCheckpoints:
     for text in (part for line in lines for part in _START_OF_CHECKPOINT.split(line)):
         try:
             found.append(msgspec.json.decode(text, type=Checkpoint))
-        except (msgspec.DecodeError, ValueError, RecursionError):
+        except msgspec.DecodeError, ValueError, RecursionError:
             ignored += bool(text.strip())
     return ParsedCheckpoints(tuple(found), ignored)
 

@@ -78,7 +78,7 @@ def _has_valid_time_stamp(checkpoint: Checkpoint, authorities: Sequence[x509.Cer
         body = base64.b64decode(checkpoint.time_stamp, validate=True)
         response = tsp.decode_timestamp_response(body)
         builder.build().verify_message(response, checkpoint.signature.encode())
-    except (binascii.Error, ValueError, tsp.VerificationError):
+    except binascii.Error, ValueError, tsp.VerificationError:
         return False
     stamped: datetime = response.tst_info.gen_time
     return abs(stamped - checkpoint.time) <= TIME_DIFFERENCE_MAX

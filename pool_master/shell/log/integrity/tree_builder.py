@@ -262,7 +262,7 @@ class LogTree:
                     return leaf, leaves
         raise TreeIncomplete(f"the log replica ends before event {end}")
 
-    async def _events_from(self, tile: int) -> AsyncGenerator[tuple[int, Raw], None]:
+    async def _events_from(self, tile: int) -> AsyncGenerator[tuple[int, Raw]]:
         """Yield (sequence number, stored event), starting at or shortly before a tile."""
         batch = [await self._start_of_tile(tile)]
         while batch:

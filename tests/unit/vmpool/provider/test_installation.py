@@ -22,7 +22,7 @@ def test_a_failed_installation_leaves_no_plugin(
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("sys.executable", "false")
     monkeypatch.setattr(installation, "has_packages", lambda: False)
-    with pytest.raises(OperationError, match="python3-venv"):
+    with pytest.raises(OperationError, match="module venv"):
         installation.install_provider(BackgroundProgress())
     assert [path.name for path in tmp_path.rglob("*")] == [".terraform.d", "vmpool"]
 

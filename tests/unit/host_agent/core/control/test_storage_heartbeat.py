@@ -91,7 +91,7 @@ class Host:
     def is_declared_dead(self, now: float) -> bool:
         return now >= self.granted_at + LEASE_S + FENCE_S + MARGIN_S
 
-    def get_lease(self, now: float, released: list["Host"]) -> None:
+    def get_lease(self, now: float, released: list[Host]) -> None:
         """Get one, and release others from their promises, some of whom do not hear that."""
         self.exchange.reset()
         self.guard, self.granted_at = self.guard.with_grant(GRANT, sent_at=now), now

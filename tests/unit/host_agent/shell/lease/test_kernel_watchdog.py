@@ -1,7 +1,6 @@
 """Which kernel watchdog a host selects, and that a shared machine never gets one."""
 
 import os
-import signal
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -340,7 +339,9 @@ def test_only_an_installed_agent_on_its_own_machine_selects_a_device(
 
 def test_a_killed_guest_counts_as_stopped_while_it_exits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Freeing a large guest's memory takes longer than the device waits after the deadline."""
-    monkeypatch.setattr(signal, "pidfd_send_signal", lambda _pidfd, _signum: None)
+    monkeypatch.setattr(
+        "host_agent.shell.lease.watchdog_guests.pidfd_send_signal", lambda _pidfd, _signum: None
+    )
     guests = GuestTracker(lambda _line: None)
     guests.select({"pids": [os.getpid()]})  # The signal is not sent.
     guests.scan()

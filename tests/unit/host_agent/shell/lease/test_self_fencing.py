@@ -92,7 +92,7 @@ class Host(SimulatedHypervisor):
         super().__init__(self.fabric, "a")
         self.fencing = SelfFencing(self, responding_storage=lambda _: {}, heartbeat_directory="")
 
-    async def boot(self, *vms: str) -> "Host":
+    async def boot(self, *vms: str) -> Host:
         for vm in vms or (VM, UNBOUND):
             await self.start(domain(vm), paused=False)
         return self

@@ -287,7 +287,7 @@ class Device:
         self.timeout_s, self.fed_at, self.is_armed = 0, list[float](), False
         patch.setattr(watchdog, "KernelDevice", self.open)
 
-    def open(self, path: str) -> "Device":
+    def open(self, path: str) -> Device:
         assert (path, self.is_armed) == ("/dev/fake", False)
         if error := self.error(self.rig.clock.now - START):
             raise OSError(error, "unusable")

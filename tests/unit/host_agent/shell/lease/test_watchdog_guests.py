@@ -308,7 +308,9 @@ def test_a_new_guest_is_observed_immediately_and_leaves_no_open_file(
     assert "pidfd" not in os.path.realpath(f"/proc/self/fd/{pidfd}")
 
 
-@pytest.mark.parametrize("call", ["os.pidfd_open", "pathlib.Path.read_bytes"])
+@pytest.mark.parametrize(
+    "call", [f"{watchdog_guests.__name__}.pidfd_open", "pathlib.Path.read_bytes"]
+)
 def test_a_guest_that_exits_during_a_scan_does_not_fail_it(
     host: Host, guest: Process, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:

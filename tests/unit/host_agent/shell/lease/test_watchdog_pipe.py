@@ -93,7 +93,8 @@ class Machine:
         patch.setattr(watchdog_pipe, "find_watchdogs", lambda x: {directory: self.predecessors}[x])
         patch.setattr(watchdog_pipe, "newest_order", lambda _running: None)
         patch.setattr(watchdog_pipe, "Process", lambda pid: pid)
-        system = {"pidfd_open": lambda pid: pid, "waitpid": self._waitpid}
+        patch.setattr(watchdog_pipe, "pidfd_open", lambda pid: pid)
+        system = {"waitpid": self._waitpid}
         patch.setattr(watchdog_pipe, "os", SimpleNamespace(**vars(os) | system))
 
     def agent(self, **options: Any) -> PipeWatchdog:

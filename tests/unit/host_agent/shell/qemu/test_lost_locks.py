@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from host_agent.shell.qemu import lost_locks
+from shared.process.descriptors import pidfd_open
 
 EIO = errno.EIO
 SYS_PIDFD_GETFD = 438
@@ -85,8 +86,8 @@ def test_a_first_block_is_read_without_the_cache_and_without_moving_the_offset(
 def test_a_descriptor_that_cannot_be_duplicated_is_an_error_and_leaks_no_pidfd(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    pidfd = os.pidfd_open(os.getpid())
-    monkeypatch.setattr(os, "pidfd_open", {os.getpid(): pidfd}.get)
+    pidfd = pidfd_open(os.getpid())
+    monkeypatch.setattr(lost_locks, "pidfd_open", {os.getpid(): pidfd}.get)
     with pytest.raises(OSError, match="pidfd_getfd") as raised:
         lost_locks.duplicate_descriptor(os.getpid(), 1 << 30)
     assert (bool(raised.value.errno), Path(f"/proc/self/fdinfo/{pidfd}").exists()) == (True, False)

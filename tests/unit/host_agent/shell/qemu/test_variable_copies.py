@@ -58,7 +58,7 @@ class Host:
     async def srs_of(self, _vm_uuid: str) -> Any:
         return [self.storage]
 
-    async def change(self, *counts: int) -> "Host":
+    async def change(self, *counts: int) -> Host:
         for count in counts:
             self.variables = variables(count)
             await self.copies.update(VM_UUID)

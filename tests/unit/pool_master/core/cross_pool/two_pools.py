@@ -94,7 +94,7 @@ class TwoPools:
     is_running_remotely: bool = False
     has_copy: bool = False
 
-    def send(self, *call: Any) -> "TwoPools":
+    def send(self, *call: Any) -> TwoPools:
         """Begin the migration."""
         self.here.when_called(*(call or SEND)).then_apply()
         return self

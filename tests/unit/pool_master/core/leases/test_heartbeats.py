@@ -33,7 +33,7 @@ class Leader:
     events: int = 0
     is_connected: bool = True
 
-    def run(self, seconds: float, *silent: HostRef) -> "Leader":
+    def run(self, seconds: float, *silent: HostRef) -> Leader:
         """Let time pass in which all hosts except `silent` send heartbeats."""
         for _ in range(round(seconds / CHECK_S)):
             self.now += CHECK_S

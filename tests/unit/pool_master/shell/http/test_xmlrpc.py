@@ -242,7 +242,7 @@ PIECES = st.sampled_from(
 def test_scrambled_calls_raise_only_the_documented_errors(value: str) -> None:
     try:
         call = wire.parse(request(value))
-    except (wire.XmlSyntaxError, wire.XmlRpcError):
+    except wire.XmlSyntaxError, wire.XmlRpcError:
         return
     assert call.method == "a.b"
 

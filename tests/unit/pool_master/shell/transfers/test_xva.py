@@ -3,12 +3,11 @@
 import gzip
 import io
 import tarfile
-from collections.abc import Callable
+from collections.abc import Buffer, Callable
 from functools import partial
 from typing import Any
 
 import pytest
-from typing_extensions import Buffer
 
 from pool_master.core.log import vtpm_events as ev_vtpm
 from pool_master.core.schema.streaming import finish
