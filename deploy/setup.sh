@@ -22,7 +22,7 @@ readonly PYTHON_VERSION NODE_VERSION=26
 # the interpreter is of another series, or cannot create an environment and build libvirt-python.
 readonly WHICH_PYTHON="import ensurepip, os, sys, sysconfig, venv
 os.stat(sysconfig.get_path('include') + '/Python.h')
-print(sys._base_executable) if sys.version.startswith('$PYTHON_VERSION.') else sys.exit(1)"
+print(os.path.realpath(sys._base_executable)) if sys.version.startswith('$PYTHON_VERSION.') else sys.exit(1)"
 # Prints the path of the pip wheel that is bundled with Python.
 readonly WHICH_PIP='import ensurepip, glob, sysconfig
 directories = sysconfig.get_config_var("WHEEL_PKG_DIR"), ensurepip.__path__[0] + "/_bundled"

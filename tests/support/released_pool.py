@@ -7,12 +7,18 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from shared.process import descriptors
 from tests.golden.releases import recorded_releases
 from tests.source_files import ROOT
 from tests.support.pool import WAIT_TIMEOUT_S, Process, RunningPool, until
 from vmpool.machine.config.machine_files import MASTER, NATS
 
 VMPOOL: Final = Path(sys.executable).with_name("vmpool")
+_ADD_DESCRIPTORS: Final = """
+import os, signal
+from shared.descriptors import memfd_create, pidfd_open, pidfd_send_signal
+os.memfd_create, os.pidfd_open, signal.pidfd_send_signal = memfd_create, pidfd_open, pidfd_send_signal
+"""
 
 
 class ReleasedPool(RunningPool):
@@ -82,4 +88,10 @@ def _export(version: str, directory: Path) -> Path:
     argv = ["git", "archive", recorded_releases()[version].commit]
     archive = subprocess.check_output(argv, cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", directory], input=archive, check=True)
+    # The releases ran on Debian's Python, whose `os` and `signal` have these functions.
+    shutil.copy(descriptors.__file__, directory / "shared/descriptors.py")
+    with (directory / "shared/__init__.py").open("a") as file:
+        file.write(_ADD_DESCRIPTORS)
+    for path in (directory / "host_agent").rglob("watchdog_guests.py"):
+        path.write_text(f"{path.read_text()}import shared\n")
     return directory

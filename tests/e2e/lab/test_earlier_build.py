@@ -74,6 +74,7 @@ def test_the_services_refuse_the_earlier_pool_and_its_data(
     """An installation from a clone has no package that could prevent this."""
     earlier = machines[0]
     earlier.command("dpkg-deb", "--extract", f"/srv/{package.name}", "/srv/unpacked")
+    earlier.command("sed", "-i", "s|/opt/|/srv/unpacked/opt/|", f"{UNPACKED}/pyvenv.cfg")
     python = f"{UNPACKED}/bin/python"
     before = read_processes(earlier)[-1]
     earlier.command("systemctl", "stop", "vmpool-machine", "vmpool-master", "vmpool-agent")

@@ -5,7 +5,6 @@ import os
 import shutil
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from contextlib import contextmanager
 from ipaddress import ip_address
@@ -87,22 +86,11 @@ def python_with_tools(release: str, directory: Path, *shared: Path) -> Iterator[
         each.mkdir()
     mount_overlay(root, [package_layer(release, TOOLS), minimal_root(release)], changes, work)
     try:
-        python = Path(sys.executable).resolve()
-        paths = map(
-            str, (ROOT, sys.prefix, python, sysconfig.get_path("stdlib"), "/dev", "/proc", *shared)
-        )
+        paths = map(str, (ROOT, sys.prefix, sys.base_prefix, "/dev", "/proc", *shared))
         yield [
             *("bwrap", "--dev-bind", str(root), "/", "--unsetenv", "TMPDIR"),
             *(word for path in paths for word in ("--dev-bind", path, path)),
-            # The link in the virtual environment may lead to the release's own Python.
-            *(
-                "--tmpfs",
-                f"{sys.prefix}/bin",
-                "--symlink",
-                str(python),
-                sys.executable,
-                sys.executable,
-            ),
+            sys.executable,
         ]
     finally:
         run("umount", "--recursive", "--lazy", str(root))

@@ -38,7 +38,7 @@ def test_two_builds_contain_the_same_files_and_only_locked_versions(tmp_path: Pa
     listed = {
         f"{canonicalize_name(each['name'])}=={each['version']}"
         for each in (*sbom["components"], *sbom["metadata"]["tools"]["components"])
-        if each["name"] != "nats-server" and not each["name"].startswith("cyclonedx")
+        if "supplier" not in each and not each["name"].startswith("cyclonedx")
     }
     locked = "".join(
         (LOCK_DIRECTORY / f"{name}.txt").read_text() for name in ("build", "runtime", "libvirt")
