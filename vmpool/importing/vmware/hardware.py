@@ -21,9 +21,12 @@ _BUSES: Final = {
     "sata": DEVICE.VirtualSATAController,
     "scsi": DEVICE.VirtualSCSIController,
 }
-_OMITTED: Final = (
-    *(DEVICE.VirtualPCIPassthrough, DEVICE.VirtualSCSIPassthrough),
-    *(DEVICE.VirtualUSB, DEVICE.VirtualNVDIMM),
+# The devices that are imported, or that every VM has. The import names all others as left out.
+_KEPT: Final = (
+    *(DEVICE.VirtualDisk, DEVICE.VirtualEthernetCard, DEVICE.VirtualTPM),
+    *(DEVICE.VirtualCdrom, DEVICE.VirtualFloppy, DEVICE.VirtualController, DEVICE.VirtualVideoCard),
+    *(DEVICE.VirtualKeyboard, DEVICE.VirtualPointingDevice),
+    *(DEVICE.VirtualVMCIDevice, DEVICE.VirtualVMIROM),
 )
 
 
@@ -186,7 +189,9 @@ def describe_vm(name: str, config: Any, port_groups: list[PortGroup]) -> OvfVm:
 
 def _left_out(config: Any) -> Iterator[str]:
     """Yield the parts that are not imported. The value of a vApp property may be a password."""
-    yield from (x.deviceInfo.label for x in devices_of(config, _OMITTED))
+    for device in devices_of(config, DEVICE.VirtualDevice):
+        if not isinstance(device, _KEPT):
+            yield device.deviceInfo.label if device.deviceInfo else f"device {device.key}"
     for drive in devices_of(config, (DEVICE.VirtualCdrom, DEVICE.VirtualFloppy)):
         if file := getattr(drive.backing, "fileName", ""):
             yield f"{file} in {drive.deviceInfo.label if drive.deviceInfo else 'a drive'}"

@@ -58,3 +58,14 @@ def test_vapp_properties_and_media_are_named_without_their_values() -> None:
     )
     left_out = describe_vm("a", config, []).left_out
     assert left_out == ("[a] b.iso in CD 1", "the vApp properties vami.password")
+
+
+def test_each_device_that_is_not_imported_is_named() -> None:
+    omitted = "SerialPort HdAudioCard ParallelPort WDT PrecisionClock USB PCIPassthrough"
+    standard = "Keyboard PointingDevice VideoCard VMCIDevice SIOController Cdrom TPM Disk"
+    devices = [
+        getattr(DEVICE, f"Virtual{name}")(key=key, deviceInfo=vim.Description(label=name))
+        for key, name in enumerate(f"{omitted} {standard}".split())
+    ]
+    config = vim.vm.ConfigInfo(hardware=vim.vm.VirtualHardware(device=devices, memoryMB=1))
+    assert " ".join(describe_vm("a", config, []).left_out) == omitted
