@@ -43,8 +43,10 @@ def add_grub(domain: Element, config: DomainConfig, image: str, *, first_disk: i
         tables = SubElement(domain, "sysinfo", type="smbios")
     target = domain.find("devices/disk[@device='disk']/target")
     is_virtio = target is None or target.get("bus") == "virtio"
-    # GRUB numbers the disks in boot order, and must read the VM's first disk.
-    disks = f"pv_disk=hd{min(first_disk, 1)}; pv_device=/dev/{'vd' if is_virtio else 'sd'}; "
+    # GRUB numbers the disks in boot order, and must read the first bootable or else the first disk.
+    wanted = min(config.boot_disks, default=0)
+    number = 0 if wanted == first_disk else wanted + (wanted < first_disk)
+    disks = f"pv_disk=hd{number}; pv_device=/dev/{'vd' if is_virtio else 'sd'}; "
     SubElement(SubElement(tables, "oemStrings"), "entry").text = disks + _settings_script(config)
 
 

@@ -2,7 +2,8 @@
 
 The flag had no effect in 0.3.0, so an existing VM may have it on another disk than the one that
 boots. It therefore counts only after a call has made a later disk the first bootable one, which
-sets `platform:boot-flags`. Backups, clones and migrations carry that key.
+sets `platform:boot-flags`. Backups, clones and migrations carry that key. A paravirtual guest from
+XenServer gets it at its import (docs/design/guests.md#the-boot-disk).
 """
 
 from collections.abc import Iterable
@@ -15,6 +16,7 @@ from pool_master.core.state.storage import Vbd, VbdConfig
 from pool_master.core.state.vm import Vm, platform_has
 from shared.xenapi.enums import VbdType
 from shared.xenapi.virtual_hardware import BOOT_FLAGS
+from shared.xenapi.vm_keys import OVF_ENVIRONMENT
 
 
 def bootable_disks(pool: Pool, vm: Vm) -> tuple[int, ...]:
@@ -24,17 +26,22 @@ def bootable_disks(pool: Pool, vm: Vm) -> tuple[int, ...]:
 
 
 def enable_boot_flags(
-    pool: Pool, new: VbdConfig, old: VbdConfig | None = None, *, is_explicit: bool = False
+    pool: Pool, *, old: VbdConfig | None, new: VbdConfig | None, is_explicit: bool = False
 ) -> list[ev.Event]:
-    """Return the event that makes the flags count, if a new or changed VBD selects a later disk.
+    """Return the event that makes the flags count, if they select a later disk after a change.
 
-    Flags that already did so count only if the change `is_explicit`.
+    `old` is None for a new VBD, and `new` for a destroyed one. Flags that already selected a later
+    disk count only if the change `is_explicit`.
     """
-    vm = pool.vms[new.VM]
+    changed = [x for x in (old, new) if x is not None]
+    vm = pool.vms[changed[0].VM]
+    if vm.is_a_snapshot or all(x.type is not VbdType.DISK for x in changed):
+        return []
     before = [vbd.config for vbd in _hard_disks(pool, vm)]
-    after = [new, *(x for x in before if x != old)]
-    is_choice = is_explicit or not _skips_first_disk(before)
-    if new.type is VbdType.DISK and is_choice and _skips_first_disk(after):
+    after = [x for x in before if x != old]
+    if new and new.type is VbdType.DISK and OVF_ENVIRONMENT not in new.other_config:
+        after.append(new)
+    if (is_explicit or not _skips_first_disk(before)) and _skips_first_disk(after):
         return set_platform_key(vm, BOOT_FLAGS, "true")
     return []
 

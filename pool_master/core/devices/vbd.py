@@ -108,7 +108,7 @@ def create(
             raise OperationNotAllowed("a validation cannot share disks with other VMs")
     uuid = derive(context.command_id, "VBD")
     created = sev.VbdCreated(vbd=ref, uuid=uuid, config=config, is_added=True)
-    return [created, *enable_boot_flags(pool, config)]
+    return [created, *enable_boot_flags(pool, old=None, new=config)]
 
 
 def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
@@ -209,7 +209,7 @@ def destroy(pool: Pool, context: Context, self: Vbd) -> list[ev.Event]:
     may_release = role_of_actor(context.actor).includes(MANAGED_COPY_ROLE)
     if may_release and pool.vms[self.config.VM].is_a_snapshot:
         return [destroyed, *replica_release_events(pool, self.config.VDI)]
-    return [destroyed]
+    return [destroyed, *enable_boot_flags(pool, old=self.config, new=None)]
 
 
 def _require_detached(pool: Pool, vbd: Vbd, method: str) -> Vbd:
@@ -276,29 +276,33 @@ def set_type(pool: Pool, self: Vbd, value: VbdType) -> list[ev.Event]:
         raise VbdCdsMustBeReadonly
     if value is VbdType.DISK and has_no_disk(vbd):
         raise InvalidValue("empty", "true")
-    _validate_exclusion(with_changes(vbd.config, type=value))
-    return [_set(vbd, "type", value.value)]
+    changed = with_changes(vbd.config, type=value)
+    _validate_exclusion(changed)
+    return [_set(vbd, "type", value.value), *enable_boot_flags(pool, old=vbd.config, new=changed)]
 
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_userdevice(pool: Pool, self: Vbd, value: str) -> list[ev.Event]:
-    """Set the device number. The device must be detached."""
+    """Set the device number. The device must be detached. A bootable disk still boots first."""
     vbd = _require_detached(pool, self, "set_userdevice")
     if value == vbd.config.userdevice:
         return []
-    return [_set(vbd, "userdevice", choose_userdevice(pool, vbd.config.VM, value))]
+    changed = with_changes(vbd.config, userdevice=choose_userdevice(pool, vbd.config.VM, value))
+    enabled = enable_boot_flags(pool, old=vbd.config, new=changed)
+    return [_set(vbd, "userdevice", changed.userdevice), *enabled]
 
 
 @call(command, role=Role.VM_ADMIN, waits=True)
 def set_bootable(pool: Pool, self: Vbd, value: bool) -> list[ev.Event]:
     """Set whether the disk is tried before the others, from the VM's next start.
 
-    The first bootable disk with a boot sector is tried first. The flags of a VM from vmpool 0.3.0
-    or XenServer count only after this call, which sets `platform:boot-flags`.
+    The first bootable disk with a boot sector is tried first. If a VM from vmpool 0.3.0, or an
+    HVM guest from XenServer, has the flag on a later disk, it had no effect there. It then counts
+    only after this call, which sets `platform:boot-flags`.
     """
     guard_devices(pool.vms[self.config.VM])
     changed = with_changes(self.config, bootable=value)
-    enabled = enable_boot_flags(pool, changed, self.config, is_explicit=True)
+    enabled = enable_boot_flags(pool, old=self.config, new=changed, is_explicit=True)
     return [_set(self, "bootable", value), *enabled]
 
 

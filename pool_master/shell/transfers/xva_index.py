@@ -4,8 +4,8 @@ For a large index, a master runs this module as a sandboxed process (sandbox.py)
 """
 
 import asyncio
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
 import msgspec
@@ -20,7 +20,7 @@ from shared.xenapi.boot_entries import default_boot_entries
 from shared.xenapi.enums import PowerState
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.product import PRODUCT
-from shared.xenapi.virtual_hardware import EFI_VARIABLES
+from shared.xenapi.virtual_hardware import BOOT_FLAGS, EFI_VARIABLES, is_pygrub
 from shared.xenapi.xva import INDEX
 
 # A larger index is parsed in a separate process, because a thread would slow down the event loop.
@@ -121,10 +121,10 @@ def read_index(data: bytes) -> list[VmImport]:
         raise ImportFailed(f"{INDEX} describes no VM")
     is_from_vmpool = index.version.get("product_brand") == PRODUCT["product_brand"]
     selected = {ref: vm for ref, vm in vms.items() if not vm.get("is_a_snapshot")} or vms
-    return [
-        _build_import(tables, ref, vm if is_from_vmpool else _adapt_xen_vm(vm))
-        for ref, vm in selected.items()
-    ]
+    imports = [_build_import(tables, ref, vm) for ref, vm in selected.items()]
+    if is_from_vmpool:
+        return imports
+    return [replace(x, vm=_adapt_xen_vm(x.vm, x.vbds.values())) for x in imports]
 
 
 def _build_import(tables: Mapping[str, Mapping[str, Record]], ref: str, vm: Record) -> VmImport:
@@ -148,15 +148,20 @@ def _build_import(tables: Mapping[str, Mapping[str, Record]], ref: str, vm: Reco
     )
 
 
-def _adapt_xen_vm(vm: Record) -> Record:
+def _adapt_xen_vm(vm: Record, vbds: Iterable[Record]) -> Record:
     """Return the record of a VM from Xen, with hardware that lets it boot under QEMU.
 
-    XenServer sets `viridian` only for Windows.
+    XenServer sets `viridian` only for Windows. It obeys `VBD.bootable` only for a paravirtual
+    guest, so the flags of other guests may be on a disk that has never booted.
     """
     platform, nvram = vm.get("platform", {}), vm.get("NVRAM", {})
     is_windows = str(platform.get("viridian", "")).lower() in {"true", "1"}
     if vm.get("HVM_boot_params", {}).get("firmware") == "uefi" and not nvram.get(EFI_VARIABLES):
         vm = {**vm, "NVRAM": nvram | {EFI_VARIABLES: default_boot_entries()}}
+    is_paravirtual = not vm.get("HVM_boot_policy") and is_pygrub(str(vm.get("PV_bootloader")))
+    disks = (x for x in vbds if x.get("type") != "CD")
+    if is_paravirtual and any(x.get("bootable") and x.get("userdevice") != "0" for x in disks):
+        platform = platform | {BOOT_FLAGS: "true"}
     return {**vm, "platform": platform | foreign_platform(is_windows=is_windows)}
 
 

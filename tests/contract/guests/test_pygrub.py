@@ -137,6 +137,20 @@ async def test_the_first_disk_boots_from_sata_although_a_data_disk_has_boot_code
         assert "root=/dev/sda ro" in guest.text
 
 
+@pytest.mark.parametrize("code", [0, pytest.param(2, marks=pytest.mark.nightly)])
+async def test_the_bootable_disk_boots_whichever_disk_has_boot_code(
+    tmp_path: Path, code: int
+) -> None:
+    paths = [tmp_path / f"vd{letter}" for letter in "abc"]
+    write_pv_disk(paths[code], {"file": b""}, is_partitioned=True, boot_code=boot_sector("data"))
+    write_pv_disk(paths[1], FILES | {CFG: GRUB_CFG})
+    write_pv_disk(paths[2 - code], {"file": b""})
+    disks = tuple(DiskConfig(device=path.name, source=str(path)) for path in paths)
+    wanted = pv_guest(paths[1], disks=disks, boot_disks=(1,))
+    async with running_guest(wanted, has_vnc=False, first="RAMDISK|booted from") as guest:
+        assert "RAMDISK" in guest.text
+
+
 @pytest.mark.nightly
 async def test_a_later_disk_with_boot_code_boots_if_the_first_has_no_system(tmp_path: Path) -> None:
     data, system = tmp_path / "data", tmp_path / "system"

@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import pytest
+
 from pool_master.core.reconciler.commands import plan_commands
 from shared.protocol.messages import DomainConfig, StartDomain
 from shared.xenapi.enums import VbdMode
@@ -87,3 +89,20 @@ def test_the_flags_of_provisioned_disks_select_the_boot_disk() -> None:
         call("VM.add_to_other_config", vm, "disks", f"<provision>{disks}</provision>")
         call("VM.provision", vm)
         assert call("VM.get_platform", vm).get(BOOT_FLAGS) == "true"
+
+
+@pytest.mark.parametrize(
+    ("flags", "call", "expected"),
+    [
+        ((True, False), ("VBD.set_userdevice", "5"), (1,)),
+        ((True, False, True), ("VBD.destroy",), (1,)),
+        ((False, False, True), ("VBD.set_userdevice", "5"), ()),
+        ((False, False, True), ("VBD.destroy",), ()),
+    ],
+)
+def test_a_bootable_disk_behind_others_boots_unless_its_flag_never_counted(
+    flags: tuple[bool, ...], call: tuple[str, ...], expected: tuple[int, ...]
+) -> None:
+    example = a_vm(*flags)
+    example.when_called(call[0], next(iter(example.pool.vbds)), *call[1:]).then_apply()
+    assert booted(example).boot_disks == expected

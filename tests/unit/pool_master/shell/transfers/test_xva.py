@@ -79,6 +79,28 @@ def test_an_iso_in_a_cd_drive_is_not_imported_as_a_disk() -> None:
     assert (list(found.vbds), found.vdis) == (["Ref:1"], {})
 
 
+@pytest.mark.parametrize(
+    ("brand", "policy", "device", "counts"),
+    [
+        ("XenServer", "", "1", True),
+        ("XenServer", "", "0", False),
+        ("XenServer", "BIOS order", "1", False),
+        ("vmpool", "", "1", False),
+    ],
+)
+def test_a_boot_flag_counts_if_it_did_where_the_vm_comes_from(
+    brand: str, policy: str, device: str, *, counts: bool
+) -> None:
+    snapshots = {
+        "VM": {"PV_bootloader": "pygrub", "HVM_boot_policy": policy},
+        "VBD": {"VM": "VM", "type": "Disk", "userdevice": device, "bootable": True},
+    }
+    objects: Any = [{"class": name, "id": name, "snapshot": x} for name, x in snapshots.items()]
+    index = value_text({"version": {"product_brand": brand}, "objects": objects})
+    (found,) = read_index(index.encode())
+    assert ("boot-flags" in found.vm.get("platform", {})) == counts
+
+
 def test_a_tpm_record_has_the_xenserver_format() -> None:
     """Its reader needs all these names, and takes what the TPM holds from the last."""
     made = ev_vtpm.VtpmCreated(vtpm=VtpmRef("OpaqueRef:1"), uuid="1", vm=VM, is_unique=False)
