@@ -289,12 +289,14 @@ STATIC_ADDRESS: Final = Setting(
     key=STATIC_ADDRESS_KEY,
     classes=("VM",),
     values=text_matching(
-        lambda text: all(map(is_guest_address, text.split(" "))),
-        "IP addresses, separated by spaces",
+        lambda text: all(
+            is_guest_address(re.sub(r"@[1-9][0-9]?$", "", x)) for x in text.split(" ")
+        ),
+        "IP addresses, separated by spaces; `ADDRESS@1` for the second NIC",
     ),
     default="",
-    doc="the first NIC's static addresses, which no new VM gets in its network, and which clients "
-    "show while no guest agent reports any; changing it does not affect the guest",
+    doc="the guest's static addresses, which no new VM gets in their networks; clients show the "
+    "first NIC's while no guest agent reports any; changing it does not affect the guest",
 )
 READY_WAIT: Final = Setting(
     key="ready-wait-s",

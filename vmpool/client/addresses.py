@@ -4,16 +4,17 @@ from collections.abc import Mapping
 from ipaddress import ip_address
 from typing import Any, Final
 
-from shared.xenapi.vm_keys import STATIC_ADDRESS_KEY
+from shared.xenapi.vm_keys import STATIC_ADDRESS_KEY, parse_address_entries
 
 _LINK_LOCAL_PREFIXES: Final = ("169.254.", "fe80:")
 
 
 def known_addresses(vm: Mapping[str, Any], networks: Mapping[str, Any]) -> tuple[str, ...]:
-    """Return the addresses that the guest agent reports, or else the VM's static addresses."""
+    """Return the addresses that the guest agent reports, or else the first NIC's static ones."""
     static = vm.get("other_config", {}).get(STATIC_ADDRESS_KEY, "")
+    first = (address for address, position in parse_address_entries(static) if not position)
     try:
-        return guest_addresses(networks) or tuple(str(ip_address(x)) for x in static.split())
+        return guest_addresses(networks) or tuple(str(ip_address(x)) for x in first)
     except ValueError:
         return ()
 

@@ -27,6 +27,7 @@ from pool_master.core.rules.device_operations import domain_error
 from pool_master.core.rules.lookup import network_of, vm_of
 from pool_master.core.rules.networks.address_conflicts import (
     mac_change_error,
+    nic_change_error,
     nic_conflict_error,
     static_conflict_error,
 )
@@ -87,7 +88,8 @@ def create(
     create a VIF with a locking mode, or add, remove or move a VIF of a VM that has a locked VIF.
     `device` is a number from 0 to 15. If `MAC` is empty, the address is derived deterministically
     from the VM's `other_config:mac_seed` and the device number. A malformed address is MAC_INVALID,
-    and one that the VM already has is MAC_STILL_EXISTS.
+    and one that the VM already has is MAC_STILL_EXISTS. If the VM runs or awaits an automatic
+    start, the address of another such VM in the network is OPERATION_NOT_ALLOWED.
     """
     if created_vif(context) in pool.vifs:
         return []
@@ -102,6 +104,8 @@ def create(
     if any(other.config.device == config.device for other in vifs_of(pool, vm.ref)):
         raise DeviceAlreadyExists(config.device)
     mac = _resolve_mac(pool, vm, config)
+    if error := nic_change_error(pool, with_changes(config, MAC=mac)):
+        raise error
     return [
         nev.VifCreated(
             vif=created_vif(context),
@@ -139,6 +143,8 @@ def set_MAC(pool: Pool, self: Vif, value: str) -> list[ev.Event]:
     mac = _resolve_mac(pool, pool.vms[self.config.VM], with_changes(self.config, MAC=value))
     _assert_address_changeable(pool, self)
     if mac.lower() != self.config.MAC.lower() and (error := mac_change_error(pool, self)):
+        raise error
+    if error := nic_change_error(pool, with_changes(self.config, MAC=mac)):
         raise error
     return [
         ev.FieldSet(object_class="VIF", ref=self.ref, field="MAC", value=mac),
@@ -205,7 +211,7 @@ def _validate_network(pool: Pool, vif: Vif, network: NetworkRef, mac: str) -> No
     is_on_host = vif.currently_attached and vm.resident_on in pool.hosts
     if is_on_host and (error := vif_network_error(pool, vm, moved, vm.resident_on)):
         raise error
-    if is_on_host and moved != vif and (conflict := nic_conflict_error(pool, moved.config)):
+    if conflict := nic_change_error(pool, moved.config):
         raise conflict
     if network != vif.config.network and (taken := static_conflict_error(pool, moved.config)):
         raise taken

@@ -14,7 +14,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vif_operations import current_vif_operations
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.device_operations import domain_error
-from pool_master.core.rules.networks.address_conflicts import nic_conflict_error
+from pool_master.core.rules.networks.address_conflicts import nic_change_error
 from pool_master.core.rules.networks.vifs import traffic_filter
 from pool_master.core.schema.datamodel import command, operation
 from pool_master.core.state.network import VLAN_TAGS, Network, Vif, VifConfig
@@ -101,9 +101,8 @@ def set_disconnected(pool: Pool, context: Context, self: Vif, *, value: bool) ->
     The guest keeps the device, and sees that its link is down. Unlike VIF.unplug, the setting lasts
     across starts. It is independent of the locking mode, so connecting a VIF never lifts a lock.
     """
-    is_connecting = self.currently_attached and self.config.disconnected and not value
     connected = with_changes(self.config, disconnected=False)
-    if is_connecting and (error := nic_conflict_error(pool, connected)):
+    if not value and (error := nic_change_error(pool, connected)):
         raise error
     setting = ev.FieldSet(object_class="VIF", ref=self.ref, field="disconnected", value=value)
     # Always involve the host, so that repeating a failed call changes the link.

@@ -11,6 +11,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.ha_events import HaTimeoutSet
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.networks.address_conflicts import awaits_start, conflict_error
 from pool_master.core.schema.datamodel import EMPTY_MAP, command
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.pool_record import PoolRecord
@@ -184,7 +185,7 @@ def set_ha_restart_priority(self: Vm, value: str) -> list[ev.Event]:
 
 
 @call(command, role=Role.POOL_OPERATOR, of="VM")
-def set_ha_always_run(self: Vm, value: bool) -> list[ev.Event]:
+def set_ha_always_run(pool: Pool, self: Vm, value: bool) -> list[ev.Event]:
     """Set ha_always_run, which makes high availability start the VM whenever it is Halted.
 
     A restored VM must have been started once.
@@ -192,6 +193,9 @@ def set_ha_always_run(self: Vm, value: bool) -> list[ev.Event]:
     if value and self.awaits_manual_start:
         name = self.config.name_label
         raise OperationNotAllowed(f"high availability cannot start {name}: {NEEDS_MANUAL_START}")
+    is_start = value and self.resident_on not in pool.hosts and not awaits_start(pool, self)
+    if is_start and (error := conflict_error(pool, self)):
+        raise error
     return _set_if_changed(self, "ha_always_run", value)
 
 

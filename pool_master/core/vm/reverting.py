@@ -43,6 +43,7 @@ from pool_master.core.rules.internal_errors import (
     operation_label,
 )
 from pool_master.core.rules.lookup import vm_of
+from pool_master.core.rules.networks.address_conflicts import awaits_start, nic_change_error
 from pool_master.core.rules.networks.vifs import new_vif, nics_of, vifs_of
 from pool_master.core.rules.sr_contents import ContentKind
 from pool_master.core.rules.storage.deletion_protection import vbd_protection_error
@@ -165,6 +166,7 @@ def accept_revert(
     """Return the events that begin a permitted revert, and report `adjustments` in an alert."""
     snapshot = pool.vms[arguments.snapshot]
     vm, role = pool.vms[snapshot.snapshot_of], role_of_actor(context.actor)
+    _check_addresses(pool, vm, snapshot)
     new_disks = _plan_disks(pool, vm, snapshot, context)
     if dropped := _unusable_memory(pool, snapshot, role):
         adjustments = [dropped, *adjustments]
@@ -230,6 +232,14 @@ def _assert_halted_for_replica(vm: Vm, snapshot: Vm) -> None:
             f"{snapshot.config.name_label} would discard its writes since then. If you intend "
             "that, shut the VM down first"
         )
+
+
+def _check_addresses(pool: Pool, vm: Vm, snapshot: Vm) -> None:
+    """Raise an error if the pool would start the reverted VM with the address of another one."""
+    if awaits_start(pool, vm) and snapshot.power_state is not PowerState.SUSPENDED:
+        for vif in vifs_of(pool, snapshot.ref):
+            if error := nic_change_error(pool, with_changes(vif.config, VM=vm.ref)):
+                raise error
 
 
 def _check_failover_plan(

@@ -102,7 +102,7 @@ async def _attach_seed_disk(
     Also sets the VM's cloud-init identity in `VM.platform`.
     """
     name, call, context = vm.config.name_label, caller.call, caller.new_context()
-    login = login_calls(caller.pool, vm, settings)
+    login, seed = login_calls(caller.pool, vm, settings), seed_vbd(caller.pool, vm, settings)
     await task.begin(created_vdi(context))
     image = await seed_image_for(caller, caller.pool, vm, settings)
     file, label = StreamedFile("cidata.iso", len(image), as_stream(image)), seed_name(vm)
@@ -111,7 +111,7 @@ async def _attach_seed_disk(
     await call("VM.add_to_platform", vm.ref, CLOUD_INIT, cloud_identity(name, vm.uuid))
     for method, *values in login:
         await call(method, vm.ref, *values)
-    await call("VBD.create", {**seed_vbd(settings), "VM": vm.ref, "VDI": vdi})
+    await call("VBD.create", {**seed, "VM": vm.ref, "VDI": vdi})
     return vdi
 
 

@@ -199,10 +199,10 @@ def _check_options(given: list[str], *, count: int) -> None:
 
 def _check_network_config(data: bytes, *, count: int) -> None:
     """Raise a `UsageError` if several VMs would get a static address. The pool checks the rest."""
-    from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+    from pool_master.core.rules.hardware.guest_yaml import nic_addresses
 
     with suppress(InvalidValue):
-        if count > 1 and first_nic_addresses(data, ""):
+        if count > 1 and nic_addresses(data):
             raise UsageError(
                 "--network-config would give all VMs one address: create them one by one"
             )

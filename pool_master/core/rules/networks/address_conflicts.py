@@ -1,8 +1,9 @@
 """Keeps two running guests from using one MAC address or static IP address in a network.
 
-A user's request that would create such a pair is refused. The pool's own restarts are not, because
-a stopped guest is worse than a pair that has run before. No error names the other VM, which may be
-hidden from the caller (docs/design/guests.md#duplicate-addresses).
+A user's request that would create such a pair is refused. The pool's own starts are not, because
+a stopped guest is worse than a pair that has run before. They create no new pair, because a VM
+holds the addresses of all its connected NICs while it runs or awaits such a start. No error names
+the other VM, which may be hidden from the caller (docs/design/guests.md#duplicate-addresses).
 """
 
 from collections.abc import Collection, Iterable
@@ -18,9 +19,11 @@ from pool_master.core.state.vm import Vm
 from shared.settings.definitions import STATIC_ADDRESS
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OperationNotAllowed
-from shared.xenapi.refs import NetworkRef, VmRef
-from shared.xenapi.vm_keys import CLOUD_INIT
+from shared.xenapi.refs import NULL_HOST, VmRef
+from shared.xenapi.vm_keys import CLOUD_INIT, parse_address_entries
 
+# A static address, and the position of its NIC among those of the VM.
+type _Entry = tuple[str, int]
 _BOOTS: Final = frozenset(
     {
         *(VmOperation.START, VmOperation.START_ON, VmOperation.RESUME, VmOperation.RESUME_ON),
@@ -47,6 +50,18 @@ def conflict_error(
     return next(filter(None, (nic_conflict_error(pool, vif.config) for vif in own)), None)
 
 
+def nic_change_error(pool: Pool, nic: VifConfig) -> OperationNotAllowed | None:
+    """Return an error if a new or changed NIC would take another VM's address without a request.
+
+    A halted VM is checked when a user starts it.
+    """
+    vm = pool.vms[nic.VM]
+    own = (x.config for x in vifs_of(pool, vm.ref) if not x.config.disconnected)
+    if any((x.network, x.MAC.lower()) == (nic.network, nic.MAC.lower()) for x in own):
+        return None
+    return nic_conflict_error(pool, nic) if _holds_addresses(pool, vm) else None
+
+
 def nic_conflict_error(pool: Pool, nic: VifConfig) -> OperationNotAllowed | None:
     """Return an error if a NIC with these settings would take the address of another VM."""
     if nic.disconnected:
@@ -55,13 +70,13 @@ def nic_conflict_error(pool: Pool, nic: VifConfig) -> OperationNotAllowed | None
     twins = (x for x in vifs_with_mac(pool, nic.MAC) if x.config.network == nic.network)
     if any(x.config.VM != nic.VM and _is_in_use(pool, x) for x in twins):
         return OperationNotAllowed(
-            f"another running VM has the MAC address {nic.MAC.lower()} in the network {network}: "
-            f"shut that VM down, or disconnect NIC {nic.device} or give it another address"
+            f"another VM that runs or awaits its restart has the MAC address {nic.MAC.lower()} in "
+            f"the network {network}: shut that VM down or disconnect its NIC, or disconnect NIC "
+            f"{nic.device} or give it another address"
         )
     vm = pool.vms[nic.VM]
     copied = set(seed_addresses(pool, vm)) - set(static_addresses(vm))
-    is_first = copied and vifs_of(pool, vm.ref)[0].config.device == nic.device
-    if is_first and (taken := _taken(pool, vm, nic.network, copied)):
+    if taken := _taken(pool, nic, copied):
         return OperationNotAllowed(
             f"the VM's cloud-init disk has the address {taken}, which another VM has in the network "
             f"{network}: remove that disk, or disconnect NIC {nic.device}"
@@ -76,8 +91,7 @@ def static_conflict_error(
     """Return an error if a NIC would bring a static address to a network that has it already."""
     vm = pool.vms[nic.VM]
     own = () if vm.config.is_a_template else static_addresses(vm)
-    is_first = own and vifs_of(pool, vm.ref)[0].config.device == nic.device
-    if is_first and (taken := _taken(pool, vm, nic.network, own, only_running=only_running)):
+    if taken := _taken(pool, nic, own, only_running=only_running):
         network = pool.networks[nic.network].config.name_label
         return OperationNotAllowed(
             f"another VM has the static address {taken} in the network {network}: change the "
@@ -89,20 +103,29 @@ def static_conflict_error(
 
 def arrival_error(pool: Pool, vm: Vm) -> OperationNotAllowed | None:
     """Return an error if a guest from another pool would bring the address of a running one."""
-    first = (x.config for x in vifs_of(pool, vm.ref)[:1] if not x.config.disconnected)
-    errors = (static_conflict_error(pool, nic, only_running=True) for nic in first)
-    return conflict_error(pool, vm) or next(errors, None)
+    nics = (x.config for x in vifs_of(pool, vm.ref) if not x.config.disconnected)
+    errors = (static_conflict_error(pool, nic, only_running=True) for nic in nics)
+    return conflict_error(pool, vm) or next(filter(None, errors), None)
 
 
 def _is_in_use(pool: Pool, vif: Vif) -> bool:
-    """Return whether a guest runs with this VIF, or soon will."""
-    vm = pool.vms[vif.config.VM]
-    if vif.config.disconnected or vm.is_a_snapshot:
-        return False
-    is_booting = vm.ref in pool.restarts or not _BOOTS.isdisjoint(vm.current_operations.values())
-    is_arriving = vm.scheduled_to_be_resident_on in pool.hosts
-    has_nic = vif.currently_attached and vm.resident_on in pool.hosts
-    return is_booting or is_arriving or has_nic or bool(pool.operations_on(vif.ref))
+    """Return whether a guest runs with this VIF, or may do so without a user's request."""
+    return not vif.config.disconnected and _holds_addresses(pool, pool.vms[vif.config.VM])
+
+
+def _holds_addresses(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM runs, or soon will. Each restart attaches its unplugged VIFs too."""
+    has_host = vm.resident_on in pool.hosts or vm.scheduled_to_be_resident_on in pool.hosts
+    is_booting = not _BOOTS.isdisjoint(vm.current_operations.values())
+    return not vm.is_a_snapshot and (has_host or is_booting or awaits_start(pool, vm))
+
+
+def awaits_start(pool: Pool, vm: Vm) -> bool:
+    """Return whether the pool starts or resumes the VM automatically if it is down."""
+    if vm.ref in pool.restarts or (pool.record.ha_enabled and vm.config.ha_always_run):
+        return True
+    evacuations = (host.evacuated.get(vm.ref) for host in pool.hosts.values())
+    return any(x is not None and x.destination == NULL_HOST for x in evacuations)
 
 
 def duplicate_vifs(pool: Pool) -> list[Vif]:
@@ -113,55 +136,61 @@ def duplicate_vifs(pool: Pool) -> list[Vif]:
     return [vif for group in groups if len(group) > 1 for vif in group]
 
 
-def static_addresses(vm: Vm) -> list[str]:
-    """Return the static addresses that the pool has assigned to the VM's first NIC."""
-    return STATIC_ADDRESS.value_in(vm.config.other_config).split()
+def static_addresses(vm: Vm) -> list[_Entry]:
+    """Return the static addresses that the pool has assigned to the VM's NICs."""
+    return parse_address_entries(STATIC_ADDRESS.value_in(vm.config.other_config))
 
 
-def seed_addresses(pool: Pool, vm: Vm) -> list[str]:
-    """Return the addresses that the VM's seed disk gives any guest, whatever its MAC address."""
+def seed_addresses(pool: Pool, vm: Vm) -> list[_Entry]:
+    """Return the addresses that the VM's seed disk gives any guest, whatever its MAC addresses."""
     marks = (vbd.config.other_config.get(CLOUD_INIT, "") for vbd in disks_of(pool, vm))
-    return " ".join(marks).split()
+    return parse_address_entries(" ".join(marks))
 
 
-def assigned_address(pool: Pool, vm: Vm, addresses: Collection[str]) -> str:
-    """Return one of `addresses` that another VM has in the network of the VM's first NIC, or ""."""
-    vifs = vifs_of(pool, vm.ref)
-    return _taken(pool, vm, vifs[0].config.network, addresses) if vifs and addresses else ""
+def assigned_address(pool: Pool, vm: Vm, entries: Collection[_Entry]) -> str:
+    """Return an address in `entries` that another VM has in the network of its NIC, or ""."""
+    taken = (_taken(pool, vif.config, entries) for vif in vifs_of(pool, vm.ref))
+    return next(filter(None, taken), "")
+
+
+def _addresses_of(pool: Pool, nic: VifConfig, entries: Collection[_Entry]) -> list[str]:
+    """Return the addresses in `entries` that belong to a NIC, which need not exist yet."""
+    vifs = vifs_of(pool, nic.VM) if entries else ()
+    own = sum(int(x.config.device) < int(nic.device) for x in vifs)
+    return [address for address, position in entries if position == own]
 
 
 def _taken(
-    pool: Pool,
-    vm: Vm,
-    network: NetworkRef,
-    addresses: Collection[str],
-    *,
-    only_running: bool = False,
+    pool: Pool, nic: VifConfig, entries: Collection[_Entry], *, only_running: bool = False
 ) -> str:
-    """Return one of `addresses` that another VM was assigned or is using in `network`, or ""."""
+    """Return a NIC's address in `entries` that another VM has or is using in its network, or ""."""
+    if not (addresses := set(_addresses_of(pool, nic, entries))):
+        return ""
 
-    def first_nic(ref: VmRef) -> Vif | None:
-        vifs = [] if ref == vm.ref or pool.vms[ref].config.is_a_template else vifs_of(pool, ref)
-        return vifs[0] if vifs and vifs[0].config.network == network else None
+    def has_it(ref: VmRef, position: int, *, is_any_state: bool) -> bool:
+        vifs = [] if ref == nic.VM or pool.vms[ref].config.is_a_template else vifs_of(pool, ref)
+        others = (x for x in vifs[position : position + 1] if x.config.network == nic.network)
+        return any(is_any_state or _is_in_use(pool, x) for x in others)
 
     for key in _ADDRESSED.keys(pool):
-        for address in (x for x in key.split() if x in addresses):
-            owners = filter(None, map(first_nic, _ADDRESSED.refs(pool, key)))
-            if any(not only_running or _is_in_use(pool, nic) for nic in owners):
-                return str(address)
+        for address, position in (x for x in parse_address_entries(key) if x[0] in addresses):
+            owners = _ADDRESSED.refs(pool, key)
+            if any(has_it(ref, position, is_any_state=not only_running) for ref in owners):
+                return address
     for key in _SEEDS.keys(pool):
-        for address in (x for x in key.split() if x in addresses):
-            nics = (first_nic(vbd.config.VM) for vbd in _SEEDS.find(pool, key))
-            if any(nic and _is_in_use(pool, nic) for nic in nics):
-                return str(address)
+        for address, position in (x for x in parse_address_entries(key) if x[0] in addresses):
+            seeds = _SEEDS.find(pool, key)
+            if any(has_it(vbd.config.VM, position, is_any_state=False) for vbd in seeds):
+                return address
     return ""
 
 
 def mac_change_error(pool: Pool, vif: Vif) -> OperationNotAllowed | None:
     """Return an error if cloud-init has bound a static address to the VIF's MAC address."""
     vm = pool.vms[vif.config.VM]
-    bound = [x for x in static_addresses(vm) if x not in seed_addresses(pool, vm)]
-    if not (bound and CLOUD_INIT in vm.config.platform) or vifs_of(pool, vm.ref)[0].ref != vif.ref:
+    unbound = set(seed_addresses(pool, vm))
+    bound = _addresses_of(pool, vif.config, [x for x in static_addresses(vm) if x not in unbound])
+    if not (bound and CLOUD_INIT in vm.config.platform):
         return None
     return OperationNotAllowed(
         f"the guest finds the NIC for its static address {bound[0]} by the MAC address, and would "

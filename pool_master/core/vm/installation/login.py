@@ -4,7 +4,7 @@ from ipaddress import ip_interface
 from typing import Any
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit
-from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+from pool_master.core.rules.hardware.guest_yaml import NicAddress, nic_addresses
 from pool_master.core.rules.networks.address_conflicts import assigned_address, seed_addresses
 from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.schema.default_records import OWNER, SEED_VBD
@@ -12,7 +12,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, platform_has
 from shared.settings.definitions import LOGIN_USER, STATIC_ADDRESS
 from shared.xenapi.errors import InvalidValue, ValueNotSupported
-from shared.xenapi.vm_keys import CLOUD_INIT
+from shared.xenapi.vm_keys import CLOUD_INIT, format_address_entries
 
 
 def first_mac(pool: Pool, vm: Vm) -> str:
@@ -21,14 +21,18 @@ def first_mac(pool: Pool, vm: Vm) -> str:
     return vifs[0].config.MAC.lower() if vifs else ""
 
 
-def _addresses(settings: CloudInit, mac: str) -> tuple[str, ...]:
-    given = tuple(str(ip_interface(x).ip) for x in settings.address.split())
-    return given or first_nic_addresses(settings.network_config, mac)
+def _addresses(pool: Pool, vm: Vm, settings: CloudInit) -> list[NicAddress]:
+    given = [
+        NicAddress(str(ip_interface(x).ip), 0, is_bound=True) for x in settings.address.split()
+    ]
+    macs = [vif.config.MAC for vif in vifs_of(pool, vm.ref)]
+    return given or nic_addresses(settings.network_config, macs)
 
 
-def seed_vbd(settings: CloudInit) -> dict[str, Any]:
+def seed_vbd(pool: Pool, vm: Vm, settings: CloudInit) -> dict[str, Any]:
     """Return the record of a seed disk's VBD. Its mark lists the addresses that clones get too."""
-    mark = " ".join(_addresses(settings, "")) if settings.network_config else ""
+    unbound = (x for x in _addresses(pool, vm, settings) if not x.is_bound)
+    mark = format_address_entries((x.address, x.position) for x in unbound)
     return SEED_VBD | {"other_config": {OWNER: "", CLOUD_INIT: mark}}
 
 
@@ -41,10 +45,10 @@ def login_calls(pool: Pool, vm: Vm, settings: CloudInit | None) -> list[tuple[st
         XenApiError: the guest cannot use the settings, or another VM has one of its addresses.
     """
     if settings is None:
-        addresses = tuple(seed_addresses(pool, vm))
+        addresses = seed_addresses(pool, vm)
     else:
         _assert_usable(pool, vm, settings)
-        addresses = _addresses(settings, first_mac(pool, vm))
+        addresses = [(x.address, x.position) for x in _addresses(pool, vm, settings)]
     if not vm.config.is_a_template and (taken := assigned_address(pool, vm, addresses)):
         reason = "another VM in this network has it: choose another address"
         raise InvalidValue("cloud_init.address", f"{taken} ({reason})")
@@ -53,7 +57,7 @@ def login_calls(pool: Pool, vm: Vm, settings: CloudInit | None) -> list[tuple[st
     current, calls = vm.config.other_config, list[tuple[str, ...]]()
     wanted = {
         LOGIN_USER.key: (settings and settings.user) or current.get(LOGIN_USER.key, ""),
-        STATIC_ADDRESS.key: " ".join(addresses),
+        STATIC_ADDRESS.key: format_address_entries(addresses),
     }
     for key, value in wanted.items():
         if value != current.get(key, ""):

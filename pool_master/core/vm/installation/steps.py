@@ -137,6 +137,13 @@ def finish(plan: Plan, calls: Calls) -> None:
     for operation, reason in vm_of(calls.pool, plan.vm).config.blocked_operations.items():
         if reason == _BLOCK_REASON:
             calls.call(_TEMPLATE, "VM.remove_from_blocked_operations", plan.vm, operation.value)
+    # The seed disk's mark depends on the NICs.
+    inherited = {vif.config.device: vif for vif in vifs_of(calls.pool, plan.vm)}
+    for number, entry in sorted(enumerate(plan.VIFs), key=lambda item: not item[1].device):
+        if vif := inherited.pop(entry.device, None):
+            _change_vif(vif, entry, f"VIFs[{number}]", calls)
+        else:
+            _add_vif(plan, entry, f"VIFs[{number}]", calls)
     # Devices with a number come first, so that no other device takes it.
     for disk in sorted(plan.disks, key=lambda disk: not disk.userdevice):
         _attach_disk(plan, disk, calls)
@@ -146,12 +153,6 @@ def finish(plan: Plan, calls: Calls) -> None:
             calls.call(f"{_TEMPLATE}[{drive.config.userdevice}]", "VBD.eject", drive.ref)
     for number, vdi in enumerate(plan.CDs):
         _insert_cd(plan, number, vdi, calls)
-    inherited = {vif.config.device: vif for vif in vifs_of(calls.pool, plan.vm)}
-    for number, entry in sorted(enumerate(plan.VIFs), key=lambda item: not item[1].device):
-        if vif := inherited.pop(entry.device, None):
-            _change_vif(vif, entry, f"VIFs[{number}]", calls)
-        else:
-            _add_vif(plan, entry, f"VIFs[{number}]", calls)
     _add_tpm(plan, calls)
     _add_boot_entries(plan, calls)
     for method, *values in login_calls(calls.pool, calls.pool.vms[plan.vm], plan.cloud_init):
@@ -223,7 +224,7 @@ def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:
     if disk.field == ENVIRONMENT_FIELD:
         record |= {"mode": "RO", "other_config": {OWNER: "", OVF_ENVIRONMENT: ""}}
     if disk.field == SEED and plan.cloud_init:
-        record |= seed_vbd(plan.cloud_init)
+        record |= seed_vbd(calls.pool, calls.pool.vms[plan.vm], plan.cloud_init)
         identity = cloud_identity(plan.name, calls.pool.vms[plan.vm].uuid)
         calls.call(SEED, "VM.remove_from_platform", plan.vm, CLOUD_INIT)
         calls.call(SEED, "VM.add_to_platform", plan.vm, CLOUD_INIT, identity)

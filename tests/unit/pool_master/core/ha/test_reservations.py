@@ -292,9 +292,9 @@ def test_vms_on_an_internal_network_must_fit_on_one_host() -> None:
     example = given(*a_pool(3, capabilities=("internal-networks",)), ENABLED)
     example.when_called("network.create", {"name_label": "internal"}).then_apply()
     example.record([*guest("a", HOST_2, **PLAIN, **memory(3)), *guest("b", HOST_3, **memory(3))])
-    for name in ("db", "app"):
+    for number, name in enumerate(("db", "app")):
         created, started = guest(name, **memory(3))
-        with_vif(example.and_given(created), vm=vm_ref(name))
+        with_vif(example.and_given(created), vm=vm_ref(name), mac=f"02:00:00:00:00:0{number}")
         example.record([started])
     assert example.answer("pool.ha_compute_max_host_failures_to_tolerate") == 0
     example.record([ev.VmHalted(vm=vm_ref("a"), reason="shut down")])

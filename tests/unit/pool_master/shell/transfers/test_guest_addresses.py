@@ -16,6 +16,7 @@ from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL
 from tests.support.scopes import SECRET, WEB, Teams, two_teams
 from tests.support.ssh_keys import SSH_KEY
+from vmpool.client.addresses import known_addresses
 from vmpool.simulator.clients.client import Refused
 
 MAC: Final = "02:00:00:00:00:01"
@@ -100,9 +101,28 @@ def test_no_change_of_a_running_guest_creates_a_duplicate(twins: Teams) -> None:
     call("VIF.reconfigure", vif, twins.network, "")
     assert MAC in refusal(twins, "VIF.reconfigure", vif, twins.network, MAC)
     call("VIF.unplug", vif)
-    call("VIF.set_MAC", vif, MAC)
-    assert MAC in refusal(twins, "VIF.plug", vif)
-    assert MAC in refusal(twins, "VM.hard_reboot", twins.web)
+    # A restart after a crash would attach an unplugged VIF.
+    assert MAC in refusal(twins, "VIF.set_MAC", vif, MAC)
+    record = call("VIF.get_record", vif) | {"device": "5", "MAC": MAC}
+    assert MAC in refusal(twins, "VIF.create", record)
+    call("VIF.unplug", nic(twins, twins.db))
+    assert MAC in refusal(twins, "VIF.set_MAC", vif, MAC)
+
+
+def test_a_halted_duplicate_is_not_handed_to_high_availability(twins: Teams) -> None:
+    assert MAC in refusal(twins, "VM.set_ha_always_run", twins.web, True)
+
+
+def test_a_vm_that_awaits_a_start_is_not_reverted_to_the_address_of_a_running_one(
+    twins: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot = twins.pool.call("VM.snapshot", twins.web, "before")
+    twins.pool.call("VIF.set_MAC", nic(twins, twins.web), "")
+    with monkeypatch.context() as patch:
+        for module in ("vm.reverting", "rules.networks.address_conflicts"):
+            patch.setattr(f"pool_master.core.{module}.awaits_start", lambda *_: True)
+        assert MAC in refusal(twins, "VM.revert", snapshot)
+    twins.pool.call("VM.revert", snapshot)
 
 
 def test_existing_duplicates_keep_working_with_an_alert(
@@ -138,6 +158,31 @@ def test_a_copy_does_not_start_with_the_address_of_its_original(teams: Teams) ->
     start(teams, original)
     teams.pool.call("VIF.set_disconnected", nic(teams, copy), True)
     start(teams, copy)
+
+
+@pytest.mark.parametrize(
+    "interfaces",
+    [
+        "ethernets: {eth0: {dhcp4: true}, eth1: {addresses: [192.0.2.10/24]}}",
+        "bonds: {b: {interfaces: [eth1]}}\nvlans: {v: {id: 5, link: b, addresses: [192.0.2.10/24]}}",
+    ],
+)
+def test_a_copy_does_not_take_the_address_of_a_later_nic(teams: Teams, interfaces: str) -> None:
+    call, data = teams.pool.call, b64encode(f"version: 2\n{interfaces}\n".encode()).decode()
+    values = parameters(teams, network_config=data)
+    values[4].append({"network": call("network.create", {"other_config": {}})})
+    original = call("VM.install", *values)
+    assert call("VM.get_other_config", original)["static-address"] == "192.0.2.10@1"
+    assert known_addresses(call("VM.get_record", original), {}) == ()
+    assert "192.0.2.10" in refusal(teams, "VM.install", *values)
+    install(teams, **ADDRESS)  # The network of the first NIC does not have the address.
+    copy = call("VM.clone", original, "copy")
+    assert "NIC 1" in refusal(teams, "VM.start", copy, False, False)
+    start(teams, original)
+    (second,) = (x for x in call("VM.get_VIFs", copy) if call("VIF.get_device", x) == "1")
+    call("VIF.set_disconnected", second, True)
+    start(teams, copy)
+    assert "192.0.2.10" in refusal(teams, "VIF.set_disconnected", second, False)
 
 
 def test_a_template_with_a_static_address_gives_only_one_vm(teams: Teams) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from pool_master.core.rules.hardware.cloud_init import CloudInit, seed_files, validate_cloud_init
-from pool_master.core.rules.hardware.guest_yaml import first_nic_addresses
+from pool_master.core.rules.hardware.guest_yaml import nic_addresses
 from pool_master.core.rules.hardware.inherited_seeds import inherit_seed
 from shared.xenapi.errors import InvalidValue
 
@@ -53,6 +53,39 @@ def test_the_refusal_names_the_cause_and_no_secret(settings: dict[str, Any], cau
 def test_other_user_data_passes_unchanged(data: bytes) -> None:
     validate_cloud_init(settings := CloudInit(user_data=data))
     assert seed_files(settings, "i", "h")["user-data"] == data
+
+
+def first_nic_addresses(data: bytes, mac: str) -> tuple[str, ...]:
+    return tuple(x.address for x in nic_addresses(data, [mac]) if x.position == 0)
+
+
+@pytest.mark.parametrize(
+    ("text", "positions"),
+    [
+        ("ethernets: {eth1: {A}}", [1]),
+        ("ethernets: {ens10: {A}, ens9: {}, ens8: {}}", [2]),
+        ("ethernets: {ens4: {A}, ens3: {}}", [1, 2]),
+        ("ethernets: {a: {match: {name: eth2}, A}}", [2]),
+        ("ethernets: {a: {match: {name: 'en*'}, A}}", [0, 1, 2]),
+        ("ethernets: {lo: {A}}", []),
+        ("bonds: {b: {interfaces: [eth1, eth2]}}, vlans: {v: {link: b, A}}", [1, 2]),
+        ("bridges: {a: {interfaces: [b, eth1], A}, b: {interfaces: [a]}}", [1]),
+        ("ethernets: {a: {match: {macaddress: m1}}}, vlans: {v: {link: a, A}}", [-1]),
+        ("config: [{type: vlan, name: v, vlan_link: eth1, S}]", [1]),
+        ("config: [{type: bond, name: b, bond_interfaces: [eth0, eth2], S}]", [0, 2]),
+    ],
+)
+def test_an_address_belongs_to_each_nic_that_may_carry_it(text: str, positions: list[int]) -> None:
+    """A negative position stands for a NIC that the guest finds by its MAC address."""
+    text = text.replace("A", "addresses: [192.0.2.7/24]")
+    text = text.replace("S", "subnets: [{address: 192.0.2.7/24}]")
+    data = f"{{version: {1 if 'config' in text else 2}, {text}}}".encode()
+    assert nic_addresses(data, ["m0", "m1", "m2"]) == [
+        ("192.0.2.7", abs(n), n < 0) for n in positions
+    ]
+    assert (
+        not inherit_seed(CloudInit(), {"network-config": data})[0].network_config or not positions
+    )
 
 
 def test_each_address_and_gateway_reaches_the_guest() -> None:
