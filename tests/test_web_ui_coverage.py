@@ -275,7 +275,6 @@ CONFIRMATIONS: Final = {
 }
 WITHOUT_CONFIRMATION: Final = {
     "alerts/alert-rows.tsx message.destroy_many": "It dismisses one alert, which the user has read.",
-    "storage/new-sr.tsx SR.forget": "It removes an SR that could not be connected.",
     "vm/drive.tsx VBD.eject": "The ISO is kept.",
 }
 

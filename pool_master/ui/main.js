@@ -1,1 +1,1 @@
-import"./chunk-REMN44SS.js";
+import"./chunk-HMHBKX7M.js";

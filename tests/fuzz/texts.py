@@ -94,6 +94,12 @@ EXAMPLES: Final[Mapping[str, tuple[Mapping[str, Any], ...]]] = {
         )
     ),
     "SR.introduce": ({**NEW_SR, "type": "nfs", "uuid": ""},),
+    "SR.reattach": (
+        {
+            **{"type": "nfs", "device_config": {"location": "nas:/srv/old"}},
+            **{"uuid": "00000000-0000-4000-8000-0000000000aa", "shared": True},
+        },
+    ),
     "SR.relocate": ({"device_config": {"location": "nas:/srv/moved"}},),
     "pool.set_backup_schedule": ({"value": {"target": "/srv/backups", "keep_daily": "1"}},),
     "VDI.introduce": ({"type": "user", "uuid": ""},),

@@ -65,7 +65,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         other_config={"k": "v"},
     ),
     sev.PbdDestroyed(pbd=PBD),
-    sev.PbdAttached(pbd=PBD),
+    sev.PbdAttached(pbd=PBD, needs_scan=True),
     sev.PbdDetached(pbd=PBD),
     sev.PbdPlugScheduled(pbd=PBD, failures=2, obstacle="The host has no open-iscsi"),
     sev.PbdPathsChanged(pbd=PBD, paths={"10.0.0.1:3260": True, "10.0.1.1:3260": False}),
@@ -175,5 +175,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
         ),
         arguments=args.Resize(size=1),
     ),
-    sev.StorageOperationAdvanced(task=task(1), step=1, vdi=BASE, host=HOST_2),
+    sev.StorageOperationAdvanced(
+        task=task(1), step=1, vdi=BASE, host=HOST_2, kind=StorageTask.SCAN
+    ),
 )

@@ -90,15 +90,18 @@ class WholePool:
             await hypervisor.open()
         first = (await self._session.call("host.get_all"))[0]
         where = {"location": self.location}
-        login = ("root", "", "2.21", "tests")
-        self._ref = await self._login(*login)
+        self._ref = await self._login()
         made: Any = ("0", "disks", "", "nfs", "user", True, {})
         self.sr: str = await self._session.call("SR.create", first, where, *made)
 
-    async def _login(self, *values: str) -> str:
+    def log_in(self) -> None:
+        """Begin a new session for `record` and `records`, as after a restart of the master."""
+        self._ref = self.run(self._login())
+
+    async def _login(self) -> str:
         api = self.cluster.masters[0].api
         assert api is not None
-        call = Call(method="session.login_with_password", parameters=list(values))
+        call = Call(method="session.login_with_password", parameters=["root", "", "2.21", "tests"])
         answer = await api.call(call, LocalRoot())
         assert isinstance(answer, Success), answer
         return str(answer.value)

@@ -57,6 +57,14 @@ class SimulatedClient(PoolClient):
         """Return the references of all VMs and disks."""
         return {*self.pool.records("VM"), *self.pool.records("VDI")}
 
+    def restart_leader(self) -> None:
+        """Kill the only master, and wait until it has returned and continued its work."""
+        cluster = self.pool.cluster
+        cluster.kill_master(cluster.masters[0])
+        self.pool.loop.call_soon(cluster.start_master, cluster.masters[0])
+        self.pool.wait(60.0)
+        self.pool.log_in()
+
     def serve(self, module: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
         """Become the client of the CLI commands in `module`."""
         monkeypatch.setattr(module, "pool_session", lambda _: nullcontext(self))

@@ -19,6 +19,7 @@ _OTHER_METHODS: Final = frozenset(
         *("VM.resize", "VM.cancel_pending_changes", "VIF.reconfigure", "pool.enable_ha"),
         *("VIF.create", "VIF.plug", "VBD.create", "VBD.plug", "VMSS.create", "subject.create"),
         *("VM.replicate", "VM.replicate_to_pool", "VBD.insert", "VDI.pool_migrate"),
+        *("VIF.uninstall", "VBD.uninstall"),
     }
 )
 # The shell keeps the password in a device_config out of the event log. A task's setters end it.
@@ -57,9 +58,9 @@ class ApplyChanges:
 
     - A change is a call of a `set_`, `add_` or `remove_` method, or of VM.resize,
       VM.cancel_pending_changes, VM.replicate, VM.replicate_to_pool, VIF.reconfigure, VBD.insert,
-      VDI.pool_migrate, pool.enable_ha, `create` of a VIF, VBD, VMSS or subject, or `plug` of a VIF
-      or VBD. Methods of PBDs and tasks, and methods with secrets, are excluded. Each change needs
-      its method's scope too.
+      VDI.pool_migrate, pool.enable_ha, `create` of a VIF, VBD, VMSS or subject, or `plug` or
+      `uninstall` of a VIF or VBD. Methods with secrets are excluded, and so are those of PBDs and
+      tasks, except for `other_config`. Each change needs its method's scope too.
     - A generated `add_to_` method replaces an existing key here. The reference `$0` stands for the
       object that the first change has created.
     - In `expected`, `null` means an absent key. Another value than the expected one fails with
@@ -78,6 +79,7 @@ class ApplyChanges:
 
 def is_combinable(class_name: str, method: ApiMethod) -> bool:
     """Return whether a method can be one of the changes of pool.apply_changes."""
-    is_edit = method.name.startswith(_EDITING_PREFIXES) and class_name not in _EXCLUDED_CLASSES
+    is_excluded = class_name in _EXCLUDED_CLASSES and not method.name.endswith("_other_config")
+    is_edit = method.name.startswith(_EDITING_PREFIXES) and not is_excluded
     is_listed = is_edit or f"{class_name}.{method.name}" in _OTHER_METHODS
     return is_listed and method.decide is not None and not method.queries_hosts

@@ -183,6 +183,14 @@ def _(pool: Pool, event: DeviceOperationAccepted, recorded: RecordedEvent) -> To
     return touched + _touched_objects(pool, event)
 
 
+def advance_to_device(pool: Pool, old: DeviceOperation, device: str, *, step: int) -> Touched:
+    """Continue an operation on another device of the same VM."""
+    new = pool.operations[old.task] = with_changes(old, step=step, device=device)
+    pool.unlink(DEVICE_OPERATIONS_LINK, old.device, old.task)
+    pool.link(DEVICE_OPERATIONS_LINK, device, old.task)
+    return _touched_objects(pool, old) + _touched_objects(pool, new)
+
+
 def end_device_operation(
     pool: Pool, operation: DeviceOperation, event: TaskSucceeded | TaskFailed
 ) -> Touched:

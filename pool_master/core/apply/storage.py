@@ -115,6 +115,8 @@ def _(
     is_attached = isinstance(event, ev.PbdAttached)
     pbd = with_changes(pbd, plug_due=EPOCH, plug_failures=0, plug_obstacle="")
     pbd = with_changes(pbd, access_since=datetime_from_us(recorded.time_us))
+    if isinstance(event, ev.PbdAttached) and event.needs_scan:
+        pbd = with_changes(pbd, scan_due=pbd.access_since)
     pbd = pbd if is_attached or not pbd.paths else _with_paths(pbd, {})
     touched = pool.put(with_changes(pbd, currently_attached=is_attached))
     for vm in pool.residents_of(pbd.host):

@@ -36,6 +36,7 @@ from shared.xenapi.refs import NULL_HOST, HostRef, SrRef, TaskRef, VdiRef, VmRef
 
 SR_MARKS: Final = {
     StorageTask.ATTACH: StorageOperation.PLUG,
+    StorageTask.REATTACH: StorageOperation.PLUG,
     StorageTask.DETACH: StorageOperation.UNPLUG,
     StorageTask.RELOCATE: StorageOperation.UNPLUG,
     StorageTask.UNINSTALL: StorageOperation.UNPLUG,
@@ -76,6 +77,7 @@ COMPARISON_RETRY_DELAY_S: Final = 5.0
 # These operations do not create, resize or delete disks.
 _NO_SCAN_NEEDED: Final = (
     StorageTask.ATTACH,
+    StorageTask.REATTACH,
     StorageTask.DETACH,
     StorageTask.RELOCATE,
     StorageTask.UNINSTALL,
@@ -109,6 +111,7 @@ def _(pool: Pool, event: ev.StorageOperationAdvanced, _recorded: RecordedEvent) 
     touched = _unmark(pool, old)
     host = old.host if event.host == NULL_HOST else event.host
     operation = with_changes(old, step=event.step, vdi=event.vdi, host=host)
+    operation = with_changes(operation, kind=event.kind or old.kind)
     pool.operations[event.task] = operation
     if host != old.host:
         touched += move_task(pool, event.task, host)

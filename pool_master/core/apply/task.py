@@ -13,7 +13,7 @@ from pool_master.core.apply.load import await_measurements
 from pool_master.core.apply.move import end_move, record_step_failure
 from pool_master.core.apply.operation_task import begin_task, move_task
 from pool_master.core.apply.pci import update_attached_pcis
-from pool_master.core.apply.plugging import end_device_operation, mark_written
+from pool_master.core.apply.plugging import advance_to_device, end_device_operation, mark_written
 from pool_master.core.apply.storage_operation import end_storage_operation
 from pool_master.core.apply.vm import (
     BOOTING,
@@ -59,6 +59,8 @@ CANCELLABLE = frozenset(operations_with(Trait.CANCELLABLE))
 @applies
 def _(pool: Pool, event: ev.OperationAdvanced, _recorded: ev.RecordedEvent) -> Touched:
     old = pool.operations.get(event.task)
+    if isinstance(old, DeviceOperation) and event.device:
+        return advance_to_device(pool, old, event.device, step=event.step)
     if isinstance(old, DeviceOperation) and old.replacement is not None:
         plug = {"operation": VifOperation.PLUG.value, "name": old.replacement.MAC.lower()}
         pool.operations[event.task] = with_changes(old, step=event.step, replacement=None, **plug)

@@ -17,6 +17,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import network_events as nev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
+from pool_master.core.log.usb_events import VusbDestroyed
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.disks import vbds_of_vdi
 from pool_master.core.schema.datamodel import operation
@@ -28,7 +29,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage import vdi as vdis
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed, XenApiError
-from shared.xenapi.refs import NULL_VDI, VbdRef, VdiRef, VifRef, is_null
+from shared.xenapi.refs import NULL_VDI, VbdRef, VdiRef, VifRef, VusbRef, is_null
 
 _ERRORS: Final = ("DEVICE_DETACH_TIMEOUT",)
 
@@ -85,6 +86,8 @@ def expected_removal(accepted: ev.DeviceOperationAccepted) -> ev.Event:
     """Return the event that will destroy the device of an accepted removal."""
     if accepted.object_class == "VIF":
         return nev.VifDestroyed(vif=VifRef(accepted.device))
+    if accepted.object_class == "VUSB":
+        return VusbDestroyed(vusb=VusbRef(accepted.device))
     return sev.VbdDestroyed(vbd=VbdRef(accepted.device))
 
 

@@ -22,6 +22,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation
 from pool_master.core.state.usb import Pusb, UsbGroup, Vusb
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from shared.protocol.messages import CommandFailed, CommandSucceeded, DetachUsb, FailCommand
 from shared.xenapi.enums import Role, VusbOperation
 from shared.xenapi.errors import (
@@ -29,6 +30,7 @@ from shared.xenapi.errors import (
     TooManyVusbs,
     UsbAlreadyAttached,
     UsbGroupConflict,
+    XenApiError,
 )
 from shared.xenapi.refs import VusbRef, derive, derive_ref
 
@@ -129,6 +131,43 @@ def unplug(pool: Pool, context: Context, self: Vusb) -> list[ev.Event]:
     ]
 
 
+@call(operation, of="VUSB", role=Role.POOL_ADMIN)
+def uninstall_all(pool: Pool, context: Context, VM: Vm) -> list[ev.Event]:
+    """vmpool extension: unplug and destroy all VUSBs of a VM.
+
+    A running guest releases its devices one after the other, and they are then destroyed together.
+    After a failure, the VM keeps all VUSBs, and gets the unplugged devices at its next start.
+    """
+    destructions = _destroy_all(VM)
+    if not (attached := _attached_vusbs(pool, VM)):
+        return [*destructions, ev.TaskSucceeded(task=context.task)]
+    unplugs = [event for vusb in attached for event in unplug(pool, context, vusb)]
+    return [with_changes(unplugs[0], is_removal=True)]  # The other unplugs are only checked.
+
+
+def _attached_vusbs(pool: Pool, vm: Vm) -> list[Vusb]:
+    return [pool.vusbs[ref] for ref in vm.VUSBs if pool.vusbs[ref].currently_attached]
+
+
+def _destroy_all(vm: Vm) -> list[ev.Event]:
+    if vm.VUSBs:
+        assert_vusbs_changeable(vm)
+    return [uev.VusbDestroyed(vusb=ref) for ref in vm.VUSBs]
+
+
+def _continue_removal(pool: Pool, removal: DeviceOperation) -> list[ev.Event]:
+    """Return the events that unplug the next device, or else destroy all, after one has been unplugged."""
+    vm = pool.vms[removal.vm]
+    for vusb in _attached_vusbs(pool, vm):
+        if vusb.ref != removal.device:
+            task, step = removal.task, removal.step + 1
+            return [ev.OperationAdvanced(task=task, step=step, host=removal.host, device=vusb.ref)]
+    try:
+        return [ev.TaskSucceeded(task=removal.task), *_destroy_all(vm)]
+    except XenApiError as error:
+        return [ev.TaskFailed(task=removal.task, error_info=tuple(error.description))]
+
+
 def vusb_action(pool: Pool, operation: DeviceOperation) -> DetachUsb | FailCommand:
     """Return the host action for VUSB.unplug, or a failing action if the device is missing."""
     vusb = pool.vusbs.get(VusbRef(operation.device))
@@ -143,7 +182,7 @@ def handle_vusb_result(
     result: CommandSucceeded | CommandFailed,
     _context: Context,
 ) -> list[ev.Event]:
-    """Return the events for the host's result of VUSB.unplug, including the task's end.
+    """Return the events for the host's result of an unplug, which end or advance its task.
 
     The VUSB is marked as unplugged only if the command succeeded and the VM still has the same
     incarnation.
@@ -153,4 +192,9 @@ def handle_vusb_result(
         and observed_domain(pool, operation, result) is not None
     )
     unplugged = [uev.VusbUnplugged(vusb=VusbRef(operation.device))] if is_done else []
-    return [*unplugged, end_device_task(pool, operation, result)]
+    if not operation.is_removal or isinstance(result, CommandFailed):
+        return [*unplugged, end_device_task(pool, operation, result)]
+    if is_done:
+        return [*unplugged, *_continue_removal(pool, operation)]
+    error = OperationNotAllowed("the guest has stopped or restarted meanwhile: repeat the removal")
+    return [ev.TaskFailed(task=operation.task, error_info=tuple(error.description))]

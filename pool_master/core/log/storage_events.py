@@ -79,9 +79,10 @@ class PbdDestroyed(Event, frozen=True, kw_only=True):
 
 
 class PbdAttached(Event, frozen=True, kw_only=True):
-    """The host has attached the SR."""
+    """The host has attached the SR. With `needs_scan`, it scans the SR until that succeeds."""
 
     pbd: PbdRef
+    needs_scan: bool = False
 
 
 class PbdDetached(Event, frozen=True, kw_only=True):
@@ -304,9 +305,13 @@ class StorageOperationAccepted(Event, frozen=True, kw_only=True):
 
 
 class StorageOperationAdvanced(Event, frozen=True, kw_only=True):
-    """The operation advanced to its next step, on disk `vdi` and, if it is not null, on `host`."""
+    """The operation advanced to its next step, on disk `vdi` and, if it is not null, on `host`.
+
+    With `kind`, it continues as an operation of that kind.
+    """
 
     task: TaskRef
     step: int
     vdi: VdiRef
     host: HostRef = NULL_HOST
+    kind: StorageTask | None = None

@@ -387,6 +387,7 @@ class StorageTask(StrEnum):
     EXPORT = "export"
     RELOCATE = "relocate"
     UNINSTALL = "uninstall"
+    REATTACH = "reattach"
 
 
 MERGES: Final = (StorageTask.MERGE, StorageTask.MERGE_AT_REST)

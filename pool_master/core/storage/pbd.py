@@ -175,6 +175,23 @@ def unplug(pool: Pool, context: Context, self: Pbd) -> list[ev.Event]:
     return [*events, accepted]
 
 
+def schedule_plug(pool: Pool, host: HostRef, sr: Sr, context: Context) -> list[ev.Event]:
+    """Return the events that schedule a plug, and create a PBD like another host's if necessary."""
+    if (pbd := pbd_of(pool, sr.ref, host)) is not None:
+        return [sev.PbdPlugScheduled(pbd=pbd.ref)]
+    others = pool.linked_refs("SR.PBDs", sr.ref)
+    if not others:
+        return []
+    created = sev.PbdCreated(
+        pbd=created_pbd(context),
+        uuid=derive(context.command_id, "PBD"),
+        host=host,
+        sr=sr.ref,
+        device_config=pool.pbds[PbdRef(next(iter(others)))].device_config,
+    )
+    return [created, sev.PbdPlugScheduled(pbd=created.pbd)]
+
+
 def assert_unused(pool: Pool, pbd: Pbd) -> None:
     """Raise an error if a VM on the PBD's host has a disk or TPM state in its SR."""
     for vm in pool.residents_of(pbd.host):
@@ -240,14 +257,14 @@ def _on_attached(
         isos = record_found_isos(pool, operation.sr, observed.disks, context.command_id)
     result = operation.sr if isinstance(operation.arguments, args.NewSr) else ""
     return [
-        *_record_attachment(pool, operation, observed),
+        *record_attachment(pool, operation, observed),
         *isos,
         task_succeeded(operation, result),
         *_plug_on_other_hosts(pool, operation, context),
     ]
 
 
-def _record_attachment(
+def record_attachment(
     pool: Pool, operation: StorageOperationRecord, observed: StorageObservation
 ) -> list[ev.Event]:
     """Return the events that mark the PBD as attached, and create the SR if it is new.

@@ -376,6 +376,7 @@ _OPERATIONS: Final = {
 # The descriptions shown for storage and backup API methods.
 _METHOD_DESCRIPTIONS: Final = {
     "SR.create": "creation of an SR",
+    "SR.reattach": "attachment of an existing SR",
     "SR.scan": "a rescan of an SR",
     "PBD.plug": "attachment of an SR",
     "PBD.unplug": "detachment of an SR",

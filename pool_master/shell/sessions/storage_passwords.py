@@ -50,6 +50,7 @@ UNUSED_AGE_MAX: Final = timedelta(hours=1)
 # parameter is a record with the field `device_config`.
 DEVICE_CONFIG_POSITIONS: Final = {
     "SR.create": 1,
+    "SR.reattach": 1,
     "SR.relocate": 1,
     "SR.probe": 1,
     "SR.probe_ext": 1,

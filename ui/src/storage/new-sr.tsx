@@ -102,21 +102,11 @@ async function create(
     ? confirmReattach(config, found)
     : confirmErase(name, config, localHost, lun));
   if (!confirmed) return false;
-  const targetHosts = new Set([host, ...live.map((each) => each.ref)]);
-  const sr = found?.sr
-    ? await reattach(found.sr.uuid, name, { type, config: confirmed }, [...targetHosts], !localHost)
-    : await runTask(
-        "SR.create",
-        host,
-        confirmed,
-        0,
-        name,
-        "",
-        type,
-        kind.isLibrary ? "iso" : "user",
-        !localHost,
-        {},
-      );
+  const [uuid, content] = [found?.sr?.uuid, kind.isLibrary ? "iso" : "user"];
+  if (uuid) await runTask("SR.reattach", host, confirmed, uuid, name, type, !localHost);
+  const sr = uuid
+    ? await call("SR.get_by_uuid", uuid)
+    : await runTask("SR.create", host, confirmed, 0, name, "", type, content, !localHost, {});
   if (!kind.isLibrary && !localHost) await preferAsDefault(sr);
   return true;
 }
@@ -191,29 +181,6 @@ async function probe({ type, config }: Location, host: Ref): Promise<ProbeResult
   return (
     await (call("SR.probe_ext", host, config, type, {}) as Promise<ProbeResult[]>).catch(() => [])
   )[0];
-}
-
-/** Introduce an SR, connect the hosts, and scan it. If the first host cannot connect, the SR is forgotten again. */
-async function reattach(
-  uuid: string,
-  name: string,
-  { type, config }: Location,
-  targetHosts: Ref[],
-  isShared: boolean,
-): Promise<Ref> {
-  const sr = await runTask("SR.introduce", uuid, name, "", type, "user", isShared, {});
-  const pbds: Ref[] = [];
-  try {
-    for (const host of targetHosts)
-      pbds.push(await runTask("PBD.create", { host, SR: sr, device_config: config }));
-    await runTask("PBD.plug", pbds[0]!);
-  } catch (error) {
-    await runTask("SR.forget", sr);
-    throw error;
-  }
-  await runTask("SR.scan", sr);
-  await Promise.all(pbds.slice(1).map((pbd) => runTask("PBD.plug", pbd)));
-  return sr;
 }
 
 export function NewSr({ close, cancel }: FormControls) {

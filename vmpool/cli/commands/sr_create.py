@@ -224,31 +224,18 @@ def _create(client: PoolClient, terminal: Terminal, request: _Request, found: Re
 
 
 def _attach(client: PoolClient, terminal: Terminal, request: _Request, found: Record) -> str:
-    """Introduce and scan the existing SR, and return its reference.
-
-    If the first host cannot connect, the SR is forgotten again.
-    """
+    """Add the existing SR to the pool, and return its reference."""
     if not found.get("sr"):
         raise OperationError("this storage holds no SR that the pool can attach")
     uuid, name = found["sr"]["uuid"], request.name
-    sr: str = client.call("SR.introduce", uuid, name, "", request.type, "user", True, {})
+    arguments = (request.host, request.config, uuid, name, request.type, True)
     try:
-        pbds = {
-            host: client.call(
-                "PBD.create", {"host": host, "SR": sr, "device_config": request.config}
-            )
-            for host in client.call("host.get_all")
-        }
-        run_command_task(
-            client, terminal, "PBD.plug", pbds[request.host], label=f"Attaching {name}"
-        )
+        run_command_task(client, terminal, "SR.reattach", *arguments, label=f"Attaching {name}")
     except ApiError as error:
-        client.call("SR.forget", sr)
         if CLEAR_KEYS in explain(error):
             raise OperationError(
                 "the LUN has the reservation keys of another pool or cluster: make sure that its "
                 "hosts no longer use the LUN, and add --clear-keys"
             ) from error
         raise
-    run_command_task(client, terminal, "SR.scan", sr, label=f"Scanning {name}")
-    return sr
+    return str(client.call("SR.get_by_uuid", uuid))

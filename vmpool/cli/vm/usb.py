@@ -15,10 +15,7 @@ def remove_usb(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False)
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         name, devices = name_of(client, ref), client.call("VM.get_VUSBs", ref)
-        for device in devices:
-            if client.call("VUSB.get_currently_attached", device):
-                label = f"Unplugging a USB device of {name}"
-                run_command_task(client, terminal, "VUSB.unplug", device, label=label)
-            client.call("VUSB.destroy", device)
+        label = f"Removing the USB devices of {name}"
+        run_command_task(client, terminal, "VUSB.uninstall_all", ref, label=label)
     terminal.print_json({"ref": ref, "removed": devices})
     terminal.print_text(f"{name} has no USB devices.")

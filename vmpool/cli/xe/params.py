@@ -20,7 +20,7 @@ from vmpool.cli.xe.values import ValueFormatter, format_minimal, parse, to_json_
 from vmpool.cli.xe.xe_classes import XeClass
 from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm_edit
-from vmpool.client.errors import OperationError, UsageError
+from vmpool.client.errors import ApiError, OperationError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.output.records import plain_record
 from vmpool.client.output.render import Terminal, print_raw
@@ -283,14 +283,37 @@ def _param_add(
     ref = find_object(client, xe_class, arguments)
     match field.type.kind:
         case Kind.MAP:
-            for key, value in arguments.as_typed("uuid", f"{xe_class.name}-uuid", "param-name"):
-                client.call(f"{xe_class.model.name}.add_to_{field.name}", ref, key, value)
-                _warn_if_ignored(terminal, xe_class, field, {key: value})
+            entries = [*arguments.as_typed("uuid", f"{xe_class.name}-uuid", "param-name")]
+            _add_entries(client, xe_class.model.name, ref, field=field.name, entries=entries)
+            _warn_if_ignored(terminal, xe_class, field, dict(entries))
         case Kind.SET if "param-key" in arguments.values:
             key = arguments.values["param-key"]
             client.call(f"{xe_class.model.name}.add_{field.name}", ref, key)
         case _:
             raise UsageError(f"{field.name} is not a set or map, or param-key= is missing")
+
+
+def _add_entries(
+    client: PoolClient, class_name: str, ref: str, *, field: str, entries: list[tuple[str, str]]
+) -> None:
+    """Add all entries to a map, or none. An existing or repeated key is MAP_DUPLICATE_KEY."""
+    method, changes, keys = f"{class_name}.add_to_{field}", Changes(force=True), set[str]()
+    if len(entries) == 1:
+        client.call(method, ref, *entries[0])
+        return
+    duplicate = ["MAP_DUPLICATE_KEY", class_name, field, ref]
+    for key, value in entries:
+        if key in keys:
+            raise ApiError([*duplicate, key])
+        keys.add(key)
+        changes.expect(class_name, ref, f"{field}:{key}", None)  # The call would replace it.
+        changes.add(method, ref, key, value)
+    try:
+        changes.apply(client)
+    except ApiError as error:
+        if error.code != "CONCURRENT_CHANGE":
+            raise
+        raise ApiError([*duplicate, error.description[2].partition(":")[2]]) from error
 
 
 def _param_remove(

@@ -11,7 +11,6 @@ from typing import Final
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
-from pool_master.core.reconciler.storage.luns import schedule_plug
 from pool_master.core.rules.allowed.storage_operations import sr_operation_error
 from pool_master.core.rules.storage.disks import can_access_sr, pbd_of
 from pool_master.core.rules.storage.relocated import former_directory
@@ -21,7 +20,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Sr, StorageOperationRecord, StorageTask
 from pool_master.core.storage.isos import record_found_isos
 from pool_master.core.storage.operations import accept_storage
-from pool_master.core.storage.pbd import created_pbd
+from pool_master.core.storage.pbd import created_pbd, schedule_plug
 from pool_master.core.storage.sr import created_sr
 from shared.protocol.storage import ConfiguredStorage
 from shared.storage.drivers.directory import LOCATION, share_config

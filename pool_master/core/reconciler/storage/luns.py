@@ -3,7 +3,7 @@
 A host must connect when it joins, when its agent starts, and when an SR is created. The SAN may be
 unavailable at that moment, for example after a power failure. The PBD therefore records that a
 plug is due, and the plug is retried with backoff until it succeeds or a user unplugs the PBD.
-SRs of all types are plugged in this way after SR.relocate.
+SRs of all types are plugged in this way after SR.relocate and SR.reattach.
 """
 
 from dataclasses import replace
@@ -19,13 +19,13 @@ from pool_master.core.rules.storage.luns import attachments, lun_access_error, s
 from pool_master.core.rules.storage.relocated import outdated_configuration
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Sr, StorageTask
+from pool_master.core.state.storage import StorageTask
 from pool_master.core.storage.operations import accept_storage
-from pool_master.core.storage.pbd import created_pbd
+from pool_master.core.storage.pbd import schedule_plug
 from shared.protocol.codec import EPOCH
 from shared.protocol.messages import HostInventory
 from shared.xenapi.enums import StorageOperation
-from shared.xenapi.refs import HostRef, PbdRef, derive
+from shared.xenapi.refs import HostRef
 
 # The limits on a host's report, which is untrusted.
 PATHS_MAX: Final = 32
@@ -58,23 +58,6 @@ def decide_luns(
             sr_context = replace(context, command_id=f"{context.command_id}/{sr.uuid}")
             events += schedule_plug(pool, host, sr, sr_context)
     return events
-
-
-def schedule_plug(pool: Pool, host: HostRef, sr: Sr, context: Context) -> list[ev.Event]:
-    """Return the events that schedule a plug, and create a PBD like another host's if necessary."""
-    if (pbd := pbd_of(pool, sr.ref, host)) is not None:
-        return [sev.PbdPlugScheduled(pbd=pbd.ref)]
-    others = pool.linked_refs("SR.PBDs", sr.ref)
-    if not others:
-        return []
-    created = sev.PbdCreated(
-        pbd=created_pbd(context),
-        uuid=derive(context.command_id, "PBD"),
-        host=host,
-        sr=sr.ref,
-        device_config=pool.pbds[PbdRef(next(iter(others)))].device_config,
-    )
-    return [created, sev.PbdPlugScheduled(pbd=created.pbd)]
 
 
 def decide_plugs(pool: Pool, context: Context) -> list[ev.Event]:

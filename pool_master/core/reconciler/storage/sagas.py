@@ -14,6 +14,7 @@ from pool_master.core.storage.merges import MERGE
 from pool_master.core.storage.operations import StorageSaga
 from pool_master.core.storage.pbd import ATTACH, DETACH
 from pool_master.core.storage.sr import DESTROY_SR, SCAN
+from pool_master.core.storage.sr_introduction import REATTACH
 from pool_master.core.storage.sr_relocation import RELOCATE
 from pool_master.core.storage.sr_uninstallation import UNINSTALL
 from pool_master.core.storage.transfers import EXPORT, IMPORT
@@ -26,6 +27,7 @@ from shared.xenapi.refs import derive
 NO_INCARNATION: Final = 0
 STORAGE_SAGAS: Final[Mapping[StorageTask, StorageSaga]] = {
     StorageTask.ATTACH: ATTACH,
+    StorageTask.REATTACH: REATTACH,
     StorageTask.DETACH: DETACH,
     StorageTask.FORGET: DESTROY_SR,
     StorageTask.UNINSTALL: UNINSTALL,

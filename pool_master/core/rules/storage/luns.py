@@ -57,7 +57,7 @@ def _uses_iscsi(pool: Pool, host: HostRef) -> bool:
 def attachments(pool: Pool) -> Iterator[StorageOperationRecord]:
     """Yield the operations in flight that create or plug an SR."""
     operations = pool.in_flight(StorageOperationRecord).values()
-    return (x for x in operations if x.kind is StorageTask.ATTACH)
+    return (x for x in operations if x.kind in {StorageTask.ATTACH, StorageTask.REATTACH})
 
 
 def type_of_operation(pool: Pool, operation: StorageOperationRecord) -> SrType:

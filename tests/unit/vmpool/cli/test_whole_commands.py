@@ -1,28 +1,34 @@
 """A command that removes or changes one object takes effect as a whole, or not at all."""
 
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, Final
 from unittest.mock import Mock
 
 import pytest
 
 from host_agent.shell.simulated.actions import REFUSES_UNPLUG
+from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
 from host_agent.shell.simulated.storage import SimulatedStorage
+from pool_master.core.state.task import DeviceOperation
+from shared.protocol.usb import UsbDevice
 from shared.xenapi.enums import Role
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.virtual_hardware import HARDWARE_VERSION
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import WEB, two_teams
 from tests.support.simulated_client import SimulatedClient, after_each_death
-from vmpool.cli.commands import schedule, sr
+from vmpool.cli.commands import schedule, sr, sr_create
 from vmpool.cli.disks import vdi
-from vmpool.cli.vm import hardware, hotplug, replication_edits
+from vmpool.cli.vm import hardware, hotplug, replication_edits, usb
 from vmpool.cli.xe import command as xe
 from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError
 from vmpool.client.local_disks import ids_of
 from vmpool.client.pool_client import NULL
+from vmpool.client.progress import BackgroundProgress
+from vmpool.client.tasks import run_task
 
 
 @pytest.fixture
@@ -33,7 +39,7 @@ def client(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimulatedClient]:
 
 
 def serving(client: SimulatedClient, monkeypatch: pytest.MonkeyPatch) -> SimulatedClient:
-    for module in (hardware, hotplug, schedule, sr, vdi):
+    for module in (hardware, hotplug, schedule, sr, sr_create, usb, vdi):
         client.serve(module, monkeypatch)
     return client
 
@@ -78,6 +84,96 @@ def test_a_killed_command_removes_a_nic_completely_or_not_at_all(
         return lambda: hotplug.remove_nic(Mock(), "web", "0")
 
     assert {tuple(devices(x, "VIF")) for x in after_each_death(prepare)} == {(True,), ()}
+
+
+NEW_MAC: Final = "02:00:00:00:00:0b"
+
+
+def nic_edit(client: SimulatedClient) -> Changes:
+    """Start `web`, and return the request with which the web UI edits its NIC."""
+    start(client)
+    (vif,), changes = client.call("VM.get_VIFs", client.teams.web), Changes()
+    changes.expect("VIF", vif, "MAC", client.call("VIF.get_MAC", vif))
+    network = client.call("network.create", {"name_label": "new", "other_config": {}})
+    changes.add("VIF.reconfigure", vif, network, NEW_MAC)
+    return changes
+
+
+def nic_state(client: SimulatedClient) -> tuple[bool, ...]:
+    """Return whether the NIC of `web` has the new network and address, and is attached."""
+    nic = client.call("VIF.get_record", *client.call("VM.get_VIFs", client.teams.web))
+    return nic["network"] != client.teams.network, nic["MAC"] == NEW_MAC, nic["currently_attached"]
+
+
+def test_a_killed_client_edits_a_nic_completely_or_not_at_all() -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        return partial(run_task, client, BackgroundProgress(), *nic_edit(client).call, label="")
+
+    outcomes = {nic_state(x) for x in after_each_death(prepare)}
+    assert outcomes == {(False, False, True), (True, True, True)}
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_the_next_leader_completes_the_edit_of_a_nic(client: SimulatedClient, step: int) -> None:
+    method, *parameters = nic_edit(client).call
+    task, master = client.call(f"Async.{method}", *parameters), client.pool.cluster.masters[0]
+    while master.pool.in_flight(DeviceOperation)[task].step < step:
+        client.pool.wait(0.0005)
+    client.restart_leader()
+    assert (client.call("task.get_status", task), *nic_state(client)) == ("success", *3 * [True])
+
+
+def test_an_edit_of_a_nic_does_not_undo_another_users(client: SimulatedClient) -> None:
+    changes, (vif,) = nic_edit(client), client.call("VM.get_VIFs", client.teams.web)
+    client.call("VIF.reconfigure", vif, client.teams.network, "02:00:00:00:00:0c")
+    with pytest.raises(ApiError, match="CONCURRENT_CHANGE"):
+        changes.apply(client)
+    assert nic_state(client) == (False, False, True)
+
+
+def add_usb_devices(client: SimulatedClient) -> None:
+    """Give `web` three USB devices."""
+    host, cluster = client.teams.thief, client.pool.cluster
+    keys = (UsbDevice(path=f"1-{n}", vendor_id="1050", product_id="0407") for n in (1, 2, 3))
+    host.machine = replace(host.machine, usb_devices=tuple(keys))
+    cluster.kill_agent(host)
+    client.pool.loop.call_soon(cluster.start_agent, host)
+    client.pool.wait(10.0)
+    for ref, device in client.call("PUSB.get_all_records").items():
+        if device["host"] == client.teams.thief_ref:
+            client.call("PUSB.set_passthrough_enabled", ref, True)
+            client.call("VUSB.create", client.teams.web, device["USB_group"], {})
+
+
+@pytest.mark.parametrize("is_running", [False, True])
+def test_a_killed_command_removes_all_usb_devices_or_none(
+    monkeypatch: pytest.MonkeyPatch, *, is_running: bool
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        add_usb_devices(serving(client, monkeypatch))
+        if is_running:
+            start(client)
+        return lambda: usb.remove_usb(Mock(), "web")
+
+    assert {tuple(devices(x, "VUSB")) for x in after_each_death(prepare)} == {3 * (is_running,), ()}
+
+
+def test_a_vm_keeps_all_usb_devices_if_one_unplug_fails(
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add_usb_devices(client)
+    start(client)
+    change, refusals = SimulatedHypervisor.change, [False, False, True]
+
+    async def change_or_refuse(*values: Any, **options: Any) -> Any:
+        if refusals.pop(0):
+            raise OperationNotAllowed("busy")
+        return await change(*values, **options)
+
+    monkeypatch.setattr(SimulatedHypervisor, "change", change_or_refuse)
+    with pytest.raises(ApiError, match="busy"):
+        usb.remove_usb(Mock(), "web")
+    assert devices(client, "VUSB") == [False, False, True]
 
 
 def test_a_disk_that_another_vm_gets_after_the_confirmation_is_kept(
@@ -263,6 +359,77 @@ def test_an_sr_is_forgotten_although_a_host_is_down(client: SimulatedClient, dow
     assert (client.call("task.get_status", task), plugs(client)) == ("success", ())
 
 
+def forgotten_sr(client: SimulatedClient) -> tuple[Any, ...]:
+    """Leave an SR with one disk on the storage, and return the parameters of SR.reattach."""
+    ref = spare_sr(client)
+    uuid = client.call("SR.get_uuid", ref)
+    client.call("VDI.create", {**NEW_DISK, "SR": ref})
+    client.call("SR.uninstall", ref, ids_of(client.call("SR.preview_forget", ref)))
+    return client.teams.thief_ref, {"location": "/spare"}, uuid, "spare", "file", True
+
+
+def spare_state(client: SimulatedClient) -> tuple[object, ...]:
+    """Return the number of disks of each SR named `spare`, and the state of its PBDs."""
+    srs = client.call("SR.get_by_name_label", "spare")
+    return (*(len(client.call("SR.get_VDIs", ref)) for ref in srs), *plugs(client))
+
+
+def test_a_killed_command_reattaches_an_sr_completely_or_not_at_all(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def prepare(client: SimulatedClient) -> Callable[[], object]:
+        _, config, uuid, *_ = forgotten_sr(serving(client, monkeypatch))
+        found = {"configuration": config, "sr": {"uuid": uuid}}
+        monkeypatch.setattr(sr_create, "_probe", lambda *_, **__: found)  # Not simulated.
+        return lambda: sr_create.create(Mock(), "spare", nfs="/spare", attach=True)
+
+    assert {spare_state(x) for x in after_each_death(prepare)} == {(), (1, True, True)}
+
+
+def test_the_next_leader_reattaches_an_sr_and_connects_a_host_that_returns(
+    client: SimulatedClient,
+) -> None:
+    parameters = forgotten_sr(client)
+    client.pool.cluster.cut_power(client.teams.other)
+    task = client.call("Async.SR.reattach", *parameters)
+    client.restart_leader()
+    assert client.call("task.get_status", task) == "success"
+    assert spare_state(client) == (1, True, False)
+    client.pool.loop.call_soon(client.pool.cluster.restore_power, client.teams.other)
+    client.pool.wait(120.0)
+    assert spare_state(client) == (1, True, True)
+
+
+def test_an_sr_is_not_kept_unless_its_first_host_connects(client: SimulatedClient) -> None:
+    host, config, *others = forgotten_sr(client)
+    with pytest.raises(ApiError, match="SR_BACKEND_FAILURE"):
+        client.call("SR.reattach", host, {"location": "/typo"}, *others)
+    assert spare_state(client) == ()
+
+    client.pool.cluster.cut_power(client.teams.thief)
+    task = client.call("Async.SR.reattach", host, config, *others)
+    client.pool.wait(120.0)
+    assert (client.call("task.get_error_info", task)[0], spare_state(client)) == (
+        "HOST_OFFLINE",
+        (),
+    )
+
+
+def test_the_failed_scan_of_a_reattached_sr_is_repeated(
+    client: SimulatedClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def refuse(*_: Any, **__: Any) -> None:
+        raise OperationNotAllowed("busy")
+
+    parameters = forgotten_sr(client)
+    with monkeypatch.context() as patched:
+        patched.setattr(SimulatedStorage, "scan", refuse)
+        with pytest.raises(ApiError, match="busy"):
+            client.call("SR.reattach", *parameters)
+    client.pool.wait(90.0)
+    assert spare_state(client) == (1, True, True)
+
+
 # --- settings
 
 
@@ -348,3 +515,19 @@ def test_param_set_changes_all_or_nothing_and_keeps_another_users_key(
     client.before["pool.apply_changes"] = lambda: client.call(*theirs)
     param_set("2")
     assert {"mine", "theirs"} <= client.call("VM.get_other_config", vm).keys()
+
+
+@pytest.mark.parametrize("kind", ["VM", "PBD", "task"])
+def test_param_add_adds_all_keys_or_none(client: SimulatedClient, kind: str) -> None:
+    client.call("task.create", "mine", "")
+    ref = client.call(f"{kind}.get_all")[-1]
+    words = [f"uuid={client.call(f'{kind}.get_uuid', ref)}", "param-name=other-config"]
+    add = f"{kind.lower()}-param-add"
+    xe.run(client, add, [*words, "a=1", "b=2"])
+    before = client.call(f"{kind}.get_other_config", ref)
+    assert {"a": "1", "b": "2"}.items() <= before.items()
+
+    for entries in (["c=3", "b=4"], ["c=3", "d=4", "d=5"]):
+        with pytest.raises(ApiError, match=f"MAP_DUPLICATE_KEY .* {entries[-1][0]}$"):
+            xe.run(client, add, [*words, *entries])
+    assert client.call(f"{kind}.get_other_config", ref) == before

@@ -1095,6 +1095,7 @@ export interface Methods {
   "VUSB.create": [[VM: Ref, USB_group: Ref, other_config?: Record<string, string>], Ref, true];
   "VUSB.destroy": [[self: Ref], void, true];
   "VUSB.unplug": [[self: Ref], void, true];
+  "VUSB.uninstall_all": [[VM: Ref], void, true];
   "VUSB.get_record": [[self: Ref], Records["VUSB"], false];
   "VUSB.get_by_uuid": [[uuid: string], Ref, false];
   "VUSB.get_all": [[], Ref[], false];
@@ -1298,6 +1299,8 @@ export interface Methods {
   "SR.set_name_description": [[sr: Ref, value: string], void, true];
   "SR.introduce": [[uuid: string, name_label: string, name_description: string, type: string,
     content_type: string, shared: boolean, sm_config: Record<string, string>], Ref, true];
+  "SR.reattach": [[host: Ref, device_config: Record<string, string>, uuid: string, name_label:
+    string, type: string, shared: boolean], void, true];
   "SR.relocate": [[sr: Ref, device_config: Record<string, string>, allow_missing?: boolean,
     allow_older?: boolean], void, true];
   "SR.accept_rollback": [[sr: Ref], void, true];

@@ -132,7 +132,7 @@ def test_an_interrupted_download_leaves_nothing_and_can_be_repeated(teams: Teams
     else:
         teams.pool.run(restart())
         teams.pool.call("host.get_all")
-        teams.pool._ref = teams.pool.run(teams.pool._login("root", "", "2.21", "tests"))
+        teams.pool.log_in()
     teams.pool.wait(120)
     code = "TASK_CANCELLED" if end == "cancel" else "INSTALLATION_INTERRUPTED"
     assert (teams.pool.call("task.get_error_info", task)[0], objects(teams)) == (code, before)

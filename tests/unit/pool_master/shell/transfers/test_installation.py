@@ -403,7 +403,7 @@ def kill_leader_at(
 
     teams.pool.run(run())
     teams.pool.call("host.get_all")
-    teams.pool._ref = teams.pool.run(teams.pool._login("root", "", "2.21", "tests"))
+    teams.pool.log_in()
     return str(teams.pool.call("task.get_by_name_label", method)[0])
 
 

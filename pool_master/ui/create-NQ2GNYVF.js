@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-PEKH26SU.js";import"./chunk-YJKDLNH4.js";import"./chunk-HEQFVNON.js";import"./chunk-Y2U2UU2J.js";import"./chunk-HLSUYHH7.js";import"./chunk-SUN3FFVZ.js";import"./chunk-MTYDZGR4.js";import"./chunk-REMN44SS.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-3T5WSRLH.js";import"./chunk-M635DUAS.js";import"./chunk-2LXDYA5K.js";import"./chunk-VTB4PXHE.js";import"./chunk-KSZRQKFI.js";import"./chunk-HGGETEO3.js";import"./chunk-REMN44SS.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-PYW2BF4D.js";import"./chunk-ODWYDNDF.js";import"./chunk-HLSUYHH7.js";import"./chunk-SUN3FFVZ.js";import"./chunk-REMN44SS.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
