@@ -22,6 +22,8 @@ from vmpool.provider.session import Session
 
 GIB: Final = 1 << 30
 _TEMPORARY_ERRORS: Final = ("VM_BAD_POWER_STATE", "OTHER_OPERATION_IN_PROGRESS")
+# After these errors of VM.add_disk, the VM may have the new disk.
+_FAILED_PLUGS: Final = ("VM_PCI_BUS_FULL", "INSTALLATION_INTERRUPTED")
 OWNERSHIP: Final = {x: Attribute(STRING_MAP, Change.COMPUTED) for x in ("disk_ids", "vbd_ids")}
 
 
@@ -114,8 +116,17 @@ def ownership(disks: Disks) -> State:
 
 
 def add_disk(session: Session, vm: str, *, device: str, size_gib: int, sr: str, force: bool) -> str:
-    """Create a disk for a VM, and return its VBD, which is not plugged yet."""
-    vdi = session.run("VM.add_disk", vm, sr, size_gib * GIB, "", device, False, force)
+    """Create a disk for a VM, plug it into a running guest that has a free slot, and return its VBD."""
+    earlier, size = session.call("VM.get_VBDs", vm), size_gib * GIB
+    try:
+        vdi = session.run("VM.add_disk", vm, sr, size, "", device, True, force)
+    except ApiError as error:
+        if error.code not in _FAILED_PLUGS:
+            raise
+        disk = attached_disks(session, vm).get(device)
+        if not disk or disk.ref in earlier or (disk.vdi["SR"], disk.size_gib) != (sr, size_gib):
+            raise
+        return disk.ref
     return str(session.call("VDI.get_VBDs", vdi)[0])
 
 

@@ -1,11 +1,18 @@
-"""Changes the VM of a `vmpool_vm` in place. Only the attributes that the plan changes are set."""
+"""Changes the VM of a `vmpool_vm` in place. Only the attributes that the plan changes are set.
 
-from dataclasses import dataclass
+Changes are collected in one request. It is sent early only before a step that a host must execute,
+such as an unplug or a new disk. Each such step is one request too.
+"""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from vmpool.client.changes import Changes
 from vmpool.client.errors import ApiError, OperationError, undo_on_error
-from vmpool.client.uninstallation import uninstalled_objects
+from vmpool.client.pool_client import NULL
+from vmpool.client.uninstallation import uninstalled_objects, wait_for_deletion
 from vmpool.provider.disks import GIB, Disk, add_disk, own_disks
 from vmpool.provider.schema import UNKNOWN, State, changed, known, to_fields
 from vmpool.provider.session import Session
@@ -32,6 +39,8 @@ _STARTS: Final[dict[str, tuple[str, tuple[bool, ...]]]] = {
 }
 # A host responds with the last one for a SATA or IDE disk.
 _UNPLUG_REFUSALS: Final = ("DEVICE_DETACH_TIMEOUT", "VBD_NOT_UNPLUGGABLE", "OPERATION_NOT_ALLOWED")
+# This pending change ends once the device is attached, or the VM is halted.
+_NOT_PLUGGED: Final = "not plugged"
 
 
 def update_vm(session: Session, ref: str, state: State, plan: State) -> None:
@@ -39,24 +48,23 @@ def update_vm(session: Session, ref: str, state: State, plan: State) -> None:
     guest_record(session, ref)
     update, changes = _Update(session, ref, state, plan), changed(state, plan)
     goal = changes.get("power_state")
-    fields = update.field_changes(changes)
-    has_steps = bool(changes.keys() & {"power_state", "nics", "disks"})
-    if has_steps:  # They need the new fields, and the size and the protection need their result.
-        update.apply_fields(fields, changes)
-        fields = update.new_changes()
+    update.change_fields(changes)
     if goal == HALTED and update.power_state != "Halted":
+        update.send()
         session.run("VM.shutdown", ref)
     elif goal == RUNNING and update.power_state != "Halted":
+        update.send()
         update.start()
     with undo_on_error(update.restart):
         update.change_nics()
         update.change_disks()
+        # The protection and the size depend on the devices, so they follow them.
         if changes.get("ha") == "restart":
-            fields.add("VM.set_ha_restart_priority", ref, HA_PRIORITIES["restart"])
+            update.request.add("VM.set_ha_restart_priority", ref, HA_PRIORITIES["restart"])
         if size := changes.keys() & {"memory_mib", "cpus"}:
             memory = plan["memory_mib"] * MIB if "memory_mib" in size else 0
-            fields.add("VM.resize", ref, memory, changes.get("cpus", 0))
-        update.apply_fields(fields, {} if has_steps else changes)
+            update.request.add("VM.resize", ref, memory, changes.get("cpus", 0))
+        update.send()
     update.restart()
     if goal == RUNNING:
         update.start()
@@ -68,13 +76,24 @@ def update_vm(session: Session, ref: str, state: State, plan: State) -> None:
 
 @dataclass(slots=True)
 class _Update:
-    """The steps of an update. `was_stopped` is true if one of them has shut the VM down."""
+    """The steps of an update.
+
+    Attributes:
+        was_stopped: whether a step has shut the VM down.
+        request: the changes that have not been sent yet.
+        follow_ups: the actions that follow the success of that request.
+    """
 
     session: Session
     vm: str
     state: State
     plan: State
     was_stopped: bool = False
+    request: Changes = field(init=False)
+    follow_ups: list[Callable[[], None]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.request = self.new_changes()
 
     @property
     def power_state(self) -> str:
@@ -92,51 +111,64 @@ class _Update:
         """Return an empty request. A VM that is planned to be halted need not be able to start."""
         return Changes(force=self.plan["power_state"] == HALTED)
 
-    def field_changes(self, changes: State) -> Changes:
-        """Return the request for the changed names, tags, settings and firmware."""
-        request, vm, state = self.new_changes(), self.vm, self.state
+    def send(self) -> None:
+        """Send the collected changes, if there are any."""
+        request, follow_ups = self.request, self.follow_ups
+        self.request, self.follow_ups = self.new_changes(), []
+        try:
+            self.session.apply(request)
+        except ApiError as error:
+            if error.code != "VM_PCI_BUS_FULL":  # All changes are made, but a new NIC has no slot.
+                raise
+        for follow_up in follow_ups:
+            follow_up()
+
+    def change_fields(self, changes: State) -> None:
+        """Collect the changed names, tags, settings and firmware."""
+        request, vm, state = self.request, self.vm, self.state
         if changes.get("ha") in {"off", "best-effort"}:  # Protection would forbid some changes.
             request.add("VM.set_ha_restart_priority", vm, HA_PRIORITIES[changes["ha"]])
         names = TEXT_FIELDS | {"tags": "tags"}
-        for field, value in to_fields(changes, names).items():
-            if field in (before := to_fields(state, names)):
-                request.expect("VM", vm, field, before[field])
-            request.add(f"VM.set_{field}", vm, value)
+        for name, value in to_fields(changes, names).items():
+            if name in (before := to_fields(state, names)):
+                request.expect("VM", vm, name, before[name])
+            request.add(f"VM.set_{name}", vm, value)
         for key, value in changed(state["settings"], self.plan["settings"]).items():
             request.add("VM.add_to_other_config", vm, key, value)
         for key in sorted(state["settings"].keys() - self.plan["settings"]):
             request.add("VM.remove_from_other_config", vm, key)
         if "firmware" in changes:
             no_entries: State = {"HVM_boot_params": {}, "platform": {}}
-            for field, entries in firmware_fields(no_entries, changes["firmware"]).items():
+            for name, entries in firmware_fields(no_entries, changes["firmware"]).items():
                 for key, value in entries.items():
-                    request.set_key("VM", vm, f"{field}:{key}", value)
-        return request
-
-    def apply_fields(self, request: Changes, changes: State) -> None:
-        """Send a request, and record the settings and the firmware that `changes` has."""
-        record = self.session.call("VM.get_record", self.vm)
-        self.session.apply(request)
-        self.state["settings"] = self.plan["settings"]
-        if "firmware" in changes and record["power_state"] != "Halted":
-            self._defer("firmware", current_boot(self.session, record))
+                    request.set_key("VM", vm, f"{name}:{key}", value)
+        self.follow_ups.append(lambda: state.update(settings=self.plan["settings"]))
+        if "firmware" in changes and self.power_state != "Halted":
+            boot = current_boot(self.session, self.session.call("VM.get_record", vm))
+            self.follow_ups.append(partial(self._defer, "firmware", boot))
+            if changes.keys() & {"nics", "disks"}:  # A failed plug would hide that it is pending.
+                self.send()
 
     def change_nics(self) -> None:
         session, planned, vifs = self.session, self.plan["nics"], vifs_of(self.session, self.vm)
         for device in sorted((self.state["nics"].keys() - planned) & vifs.keys()):
-            self._run(f"nic {device}", _UNPLUG_REFUSALS, "VIF.uninstall", vifs[device]["ref"])
+            self._change_device(f"nic {device}", "VIF.uninstall", vifs[device]["ref"])
         for device, nic in changed(self.state["nics"], planned).items():
             network, mac = session.ref("network", nic["network"]), known(nic["mac"], "")
-            if (vif := vifs.get(device)) is None:
-                record = {"VM": self.vm, "network": network, "device": device, "MAC": mac}
-                request = self.new_changes()
-                request.add("VIF.create", record)
-                session.apply(request)
-                self._plug("VIF", vifs_of(session, self.vm)[device]["ref"], f"nic {device}")
-                continue
-            request = self.new_changes()
-            request.add("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
-            self._run(f"nic {device}", _UNPLUG_REFUSALS, *request.call)
+            if vif := vifs.get(device):
+                call = ("VIF.reconfigure", vif["ref"], network, mac or vif["MAC"])
+                self._change_device(f"nic {device}", *call)
+            else:
+                self._add_nic({"VM": self.vm, "network": network, "device": device, "MAC": mac})
+
+    def _add_nic(self, record: State) -> None:
+        vif = self.request.add("VIF.create", record)
+        self.request.expect("VM", self.vm, "power_state", power_state := self.power_state)
+        if power_state != "Halted":
+            self.follow_ups.append(partial(self._defer, f"nic {record['device']}", _NOT_PLUGGED))
+        if power_state == "Running":
+            self.request.add("VIF.plug", vif)
+            self.send()
 
     def change_disks(self) -> None:
         """Add and grow disks, and delete others only if that has succeeded."""
@@ -146,51 +178,48 @@ class _Update:
             if device not in disks:
                 sr = next((x.vdi["SR"] for x in disks.values()), "") or default_sr(session)
                 sr = session.ref("SR", disk["sr"]) if known(disk["sr"]) else sr
-                size, force = disk["size_gib"], self.new_changes().force
+                self.send()
+                size, force = disk["size_gib"], self.request.force
                 vbd = add_disk(session, self.vm, device=device, size_gib=size, sr=sr, force=force)
                 self.state["vbd_ids"] |= {device: session.call("VBD.get_uuid", vbd)}
-                self._plug("VBD", vbd, f"disk {device}")
+                if self.power_state != "Halted":
+                    self._defer(f"disk {device}", _NOT_PLUGGED)
             elif disk["size_gib"] > disks[device].size_gib:
                 self._grow_disk(device, disks[device], disk["size_gib"])
         for device in sorted((self.state["disks"].keys() - planned) & disks.keys()):
             self._remove_disk(device, disks[device])
-            self.state["disks"] = {k: x for k, x in self.state["disks"].items() if k != device}
 
     def _remove_disk(self, device: str, disk: Disk) -> None:
         """Delete a disk, or only detach it if another VM has it too."""
-        is_deletable = disk.vbd["VDI"] in uninstalled_objects(self.session, self.vm)[self.vm]
-        self._unplug("VBD", disk.ref, f"disk {device}")
-        # The VBD remains until the disk is gone, so that a failed deletion is planned again.
-        if is_deletable:
-            self.session.run("VDI.destroy", disk.vbd["VDI"])
-        if disk.ref in self.session.call("VM.get_VBDs", self.vm):
-            self.session.run("VBD.destroy", disk.ref)
+        session, vdi = self.session, disk.vbd["VDI"]
+        is_deletable = vdi in uninstalled_objects(session, self.vm)[self.vm]
 
-    def _plug(self, kind: str, ref: str, name: str) -> None:
-        if self.power_state == "Running":
-            self._defer(name, "not plugged")  # This ends once the device is attached.
-            try:
-                self.session.run(f"{kind}.plug", ref)
-            except ApiError as error:
-                if error.code != "VM_PCI_BUS_FULL":
-                    raise
-        elif self.power_state != "Halted":
-            self._defer(name, "not plugged")
+        def finish() -> None:
+            self.state["disks"] = {k: x for k, x in self.state["disks"].items() if k != device}
+            if is_deletable:
+                wait_for_deletion(session, session.progress, vdi)
 
-    def _unplug(self, kind: str, ref: str, name: str) -> None:
-        if self.session.call(f"{kind}.get_currently_attached", ref):
-            self._run_or_stop(name, _UNPLUG_REFUSALS, f"{kind}.unplug", ref)
+        call = ("VBD.uninstall", disk.ref, vdi if is_deletable else NULL)
+        self._change_device(f"disk {device}", *call)
+        self.follow_ups.append(finish)
+
+    def _change_device(self, name: str, method: str, ref: str, *parameters: Any) -> None:
+        """Collect a change of a VBD or VIF, or make it now if the guest must release the device."""
+        if self.session.call(f"{method.partition('.')[0]}.get_currently_attached", ref):
+            alone = self.new_changes()
+            alone.add(method, ref, *parameters)
+            if self._run_or_stop(name, _UNPLUG_REFUSALS, *alone.call):
+                return
+        self.request.add(method, ref, *parameters)
 
     def _grow_disk(self, device: str, disk: Disk, size_gib: int) -> None:
         call = ("VDI.resize", disk.vbd["VDI"], size_gib * GIB)
-        self._run(f"disk {device}", ("VDI_IN_USE",), *call)  # as for a raw disk
-
-    def _run(self, name: str, refusals: tuple[str, ...], *call: Any) -> None:
-        if not self._run_or_stop(name, refusals, *call):
+        if not self._run_or_stop(f"disk {device}", ("VDI_IN_USE",), *call):  # as for a raw disk
             self.session.run(*call)
 
     def _run_or_stop(self, name: str, refusals: tuple[str, ...], *call: Any) -> bool:
         """Change the device `name`. After one of the `refusals`, stop the VM and return False."""
+        self.send()  # The refusal of another change must not stop the VM.
         try:
             self.session.run(*call)
         except ApiError as error:

@@ -26,6 +26,7 @@ from vmpool.client.errors import (
 )
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.settings import GlobalOptions, resolve_target
+from vmpool.provider import lifecycle
 from vmpool.provider.data_sources import DATA_SOURCES, read_data_source
 from vmpool.provider.session import Session
 
@@ -304,6 +305,57 @@ def test_a_change_stays_pending_unless_reboots_are_allowed(
     assert stage.record(vm.id)["domid"] != boot
 
 
+def test_the_changes_of_a_halted_vm_take_effect_together(stage: Stage, vm: Managed) -> None:
+    nic = {"network": vm.apply(power_state="halted").state["nics"]["0"]["network"]}
+    before = stage.record(vm.apply(disks={"0": SMALL, "1": SMALL}).id)
+    changes = {"name": "renamed", "nics": {"1": nic, "2": nic}, "disks": {"0": SMALL}}
+    plan = vm.plan(**changes) | {"cpus": 2000}
+    with pytest.raises(ApiError):
+        lifecycle.apply_change(vm.session, vm.resource, vm.state, plan)
+    assert stage.record(vm.id) == before
+    assert vm.apply(**changes, cpus=2).state["nics"].keys() == {"1", "2"}
+
+
+def test_each_change_of_a_running_guests_devices_is_one_request(
+    stage: Stage, vm: Managed, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    nic, requests, run = {"network": vm.apply().state["nics"]["0"]["network"]}, [], vm.session.run
+
+    def count_request(method: str, *parameters: Any) -> str:
+        requests.append(method)
+        return run(method, *parameters)
+
+    monkeypatch.setattr(vm.session, "run", count_request)
+    for changes in (
+        {"name": "renamed", "nics": {"0": nic, "1": nic}},
+        {"disks": {"0": SMALL, "1": SMALL}},
+        {"disks": {"0": SMALL}},
+        {"nics": {"0": nic}},
+    ):
+        requests.clear()
+        assert not vm.apply(**changes).state["pending_changes"]
+        assert len(requests) == 1
+        for kind in ("VIF", "VBD"):
+            refs = stage.record(vm.id)[f"{kind}s"]
+            assert all(stage.admin.call(f"{kind}.get_currently_attached", x) for x in refs)
+
+
+@pytest.mark.parametrize("code", ["VM_PCI_BUS_FULL", "INSTALLATION_INTERRUPTED"])
+def test_a_new_disk_that_remains_without_its_plug_is_owned_and_pending(
+    vm: Managed, monkeypatch: pytest.MonkeyPatch, code: str
+) -> None:
+    run = vm.apply().session.run
+
+    def fail_plug(method: str, *parameters: Any) -> str:
+        if method != "VM.add_disk":
+            return run(method, *parameters)
+        run(method, *parameters[:-2], False)
+        raise ApiError([code])
+
+    monkeypatch.setattr(vm.session, "run", fail_plug)
+    assert vm.apply(disks={"0": SMALL, "1": SMALL}).state["pending_changes"].keys() == {"disk 1"}
+
+
 # The second error is that of a SATA disk, which simulated hosts do not have.
 @pytest.mark.parametrize("code", ["DEVICE_DETACH_TIMEOUT", "OPERATION_NOT_ALLOWED"])
 def test_a_guest_that_keeps_a_disk_is_stopped_only_if_reboots_are_allowed(
@@ -312,7 +364,7 @@ def test_a_guest_that_keeps_a_disk_is_stopped_only_if_reboots_are_allowed(
     boot, run = stage.record(vm.apply(disks={"0": SMALL, "1": SMALL}).id)["domid"], vm.session.run
 
     def refuse_unplug(method: str, *parameters: Any) -> str:
-        if method == "VBD.unplug":
+        if "VBD.uninstall" in str(parameters) and stage.record(vm.id)["power_state"] == "Running":
             raise ApiError([code])
         return run(method, *parameters)
 
