@@ -1,8 +1,13 @@
 """Pools and schedules that share a store delete only their own backups, until a takeover (I48)."""
 
 import json
+import os
 import shutil
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any, Final
 
@@ -152,6 +157,46 @@ def test_nothing_is_deleted_from_the_store_of_a_schedule_without_its_pool(
     result = CliRunner().invoke(app, [*words, "--from", store.name])
     assert "may have pinned" in str(result.exception)
     assert days(store) == [1, 2]
+
+
+class Killed(BaseException):
+    """The command's process has died."""
+
+
+@pytest.mark.parametrize("verb", ["prune", pytest.param("destroy", marks=pytest.mark.nightly)])
+def test_a_killed_deletion_without_a_pool_keeps_the_other_backups_and_is_completed_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, verb: str
+) -> None:
+    monkeypatch.setenv("VMPOOL_SERVER", "unix:/nowhere")
+    (original := Store(tmp_path / "original")).initialize()
+    back_up(vm := BackedUpVm(original), *3 * [Owner(OLD.pool)])
+    pinned, deleted, _ = original.listing().items
+    original.pin(pinned, is_pinned=True)
+    prune_words = ["prune", "--keep-daily", "1"]
+    destroy_words = ["destroy", "db1", "--restore-point", deleted.made, "--yes"]
+    words, outcomes, fsync = prune_words if verb == "prune" else destroy_words, set(), os.fsync
+
+    def sync_or_die(steps: Iterator[int], descriptor: Any) -> None:
+        if not next(steps, 0):
+            raise Killed
+        fsync(descriptor)
+
+    for limit in count():
+        store = Store(shutil.copytree(original.directory, tmp_path / str(limit), symlinks=True))
+        vm.store, is_complete = store, False
+        with monkeypatch.context() as patched, suppress(Killed):
+            patched.setattr(os, "fsync", partial(sync_or_die, iter(range(limit, 0, -1))))
+            is_complete = CliRunner().invoke(app, [*words, "--from", store.name]).exit_code == 0
+            assert is_complete
+        outcomes.add(tuple(days(store)))
+        assert all(vm.restored_blocks(x) == vm.expected_blocks(x) for x in store.backups())
+        assert CliRunner().invoke(app, [*prune_words, "--from", store.name]).exit_code == 0
+        assert days(store) == [1, 3]
+        assert not (store.directory / deleted.vm / deleted.made).exists()
+        if is_complete:
+            break
+    assert limit > 1
+    assert outcomes <= {(1, 2, 3), (1, 3)}
 
 
 def test_a_backup_that_is_pinned_during_the_confirmation_is_not_deleted(

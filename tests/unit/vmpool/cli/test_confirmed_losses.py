@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import two_teams
 from tests.support.simulated_client import SimulatedClient, after_each_death
@@ -15,6 +16,7 @@ from vmpool.cli.vm import snapshot_clone
 from vmpool.client.errors import ApiError
 from vmpool.client.local_disks import ids_of
 from vmpool.client.output.advice import explain
+from vmpool.client.tasks import start_task
 
 RELEASE_0_3_0: Final = {
     **{"VM.revert": 1, "VM.preview_revert": None, "SR.forget": 1, "SR.preview_forget": 1},
@@ -125,6 +127,30 @@ def test_a_killed_removal_forgets_the_host_completely_or_not_at_all(
         for x in after_each_death(lambda x: prepare(x, monkeypatch, "host forget")[0])
     }
     assert outcomes == {(2, 3), (1, 1)}
+
+
+def test_the_confirmed_losses_of_an_ejection_outlive_its_client_and_the_leader(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    losses: list[Callable[[], object]] = []
+
+    def start_removal(client: SimulatedClient) -> Callable[[], object]:
+        run, _, add_loss = prepare(client, monkeypatch, "host remove")
+        losses.append(add_loss)
+        return run
+
+    # The simulated pool has no machine service, so the command must not wait for the task.
+    monkeypatch.setattr(removal, "run_command_task", lambda x, _, *call, **__: start_task(x, *call))
+    outcomes = set()
+    for client in after_each_death(start_removal):
+        client.restart_leader()
+        task = client.pool.cluster.masters[0].pool.ejection_of(client.teams.thief.uuid)
+        outcomes.add((bool(task), client.call("host.get_enabled", client.teams.thief_ref)))
+        if task:
+            losses[-1]()
+            with pytest.raises(ApiError, match="not confirmed the loss"):
+                client.call("pool.report_ejection", task, KEY_REVOCATION_PROGRESS, "")
+    assert outcomes == {(False, True), (True, True)}
 
 
 def test_a_revert_without_a_confirmation_names_the_detached_disk_in_an_alert(
