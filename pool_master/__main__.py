@@ -93,6 +93,7 @@ from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.images import install_handlers
 from pool_master.shell.transfers.incoming import IncomingVms
 from pool_master.shell.transfers.pool_dump import dump_routes
+from pool_master.shell.transfers.seed_addresses import SeedReading
 from pool_master.shell.transfers.updates import PACKAGES, update_routes
 from pool_master.shell.transfers.vms import send_tar, vm_routes
 from shared.messaging.bus import BusUnavailable
@@ -293,6 +294,7 @@ def _transfer_access(
     """Return the services for transfers, and give the API its VM.install, which needs them."""
     access = TransferAccess(api, bus, topics, host_tls=_client_tls_context(config))
     api.installers = install_handlers(access, config.image_catalog_file)
+    api.with_seeds = SeedReading(access)
     return access
 
 

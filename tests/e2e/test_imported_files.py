@@ -7,6 +7,7 @@ import random
 import re
 import shutil
 import subprocess
+from base64 import b64encode
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,10 @@ from urllib.request import Request, urlopen
 
 import pycdlib
 import pytest
+import XenAPI
 
 from shared.xenapi.paths import OVF_PROPERTIES_HEADER
+from shared.xenapi.refs import NULL
 from shared.xenapi.xva import END, tar_file
 from tests.e2e.sdk.transfers import CONTENT, SIZE, ask, attach, get, new_disk, put
 from tests.support.cli import vmpool
@@ -226,3 +229,29 @@ def test_an_appliance_finds_its_properties_in_a_cd_drive(
     for each in (vm, clone):
         vmpool(pool, "vm", "destroy", each, "--disks", "--yes")
     assert_same_disks(xenapi, disks)
+
+
+def test_an_exported_ova_does_not_repeat_the_address_on_an_old_seed_disk(
+    pool: RunningPool, xenapi: Any, tmp_path: Path
+) -> None:
+    data = b64encode(b"version: 2\nethernets: {eth0: {addresses: [192.0.2.10/24]}}\n").decode()
+    network = xenapi.network.create({"name_label": "seeded", "other_config": {}})
+    record = {"name_label": "old", "memory_static_max": str(256 << 20)}
+    devices: Any = [{"virtual_size": str(1 << 20)}], [], [{"network": network}]
+    original = xenapi.VM.install(NULL, record, *devices, {}, {"network_config": data})
+    # Release 0.3.0 did not record the address.
+    xenapi.VM.remove_from_other_config(original, "static-address")
+    (seed,) = (x for x in xenapi.VM.get_VBDs(original) if xenapi.VBD.get_mode(x) == "RO")
+    xenapi.VBD.set_other_config(seed, {"owner": "", "cloud-init": ""})
+    vmpool(pool, "vm", "export", original, str(file := tmp_path / "old.ova"))
+    xenapi.VM.start(original, False, False)
+
+    by_cli = xenapi.VM.get_by_uuid(vmpool(pool, "vm", "import", str(file)).stdout.split()[-1])
+    copies = by_cli, imported(pool, xenapi, file.name, file.read_bytes())
+    for copy in copies:
+        with pytest.raises(XenAPI.Failure, match=r"192\.0\.2\.10"):
+            xenapi.VM.start(copy, False, False)
+    xenapi.VM.hard_shutdown(original)
+    for vm in (original, *copies):
+        vmpool(pool, "vm", "destroy", vm, "--disks", "--yes")
+    xenapi.network.destroy(network)

@@ -295,6 +295,10 @@ class InstallHandler(Protocol):
         ...
 
 
+# Makes a call by means of its last parameter, with the work on seed disks that a copy of a VM needs.
+type CopyWrapper = Callable[[Caller, LeaderServices, Callable[[], Awaitable[Any]]], Awaitable[Any]]
+
+
 def caller_of_task(task: Task, model: ClassModel, api_method: ApiMethod) -> Caller:
     """Reconstruct an `Async.` call from its task, with the original user and command ID.
 

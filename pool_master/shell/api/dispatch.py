@@ -38,6 +38,7 @@ from pool_master.shell.api.async_calls import (
 )
 from pool_master.shell.api.caller import (
     Caller,
+    CopyWrapper,
     InstallHandler,
     LeaderServices,
     ShellCallHandler,
@@ -135,6 +136,7 @@ class Api:
         self.transfers: dict[int, str] = {}
         self.proxy: ProxySource = no_proxy
         self.installers: dict[str, InstallHandler] = {}
+        self.with_seeds: CopyWrapper = lambda _caller, _services, execute: execute()
         self.call_slots = SlotPool(CALLS)
         self.reads = LargeReads()
         self._wait_slots = SlotPool(EVENT_WAITS)
@@ -337,7 +339,8 @@ class Api:
             return await self._shell_calls.execute_on_past_state(caller, services.writer.pool)
         match caller.api_method.kind:
             case MethodKind.SHELL if caller.method in _INSTALLING_METHODS:
-                return await self._install(caller, services, is_async=is_async)
+                install = partial(self._install, caller, services, is_async=is_async)
+                return await self.with_seeds(caller, services, install)
             case MethodKind.SHELL if not is_async and caller.method != APPLY_CHANGES:
                 return await self._execute_shell_call(caller, services, poll_deadline)
             case MethodKind.QUERY:
@@ -345,7 +348,8 @@ class Api:
             case _:
                 if caller.method == "SR.create":
                     await self._shell_calls.check_new_sr(caller, services)
-                return await self._execute_command(caller, services, is_async=is_async)
+                execute = partial(self._execute_command, caller, services, is_async=is_async)
+                return await self.with_seeds(caller, services, execute)
 
     async def _execute_shell_call(
         self, caller: Caller, services: LeaderServices, poll_deadline: float | None

@@ -6,6 +6,7 @@ contains the settings as JSON.
 """
 
 import io
+import struct
 from contextlib import suppress
 from typing import Final
 
@@ -150,7 +151,8 @@ def read_seed_image(image: bytes) -> dict[str, bytes]:
     import pycdlib  # noqa: PLC0415 - a large module that most masters never need
 
     iso, files = pycdlib.PyCdlib(), {}
-    with suppress(pycdlib.pycdlibexception.PyCdlibException):
+    damage = (struct.error, LookupError, ValueError, StopIteration)
+    with suppress(pycdlib.pycdlibexception.PyCdlibException, *damage):
         iso.open_fp(io.BytesIO(image))
         for name in {*next(iso.walk(joliet_path="/"))[2]} & _FILE_NAMES:
             with iso.open_file_from_iso(joliet_path=f"/{name}") as file:

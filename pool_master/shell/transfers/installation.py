@@ -97,6 +97,7 @@ from pool_master.shell.transfers.cloud_init import (
     seed_name,
 )
 from pool_master.shell.transfers.new_disk import read_head, write_raw_image
+from pool_master.shell.transfers.seed_addresses import imported_seeds
 from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
 from shared.protocol.storage import StorageObservation
@@ -186,7 +187,7 @@ async def _install(installer: Installer, request: InstallVm) -> None:
         head = await read_head(installer.caller, plan.vdi(plan.disks[0]), HEAD_BYTES)
         plan = with_detected_hardware(plan, head)
     await installer.commit_each(plan, steps.vm_steps(plan))
-    await installer.finish(plan, plan.vm)
+    await installer.finish(plan, plan.vm, *await imported_seeds(installer.caller, plan))
 
 
 async def _prepare(installer: Installer, request: InstallVm) -> tuple[Plan, bytes]:

@@ -35,6 +35,7 @@ from pool_master.shell.transfers.ovf_reader import (
     read_manifest,
 )
 from pool_master.shell.transfers.ovf_sandbox import parse_ovf_async
+from pool_master.shell.transfers.seed_addresses import imported_seeds
 from pool_master.shell.transfers.streamed_file import StreamedFile
 from shared.xenapi.errors import ImportFailed
 from shared.xenapi.installation import IMPORT_FILE
@@ -115,9 +116,10 @@ class OvaImport:
         for plan in plans:
             await installer.commit_each(plan, [*disk_steps(plan), *vm_steps(plan)])
             await installer.write_environment(plan)
+        seeds = [x for plan in plans for x in await imported_seeds(self.caller, plan)]
         for plan in plans[:-1]:
             await installer.commit_each(plan, [partial(finish, plan)])
-        await installer.finish(plans[-1], refs)
+        await installer.finish(plans[-1], refs, *seeds)
         return refs
 
     def _request(self, vm: OvfVm) -> InstallVm:

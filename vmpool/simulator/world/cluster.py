@@ -51,6 +51,7 @@ from pool_master.shell.sessions.sessions import Sessions
 from pool_master.shell.transfers.access import TransferAccess
 from pool_master.shell.transfers.http import transfer_routes
 from pool_master.shell.transfers.images import install_handlers
+from pool_master.shell.transfers.seed_addresses import SeedReading
 from pool_master.shell.transfers.vms import send_tar
 from shared.hardware.host_conditions import HostCondition
 from shared.messaging.bus import Bus
@@ -467,6 +468,7 @@ class Cluster:
         api, bus, sources = parts.api, parts.bus, parts.sources
         access = TransferAccess(api, bus, self.topics, sources)
         api.installers, transfers = install_handlers(access), transfer_routes(access, send_tar)
+        api.with_seeds = SeedReading(access)
         node.routes = {route.path: route.app for route in transfers}
 
         async def run() -> None:

@@ -20,7 +20,7 @@ from shared.settings.definitions import STATIC_ADDRESS
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL_HOST, VmRef
-from shared.xenapi.vm_keys import CLOUD_INIT, parse_address_entries
+from shared.xenapi.vm_keys import CLOUD_INIT, NO_ADDRESSES, parse_address_entries
 
 # A static address, and the position of its NIC among those of the VM.
 type _Entry = tuple[str, int]
@@ -144,7 +144,7 @@ def static_addresses(vm: Vm) -> list[_Entry]:
 def seed_addresses(pool: Pool, vm: Vm) -> list[_Entry]:
     """Return the addresses that the VM's seed disk gives any guest, whatever its MAC addresses."""
     marks = (vbd.config.other_config.get(CLOUD_INIT, "") for vbd in disks_of(pool, vm))
-    return parse_address_entries(" ".join(marks))
+    return parse_address_entries(" ".join(x for x in marks if x != NO_ADDRESSES))
 
 
 def assigned_address(pool: Pool, vm: Vm, entries: Collection[_Entry]) -> str:

@@ -12,7 +12,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, platform_has
 from shared.settings.definitions import LOGIN_USER, STATIC_ADDRESS
 from shared.xenapi.errors import InvalidValue, ValueNotSupported
-from shared.xenapi.vm_keys import CLOUD_INIT, format_address_entries
+from shared.xenapi.vm_keys import CLOUD_INIT, NO_ADDRESSES, format_address_entries
 
 
 def first_mac(pool: Pool, vm: Vm) -> str:
@@ -33,7 +33,7 @@ def seed_vbd(pool: Pool, vm: Vm, settings: CloudInit) -> dict[str, Any]:
     """Return the record of a seed disk's VBD. Its mark lists the addresses that clones get too."""
     unbound = (x for x in _addresses(pool, vm, settings) if not x.is_bound)
     mark = format_address_entries((x.address, x.position) for x in unbound)
-    return SEED_VBD | {"other_config": {OWNER: "", CLOUD_INIT: mark}}
+    return SEED_VBD | {"other_config": {OWNER: "", CLOUD_INIT: mark or NO_ADDRESSES}}
 
 
 def login_calls(pool: Pool, vm: Vm, settings: CloudInit | None) -> list[tuple[str, ...]]:
