@@ -64,7 +64,7 @@ install_python() {
 
 build_environment() {
     local root=$1 wheel=$2 venv=$1$INSTALL_DIRECTORY/.venv
-    "$root$INSTALL_DIRECTORY"/python/bin/python3* -m venv --without-pip "$venv"
+    "$root$INSTALL_DIRECTORY/python/bin/python$(<.python-version)" -m venv --without-pip "$venv"
     local install=("${PIP[@]}" --python "$venv/bin/python" install --no-compile)
     if ! "$PYTHON" -m deploy.dependencies.nats_server install "$venv"; then
         [[ -n ${VMPOOL_TEST_PACKAGE:-} ]] || exit 1
