@@ -40,6 +40,22 @@ def create_private_database(path: Path | str) -> None:
             path.touch(mode=PRIVATE_FILE, exist_ok=False)
 
 
+def connect(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S) -> sqlite3.Connection:
+    """Return a synchronous connection like that of `open_database`, for any one thread at a time."""
+    create_private_database(path)
+    # This only opens the file; SQLite reads and locks it at the first statement on its data.
+    connection = sqlite3.connect(
+        path,
+        isolation_level=None,
+        timeout=busy_timeout_s,
+        check_same_thread=False,
+        uri=isinstance(path, str),
+    )
+    # Only some builds of SQLite overwrite deleted rows by default.
+    connection.execute("PRAGMA secure_delete = ON")
+    return connection
+
+
 async def open_database(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOUT_S) -> Database:
     """Return a connection in autocommit mode, which the caller must close.
 
@@ -48,15 +64,7 @@ async def open_database(path: Path | str, *, busy_timeout_s: float = BUSY_TIMEOU
     Raises:
         sqlite3.Error: the file cannot be opened.
     """
-    create_private_database(path)
-    # This call only opens the file; SQLite reads and locks it at the first statement.
-    connection = sqlite3.connect(
-        path,
-        isolation_level=None,
-        timeout=busy_timeout_s,
-        check_same_thread=False,
-        uri=isinstance(path, str),
-    )
+    connection = connect(path, busy_timeout_s=busy_timeout_s)
     try:
         database = Database(lambda: connection, FETCH_ROWS)
         await database

@@ -31,7 +31,7 @@ import aiosqlite
 from pool_master.shell.archive.records import ReplicaRecord, archived_record
 from pool_master.shell.archive.segments import Archive, ArchiveDamaged
 from shared.process.background import shield
-from shared.process.sqlite import Database, create_private_database, open_database
+from shared.process.sqlite import Database, connect, open_database
 from shared.protocol.version import earlier_build_error
 
 SCHEMA_VERSION: Final = 4
@@ -664,14 +664,7 @@ class _WriteConnection:
 
     def __init__(self, path: Path | str) -> None:
         self._thread = ThreadPoolExecutor(1, "log-copy")
-        create_private_database(path)
-        self._connection = sqlite3.connect(
-            path,
-            isolation_level=None,
-            timeout=BUSY_TIMEOUT_S,
-            check_same_thread=False,
-            uri=isinstance(path, str),
-        )
+        self._connection = connect(path)
 
     async def run(self, function: Callable[[sqlite3.Connection], T]) -> T:
         """Run `function` with the connection on its thread, and return the result.
