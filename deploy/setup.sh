@@ -325,7 +325,7 @@ install_test_programs() {
     [[ $OPTION != --to-run ]] || return 0
     has_node || { install_from_conda_forge "$NODE" "nodejs=$NODE_VERSION" && ln -sf ../node/bin/{node,npm} "$VENV/bin"; } ||
         report "the web UI cannot be built without Node.js $NODE_VERSION: install it, or see $LOG"
-    [[ $OPTION != --for-release-check ]] || has_minio || install_from_conda_forge "$MINIO" "${MINIO_PACKAGES[@]}" ||
+    [[ $OPTION != --for-release-check && $OPTION != --for-tests ]] || has_minio || install_from_conda_forge "$MINIO" "${MINIO_PACKAGES[@]}" ||
         report "the tests of S3 are skipped without minio and mc: install them, or see $LOG"
 }
 

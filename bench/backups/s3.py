@@ -1,7 +1,7 @@
 """Measures how much a backup to S3 reads and uploads, and how much memory it needs.
 
 The disks are full of random data, and the changed blocks are scattered. The backups of a small and
-of a large disk alternate. The S3 server is MinIO or Moto on this machine.
+of a large disk alternate. The S3 server is MinIO on this machine.
 """
 
 import json
@@ -45,7 +45,7 @@ class _Run:
 def measure_s3_backups(data: Path) -> list[BenchmarkResult]:
     """Measure backups to S3 and restores from it; return [] if a program is missing."""
     if not (has_s3_server() and os.geteuid() == 0 and shutil.which("qemu-system-x86_64")):
-        print("backups to S3 are not measured: they need root, QEMU, restic, and minio or moto")
+        print("backups to S3 are not measured: they need root, QEMU, restic, and minio")
         return []
     (data / "staging").mkdir(parents=True)
     with ExitStack() as stack:

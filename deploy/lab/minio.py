@@ -1,4 +1,4 @@
-"""Finds the S3 server that `deploy/setup.sh --for-release-check` installs into .venv."""
+"""Finds the S3 server that `deploy/setup.sh --for-tests` installs into .venv."""
 
 import os
 import sys

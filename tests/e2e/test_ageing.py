@@ -67,7 +67,7 @@ def test_400_days_with_random_faults() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.timeout(3 * 3_600)
-@pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server")
+@pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl and minio")
 def test_100_days_with_backups_on_s3(tmp_path: Path) -> None:
     seed = int(os.environ.get("VMPOOL_AGEING_SEED") or secrets.randbelow(10**6))
     nights = _random_nights(Random(seed), SHORT_RUN_DAYS)

@@ -59,18 +59,15 @@ def _seal(key: bytes, value: object) -> bytes:
 
 def has_s3_server() -> bool:
     """Return whether `s3_repository` can run on this machine."""
-    has_server = shutil.which("minio") or shutil.which("moto_server")
-    return bool(has_server and shutil.which("restic") and shutil.which("curl"))
+    return all(map(shutil.which, ("minio", "restic", "curl")))
 
 
 @contextmanager
 def s3_server(directory: Path, address: str = "127.0.0.1") -> Iterator[str]:
-    """Run MinIO, or else Moto, and yield its URL. Its access key and its secret key are KEY."""
+    """Run MinIO, and yield its URL. Its access key and its secret key are KEY."""
     port = free_port()
-    words = ["moto_server", "-H", address, "-p", str(port)]
-    if shutil.which("minio"):
-        addresses = ("--address", f"{address}:{port}", "--console-address", "127.0.0.1:0")
-        words = ["minio", "server", *addresses, str(directory / "objects")]
+    addresses = ("--address", f"{address}:{port}", "--console-address", "127.0.0.1:0")
+    words = ["minio", "server", *addresses, str(directory / "objects")]
     settings = {"MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": KEY, "MINIO_UPDATE": "off"}
     url = f"http://{address}:{port}"
     with (

@@ -28,7 +28,7 @@ from vmpool.client.errors import ClientError
 
 pytestmark = [
     *BOOTED,
-    pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server"),
+    pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl and minio"),
 ]
 KEYS: Final = (f"AWS_ACCESS_KEY_ID={KEY}", f"AWS_SECRET_ACCESS_KEY={KEY}", "RESTIC_PASSWORD=secret")
 VMS: Final = "nas:/vms"

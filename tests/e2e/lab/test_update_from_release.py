@@ -21,7 +21,7 @@ from tests.support.s3 import has_s3_server
 
 pytestmark = [
     *BOOTED,
-    pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl, and minio or moto_server"),
+    pytest.mark.skipif(not has_s3_server(), reason="needs restic, curl and minio"),
 ]
 # Commands that the last release lacks, or that now use new calls. `{}` makes a name unique.
 NEW_FEATURES: Final = (

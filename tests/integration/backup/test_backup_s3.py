@@ -56,7 +56,7 @@ def repository(
         yield str(tmp_path / "repository")
         return
     if not has_s3_server():
-        pytest.skip("needs restic, curl, and minio or moto_server")
+        pytest.skip("needs restic, curl and minio")
     with s3_server(tmp_path) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server)
         yield resolve_target(BUCKET).name
