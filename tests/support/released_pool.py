@@ -17,7 +17,8 @@ VMPOOL: Final = Path(sys.executable).with_name("vmpool")
 _ADD_DESCRIPTORS: Final = """
 import os, signal
 from shared.descriptors import memfd_create, pidfd_open, pidfd_send_signal
-os.memfd_create, os.pidfd_open, signal.pidfd_send_signal = memfd_create, pidfd_open, pidfd_send_signal
+os.memfd_create, signal.pidfd_send_signal = memfd_create, pidfd_send_signal
+os.pidfd_open = lambda pid, flags=0: pidfd_open(pid)
 """
 
 

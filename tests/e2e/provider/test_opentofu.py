@@ -135,7 +135,9 @@ def test_drift_is_corrected(stage: Stage, tofu: Tofu, config: dict[str, Any]) ->
     apply(tofu, config, "2 added, 0 changed, 0 destroyed")
 
 
-def test_the_plan_after_an_import_is_empty(tofu: Tofu, config: dict[str, Any]) -> None:
+def test_the_plan_after_an_import_is_empty(
+    stage: Stage, tofu: Tofu, config: dict[str, Any]
+) -> None:
     config["vmpool_image.debian"] = {"catalog": "debian-13"}
     config[VM]["allow_reboot"] = True
     apply(tofu, config)
@@ -147,6 +149,9 @@ def test_the_plan_after_an_import_is_empty(tofu: Tofu, config: dict[str, Any]) -
     for address, uuid in ids.items():
         tofu.run("import", address, uuid)
     tofu.assert_empty_plan()
+    # The template still has the mark of the resource that was removed from the state.
+    assert "was kept" in tofu.run("destroy")
+    stage.cli("vm", "destroy", ids["vmpool_image.debian"], "--disks", "--yes")
 
 
 def test_a_vm_is_replaced_only_on_request(tofu: Tofu, config: dict[str, Any]) -> None:
