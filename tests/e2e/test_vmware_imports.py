@@ -566,7 +566,7 @@ def test_a_failed_or_killed_conversion_leaves_nothing_in_later_passes(user: Impo
         assert command.wait(COMMAND_TIMEOUT_S) == 1
     user.assert_original_in_service()
     for number in (signal.SIGINT, signal.SIGKILL):
-        with user.spawn("cutover", "Async.VM.complete_conversion 1") as command:
+        with user.spawn("cutover", "VM.complete_conversion 1") as command:
             command.send_signal(number)
             command.send_signal(signal.SIGCONT)
             assert command.wait(COMMAND_TIMEOUT_S)

@@ -28,7 +28,7 @@ from vmpool.client.disks import (
     restore_tpm,
     snapshots_of,
 )
-from vmpool.client.errors import ApiError, OperationError
+from vmpool.client.errors import ApiError, OperationError, ignore_deleted
 from vmpool.client.installation import Installation
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.progress import Progress
@@ -319,14 +319,11 @@ class PoolCopy:
         vm, keys = self.state.vm, {VMWARE_SOURCE: self._mark()}
         name = f"{self._call('VM.get_name_label', vm)} disk {number + 1}"
         for ref in self._call("VDI.get_by_name_label", name):  # A crash may have left an empty one.
-            old = self._call("VDI.get_record", ref)
-            if (
-                old["other_config"] == keys
-                and old["managed"]
-                and not old["VBDs"]
-                and old["parent"] == NULL
-            ):
-                ensure_destroyed(self._call, "VDI", ref)
+            with ignore_deleted():  # The pool merges hidden images at any time.
+                old = self._call("VDI.get_record", ref)
+                is_unused = old["managed"] and not old["VBDs"] and old["parent"] == NULL
+                if is_unused and old["other_config"] == keys:
+                    ensure_destroyed(self._call, "VDI", ref)
         vdi = create_disk(self._client, name, size, sr=sr, other_config=keys)
         device = {"VM": vm, "VDI": vdi, "userdevice": str(number), "bootable": not number}
         self._call("VBD.create", OWNED_BOOT_VBD | device)
