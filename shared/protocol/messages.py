@@ -645,6 +645,8 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
             The request is refused, and is no heartbeat.
         log_mark: The newest mark that the host has received.
         log_mark_age_s: The time since a lease has brought this agent a mark; infinity if none has.
+        waiting_peers: The hosts that query this one while they wait for a lease, and that the
+            leader may not know.
     """
 
     host: str
@@ -671,6 +673,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_report_only: bool = False
     log_mark: LogMark | None = None
     log_mark_age_s: float = 0.0
+    waiting_peers: tuple[str, ...] = ()
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -753,6 +756,8 @@ class LeaseRefused(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=Tr
     - no_authority: This master may not grant leases at the moment.
     - not_known_to_all: The host has just joined, and some hosts do not know yet that they need its
       promise to keep guests without a lease.
+    - awaits_peer: One of `waiting_peers` may have joined in records that the log has lost. It keeps
+      its guests only while no peer has a lease.
     - not_noted: The event log does not record yet that the host has no watchdog, or that it has
       booted.
     - not_heard: No response has reached the host for the duration of a lease, so it has no lease,

@@ -1,9 +1,7 @@
 """Masters start from older images of their disks, and nothing else looks like that (I61)."""
 
-import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +14,8 @@ from shared.settings.ha_timeout import RECONNECT_MARGIN_S
 from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import VmRef
 from tests.sim.planted.catalog import IGNORED_MARKS, seeds_that_see
-from vmpool.simulator.clients.client import Refused, Session
+from tests.sim.rewinds import call, guests, rewinds, run, start_on, take_images
+from vmpool.simulator.clients.client import Refused
 from vmpool.simulator.faults.rewound_master import MasterImages
 from vmpool.simulator.faults.schedule import FlakyLink, PowerCut
 from vmpool.simulator.memory.broker import LinkFaults
@@ -34,26 +33,6 @@ def world() -> Iterator[SteppedWorld]:
         assert not created.problems()
 
 
-def run(world: SteppedWorld, step: Callable[[], object], *, then_s: float = 0.0) -> None:
-    async def in_loop() -> None:
-        step()
-
-    world.loop.run_until_complete(in_loop())
-    world.wait(then_s)
-
-
-def start_on(world: SteppedWorld, vm: int, host: int, *, then_s: float = 5.0) -> None:
-    world.call("VM.start_on", vm, world.hosts[host], False, False)
-    world.wait(then_s)
-
-
-def take_images(world: SteppedWorld, host: int | None = None) -> MasterImages:
-    world.wait(2.0)
-    return MasterImages(
-        world.cluster, world.checks, None if host is None else world.cluster.hosts[host]
-    )
-
-
 def rewind(world: SteppedWorld, images: MasterImages) -> None:
     run(world, images.power_off, then_s=RECENT_MARK_AGE_S_MAX + 1.0)
     run(world, images.boot)
@@ -66,11 +45,6 @@ def isolate_second_host(world: SteppedWorld) -> None:
     world.cluster.heartbeats.is_available = False
 
 
-def call(world: SteppedWorld, method: str, *values: object) -> asyncio.Task[Any]:
-    session = Session(world.cluster, world.cluster.random)
-    return world.loop.create_task(session.call(method, *values))
-
-
 def restart_master(world: SteppedWorld, *, down_s: float) -> None:
     """Restart the master, and return as soon as it leads."""
     cluster = world.cluster
@@ -78,15 +52,6 @@ def restart_master(world: SteppedWorld, *, down_s: float) -> None:
     run(world, lambda: cluster.start_master(cluster.masters[0]))
     while cluster.leader is None:
         world.wait(0.05)
-
-
-def guests(world: SteppedWorld) -> list[tuple[str, int]]:
-    return [(x.host, x.incarnation) for x in world.checks.guests()]
-
-
-def rewinds(world: SteppedWorld) -> list[str]:
-    events = (x.event for x in world.checks.recorded)
-    return [x.evidence for x in events if isinstance(x, ev.PoolRestored)]
 
 
 def errors(world: SteppedWorld) -> list[tuple[str, ...]]:

@@ -36,7 +36,8 @@ Safety:
 - Guests that are not bound to the lease (`unbound`) are never stopped, because the pool does not
   restart them automatically. If a peer with a lease does not know this host, the pool has removed
   the host or was restored from an older backup. It may then start any guest without waiting for the
-  grace period, so the host kills all its guests immediately.
+  grace period, so the host kills all its guests immediately. The peer first names the host in one
+  lease request, because a restored pool waits for such a host and takes it back.
 - Frozen guests resume only with a lease that proves that the host was not declared dead. They keep
   their disk locks, so the host kills them when a peer reports a failover (`with_peer_report`).
 - The only host of a pool needs no promises. A host that does not know its peers never assumes that
@@ -70,6 +71,9 @@ PROMISE_S_MAX: Final = 900.0
 # A host asks for promises only this long before its grace period ends. Promises block starts, so
 # a short outage or a leader election must not cause any.
 PROMISE_LEAD_S: Final = 10.0
+# A peer counts as waiting for this long after its last query. It queries every few seconds.
+WAITING_S: Final = 10.0
+WAITING_PEERS_MAX: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,11 +131,13 @@ class PeerRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         promise_s: the requested length of the promise. It is 0 if no promise is needed yet, or if
             it is too late for one.
         is_release: release the peer from its earlier promise instead.
+        is_waiting: the host has had a lease, and may still keep some of its guests.
     """
 
     asker: str
     promise_s: float
     is_release: bool = False
+    is_waiting: bool = False
 
 
 class PeerResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -140,6 +146,7 @@ class PeerResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         host: the UUID of the responding peer.
         knows_asker: False if the peer's last grant does not list the requesting host in the pool.
+        is_undecided: that grant is older than the host's first query, so `knows_asker` stays True.
         promise_s_max: the longest promise that the peer gives.
         leased_s: the time for which the peer has held leases without a gap.
         asker_epoch: the requester's host epoch if the peer knows that it is declared dead, or 0.
@@ -148,6 +155,7 @@ class PeerResponse(Struct, frozen=True, kw_only=True, omit_defaults=True):
     host: str
     has_lease: bool
     knows_asker: bool = True
+    is_undecided: bool = False
     promise_s_max: float = 0.0
     leased_s: float = 0.0
     asker_epoch: int = 0
@@ -172,6 +180,7 @@ class LeaseGuard:
             counts as a gap.
         dead_hosts: the epochs of the hosts that the newest grant lists as declared dead, by UUID.
         must_kill: the pool may be restarting this host's guests, so they must not be frozen.
+        waiting: the times of the first and the last query of each waiting peer, by UUID.
     """
 
     host: str
@@ -191,6 +200,7 @@ class LeaseGuard:
     leased_since: float = math.inf
     dead_hosts: Mapping[str, int] = field(default_factory=dict)
     must_kill: bool = False
+    waiting: Mapping[str, tuple[float, float]] = field(default_factory=dict)
 
     @property
     def is_alone(self) -> bool:
@@ -285,7 +295,22 @@ class LeaseGuard:
         guests. At other times it only queries the peers' leases, with a `promise_s` of 0.
         """
         is_useful = now >= self.ask_peers_at and not isinstance(self.status(now), MustFence)
-        return PeerRequest(asker=self.host, promise_s=self.promise_s if is_useful else 0.0)
+        promise_s = self.promise_s if is_useful else 0.0
+        is_waiting = self.may_freeze or bool(self.unbound.vms)
+        return PeerRequest(asker=self.host, promise_s=promise_s, is_waiting=is_waiting)
+
+    def waiting_peers(self, now: float) -> tuple[str, ...]:
+        """Return the waiting peers that the leader may not know, for a lease request.
+
+        The leader may then withhold the lease. The result is therefore empty shortly before this
+        host would have to stop guests, because some peer has not given its promise.
+        """
+        has_deadline = self.ask_peers_at < math.inf and ALL_VMS not in self.unbound.vms
+        if has_deadline and self.run_until - PROMISE_LEAD_S / 2 <= now < self.fence_at < math.inf:
+            return ()
+        known = (self.others or {}) if isinstance(self.status(now), Valid) else {}
+        recent = (uuid for uuid, (_, last_at) in self.waiting.items() if now < last_at + WAITING_S)
+        return tuple(uuid for uuid in recent if uuid not in known)
 
     def status(self, now: float) -> LeaseStatus:
         """Return the status of the lease at `now`.
@@ -551,11 +576,15 @@ class LeaseGuard:
         PROMISE_S_MAX. A release request instead cancels the promise to that peer.
         """
         has_lease = isinstance(self.status(now), Valid)
-        knows_asker = self.others is None or request.asker in self.others
+        is_listed = self.others is None or request.asker in self.others
+        guard = self._with_waiting_peer(request.asker, now) if request.is_waiting else self
+        first_at, _ = guard.waiting.get(request.asker, (-math.inf, -math.inf))
+        is_new = request.is_waiting and first_at + self.lease_s >= self.valid_until
         response = PeerResponse(
             host=self.host,
             has_lease=has_lease,
-            knows_asker=knows_asker,
+            knows_asker=is_listed or is_new,
+            is_undecided=has_lease and is_new and not is_listed,
             promise_s_max=PROMISE_S_MAX,
             leased_s=self.leased_s(now),
             asker_epoch=self.dead_hosts.get(request.asker, 0),
@@ -564,7 +593,13 @@ class LeaseGuard:
             remaining = {asker: x for asker, x in self.promises.items() if asker != request.asker}
             return response, replace(self, promises=remaining)
         promise_s = 0.0 if has_lease else request.promise_s
-        return response, self.with_promise_to(request.asker, promise_s, now)
+        return response, guard.with_promise_to(request.asker, promise_s, now)
+
+    def _with_waiting_peer(self, peer_uuid: str, now: float) -> LeaseGuard:
+        waiting = {uuid: x for uuid, x in self.waiting.items() if now < x[1] + WAITING_S}
+        if peer_uuid in waiting or len(waiting) < WAITING_PEERS_MAX:
+            waiting[peer_uuid] = waiting.get(peer_uuid, (now, now))[0], now
+        return replace(self, waiting=waiting)
 
     def with_promise_to(self, peer_uuid: str, promise_s: float, now: float) -> LeaseGuard:
         """Return the state after promising `peer_uuid` to start nothing for `promise_s` seconds.

@@ -500,6 +500,7 @@ class LeaseKeeper:
             wants_dependencies=self._wants_dependencies(),
             log_mark=self._lease_journal.log_mark,
             log_mark_age_s=self._clock() - self._marked_at,
+            waiting_peers=self.guard.waiting_peers(self._clock()),
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:
@@ -593,8 +594,8 @@ class LeaseKeeper:
             # This continues after self-fencing, because the unbound guests must also stop if the
             # pool does not know this host.
             elif (is_check_due or self.guard.needs_peers(now)) and self.guard.others:
-                checked_at = now
-                await self._request_promises(self.guard.others, now)
+                is_decided = await self._request_promises(self.guard.others, now)
+                checked_at = now if is_decided else checked_at
                 await anyio.sleep(max(0.0, now + self._heartbeat_s / 2 - self._clock()))
             elif now < self.guard.renewal_overdue_at and (bound := self._bound_peers(now)):
                 await self._release_peers(bound)
@@ -603,7 +604,8 @@ class LeaseKeeper:
                 is_valid = isinstance(self.guard.status(now), Valid)
                 await self.wait_changed(timeout_s=math.inf if is_valid else self._heartbeat_s)
 
-    async def _request_promises(self, others: Mapping[str, str], now: float) -> None:
+    async def _request_promises(self, others: Mapping[str, str], now: float) -> bool:
+        """Query the peers once; return False if one is still asking the leader about this host."""
         request = self._peer_request(now)
         answers = await self._query_peers(others, request)
         self.guard = self.guard.with_peer_responses(answers, request.promise_s, asked_at=now)
@@ -611,6 +613,7 @@ class LeaseKeeper:
             self.fencing.no_peer_had_lease_at = now
         await self._update_watchdog()
         self.changed.notify()
+        return not any(answer and answer.is_undecided for answer in answers.values())
 
     def _peer_request(self, now: float) -> PeerRequest:
         request = self.guard.peer_request(now)

@@ -309,16 +309,29 @@ def _(
     pool.stale_domains.clear()
     pool.sr_access.clear()
     for host in hosts:
-        # A host that is dead in the backup may have returned since, and may have been allowed to
-        # keep any guest running without a lease.
-        silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
-        silent = with_changes(silent, reported_conditions=(), is_fencing_requested=False)
-        silent = with_changes(silent, is_silent_since_restore=False)
-        # The fence device may have been rewired since the backup.
-        touched += pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
-        touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))
-        touched += touched_by_liveness(pool, host.ref)
+        touched += _discard_host_state(pool, host)
     return touched
+
+
+@applies
+def _(
+    pool: Pool, _event: ev.HostFoundAfterRestore, _recorded: ev.RecordedEvent, host: Host
+) -> Touched:
+    unconfirmed = tuple(dict.fromkeys((*pool.unconfirmed_hosts, host.ref)))
+    touched = pool.put(with_changes(pool.record, unconfirmed_hosts=unconfirmed))
+    return touched + _discard_host_state(pool, with_changes(host, has_been_live=True))
+
+
+def _discard_host_state(pool: Pool, host: Host) -> Touched:
+    # A host that is dead in the backup may have returned since, and may have been allowed to
+    # keep any guest running without a lease.
+    silent = with_changes(host, is_unreachable=True, survivors=(), unbound=(ALL_VMS,))
+    silent = with_changes(silent, reported_conditions=(), is_fencing_requested=False)
+    silent = with_changes(silent, is_silent_since_restore=False)
+    # The fence device may have been rewired since the backup.
+    touched = pool.put(with_changes(silent, is_unresponsive=False, trusted_fence_device=""))
+    touched += pool.put(with_changes(pool.host_metrics[host.metrics], live=False))
+    return touched + touched_by_liveness(pool, host.ref)
 
 
 @applies

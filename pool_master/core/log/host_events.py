@@ -96,6 +96,12 @@ class HostFencingRequested(Event, frozen=True, kw_only=True):
     host: HostRef
 
 
+class HostFoundAfterRestore(Event, frozen=True, kw_only=True):
+    """The host has had leases in records that the log has lost, and must report its guests."""
+
+    host: HostRef
+
+
 class HostConfirmedAfterRestore(Event, frozen=True, kw_only=True):
     """The host has reported all its guests since the pool was restored from a backup.
 

@@ -7,7 +7,10 @@ while no master runs. Here, the leader records the term that is needed, and step
 
 from typing import Final
 
+from pool_master.core.apply.transaction import Draft
+from pool_master.core.hosts.membership import create, host_ref_of
 from pool_master.core.log import events as ev
+from pool_master.core.log.authentication import is_before_restore
 from pool_master.core.log.context import Context
 from pool_master.core.reconciler.restored import decide_pool_restore
 from pool_master.core.rules.calls import call
@@ -16,6 +19,7 @@ from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
 from shared.alerts import catalog
 from shared.protocol.codec import datetime_to_us
+from shared.protocol.log_mark import LogMark
 from shared.xenapi.enums import MessageClass, Role
 from shared.xenapi.refs import derive
 
@@ -59,14 +63,48 @@ def decide_log_rewound(
     text = (
         f"The event log has lost its latest changes: {evidence}. A master was probably started "
         "from an older image of its disk. The pool verifies its guests and disks, as after a "
-        "restore. Guests keep running, except on hosts that have joined since. "
-        "`vmpool pool restore-report` shows the result. See docs/how-to/runbook/older-image.md."
+        "restore. Guests keep running. `vmpool pool restore-report` shows the result. See "
+        "docs/how-to/runbook/older-image.md."
     )
     alert_type = catalog.POOL_LOG_REWOUND
     alert = new_alert_event(
         f"{alert_type}/{term}", alert_type, text, cls=MessageClass.POOL, obj_uuid=pool.record.uuid
     )
     return [*restored, alert]
+
+
+def may_be_lost_host(pool: Pool, host_uuid: str) -> bool:
+    """Return whether the log has no record of a lease of this host, or of its removal."""
+    host = pool.host_of_uuid(host_uuid)
+    return not (host_uuid in pool.record.forgotten_hosts or (host and host.has_been_live))
+
+
+def decide_lost_mark(
+    pool: Pool, context: Context, host_uuid: str, *, mark: LogMark
+) -> list[ev.Event]:
+    """Return the events for a host's authentic mark of a record that the log lacks.
+
+    A host that has joined in the lost records is taken back. It shares a verification that no host
+    has completed yet, and otherwise begins a new one. On an installed pool, that waits until the
+    machine service has recorded the machine.
+    """
+    host, machines, draft = pool.host_of_uuid(host_uuid), pool.record.machines, Draft(pool, context)
+    name = host.name_label if host else machines.get(host_uuid, {}).get("name", host_uuid)
+    is_member = host is not None or host_uuid in machines or not machines
+    is_found = is_member and may_be_lost_host(pool, host_uuid)
+    if is_found:
+        draft.add(*create(pool, host_uuid, name_label=name))
+    if not is_before_restore(pool, mark.term) or (is_found and not _awaits_all_hosts(pool)):
+        evidence = f"the host {name} has seen record {mark.position}, which this event log lacks"
+        draft.add(*decide_log_rewound(draft.pool, context, evidence, seen_term=mark.term))
+    if is_found:
+        draft.add(ev.HostFoundAfterRestore(host=host_ref_of(host_uuid)))
+    return draft.events
+
+
+def _awaits_all_hosts(pool: Pool) -> bool:
+    members = {host.ref for host in pool.hosts.values() if host.has_been_live}
+    return bool(pool.unconfirmed_hosts) and members.issubset(pool.unconfirmed_hosts)
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")

@@ -57,7 +57,7 @@ _TYPES_BY_CATEGORY: Final = {
         HostPropertiesChanged HostBecameLive HostConfirmedAfterRestore HostDeclaredDead
         HostUnresponsive HostResponsive HostBecameUnreachable HostDeathConfirmed
         RestartStormProtectionChanged HostAdmitted HostWatchdogChanged HostBootAccepted
-        HostFencingRequested HostPciDevicesChanged LogKeyCreated
+        HostFencingRequested HostPciDevicesChanged LogKeyCreated HostFoundAfterRestore
         FenceDeviceVerified FenceDeviceFailed FailbackEnded HaRestartsSuspended FailoverPlanned
         VmStoppedForStorageLoss VmStopForStorageLossFailed
         EvacuationCopyStarted EvacuationForced HostConditionBegan HostConditionEnded

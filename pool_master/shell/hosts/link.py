@@ -341,7 +341,7 @@ class HostLink:
     def _is_too_early_after_restore(self, pool: Pool, report: HostReport) -> bool:
         """Return whether a pool that was restored from a backup must still ignore this report.
 
-        The pool does not know the hosts that joined after the backup. They have certainly stopped
+        Hosts that have joined after the backup may not have returned. They have certainly stopped
         their guests only when their last grace period is over, and the reporting host has held
         leases for so long that its promises to them have expired.
         """
@@ -431,7 +431,8 @@ class HostLink:
             return LeaseRefused(term=term, reason=reason)
         self._machines[request.host] = request.machine
         self.clock_readings[request.host] = request.time_us, now
-        if reason := self._lease_refusal_reason(host, request, now):
+        reason = self._lease_refusal_reason(host, request, now)
+        if reason := reason or ("awaits_peer" if self.marks.awaits_peer(request) else ""):
             return LeaseRefused(term=term, reason=reason)
         # The host gets its lease even if this fails.
         with self._internal_errors.isolate(f"recording of the conditions of {host.name_label}"):

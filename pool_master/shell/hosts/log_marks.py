@@ -15,10 +15,15 @@ no controller or job. It trusts the log after the first of these:
   first lease request. A host from an old image has no such mark, because its agent has restarted.
 - All hosts have shown their marks, or the others have had the time to reconnect.
 
+A host that has joined in the lost records kills its guests as soon as a peer has a lease, and needs
+time to reach the leader. Its peers therefore get no lease while they name it, until it has shown its
+mark and is taken back.
+
 Safety:
 - A mark is issued only for a record that is in the log, so a new leader has all marked records. A
   deposed leader may lack one, but the log rejects its append.
-- A mark without the pool's signature is ignored, and so is one from before the last restore.
+- A mark without the pool's signature is ignored, and so is one from before the last restore,
+  unless that restore did not know its host.
 - A host gets neither a command nor a new mark until its own mark has been checked, so a late host
   keeps its evidence. A leader that does not trust its log issues no marks.
 """
@@ -33,7 +38,7 @@ from msgspec.structs import replace
 
 from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.log.authentication import is_authentic, is_before_restore, sign
-from pool_master.core.reconciler.rewound import decide_log_rewound
+from pool_master.core.reconciler.rewound import decide_lost_mark, may_be_lost_host
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.cache import evict_oldest
@@ -48,6 +53,8 @@ from shared.xenapi.errors import XenApiError
 PURPOSE: Final = "log mark"
 # Longer than a change of leader with a NATS election, and shorter than the restore of an image.
 RECENT_MARK_AGE_S_MAX: Final = 30.0
+# A machine polls the masters once a minute, and its agent can connect only after that.
+LOST_HOST_TIMEOUT_S: Final = 120.0
 POLL_INTERVAL_S: Final = 0.1
 HOSTS_REMEMBERED_MAX: Final = 10_000
 
@@ -76,6 +83,7 @@ class LogMarks:
         self._since = loop_time()
         self._trusted = asyncio.Event()
         self._is_behind = False
+        self._is_confirmed = False
         self._issued: LogMark | None = None
         # The UUIDs of the hosts that have shown their marks, and are not ahead of the log.
         self._checked: dict[str, None] = {}
@@ -166,12 +174,24 @@ class LogMarks:
             self._trust_if_due(is_confirmed=request.log_mark_age_s <= RECENT_MARK_AGE_S_MAX)
         return not self.is_rewound
 
+    def awaits_peer(self, request: LeaseRequest) -> bool:
+        """Return whether a request names a peer that may have joined in lost records.
+
+        No host has to prove that, because the claim delays only the leases of those that hear it,
+        for a limited time, and never after a normal change of leader.
+        """
+        pool = self._writer.pool
+        is_in_doubt = bool(pool.unconfirmed_hosts) or not self._is_confirmed
+        is_early = loop_time() < self._since + LOST_HOST_TIMEOUT_S
+        lost = (uuid for uuid in request.waiting_peers if may_be_lost_host(pool, uuid))
+        return is_in_doubt and is_early and any(lost)
+
     def _is_settled(self, host_uuid: str, mark: LogMark) -> bool:
         """Return whether the mark is known to be in the log, or would prove nothing."""
         pool = self._writer.pool
         return (
             mark in (self._issued, self._passed.get(host_uuid))
-            or is_before_restore(pool, mark.term)
+            or (is_before_restore(pool, mark.term) and not may_be_lost_host(pool, host_uuid))
             or not is_authentic(pool, mark.signature, PURPOSE, *_fields(mark))
         )
 
@@ -184,14 +204,10 @@ class LogMarks:
             self._record_rewound(host_uuid, mark)
 
     def _record_rewound(self, host_uuid: str, mark: LogMark) -> None:
-        self._is_behind = True
-        host = self._writer.pool.host_of_uuid(host_uuid)
-        name = f"the host {host.name_label}" if host else f"the unknown host {host_uuid}"
-        evidence = f"{name} has seen record {mark.position}, which this event log lacks"
-        context = self._writer.context(f"rewound/{self._writer.term}", "rewound log")
-        decide = partial(
-            decide_log_rewound, context=context, evidence=evidence, seen_term=mark.term
-        )
+        writer = self._writer
+        self._is_behind |= not is_before_restore(writer.pool, mark.term)
+        context = writer.context(f"rewound/{writer.tail.position}/{host_uuid}", "rewound log")
+        decide = partial(decide_lost_mark, context=context, host_uuid=host_uuid, mark=mark)
         with contextlib.suppress(XenApiError):  # The host shows the mark again.
             self._writer.enqueue(Proposal.from_context(context, decide))
 
@@ -199,6 +215,7 @@ class LogMarks:
         if self._trusted.is_set() or self.is_rewound:
             return
         if is_confirmed or not self._has_predecessor or not self._awaits_hosts():
+            self._is_confirmed = is_confirmed
             self._trusted.set()
             for uuid in self._checked:
                 self.on_cleared(uuid)

@@ -87,6 +87,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "HostPropertiesChanged": "{host} reported its hardware: {cpu_count} CPUs, {memory_total:size} of memory, {hypervisor}",
     "HostAgentStarted": "the agent on {host} started (epoch {epoch})",
     "HostBecameLive": "{host} is live",
+    "HostFoundAfterRestore": "{host} returned to the restored pool, which had lost its record",
     "HostConfirmedAfterRestore": "{host} reported its guests after the pool was restored",
     "AlertNotificationStarted": "{channel} began sending the alerts up to event {sequence}",
     "AlertNotificationSent": "{channel} sent the alerts up to event {sequence}",

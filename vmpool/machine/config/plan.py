@@ -50,6 +50,8 @@ PROBLEM_LENGTH_MAX: Final = 2_000
 ADDRESS_CHANGE_INTERVAL_S_MIN: Final = 50.0
 # Seed of derived IDs: do not reword.
 _CONSUMER_KEY_SEED: Final = "consumer secret"
+# Seed of derived IDs: do not reword.
+_MEMBERSHIP_SEED: Final = "membership"
 
 
 class DeployError(ValueError):
@@ -135,6 +137,13 @@ class Machine(Struct, kw_only=True):
         return self.uuid if self.is_namesake else self.name
 
 
+class Membership(Struct, frozen=True, kw_only=True):
+    """A machine's entry in the plan, and the UUIDs of the masters at the same time."""
+
+    machine: Machine
+    masters: list[str]
+
+
 class Installation(Struct, frozen=True, kw_only=True):
     """A request that some machines install a version, as one step of a rolling update.
 
@@ -184,6 +193,7 @@ class Plan(Struct, kw_only=True):
         consumers: the UUIDs of the event consumers that the nats-servers accept, sorted.
         revoked_consumers: the UUIDs of all former event consumers, sorted.
         recovery_key: the key of the pool backups in the backup stores.
+        membership: in a host's view, its `membership_proof`.
     """
 
     pool: str
@@ -205,6 +215,7 @@ class Plan(Struct, kw_only=True):
     consumers: list[str] = []
     revoked_consumers: list[str] = []
     recovery_key: RecoveryKey = RecoveryKey()
+    membership: str = ""
 
     @property
     def members(self) -> list[Machine]:
@@ -719,7 +730,23 @@ def public_view(plan: Plan, machine: Machine) -> Plan:
         revocations=plan.revocations,
         libvirt_revocations=plan.libvirt_revocations,
         installation=plan.installation,
+        membership=membership_proof(plan, machine),
     )
+
+
+def membership_proof(plan: Plan, machine: Machine) -> str:
+    """Return a signature and the machine's `Membership` as JSON (joining/readmission.py)."""
+    if not plan.has_secrets:
+        return plan.membership
+    masters = [each.uuid for each in plan.master_machines]
+    text = msgspec.json.encode(Membership(machine=machine, masters=masters)).decode()
+    return f"{membership_signature(plan, text)} {text}"
+
+
+def membership_signature(plan: Plan, text: str) -> str:
+    """Return the signature of a `Membership`, which only a master can compute."""
+    message = f"{_MEMBERSHIP_SEED} {text}".encode()
+    return hmac.new(plan.authority.key.encode(), message, "sha256").hexdigest()
 
 
 def _public_entry(machine: Machine) -> Machine:

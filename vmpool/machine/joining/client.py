@@ -20,11 +20,18 @@ from shared.xenapi.paths import AUTHORITY_PATH
 from vmpool.client.settings import Target
 from vmpool.machine.config.certificate_authority import Authority
 from vmpool.machine.config.machine_files import CA_FILE, ROOT, Identity
-from vmpool.machine.config.plan import DeployError, Machine, Plan, Revoked, check_format
+from vmpool.machine.config.plan import (
+    DeployError,
+    Machine,
+    Plan,
+    Revoked,
+    check_format,
+    membership_proof,
+)
 from vmpool.machine.joining.messages import (
     JOIN_PATH,
     MEMBER_PATH,
-    STATUS_REVOKED,
+    REFUSALS,
     STORAGE_PATH,
     JoinRequest,
     JoinToken,
@@ -32,6 +39,7 @@ from vmpool.machine.joining.messages import (
     MemberResponse,
     StorageRequest,
     StorageResponse,
+    UnknownMachine,
 )
 
 RESPONSE_TIMEOUT_S: Final = 10.0
@@ -163,17 +171,27 @@ def fetch_plan(
     """Send a signed member request to a master, and return its response with the plan.
 
     `me` is this machine. `request` can add keys to be signed and reports; by default only the plan
-    is requested.
+    is requested. A master that does not know this machine gets the proof of its membership.
 
     Raises:
         DeployError: the master rejects this machine. `Revoked` means that its keys are revoked.
         OSError: the master does not respond.
     """
-    body = msgspec.json.encode(request or MemberRequest(uuid=me.uuid, address=me.address))
+    request = request or MemberRequest(uuid=me.uuid, address=me.address)
     key = identity.master if plan.is_master(me) else identity.host
-    headers = {SIGNATURE_HEADER: key.sign(body).decode()}
     connection = connections.get(address, _usable_authority(address, plan.authority))
-    return _parse_member_response(address, _send_request(connection, MEMBER_PATH, body, headers))
+
+    def send(message: MemberRequest) -> MemberResponse:
+        body = msgspec.json.encode(message)
+        headers = {SIGNATURE_HEADER: key.sign(body).decode()}
+        return _parse_member_response(
+            address, _send_request(connection, MEMBER_PATH, body, headers)
+        )
+
+    try:
+        return send(request)
+    except UnknownMachine:
+        return send(msgspec.structs.replace(request, membership=membership_proof(plan, me)))
 
 
 def _usable_authority(address: str, known: Authority) -> str:
@@ -262,7 +280,7 @@ def _send_request(
             "master is running and the port is open"
         ) from error
     if status != OK:
-        refusal = Revoked if status == STATUS_REVOKED else DeployError
+        refusal = REFUSALS.get(status, DeployError)
         raise refusal(f"{address}: {response.decode(errors='replace')}")
     return response
 

@@ -9,7 +9,7 @@ from typing import Final, Self
 
 from msgspec import Struct
 
-from vmpool.machine.config.plan import DeployError, Installation, Plan
+from vmpool.machine.config.plan import DeployError, Installation, Plan, Revoked
 
 JOIN_PATH: Final = "/v2/join"
 MEMBER_PATH: Final = "/member"
@@ -18,8 +18,19 @@ PACKAGE_PATH: Final = "/package"
 # A master's machine serves this path on the membership port, and other machines on API_PORT.
 REVOCATIONS_PATH: Final = "/revocations"
 API_PORT: Final = 443
-# The HTTP status for a revoked machine. Every other rejection has the status 403.
+# The HTTP statuses for a revoked and an unknown machine. Every other rejection has the status 403.
 STATUS_REVOKED: Final = 410
+STATUS_UNKNOWN: Final = 401
+
+
+class UnknownMachine(DeployError):
+    """The master's plan has no entry for this machine."""
+
+
+REFUSALS: Final[dict[int, type[DeployError]]] = {
+    STATUS_REVOKED: Revoked,
+    STATUS_UNKNOWN: UnknownMachine,
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +98,7 @@ class MemberRequest(Struct, kw_only=True):
         failed: the installation that has failed on the member, if any.
         service_keys: the keys to be signed, as in `JoinRequest`.
         needs_proxy: the member is about to install an update, and apt may download dependencies.
+        membership: the member's proof, after the master has responded that it does not know it.
     """
 
     uuid: str
@@ -94,6 +106,7 @@ class MemberRequest(Struct, kw_only=True):
     failed: Installation | None = None
     service_keys: dict[str, str] = {}
     needs_proxy: bool = False
+    membership: str = ""
 
 
 class MemberResponse(Struct, kw_only=True):

@@ -58,16 +58,18 @@ from vmpool.machine.joining.messages import (
     JOIN_PATH,
     MEMBER_PATH,
     PACKAGE_PATH,
+    REFUSALS,
     REVOCATIONS_PATH,
-    STATUS_REVOKED,
     STORAGE_PATH,
     JoinRequest,
     MemberRequest,
     MemberResponse,
     StorageRequest,
     StorageResponse,
+    UnknownMachine,
 )
 from vmpool.machine.joining.plan_store import PlanStore
+from vmpool.machine.joining.readmission import read_proof, with_returned_machine
 from vmpool.machine.joining.revocation import Leave, receive_revocations
 
 STATUS_REJECTED: Final = 403
@@ -152,9 +154,8 @@ async def _respond(request: Request, handler: Callable[[bytes, str], Struct]) ->
         result = await asyncio.to_thread(handler, body, signature)
     except (DeployError, msgspec.MsgspecError) as error:
         log.warning("machine.refused", path=request.url.path, why=str(error))
-        return PlainTextResponse(
-            str(error), STATUS_REVOKED if isinstance(error, Revoked) else STATUS_REJECTED
-        )
+        statuses = (status for status, kind in REFUSALS.items() if isinstance(error, kind))
+        return PlainTextResponse(str(error), next(statuses, STATUS_REJECTED))
     return Response(msgspec.json.encode(result), media_type="application/json")
 
 
@@ -265,13 +266,13 @@ def handle_member_request(
             invalid.
     """
     request = msgspec.json.decode(body, type=MemberRequest)
-    plan = store.read()
+    plan = _readmit(store, request, body, signature) if request.membership else store.read()
     machine = plan.member(request.uuid)
 
     if machine is None:
         if any(each.uuid == request.uuid for each in plan.machines):
             raise Revoked("this machine's keys are revoked: it is no longer in the pool")
-        raise DeployError("this machine is not in the pool")
+        raise UnknownMachine("this machine is not in the pool")
     is_master = plan.is_master(machine) and _has_signed(body, signature, machine.master_key)
     if not (is_master or _has_signed(body, signature, machine.host_key)):
         raise DeployError("the request is not signed with this machine's keys")
@@ -293,6 +294,17 @@ def handle_member_request(
     if request.needs_proxy:
         response.proxy = _proxy_for_update(plan, machine)
     return response
+
+
+def _readmit(store: PlanStore, request: MemberRequest, body: bytes, signature: str) -> Plan:
+    """Add the machine in the request's proof to the plan again, and return the plan."""
+    membership = read_proof(store.read(), request.membership)
+    machine = membership.machine
+    if not any(_has_signed(body, signature, x) for x in (machine.host_key, machine.master_key)):
+        raise DeployError("the request is not signed with this machine's keys")
+    plan = store.change(partial(with_returned_machine, membership=membership))
+    log.info("machine.readmitted", name=machine.name, address=machine.address, uuid=machine.uuid)
+    return plan
 
 
 def _proxy_for_update(plan: Plan, machine: Machine) -> dict[str, str]:

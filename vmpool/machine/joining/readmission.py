@@ -1,0 +1,64 @@
+"""Takes back a machine that has joined after the image or the backup from which the plan comes.
+
+Problem: nats-server admits only the machines in the plan. A host that the plan has lost cannot
+reach the leader, and must kill its guests when the pool continues without it.
+
+Mechanism: each machine has its entry of the plan, signed with a key that only masters have. It
+shows that proof to a master that has rejected it, and the master adds the entry again. The leader
+meanwhile waits for the host (pool_master/shell/hosts/log_marks.py).
+
+Safety:
+- The request must be signed with the entry's key, and a revoked machine stays revoked.
+- A master takes no machine back from a pool whose other masters it does not know, because that
+  pool may still run. After a restore, the administrator has confirmed that they are off.
+- A master's machine returns only as the second of two, which has no log store.
+"""
+
+import hmac
+
+import msgspec
+from msgspec.structs import replace
+
+from vmpool.machine.config.plan import (
+    DeployError,
+    Membership,
+    Plan,
+    admit,
+    membership_signature,
+    with_revocations,
+)
+
+
+def read_proof(plan: Plan, proof: str) -> Membership:
+    """Return the content of a result of `membership_proof`.
+
+    Raises:
+        DeployError: this pool has not signed the proof.
+    """
+    signature, _, text = proof.partition(" ")
+    if not hmac.compare_digest(signature.encode(), membership_signature(plan, text).encode()):
+        raise DeployError("this machine is not in the pool")
+    return msgspec.json.decode(text, type=Membership)
+
+
+def with_returned_machine(plan: Plan, membership: Membership) -> Plan:
+    """Return the plan with a lost machine in its former role; unchanged if it has that machine.
+
+    Raises:
+        DeployError: the machine had other masters, or a member has its name or address.
+    """
+    machine, known = replace(membership.machine, is_added=False), {x.uuid for x in plan.machines}
+    if machine.uuid in known:
+        return plan
+    current, former = {x.uuid for x in plan.master_machines}, set(membership.masters)
+    if machine.uuid in former:
+        if plan.arbiter and plan.lacks_masters and former == {*current, machine.uuid}:
+            return with_revocations(admit(plan, machine))
+    elif former <= known or former.isdisjoint(current):
+        # A pool that lacks masters would otherwise promote the host.
+        admitted = admit(replace(plan, masters=0), machine)
+        return with_revocations(replace(admitted, masters=plan.masters))
+    raise DeployError(
+        "this machine is not in the pool, whose plan predates a change of its masters: see "
+        "docs/how-to/runbook/older-image.md"
+    )
