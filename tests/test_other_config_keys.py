@@ -34,6 +34,7 @@ USER_KEYS: Final = {
     "postinstall": "names a program that root has installed for this purpose",
     "owner": "never selects an ISO or a disk that another VM has",
     "cloud-init": "selects only a new clone's own copy of a disk, which the caller may delete",
+    "seed-check": "guards only against addresses that the guest could use in its network anyway",
     "destroy_at_end": "has the effect of task.destroy, which the task's owner may call",
     "uploads": "only lets the task's owner create a disk, with that user's rights",
     "uploads_complete": "only continues an installation that the writer may also cancel",

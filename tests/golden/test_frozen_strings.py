@@ -23,7 +23,7 @@ FROZEN: Final = {
         *("control domain", "control domain metrics", "without memory", "Scheduled snapshots"),
         *("failover {}", "failover task", "update to {}", "replica in {}", "scan {}"),
         *("until {}", " since {}", "failover forecast {:.6f} {:.6f}", "cleanup"),
-        *("consumer secret", "{}/replica", "UEFI variables"),
+        *("consumer secret", "membership", "{}/replica", "UEFI variables"),
     ),
     "# Key of stored data: do not reword.": (
         # Codes in `blocked_operations`.

@@ -37,6 +37,7 @@ from pool_master.core.rules.copying.derivation import (
     import_alert,
     part_policy,
 )
+from pool_master.core.rules.copying.seed_disks import require_seed_checks
 from pool_master.core.rules.managed_state import assert_pool_operator, owning_job, set_state
 from pool_master.core.rules.networks.address_conflicts import static_addresses
 from pool_master.core.rules.networks.mac import generated_mac
@@ -177,6 +178,8 @@ def import_record(
         vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
         adjustments += label_with_device(f"drive {vbd.userdevice}", changes)
         draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
+    if derivation is Derivation.IMPORT_AS_COPY and mode is not ImportMode.VALIDATION:
+        draft.add(*require_seed_checks(draft.pool, draft.pool.vms[created.vm]))
     for old_vif in VIFs:
         vif = with_changes(old_vif, VM=created.vm)
         vif, changes = adjust_record(draft.pool, context, "VIF", vif)

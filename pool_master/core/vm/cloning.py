@@ -34,6 +34,7 @@ from pool_master.core.rules.copying.inheritance import (
     inherited_vbd,
     inherited_vifs,
 )
+from pool_master.core.rules.copying.seed_disks import unread_seeds
 from pool_master.core.rules.hardware.hardware_version import clone_platform
 from pool_master.core.rules.lookup import sr_of
 from pool_master.core.rules.managed_state import inherited_job
@@ -98,7 +99,7 @@ from shared.xenapi.refs import (
     derive_ref,
     is_null,
 )
-from shared.xenapi.vm_keys import renamed_disk
+from shared.xenapi.vm_keys import SEED_CHECK, SEED_CHECK_PENDING, renamed_disk
 
 # Keys of a template's other_config.
 DISKS_KEY: Final = "disks"
@@ -305,9 +306,12 @@ def _clone_events(
         permitted, dropped = drop_privileges(role, vif.config)
         configs.append(permitted)
         adjustments += label_with_device(f"VIF {permitted.device}", dropped)
-    vbds = []
+    vbds, unread = [], {x.config.userdevice for x in unread_seeds(pool, vm)}
     for vbd in copy_vbds(pool, vm.ref, created.vm, disks, identity):
         allowed, dropped = drop_privileges(role, inherited_vbd(pool, vm, vbd.config, role))
+        if allowed.userdevice in unread:
+            marks = {**allowed.other_config, SEED_CHECK: SEED_CHECK_PENDING}
+            allowed = with_changes(allowed, other_config=marks)
         vbds.append(with_changes(vbd, config=allowed))
         adjustments += label_with_device(f"drive {allowed.userdevice}", dropped)
     return [

@@ -40,6 +40,7 @@ from pool_master.core.reconciler.storage.new_disks import CREATE_DISKS
 from pool_master.core.rules.access.replicator import IMPORT_DISK
 from pool_master.core.rules.access.revocation import changed_subjects, subject_digests
 from pool_master.core.rules.access.roles import assert_role
+from pool_master.core.rules.copying.seed_disks import seeds_of
 from pool_master.core.rules.hardware.ovf_environment import (
     ENVIRONMENT_FIELD,
     ENVIRONMENT_FILE,
@@ -213,7 +214,7 @@ async def _prepare(installer: Installer, request: InstallVm) -> tuple[Plan, byte
 async def _template_seed(caller: TransferCaller, plan: Plan) -> bytes:
     """Return the content of the template's seed disk, or b"" if it has none."""
     template = caller.pool.vms.get(plan.template)
-    seeds = steps.seeds_of(caller.pool, template) if template else []
+    seeds = seeds_of(caller.pool, template) if template else []
     return await read_head(caller, seeds[0].config.VDI, SEED_BYTES_MAX) if seeds else b""
 
 

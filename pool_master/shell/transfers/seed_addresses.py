@@ -1,7 +1,8 @@
 """Reads the static addresses of unread seed disks when a VM is copied or imported.
 
-Other VMs' seeds are read only if that VM's seed has an address. A seed that cannot be read stays
-unread, and fails no call (docs/design/guests.md#cloud-init-and-images).
+Other VMs' seeds are read only if that VM's seed has an address. If a seed cannot be read, the copy
+is created, but does not start until a later attempt succeeds
+(docs/design/guests.md#cloud-init-and-images).
 """
 
 import asyncio
@@ -9,50 +10,48 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import batched
 from typing import Any, Final, override
 
 import structlog
 
 from pool_master.core.apply.transaction import Draft
 from pool_master.core.log.context import Context
+from pool_master.core.rules.copying.seed_disks import may_be_seed, set_key, unread_seeds
 from pool_master.core.rules.hardware.guest_yaml import NicAddress, nic_addresses
+from pool_master.core.rules.networks.address_conflicts import unchecked_seed
 from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.schema.datamodel import Audit
-from pool_master.core.state.pool import Pool
 from pool_master.core.storage.transfers import DiskTransfer
 from pool_master.core.vm.installation.plan import Plan
 from pool_master.core.vm.installation.request import INSTALL
-from pool_master.core.vm.installation.unread_seeds import (
-    may_be_seed,
-    may_own_addresses,
-    record_seed,
-    unread_seeds,
-)
+from pool_master.core.vm.installation.unread_seeds import record_seed, unread_neighbors
 from pool_master.shell.api.async_calls import RETRY_DELAY_MIN_S
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.requester import Requester
-from pool_master.shell.api.requests import parse_request
 from pool_master.shell.http.peers import LocalRoot
 from pool_master.shell.log.writer import Proposal
 from pool_master.shell.transfers.access import TransferAccess, TransferCaller, TransferDecider
 from pool_master.shell.transfers.cloud_init import SEED_BYTES_MAX, VOLUME_LABEL, read_seed_image
 from pool_master.shell.transfers.new_disk import read_head
 from shared.limits.quotas import POOL
-from shared.xenapi.enums import ImportMode
 from shared.xenapi.errors import InvalidValue, OtherOperationInProgress, XenApiError
 from shared.xenapi.refs import SrRef, VdiRef, VmRef
+from shared.xenapi.vm_keys import SEED_CHECK, SEED_CHECK_PENDING
 
 log = structlog.get_logger(__name__)
 
 READ_TIMEOUT_S: Final = 20.0
+CONCURRENT_READS_MAX: Final = 4
 _COPYING_METHODS: Final = ("VM.clone", "VM.clone_live", "VM.copy", INSTALL)
+_STARTING_METHODS: Final = ("VM.start", "VM.start_on", "VM.set_ha_always_run")
 _IMPORT_RECORD: Final = "VM.import_record"
 _LABEL_BYTES: Final = slice(16 * 2048 + 40, 16 * 2048 + 72)
 
 
 @dataclass(slots=True)
 class SeedReading:
-    """Reads the seeds of a VM before a call copies it, and after a call has imported a copy."""
+    """Reads the seeds of a VM before a call copies it or starts a copy, and after an import."""
 
     access: TransferAccess
     # Concurrent copies of one VM would otherwise lock its seed for each other.
@@ -62,72 +61,78 @@ class SeedReading:
         self, caller: Caller, services: LeaderServices, execute: Callable[[], Awaitable[Any]]
     ) -> Any:
         """Return the result of `execute`, which makes the call."""
-        if caller.method in _COPYING_METHODS:
-            await self._learn(caller, services, VmRef(caller.object_ref), is_new=False)
+        pool = services.writer.pool
+        is_start = caller.method in _STARTING_METHODS
+        if is_start or caller.method in _COPYING_METHODS:
+            vm = pool.vms.get(VmRef(caller.object_ref))
+            if vm and (unchecked_seed(pool, vm) if is_start else unread_seeds(pool, vm)):
+                await self._learn(caller, services, vm.ref)
         result = await execute()
-        if caller.method == _IMPORT_RECORD and (vm := services.writer.pool.vms.get(result)):
-            request = parse_request(caller.method, caller.api_method, caller.values)
-            is_copy = request.mode is ImportMode.RESTORE and vm.uuid != vm.restored_from
-            if is_copy or request.mode is ImportMode.IMPORT:
-                await self._learn(caller, services, vm.ref, is_new=True)
+        if caller.method == _IMPORT_RECORD:
+            vm = services.writer.pool.vms.get(result)
+            if vm and unchecked_seed(services.writer.pool, vm):
+                await self._learn(caller, services, vm.ref)
         return result
 
-    async def _learn(
-        self, caller: Caller, services: LeaderServices, ref: VmRef, *, is_new: bool
-    ) -> None:
-        if _unread_disks(services.writer.pool, ref):
-            requester = Requester(
-                self.access.api, caller.session, services, caller.method, Audit.NOTHING
-            )
-            async with self._lock:
-                reader = _Reader(_Leader(self.access, requester, LocalRoot()))
-                await reader.learn(ref, is_new=is_new)
+    async def _learn(self, caller: Caller, services: LeaderServices, ref: VmRef) -> None:
+        requester = Requester(
+            self.access.api, caller.session, services, caller.method, Audit.NOTHING
+        )
+        async with self._lock:
+            await _Reader(_Leader(self.access, requester, LocalRoot())).learn(ref, is_source=True)
 
 
 async def imported_seeds(caller: TransferCaller, plan: Plan) -> list[Callable[[Draft], None]]:
     """Return the changes that record the addresses in the plan's uploaded disks, for `finish`."""
     reader = _Reader(_Leader(caller.access, caller.requester, caller.peer))
-    macs, found = [x.MAC for x in plan.VIFs], dict[VdiRef, list[NicAddress]]()
+    macs, found = [x.MAC for x in plan.VIFs], dict[VdiRef, list[NicAddress] | None]()
     for ref in (plan.vdi(x) for x in plan.disks[1:]):
-        vdi = caller.pool.vdis.get(ref) if ref in plan.uploads else None
-        if vdi and may_be_seed(vdi) and (addresses := await reader.read(ref, macs)):
-            found[ref] = addresses
-    if found:
-        await reader.learn_others(plan.vm)
+        if (vdi := caller.pool.vdis.get(ref) if ref in plan.uploads else None) and may_be_seed(vdi):
+            found[ref] = await reader.read(ref, macs)
+    if any(found.values()):
+        await reader.learn_neighbors(plan.vm)
 
-    def record(ref: VdiRef, draft: Draft) -> None:
-        draft.add(*record_seed(draft.pool, plan.vm, ref, addresses=found[ref], is_new=True))
+    def record(draft: Draft) -> None:
+        for vbd in unread_seeds(draft.pool, draft.pool.vms[plan.vm]):
+            if (ref := vbd.config.VDI) in found:
+                draft.add(set_key("VBD", vbd.ref, SEED_CHECK, SEED_CHECK_PENDING))
+                if (addresses := found[ref]) is not None:
+                    draft.add(*record_seed(draft.pool, plan.vm, ref, addresses=addresses))
 
-    return [partial(record, ref) for ref in found]
+    return [record] if found else []
 
 
 @dataclass(slots=True)
 class _Reader:
-    """Reads seeds one at a time, and skips the SRs that have not responded."""
+    """Reads seeds, and skips the SRs that have not responded."""
 
     leader: _Leader
     _stalled: set[SrRef] = field(default_factory=set, init=False)
 
-    async def learn(self, ref: VmRef, *, is_new: bool = False, is_other: bool = False) -> None:
-        """Record the addresses of a VM's unread seeds, after those of their possible owners."""
-        for vdi in _unread_disks(self.leader.pool, ref):
+    async def learn(self, ref: VmRef, *, is_source: bool = False) -> None:
+        """Record the addresses of a VM's unread seeds; of a source, after those of its neighbors."""
+        vm = self.leader.pool.vms.get(ref)
+        for vdi in [x.config.VDI for x in unread_seeds(self.leader.pool, vm)] if vm else ():
             macs = [vif.config.MAC for vif in vifs_of(self.leader.pool, ref)]
             if (addresses := await self.read(vdi, macs)) is None:
                 continue
-            if addresses and not is_other:
-                await self.learn_others(ref)
-            decide = partial(record_seed, ref=ref, vdi=vdi, addresses=addresses, is_new=is_new)
+            if addresses and is_source:
+                await self.learn_neighbors(ref)
+            decide = partial(
+                record_seed, ref=ref, vdi=vdi, addresses=addresses, is_source=is_source
+            )
             context = self.leader.new_context()
-            with suppress(XenApiError):
+            with suppress(XenApiError):  # The seed stays unread, so no copy of it starts.
                 await self.leader.services.writer.submit(Proposal.from_context(context, decide))
 
-    async def learn_others(self, ref: VmRef) -> None:
-        """Record the addresses of all unread seeds, except those of the VM `ref`."""
-        pool = self.leader.pool
-        for vm in sorted(pool.vms.values(), key=lambda vm: vm.is_a_snapshot):
-            if vm.ref != ref and may_own_addresses(pool, vm):
-                await self.learn(vm.ref, is_other=True)
-            await asyncio.sleep(0)
+    async def learn_neighbors(self, ref: VmRef) -> None:
+        """Record the addresses of the unread seeds in the networks of the VM `ref`."""
+        vm = self.leader.pool.vms.get(ref)
+        neighbors = unread_neighbors(self.leader.pool, vm) if vm else []
+        for batch in batched(neighbors, CONCURRENT_READS_MAX, strict=False):
+            async with asyncio.TaskGroup() as reads:
+                for other in batch:
+                    reads.create_task(self.learn(other.ref))
 
     async def read(self, ref: VdiRef, macs: Sequence[str]) -> list[NicAddress] | None:
         """Return the addresses that a disk gives any guest, or None if it cannot be read."""
@@ -169,11 +174,6 @@ class _Leader(TransferCaller):
     @override
     async def _submit_when_free(self, decide: TransferDecider, request: DiskTransfer) -> Context:
         return await self.submit(lambda pool, context: decide(pool, request, context))
-
-
-def _unread_disks(pool: Pool, ref: VmRef) -> list[VdiRef]:
-    vm = pool.vms.get(ref)
-    return [vbd.config.VDI for vbd in unread_seeds(pool, vm)] if vm else []
 
 
 def _network_data(image: bytes) -> bytes:

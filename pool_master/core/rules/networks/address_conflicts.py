@@ -20,7 +20,13 @@ from shared.settings.definitions import STATIC_ADDRESS
 from shared.xenapi.enums import VmOperation
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.refs import NULL_HOST, VmRef
-from shared.xenapi.vm_keys import CLOUD_INIT, NO_ADDRESSES, parse_address_entries
+from shared.xenapi.vm_keys import (
+    CLOUD_INIT,
+    NO_ADDRESSES,
+    SEED_CHECK,
+    SEED_CHECK_PENDING,
+    parse_address_entries,
+)
 
 # A static address, and the position of its NIC among those of the VM.
 type _Entry = tuple[str, int]
@@ -75,6 +81,13 @@ def nic_conflict_error(pool: Pool, nic: VifConfig) -> OperationNotAllowed | None
             f"{nic.device} or give it another address"
         )
     vm = pool.vms[nic.VM]
+    if seed := unchecked_seed(pool, vm):
+        return OperationNotAllowed(
+            f"disk {seed.config.userdevice} may give the VM the static address of another VM. It "
+            "could not be compared with the other cloud-init disks in the network, because one is "
+            "in use or unreachable: start the VM again later, remove that disk, or see "
+            "docs/how-to/cloud-images.md#a-copy-does-not-start"
+        )
     copied = set(seed_addresses(pool, vm)) - set(static_addresses(vm))
     if taken := _taken(pool, nic, copied):
         return OperationNotAllowed(
@@ -145,6 +158,14 @@ def seed_addresses(pool: Pool, vm: Vm) -> list[_Entry]:
     """Return the addresses that the VM's seed disk gives any guest, whatever its MAC addresses."""
     marks = (vbd.config.other_config.get(CLOUD_INIT, "") for vbd in disks_of(pool, vm))
     return parse_address_entries(" ".join(x for x in marks if x != NO_ADDRESSES))
+
+
+def unchecked_seed(pool: Pool, vm: Vm) -> Vbd | None:
+    """Return a copy's disk that may have its original's addresses, and has not been read yet."""
+    marked = (x for x in disks_of(pool, vm) if SEED_CHECK in x.config.other_config)
+    return next(
+        (x for x in marked if x.config.other_config[SEED_CHECK] == SEED_CHECK_PENDING), None
+    )
 
 
 def assigned_address(pool: Pool, vm: Vm, entries: Collection[_Entry]) -> str:

@@ -19,7 +19,8 @@ from typing import Any, Final, Protocol
 from xml.etree import ElementTree
 
 from pool_master.core.rules.capacity.placement import config_error
-from pool_master.core.rules.hardware.cloud_init import SEED_SUFFIX, cloud_identity
+from pool_master.core.rules.copying.seed_disks import seeds_of
+from pool_master.core.rules.hardware.cloud_init import cloud_identity
 from pool_master.core.rules.hardware.ovf_environment import ENVIRONMENT_FIELD
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
 from pool_master.core.rules.lookup import vdi_of, vm_of
@@ -43,14 +44,13 @@ from pool_master.core.schema.default_records import (
 from pool_master.core.schema.marshal import from_wire, to_wire
 from pool_master.core.state.network import Vif
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Vbd
-from pool_master.core.state.vm import Vm, VmConfig
+from pool_master.core.state.vm import VmConfig
 from pool_master.core.vm.cloning import DISKS_KEY
 from pool_master.core.vm.installation.login import login_calls, seed_vbd
 from pool_master.core.vm.installation.plan import RECORD, SEED, NewDisk, Plan
 from pool_master.core.vm.installation.request import VifEntry, naming_field
 from shared.xenapi.boot_entries import default_boot_entries
-from shared.xenapi.enums import VbdMode, VbdType, VmOperation
+from shared.xenapi.enums import VbdType, VmOperation
 from shared.xenapi.errors import (
     FeatureRestricted,
     InvalidValue,
@@ -200,18 +200,6 @@ def _remove_cloned_seeds(plan: Plan, calls: Calls) -> None:
         field = f"{SEED}[{vbd.config.userdevice}]"
         calls.call(field, "VBD.destroy", vbd.ref)
         calls.call(field, "VDI.destroy", vbd.config.VDI)
-
-
-def seeds_of(pool: Pool, vm: Vm) -> list[Vbd]:
-    """Return the VBDs of the seed disks that the pool has given a VM."""
-
-    def is_seed(vbd: Vbd) -> bool:
-        marks = vbd.config.other_config
-        # Release 0.2.0 did not mark its seed disks.
-        has_sign = CLOUD_INIT in marks or vdi_in(pool, vbd).config.name_label.endswith(SEED_SUFFIX)
-        return has_sign and vbd.config.mode is VbdMode.RO and OWNER in marks
-
-    return [vbd for vbd in disks_of(pool, vm) if is_seed(vbd)]
 
 
 def _attach_disk(plan: Plan, disk: NewDisk, calls: Calls) -> None:

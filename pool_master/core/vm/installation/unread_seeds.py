@@ -1,68 +1,71 @@
 """Records the static addresses of seed disks whose VBDs do not list them.
 
 Such disks come from release 0.3.0 or earlier, or from an OVA. An existing VM becomes the owner of
-its addresses in the same commit, so that the new mark never prevents its start.
+its addresses in the same commit, so that the new mark never prevents its start. A copy becomes the
+owner only if the seeds of all other VMs in its networks are known to lack them.
 """
 
-from typing import Final
-
 from pool_master.core.log import events as ev
-from pool_master.core.rules.access.managed_copies import is_managed_copy, is_site_replica
+from pool_master.core.rules.access.managed_copies import is_managed_copy
+from pool_master.core.rules.copying.seed_disks import seeds_of, set_key, unread_seeds
 from pool_master.core.rules.hardware.guest_yaml import NicAddress
-from pool_master.core.rules.networks.address_conflicts import assigned_address, static_addresses
-from pool_master.core.rules.storage.disks import disks_of, vdi_in
+from pool_master.core.rules.networks.address_conflicts import (
+    assigned_address,
+    static_addresses,
+    unchecked_seed,
+)
+from pool_master.core.rules.networks.vifs import vifs_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
-from pool_master.core.vm.installation.steps import seeds_of
 from shared.settings.definitions import STATIC_ADDRESS
-from shared.xenapi.refs import VdiRef, VmRef
-from shared.xenapi.vm_keys import CLOUD_INIT, NO_ADDRESSES, format_address_entries
-
-# In an OVA, a seed is an ordinary disk. An ISO image has at least 18 sectors.
-_IMPORTED_SEED_BYTES: Final = range(18 * 2048, 1 << 20)
-
-
-def unread_seeds(pool: Pool, vm: Vm) -> list[Vbd]:
-    """Return the VBDs of the VM's disks that may be seeds with unknown addresses."""
-    if is_site_replica(pool, vm):  # Its source pool replaces its settings.
-        return []
-    small = (x for x in disks_of(pool, vm)[1:] if may_be_seed(vdi_in(pool, x)))
-    found = {x.ref: x for x in (*seeds_of(pool, vm), *small)}
-    return [x for x in found.values() if not x.config.other_config.get(CLOUD_INIT)]
+from shared.xenapi.refs import VdiRef, VifRef, VmRef
+from shared.xenapi.vm_keys import (
+    CLOUD_INIT,
+    NO_ADDRESSES,
+    SEED_CHECK,
+    SEED_CHECK_DONE,
+    format_address_entries,
+)
 
 
-def may_be_seed(vdi: Vdi) -> bool:
-    """Return whether a disk has the size of a seed."""
-    return vdi.config.virtual_size in _IMPORTED_SEED_BYTES
+def unread_neighbors(pool: Pool, vm: Vm) -> list[Vm]:
+    """Return the other VMs in the VM's networks that may own addresses on an unread seed.
+
+    The snapshots come last. They count because a revert brings their seeds back.
+    """
+    networks = dict.fromkeys(vif.config.network for vif in vifs_of(pool, vm.ref))
+    vifs = (pool.vifs[VifRef(ref)] for x in networks for ref in pool.linked_refs("network.VIFs", x))
+    others = (pool.vms[ref] for ref in dict.fromkeys(x.config.VM for x in vifs) if ref != vm.ref)
+    found = (x for x in others if unread_seeds(pool, x) and _may_own_addresses(pool, x))
+    return sorted(found, key=lambda other: other.is_a_snapshot)
 
 
-def may_own_addresses(pool: Pool, vm: Vm) -> bool:
-    """Return whether the VM is an ordinary one, or a snapshot that it can be reverted to."""
-    return not (vm.job or vm.awaits_manual_start or is_managed_copy(pool, vm.ref))
+def _may_own_addresses(pool: Pool, vm: Vm) -> bool:
+    is_new = vm.job or vm.awaits_manual_start or unchecked_seed(pool, vm)
+    return not (is_new or is_managed_copy(pool, vm.ref))
 
 
 def record_seed(
-    pool: Pool, ref: VmRef, vdi: VdiRef, *, addresses: list[NicAddress], is_new: bool
+    pool: Pool, ref: VmRef, vdi: VdiRef, *, addresses: list[NicAddress], is_source: bool = False
 ) -> list[ev.Event]:
     """Return the events that record a seed's unbound addresses, if the VM still has that disk.
 
-    A VM that `is_new` gets them as its own only if no other VM has one of them.
+    While a neighbor's seed is unread, nothing is recorded for a copy, or for a template or snapshot
+    that `is_source` of one. Its own VM or an earlier copy may be that neighbor.
     """
     if (vm := pool.vms.get(ref)) is None:
         return []
-    entries = [(x.address, x.position) for x in addresses]
-    mark = format_address_entries(entries) or NO_ADDRESSES
-    # A mark would make a seed of any small disk.
-    vbds = unread_seeds(pool, vm) if entries else seeds_of(pool, vm)
-    events = [_set_key("VBD", x.ref, CLOUD_INIT, mark) for x in vbds if vdi == x.config.VDI]
+    entries, is_new = [(x.address, x.position) for x in addresses], bool(unchecked_seed(pool, vm))
+    needs_neighbors = entries and (is_new or (is_source and vm.config.is_a_template))
+    if needs_neighbors and any(not x.config.is_a_template for x in unread_neighbors(pool, vm)):
+        return []
+    mark, seeds = format_address_entries(entries) or NO_ADDRESSES, seeds_of(pool, vm)
+    events: list[ev.Event] = []
+    for vbd in (x for x in unread_seeds(pool, vm) if vdi == x.config.VDI):
+        events.append(set_key("VBD", vbd.ref, SEED_CHECK, SEED_CHECK_DONE))
+        if entries or vbd in seeds:  # The mark would make a seed of any small disk.
+            events.append(set_key("VBD", vbd.ref, CLOUD_INIT, mark))
     if events and entries and not (is_new and assigned_address(pool, vm, entries)):
         own = format_address_entries([*static_addresses(vm), *entries])
-        events.append(_set_key("VM", vm.ref, STATIC_ADDRESS.key, own))
+        events.append(set_key("VM", vm.ref, STATIC_ADDRESS.key, own))
     return events
-
-
-def _set_key(object_class: str, ref: str, key: str, value: str) -> ev.Event:
-    return ev.MapKeySet(
-        object_class=object_class, ref=ref, field="other_config", key=key, value=value
-    )

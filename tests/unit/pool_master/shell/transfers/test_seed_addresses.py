@@ -7,6 +7,7 @@ from typing import Any, Final
 
 import pytest
 
+from pool_master.core.schema.default_records import PLAIN_VBD
 from pool_master.shell.transfers import seed_addresses
 from pool_master.shell.transfers.cloud_init import build_seed_image
 from pool_master.shell.transfers.new_disk import read_head
@@ -17,6 +18,7 @@ from tests.support.scopes import WEB, Teams, two_teams
 from vmpool.simulator.clients.client import Refused
 
 ADDRESS: Final = "192.0.2.10"
+UNCHECKED: Final = "could not be compared"
 UNBOUND: Final = b"version: 2\nethernets: {eth0: {addresses: [192.0.2.10/24]}}\n"
 BOUND: Final = UNBOUND.replace(b"{addr", b"{match: {macaddress: '02:00:00:00:00:01'}, addr")
 
@@ -28,6 +30,7 @@ class OldPool:
     teams: Teams
     image: bytes | None = None
     reads: list[str] = field(default_factory=list)
+    unreadable: set[str] = field(default_factory=set)
 
     def call(self, method: str, *values: Any) -> Any:
         return self.teams.pool.call(method, *values)
@@ -46,11 +49,15 @@ class OldPool:
                 self.call("VBD.set_other_config", vbd, marks | {"cloud-init": ""})
         return vm
 
+    def seed(self, vm: str) -> str:
+        vbds = self.call("VM.get_VBDs", vm)
+        return next(x for x in vbds if "cloud-init" in self.call("VBD.get_other_config", x))
+
     def start(self, vm: str) -> None:
         self.call("VM.start", vm, False, False)
 
-    def assert_refused(self, vm: str) -> None:
-        with pytest.raises(Refused, match=ADDRESS):
+    def assert_refused(self, vm: str, reason: str = ADDRESS) -> None:
+        with pytest.raises(Refused, match=reason):
             self.start(vm)
 
 
@@ -59,7 +66,7 @@ def old(monkeypatch: pytest.MonkeyPatch) -> Iterator[OldPool]:
     async def read(caller: Any, vdi: Any, length: int) -> bytes:
         await read_head(caller, vdi, length)
         pool.reads.append(vdi)
-        if pool.image is None:
+        if pool.image is None or vdi in pool.unreadable:
             raise VdiIoError("unreadable")
         return pool.image
 
@@ -117,9 +124,41 @@ def test_a_seed_without_such_an_address_is_read_once_and_alone(old: OldPool, dat
     assert len(old.reads) == 1
 
 
-def test_an_unreadable_seed_fails_no_clone_and_is_read_for_the_next(old: OldPool) -> None:
-    original = old.old_vm()
+@pytest.mark.parametrize("data", [UNBOUND, BOUND])
+def test_a_copy_of_an_unreadable_seed_starts_only_after_it_is_read(old, data):
+    original = old.old_vm(data)
     image, old.image = old.image, None
-    old.call("VM.clone", original, "first")
+    copy = old.call("VM.clone", original, "copy")
+    old.assert_refused(copy, UNCHECKED)
+    old.start(original)
     old.image = image
-    old.assert_refused(old.call("VM.clone", original, "second"))
+    if data == UNBOUND:
+        old.assert_refused(copy)
+    else:
+        old.start(copy)
+
+
+@pytest.mark.parametrize("source", ["original", "snapshot", "template"])
+def test_a_copy_takes_no_address_that_an_unreadable_seed_may_have(old, source):
+    original = vm = old.old_vm()
+    if source == "snapshot":
+        vm = old.call("VM.snapshot", original, "before")
+    elif source == "template":
+        old.call("VM.set_is_a_template", vm := old.old_vm(), True)
+    old.unreadable.add(old.call("VBD.get_VDI", old.seed(original)))
+    copy = old.call("VM.clone", vm, "copy")
+    old.call("VM.set_is_a_template", copy, False)
+    old.assert_refused(copy, UNCHECKED)
+    old.call("VBD.remove_from_other_config", old.seed(copy), "seed-check")
+    old.start(copy)
+
+
+def test_a_small_disk_that_is_no_seed_is_read_once(old):
+    vm, old.image = old.install(), bytes(65536)
+    sr = old.call("VDI.get_SR", old.call("VBD.get_VDI", old.seed(vm)))
+    disk = old.call("VDI.create", {"SR": sr, "virtual_size": "65536", "name_label": "small"})
+    old.call("VBD.create", PLAIN_VBD | {"VM": vm, "VDI": disk, "userdevice": "5"})
+    old.call("VM.clone", vm, "first")
+    old.start(vm)
+    old.start(old.call("VM.clone_live", vm, "second"))
+    assert old.reads == [disk]
