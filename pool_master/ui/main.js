@@ -1,1 +1,1 @@
-import"./chunk-HMHBKX7M.js";
+import"./chunk-P5H4N5NW.js";

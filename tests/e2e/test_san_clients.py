@@ -72,6 +72,8 @@ def test_xen_orchestras_form_creates_an_sr_and_its_password_is_stored_nowhere_el
         sr = api.SR.create(host, config, "0", "san", "", "lvmoiscsi", "user", True, {})
         pbds = api.SR.get_PBDs(sr)
         until(lambda: all(map(api.PBD.get_currently_attached, pbds)), what="all hosts connect")
+        api.PBD.unplug(pbds[1])
+        api.PBD.set_device_config(pbds[1], {**config, "port": "3260"})
         configs = [*map(api.PBD.get_device_config, pbds)]
         for password, is_as_before in (("another password", False), (PASSWORD, True)):
             vmpool(pool, "sr", "set-password", "san", stdin=f"{password}\n")

@@ -114,7 +114,9 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         device_config={"location": "/srv"},
         sm_config={"size": "x"},
         is_default=True,
+        replaces_local_default=True,
     ),
+    args.ExistingSr(replaces_local_default=True),
     args.Introduce(location="a.raw"),
     args.NewLocation(
         device_configs={SrRef("OpaqueRef:sr"): {"location": "nas:/vms"}},
@@ -146,6 +148,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         incarnation=3,
         device_names={_VDI: "vdb"},
         adds_vtpm=True,
+        description="why",
     ),
     args.Snapshot(
         vm_operation=VmOperation.SNAPSHOT,
@@ -156,6 +159,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         **VM_STATE,
         resume_points=_POINTS,
         adds_vtpm=True,
+        description="why",
         incarnation=3,
         device_names={_VDI: "vdb"},
     ),
@@ -168,6 +172,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         **VM_STATE,
         resume_points=_POINTS,
         adds_vtpm=True,
+        description="why",
         incarnation=3,
         device_names={_VDI: "vdb"},
         memory=_NEW,

@@ -67,8 +67,9 @@ class ApplyChanges:
       CONCURRENT_CHANGE.
     - Without `force`, the call fails with VM_WOULD_NOT_START if a VM that some host could start
       would have no such host. Free memory is not counted.
-    - Only the last change may need a host, and the call waits for it. If that host fails, the other
-      changes remain. A device whose plug fails is destroyed again if the call has created it,
+    - Only one change may need a host, and the call waits for it. It must be the last, unless it is
+      a setter. Several setters of one VIF count as one. If that host fails, the other changes
+      remain. A device whose plug fails is destroyed again if the call has created it,
       except after VM_PCI_BUS_FULL.
     """
 
@@ -80,6 +81,12 @@ class ApplyChanges:
 def is_combinable(class_name: str, method: ApiMethod) -> bool:
     """Return whether a method can be one of the changes of pool.apply_changes."""
     is_excluded = class_name in _EXCLUDED_CLASSES and not method.name.endswith("_other_config")
-    is_edit = method.name.startswith(_EDITING_PREFIXES) and not is_excluded
-    is_listed = is_edit or f"{class_name}.{method.name}" in _OTHER_METHODS
+    is_listed = (
+        is_edit(method) and not is_excluded
+    ) or f"{class_name}.{method.name}" in _OTHER_METHODS
     return is_listed and method.decide is not None and not method.queries_hosts
+
+
+def is_edit(method: ApiMethod) -> bool:
+    """Return whether a method sets a field, or adds or removes a member."""
+    return method.name.startswith(_EDITING_PREFIXES)

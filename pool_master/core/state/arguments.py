@@ -289,7 +289,8 @@ VmArguments = (
 class NewSr(Arguments, frozen=True):
     """Arguments of the attach operation that creates an SR.
 
-    With `is_default`, the SR becomes the pool's default SR if there is none.
+    With `is_default`, the SR becomes the pool's default SR if there is none. With
+    `replaces_local_default`, it does unless the default SR is shared.
     """
 
     name_label: str
@@ -300,6 +301,13 @@ class NewSr(Arguments, frozen=True):
     device_config: StringMap
     sm_config: StringMap
     is_default: bool = False
+    replaces_local_default: bool = False
+
+
+class ExistingSr(Arguments, frozen=True):
+    """Arguments of SR.reattach. `replaces_local_default` is as in `NewSr`."""
+
+    replaces_local_default: bool = False
 
 
 class NewLocation(Arguments, frozen=True):
@@ -379,7 +387,8 @@ class Clone(Arguments, frozen=True):
 
     `scope` is the caller's scope, if the caller has a scoped role. `job` owns the new VM.
     `device_names` maps each disk to which the running domain of `incarnation` writes to its device
-    name. With `adds_vtpm`, the new VM gets an empty VTPM.
+    name. With `adds_vtpm`, the new VM gets an empty VTPM. An empty `description` keeps that of the
+    original.
     """
 
     vm_operation: VmOperation
@@ -390,6 +399,7 @@ class Clone(Arguments, frozen=True):
     incarnation: int = 0
     device_names: dict[VdiRef, str] = field(default_factory=dict)
     adds_vtpm: bool = False
+    description: str = ""
 
 
 class Snapshot(Clone, frozen=True):
@@ -493,6 +503,7 @@ class Merge(Arguments, frozen=True):
 
 StorageArguments = (
     NewSr
+    | ExistingSr
     | NewLocation
     | Introduce
     | Resize

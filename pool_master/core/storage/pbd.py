@@ -55,7 +55,6 @@ from shared.xenapi.errors import (
     VdiInUse,
 )
 from shared.xenapi.refs import (
-    NULL_SR,
     HostRef,
     PbdRef,
     SrRef,
@@ -294,7 +293,7 @@ def record_attachment(
         sev.SrMeasured(sr=operation.sr, physical_size=size, physical_utilisation=used),
         pbd,
         sev.PbdAttached(pbd=pbd.pbd),
-        *_set_default_sr(pool, operation.sr, arguments),
+        *set_default_sr(pool, operation.sr, arguments),
         *reuse_directory(pool, arguments.device_config.get(LOCATION, "")),
     ]
 
@@ -313,10 +312,12 @@ def _lasting_config(device_config: StringMap) -> StringMap:
     return {key: value for key, value in device_config.items() if key not in {ERASE, CLEAR_KEYS}}
 
 
-def _set_default_sr(pool: Pool, sr: SrRef, new_sr: args.NewSr) -> list[ev.Event]:
-    """Return the event that makes a new SR the default, if requested and the pool has none."""
+def set_default_sr(pool: Pool, sr: SrRef, request: args.NewSr | args.ExistingSr) -> list[ev.Event]:
+    """Return the event that makes a new SR the default, if the request asks for that."""
     record = pool.record
-    if not new_sr.is_default or record.default_SR != NULL_SR:
+    current = pool.srs.get(record.default_SR)
+    is_first = isinstance(request, args.NewSr) and request.is_default and current is None
+    if not (is_first or (request.replaces_local_default and not (current and current.shared))):
         return []
     return [ev.FieldSet(object_class="pool", ref=record.ref, field="default_SR", value=sr)]
 

@@ -107,6 +107,7 @@ def create(
     content_type: str,
     shared: bool,
     sm_config: StringMap,
+    prefer: bool = False,
 ) -> list[ev.Event]:
     """Create an SR and plug it on this host, or on every live host if it is shared.
 
@@ -124,6 +125,9 @@ def create(
     share. A LUN that holds data is refused, unless the key erase has the LUN's SCSI id. The PBDs
     have chappassword_secret instead of the password. `physical_size` is ignored, because the host
     measures the size. An unknown type is SR_UNKNOWN_DRIVER.
+
+    With `prefer`, a vmpool extension, a shared SR for disks becomes the pool's default SR, unless
+    that is shared already. Only VMs on shared storage can restart on any host.
     """
     kind = type_named(type)
     if "device" in kind.device_config and "device" in device_config:
@@ -146,6 +150,7 @@ def create(
         shared=is_shared,
         device_config=device_config,
         sm_config=sm_config,
+        replaces_local_default=prefer and is_shared and not kind.has_isos,
     )
     sr = created_sr(context)
     return [accept_storage(context, StorageTask.ATTACH, host=host.ref, sr=sr, arguments=arguments)]

@@ -15,6 +15,7 @@ from pool_master.core.log.context import Context
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.storage.disks import pbd_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, command, operation
+from pool_master.core.state import arguments as args
 from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import PbdConfig, StorageOperationRecord, StorageTask
@@ -89,12 +90,13 @@ def reattach(
     name_label: str,
     type: str,
     shared: bool,
+    prefer: bool = False,
 ) -> list[ev.Event]:
     """vmpool extension: introduce an existing SR, plug it on this host and scan it.
 
     The rules of SR.introduce apply. If the host cannot connect, the pool does not keep the SR. The
     call ends with the scan. The pool repeats a failed scan, and connects all other hosts to a shared
-    SR, including those that are down now.
+    SR, including those that are down now. `prefer` is as in SR.create.
     """
     draft, sr = Draft(pool, context), created_sr(context)
     draft.add(
@@ -113,7 +115,9 @@ def reattach(
     config = PbdConfig(host=host.ref, SR=sr, device_config=device_config)
     draft.add(*pbds.create(draft.pool, context, config))
     (plug,) = pbds.plug(draft.pool, context, draft.pool.pbds[pbds.created_pbd(context)])
-    return [*draft.events, with_changes(plug, kind=StorageTask.REATTACH)]
+    is_preferred = prefer and draft.pool.srs[sr].shared and not type_named(type).has_isos
+    arguments = args.ExistingSr(replaces_local_default=is_preferred)
+    return [*draft.events, with_changes(plug, kind=StorageTask.REATTACH, arguments=arguments)]
 
 
 def _on_attached(
@@ -126,6 +130,8 @@ def _on_attached(
     for event in pbds.record_attachment(pool, plug, observed):
         is_attachment = isinstance(event, sev.PbdAttached)
         draft.add(with_changes(event, needs_scan=True) if is_attachment else event)
+    if isinstance(plug.arguments, args.ExistingSr):
+        draft.add(*pbds.set_default_sr(pool, sr.ref, plug.arguments))
     for host in pool.hosts if sr.shared else ():
         if host != first.host:
             own = replace(context, command_id=f"{plug.identity}/{host}")

@@ -5,6 +5,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import disk_snapshot_error
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.copying.labels import DiskLabels
 from pool_master.core.rules.lookup import sr_of, vdi_of
 from pool_master.core.rules.storage.disks import users_of, writers_of
 from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation, query
@@ -31,32 +32,48 @@ from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, VdiRef, is_null
 
 @call(operation, role=Role.VM_ADMIN, result=created_vdi)
 def clone(
-    pool: Pool, context: Context, vdi: Vdi, driver_params: StringMap = EMPTY_MAP
+    pool: Pool,
+    context: Context,
+    vdi: Vdi,
+    driver_params: StringMap = EMPTY_MAP,
+    *,
+    name_label: str = "",
+    name_description: str = "",
 ) -> list[ev.Event]:
     """Clone a VDI, and return a reference to the new disk.
 
-    Cloning is fast where the two disks can share the existing content.
+    Cloning is fast where the two disks can share the existing content. `name_label` and
+    `name_description` are vmpool extensions: unless they are empty, the new disk gets them.
     """
+    labels = DiskLabels(name_label, name_description)
     guard_vdi(pool, vdi, VdiOperation.CLONE)
     if accepted := _accept_if_live(pool, vdi, VdiOperation.CLONE, context):
-        return [accepted]
-    return [_accept_offline(pool, vdi, StorageTask.CLONE, _plan_clone(pool, vdi, context), context)]
+        return labels.apply_to(accepted)
+    planned = labels.apply(_plan_clone(pool, vdi, context))
+    return [_accept_offline(pool, vdi, StorageTask.CLONE, planned, context)]
 
 
 @call(operation, role=Role.VM_ADMIN, result=created_vdi)
 def snapshot(
-    pool: Pool, context: Context, vdi: Vdi, driver_params: StringMap = EMPTY_MAP
+    pool: Pool,
+    context: Context,
+    vdi: Vdi,
+    driver_params: StringMap = EMPTY_MAP,
+    *,
+    name_label: str = "",
+    name_description: str = "",
 ) -> list[ev.Event]:
     """Take a read-only snapshot of a VDI, and return its reference.
 
     The snapshot shares the disk's existing data, and cannot be written to. Its `read_only` field is
     nevertheless false, as in XenServer, because clients copy that field to the disks that they
-    restore.
+    restore. `name_label` and `name_description` are as in VDI.clone.
     """
+    labels = DiskLabels(name_label, name_description)
     guard_vdi(pool, vdi, VdiOperation.SNAPSHOT)
     if accepted := _accept_if_live(pool, vdi, VdiOperation.SNAPSHOT, context):
-        return [accepted]
-    planned = as_snapshot(_plan_clone(pool, vdi, context))
+        return labels.apply_to(accepted)
+    planned = labels.apply(as_snapshot(_plan_clone(pool, vdi, context)))
     return [_accept_offline(pool, vdi, StorageTask.SNAPSHOT, planned, context)]
 
 
@@ -115,6 +132,8 @@ def copy(
     sr: SrRef = NULL_SR,
     base_vdi: VdiRef = NULL_VDI,
     into_vdi: VdiRef = NULL_VDI,
+    name_label: str = "",
+    name_description: str = "",
 ) -> list[ev.Event]:
     """Copy a VDI to a new disk or into an existing disk, and return that disk.
 
@@ -122,9 +141,13 @@ def copy(
     changes since that snapshot are copied, and `into_vdi` must have the content of that snapshot.
     `sr` may be on another host. `into_vdi` must not be in use during the copy, and must be at least
     as large as the source (VDI_TOO_SMALL). Other content than that of `base_vdi` is
-    VDI_CONTENT_ID_MISMATCH.
+    VDI_CONTENT_ID_MISMATCH. `name_label` and `name_description` are as in VDI.clone, and only for a
+    new disk.
     """
+    labels = DiskLabels(name_label, name_description)
     if not is_null(into_vdi):
+        if name_label or name_description:
+            raise ValueNotSupported("into_vdi", into_vdi, "an existing disk keeps its name")
         return _copy_into(pool, context, vdi, base_vdi, vdi_of(pool, into_vdi))
     if not is_null(base_vdi):
         raise ValueNotSupported("base_vdi", base_vdi, "it requires into_vdi")
@@ -132,9 +155,9 @@ def copy(
     target = sr_of(pool, vdi.config.SR if is_null(sr) else sr)
     guard_new_disk(pool, target)
     if accepted := _accept_if_live(pool, vdi, VdiOperation.COPY, context, target.ref):
-        return [accepted]
+        return labels.apply_to(accepted)
     host = host_for_srs(pool, [vdi.config.SR, target.ref], context)
-    new_disks = (copied_disk(context, vdi, target.ref),)
+    new_disks = (labels.apply(copied_disk(context, vdi, target.ref)),)
     if host is None:
         return [accept_copies(pool, context, new_disks)]
     return [

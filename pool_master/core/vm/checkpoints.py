@@ -41,7 +41,9 @@ CHECKPOINT_CAPABILITY: Final = "checkpoints"
     result=created_vm,
     errors=("SR_FULL",),
 )
-def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
+def checkpoint(
+    pool: Pool, context: Context, vm: Vm, new_name: str, *, name_description: str = ""
+) -> list[ev.Event]:
     """Snapshot a VM including its guest's memory, making a new VM.
 
     After VM.revert to the checkpoint, the VM is Suspended in the saved state. The memory is saved
@@ -50,7 +52,7 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
     memory image. A clone of it gets only its disks, and is Halted.
 
     Every disk that the guest can write to must be on Ceph or support overlays. Other raw disks fail
-    with SR_OPERATION_NOT_SUPPORTED.
+    with SR_OPERATION_NOT_SUPPORTED. `name_description` is as in VM.clone.
     """
     assert_vm_operation_allowed(vm, VmOperation.CHECKPOINT)
     if unsupported := [
@@ -72,6 +74,7 @@ def checkpoint(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.E
             vm_operation=VmOperation.CHECKPOINT,
             new_vm=new_ref,
             new_name=new_name,
+            description=name_description,
             incarnation=vm.incarnation,
             device_names=places,
             memory=memory.vdi,

@@ -34,6 +34,7 @@ from pool_master.core.rules.copying.inheritance import (
     inherited_vbd,
     inherited_vifs,
 )
+from pool_master.core.rules.copying.labels import with_description
 from pool_master.core.rules.copying.seed_disks import unread_seeds
 from pool_master.core.rules.hardware.hardware_version import clone_platform
 from pool_master.core.rules.lookup import sr_of
@@ -115,7 +116,9 @@ POST_INSTALL_CAPABILITY: Final = "post-install"
     result=created_vm,
     errors=("SR_FULL",),
 )
-def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
+def clone(
+    pool: Pool, context: Context, vm: Vm, new_name: str, *, name_description: str = ""
+) -> list[ev.Event]:
     """Clone the specified VM, making a new VM.
 
     The new disks share their content with the original's disks, so cloning is fast. A disk
@@ -127,9 +130,10 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
     schedules, PCI addresses or the VTPM. Every VIF gets a new MAC address, even if a user has
     chosen the original one.
 
-    One live host must have all the SRs (NO_HOSTS_AVAILABLE).
+    One live host must have all the SRs (NO_HOSTS_AVAILABLE). `name_description` is a vmpool
+    extension: the new VM's description, unless it is empty.
     """
-    return decide_clone(pool, context, vm, new_name=new_name)
+    return with_description(decide_clone(pool, context, vm, new_name=new_name), name_description)
 
 
 @call(
@@ -139,19 +143,22 @@ def clone(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]
     result=created_vm,
     errors=("SR_FULL",),
 )
-def clone_live(pool: Pool, context: Context, vm: Vm, new_name: str) -> list[ev.Event]:
+def clone_live(
+    pool: Pool, context: Context, vm: Vm, new_name: str, *, name_description: str = ""
+) -> list[ev.Event]:
     """vmpool extension: clone a VM in any power state, making a new, halted VM.
 
     The disks of a guest are captured at the same instant, as in VM.snapshot, and its memory is not
     copied. If the VM has a VTPM, the clone gets an empty one. `current_operations` shows `snapshot`
-    meanwhile. `clone` in `blocked_operations` blocks this method too.
+    meanwhile. `clone` in `blocked_operations` blocks this method too. `name_description` is as in
+    VM.clone.
     """
     if error := live_clone_error(vm):
         raise error
     if created_vm(context) in pool.vms:
         return []
     plain = _clone_arguments(context, vm, VmOperation.CLONE, new_name=new_name)
-    arguments = with_changes(plain, adds_vtpm=bool(vm.VTPMs))
+    arguments = with_changes(plain, adds_vtpm=bool(vm.VTPMs), description=name_description)
     disks = disks_of(pool, vm)
     if vm.power_state is PowerState.HALTED or vm.is_a_snapshot or not disks:
         return _accept_clone(pool, context, vm, _cloned_disks(pool, context, vm), arguments)
@@ -199,13 +206,19 @@ def _cloned_disks(pool: Pool, context: Context, vm: Vm) -> tuple[NewDisk, ...]:
     errors=("SR_FULL",),
 )
 def copy(
-    pool: Pool, context: Context, vm: Vm, new_name: str, sr: SrRef = NULL_SR
+    pool: Pool,
+    context: Context,
+    vm: Vm,
+    new_name: str,
+    sr: SrRef = NULL_SR,
+    *,
+    name_description: str = "",
 ) -> list[ev.Event]:
     """Copy the specified VM, making a new VM with full copies of its disks.
 
     The copies are created in the given SR or, if it is null, each in the SR of its original. The SR
     may be on another host. Each SR needs a live host (NO_HOSTS_AVAILABLE). The new VM is otherwise
-    as in VM.clone.
+    as in VM.clone, and so is `name_description`.
     """
     assert_vm_operation_allowed(vm, VmOperation.COPY)
     target = NULL_SR if is_null(sr) else sr_of(pool, sr).ref
@@ -216,6 +229,7 @@ def copy(
         disk_sr = vdi.config.SR if target == NULL_SR else target
         new_disks.append(copied_disk(context, vdi, disk_sr, number))
     arguments = _clone_arguments(context, vm, VmOperation.COPY, new_name=new_name)
+    arguments = with_changes(arguments, description=name_description)
     return _accept_clone(pool, context, vm, tuple(new_disks), arguments)
 
 
@@ -238,7 +252,8 @@ def _accept_clone(
         created, *devices = _clone_events(pool, vm, context.command_id, new_name, {}, role=role)
         if arguments.adds_vtpm:
             devices.append(create_clone_vtpm(pool, context.command_id, new, []))
-        return [with_changes(created, job=arguments.job), *devices, done]
+        events = [with_changes(created, job=arguments.job), *devices, done]
+        return with_description(events, arguments.description)
     srs = [new_disk.config.SR for new_disk in new_disks] + [
         pool.vdis[new_disk.source].config.SR for new_disk in new_disks
     ]
@@ -280,8 +295,8 @@ def complete_clone(
     """Return the events that create a cloned or copied VM, given the complete copy of each disk."""
     role, new_name = role_of_task(pool, operation.task), arguments.new_name
     created, *devices = _clone_events(pool, vm, operation.identity, new_name, disks, role=role)
+    (created,) = with_description([with_changes(created, job=arguments.job)], arguments.description)
     assert isinstance(created, ev.VmCreated)
-    created = with_changes(created, job=arguments.job)
     if arguments.adds_vtpm:
         srs = [new_disk.config.SR for new_disk in operation.new_disks]
         devices.append(create_clone_vtpm(pool, operation.identity, created.vm, srs))

@@ -15,6 +15,7 @@ from pool_master.core.rules.allowed.vm_operations import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.copying.derivation import Derivation, derive_config
+from pool_master.core.rules.copying.labels import with_description
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.managed_state import inherited_job, set_state
 from pool_master.core.rules.networks.vifs import new_vif, vifs_of
@@ -61,6 +62,7 @@ def snapshot(
     ignore_vdis: tuple[VdiRef, ...] = (),
     *,
     ignore_vusbs: bool = False,
+    name_description: str = "",
 ) -> list[ev.Event]:
     """Snapshot the specified VM, making a new VM.
 
@@ -72,11 +74,12 @@ def snapshot(
 
     The disks are crash-consistent, or have quiesced file systems if the guest agent responds and
     `quiesce` is true. `snapshot_quiescence` records the result. Both fields are vmpool extensions
-    (docs/how-to/back-up-vms.md#quiesced-backups).
+    (docs/how-to/back-up-vms.md#quiesced-backups). `name_description` is as in VM.clone.
     """
     if not ignore_vusbs:
         assert_vm_operation_allowed(vm, VmOperation.SNAPSHOT)
-    return decide_snapshot(pool, context, vm, new_name=new_name, ignore_vdis=ignore_vdis)
+    events = decide_snapshot(pool, context, vm, new_name=new_name, ignore_vdis=ignore_vdis)
+    return with_description(events, name_description)
 
 
 def decide_snapshot(
@@ -213,6 +216,7 @@ def _new_snapshot(
             Derivation.SNAPSHOT, vm.config, pool=pool, identity=identity, name=arguments.new_name
         ),
         is_a_template=working is None or working.purpose is not SnapshotPurpose.EXPORT,
+        name_description=arguments.description or vm.config.name_description,
     )
     created = with_changes(
         new_vm(identity, config, vm=ref, snapshot_of=vm.ref),

@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from pool_master.core.api.accessors import AccessorRequest
-from pool_master.core.api.change_sets import CHANGES_MAX, ApplyChanges, is_combinable
+from pool_master.core.api.change_sets import CHANGES_MAX, ApplyChanges, is_combinable, is_edit
 from pool_master.core.api.classes import method_table
 from pool_master.core.api.guards.size_limits import assert_within_limits
 from pool_master.core.api.guards.startable import assert_still_startable
@@ -69,20 +69,26 @@ def decide_changes(
     for text in request.expected:
         _assert_unchanged(access, pool, *_decode(_EXPECTATION, text, "expected"))
     draft, results = Draft(pool, context), dict[str, Any]()
+    postponed: list[ev.Event] = []
     for index, (name, method, sent) in enumerate(changes):
         values = _with_results(method, sent, results)
         decide, parameters = access.decider(name, values), parse_request(name, method, values)
         if isinstance(parameters, AccessorRequest):
             parameters = replace(parameters, replaces_key=True)
-        # The last change runs under the call's task, so that a host can complete it.
-        is_last = index == len(changes) - 1
-        command_id = context.command_id if is_last else f"{context.command_id}/{index}"
-        own = replace(context, command_id=command_id, label=name)
+        # The change that needs a host runs under the call's task, so that the host can complete it.
+        main = replace(context, label=name)
+        has_task = index == len(changes) - 1 and not postponed
+        own = main if has_task else replace(main, command_id=f"{context.command_id}/{index}")
         events = decide(draft.pool, parameters, own)
         assert_within_limits(draft.pool, events, context.actor.name)
         if method.returns.kind is Kind.REF:
             results[f"{RESULT_PREFIX}{index}"] = result_of(method, parameters, own, draft.pool)
-        draft.add(*(events if is_last else _without_task(events, own)))
+        if not has_task and is_edit(method) and _acceptances(events, own):
+            accepted = _acceptances(decide(draft.pool, parameters, main), main)
+            postponed = _merged(postponed, accepted, name)
+            events = [x for x in events if x not in _acceptances(events, own)]
+        draft.add(*(events if has_task else _without_task(events, own)))
+    draft.add(*postponed)
     if not request.force:
         assert_still_startable(pool, draft)
     return [_with_undo(event, results.values()) for event in draft.events]
@@ -128,10 +134,24 @@ def _with_undo(event: ev.Event, created: Collection[str]) -> ev.Event:
     return with_changes(event, is_new=True) if is_new else event
 
 
+def _acceptances(events: list[ev.Event], context: Context) -> list[ev.Event]:
+    return [x for x in events if isinstance(x, AcceptanceEvent) and x.task == context.task]
+
+
+def _merged(earlier: list[ev.Event], later: list[ev.Event], name: str) -> list[ev.Event]:
+    """Return the work for a host after another setter. Updates of one NIC are the same work."""
+    if earlier and [with_changes(x, name_label=name) for x in earlier] != later:
+        raise InvalidValue("changes", f"{name} (it needs a host, as an earlier change does)")
+    return later
+
+
 def _without_task(events: list[ev.Event], context: Context) -> list[ev.Event]:
     """Return the events of a change that is not the last one, and therefore has no task."""
-    if any(isinstance(x, AcceptanceEvent) and x.task == context.task for x in events):
-        raise InvalidValue("changes", f"{context.label} (it needs a host, so it must be the last)")
+    if _acceptances(events, context):
+        raise InvalidValue(
+            "changes",
+            f"{context.label} (it needs a host, so it must be the last, and the only one)",
+        )
     return [x for x in events if not (isinstance(x, ev.TaskSucceeded) and x.task == context.task)]
 
 

@@ -1,13 +1,12 @@
 // The form that adds shared or local storage.
 
 import { useSignal } from "@preact/signals";
-import { records } from "../api/live";
 import type { Ref } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Field, Form, optionsOf, Select, type Option, type FormValues } from "../form";
-import { hosts, pool, type HostView } from "../model/view";
+import { hosts, type HostView } from "../model/view";
 import type { FormControls } from "../form-dialog";
 import { Notice } from "../severity";
 import { LunFields, type ProbeResult } from "./lun-fields";
@@ -103,11 +102,9 @@ async function create(
     : confirmErase(name, config, localHost, lun));
   if (!confirmed) return false;
   const [uuid, content] = [found?.sr?.uuid, kind.isLibrary ? "iso" : "user"];
-  if (uuid) await runTask("SR.reattach", host, confirmed, uuid, name, type, !localHost);
-  const sr = uuid
-    ? await call("SR.get_by_uuid", uuid)
-    : await runTask("SR.create", host, confirmed, 0, name, "", type, content, !localHost, {});
-  if (!kind.isLibrary && !localHost) await preferAsDefault(sr);
+  await (uuid
+    ? runTask("SR.reattach", host, confirmed, uuid, name, type, !localHost, true)
+    : runTask("SR.create", host, confirmed, 0, name, "", type, content, !localHost, {}, true));
   return true;
 }
 
@@ -165,15 +162,6 @@ async function confirmReattach(config: Location["config"], found: ProbeResult) {
     confirmLabel: "Reattach",
   });
   return answer && (answer.choice ? { ...config, clear_keys: "true" } : config);
-}
-
-/**
- * Make a shared SR the default, unless the default is already shared. Only VMs on shared storage can restart on any
- * host.
- */
-async function preferAsDefault(sr: Ref): Promise<void> {
-  const { ref, default_SR } = pool.value!;
-  if (!records.sr.value.get(default_SR)?.shared) await call("pool.set_default_SR", ref, sr);
 }
 
 /** Return the probe result for a location. If the probe fails or the type has none, SR.create reports any error. */

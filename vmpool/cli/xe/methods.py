@@ -21,7 +21,7 @@ from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.object_params import params_of
 from vmpool.cli.xe.params import print_record
 from vmpool.cli.xe.selection import for_each, select
-from vmpool.cli.xe.spellings import DEFAULTS, IGNORED, KEYS, NEW_NAMES
+from vmpool.cli.xe.spellings import DEFAULTS, IGNORED, KEYS
 from vmpool.cli.xe.values import ValueFormatter, fold, format_minimal, parse, to_json_value
 from vmpool.cli.xe.xe_classes import XeClass
 from vmpool.client.confirmation import confirm, confirm_edit
@@ -38,13 +38,11 @@ class Call:
     """An API method to call, with the options for handling its result.
 
     Attributes:
-        names: The fields to set on the object that the method creates, such as `name_label`.
         is_confirmed: Whether --yes was given.
     """
 
     xe_class: XeClass
     api_method: ApiMethod
-    names: dict[str, str]
     is_minimal: bool
     is_confirmed: bool = False
 
@@ -66,8 +64,7 @@ def run_method(
     A method that takes no object of its class is called once. xe's parameter names and defaults are
     applied first (spellings.py). A long-running operation runs as a task with a progress bar. An
     edit that would delete restore points must be confirmed, unless --yes was given. For a method
-    that creates an object, new-name-label= and new-name-description= are set on the result, and its
-    UUID is printed.
+    that creates an object, its UUID is printed.
 
     Raises:
         UsageError: A parameter is missing or unknown.
@@ -77,12 +74,7 @@ def run_method(
     arguments = arguments.with_defaults(DEFAULTS.get(method, {}))
     if method == "VM.update_secureboot_certificates_on_boot":
         terminal.print_note(CERTIFICATE_UPDATE_WARNING, "yellow")
-    names = {}
-    if creates_object(api_method):
-        given = arguments.values
-        names = {member: given[key] for key, member in NEW_NAMES.items() if key in given}
-        arguments = arguments.without(*NEW_NAMES)
-    call = Call(xe_class, api_method, names, arguments.is_minimal, arguments.is_yes)
+    call = Call(xe_class, api_method, arguments.is_minimal, arguments.is_yes)
     self_parameter, others = _split_self_parameter(xe_class.model, api_method)
     if self_parameter is None:
         _call_and_print(client, terminal, call, bind_parameters(client, call, others, arguments))
@@ -220,8 +212,6 @@ def _call_and_print(client: PoolClient, terminal: Terminal, call: Call, values: 
     else:
         value = client.call(call.method, *values)
     if is_new and value != NULL:
-        for name, text in call.names.items():
-            client.call(f"{api_method.returns.name}.set_{name}", value, text)
         value = client.call(f"{api_method.returns.name}.get_uuid", value)
     if terminal.is_json and task:
         terminal.print_json(

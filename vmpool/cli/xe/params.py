@@ -12,11 +12,11 @@ from pool_master.core.api.accessors import AccessorRequest
 from pool_master.core.api.change_sets import is_combinable
 from pool_master.core.api.classes import method_table
 from pool_master.core.api.ignored_settings import describe_ignored
-from pool_master.core.schema.datamodel import STRING, Field, Kind, MethodKind
+from pool_master.core.schema.datamodel import STRING, Field, Kind
 from shared.process.control_characters import sanitize_line
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.object_params import Param, params_of
-from vmpool.cli.xe.values import ValueFormatter, format_minimal, parse, to_json_value
+from vmpool.cli.xe.values import ValueFormatter, fold, format_minimal, parse, to_json_value
 from vmpool.cli.xe.xe_classes import XeClass
 from vmpool.client.changes import Changes
 from vmpool.client.confirmation import confirm_edit
@@ -29,6 +29,8 @@ from vmpool.client.pool_client import PoolClient
 INDENT: Final = 4
 CONTAINS: Final = "contains"
 Records = dict[str, dict[str, Any]]
+
+_DYNAMIC_LIMITS: Final = ("set_memory_dynamic_min", "set_memory_dynamic_max")
 
 
 def list_records(
@@ -256,16 +258,22 @@ def _param_set(
 def _send_together(
     client: PoolClient, xe_class: XeClass, ref: str, calls: list[tuple[Any, ...]], changes: Changes
 ) -> None:
-    """Call setters in order, in as few requests as possible. One that can need a host ends a request."""
+    """Call setters in one request.
+
+    Raises:
+        UsageError: a setter cannot be combined with others.
+    """
+    limits = {x[0]: x[1] for x in calls if x[0] in _DYNAMIC_LIMITS}
     for setter, *values in calls:
         model, method = method_table()[name := f"{xe_class.model.name}.{setter}"]
-        if is_together := is_combinable(model.name, method):
-            changes.add(name, ref, *values)
-        if changes and not (is_together and method.kind is MethodKind.COMMAND):
-            changes.apply(client)
-            changes = Changes(force=True)
-        if not is_together:
+        if not is_combinable(model.name, method) and len(calls) == 1:
             client.call(name, ref, *values)
+        elif not is_combinable(model.name, method):
+            raise UsageError(f"set {fold(setter.removeprefix('set_'))} in a command of its own")
+        elif len(limits) < len(_DYNAMIC_LIMITS) or setter not in limits:
+            changes.add(name, ref, *values)
+        elif setter == [*limits][-1]:  # A running guest's memory changes only once per request.
+            changes.add("VM.set_memory_dynamic_range", ref, *map(limits.get, _DYNAMIC_LIMITS))
     changes.apply(client)
 
 

@@ -32,10 +32,12 @@ ALSO_TEMPLATES: Final = (
     "vm-memory-dynamic-range-set",
     "vm-memory-set",
 )
-_NEW_NAME: Final = {"new-name-label": "new-name"}
+_NEW_NAME: Final = {"new-name-label": "new-name", "new-name-description": "name-description"}
+_NEW_DISK_NAME: Final = _NEW_NAME | {"new-name-label": "name-label"}
 # The API parameter for each xe argument that has a different name, by method.
 KEYS: Final[dict[str, dict[str, str]]] = {
     "VM.clone": _NEW_NAME,
+    "VM.clone_live": _NEW_NAME,
     "VM.copy": _NEW_NAME,
     "VM.snapshot": {**_NEW_NAME, "ignore-vdi-uuids": "ignore-vdis"},
     "VM.snapshot_with_quiesce": _NEW_NAME,
@@ -46,6 +48,7 @@ KEYS: Final[dict[str, dict[str, str]]] = {
     "VM.pool_migrate": {"host-name": "host"},
     "VM.set_memory": {"memory": "value"},
     "VM.set_VCPUs_number_live": {"new-vcpus": "nvcpu"},
+    **dict.fromkeys(("VDI.clone", "VDI.copy", "VDI.snapshot"), _NEW_DISK_NAME),
     "VDI.resize": {"disk-size": "size"},
     "VBD.create": {"device": "userdevice"},
     "VLAN.create": {"pif-uuid": "tagged-pif", "pif": "tagged-pif", "vlan": "tag"},
@@ -72,8 +75,6 @@ IGNORED: Final = {
     "VM.power_state_reset": ("force",),
     "pool.eject": ("force",),
 }
-# The arguments that set a field of the object that a method has created.
-NEW_NAMES: Final = {"new-name-label": "name_label", "new-name-description": "name_description"}
 
 
 def _on_host(method: str) -> Callable[[Arguments], tuple[str, Arguments]]:

@@ -29,8 +29,10 @@ from pool_master.core.schema.sizes import (
 )
 from pool_master.core.state import arguments as args
 from pool_master.core.state.derived import Index
+from pool_master.core.state.move import created_disks
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import Task
+from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.quotas import owner_of
 from shared.protocol.codec import encode
@@ -83,9 +85,11 @@ def assert_within_limits(pool: Pool, events: Iterable[Any], user: str) -> None:
                     _check_size("task", event)
             case sev.StorageOperationAccepted():
                 _check_operation(pool, event)
-            case ev.MoveAccepted(clone=args.Clone()) if event.vm in pool.vms:
-                _check_new_size("VM", pool.vms[event.vm].config)
-                _check_object_count(pool, "VM")
+            case ev.MoveAccepted(clone=args.Clone() as clone) if event.vm in pool.vms:
+                _check_copy(pool, pool.vms[event.vm], clone)
+            case ev.MoveAccepted():
+                for disk in created_disks(event.steps):
+                    _check_new_size("VDI", disk.config)
             case _:
                 _check_creation(pool, event)
 
@@ -199,6 +203,13 @@ def _check_growth(pool: Pool, event: ev.FieldSet | ev.MapKeySet) -> None:
         assert_size(event.object_class, current_bytes + added, limit)
 
 
+def _check_copy(pool: Pool, vm: Vm, clone: args.Clone) -> None:
+    description = clone.description or vm.config.name_description
+    config = with_changes(vm.config, name_label=clone.new_name, name_description=description)
+    _check_new_size("VM", config)
+    _check_object_count(pool, "VM")
+
+
 def _check_operation(pool: Pool, event: sev.StorageOperationAccepted) -> None:
     """Check the limits for the objects that a storage operation will create.
 
@@ -211,8 +222,7 @@ def _check_operation(pool: Pool, event: sev.StorageOperationAccepted) -> None:
             _check_snapshots(pool, "VDI", new_disk.source)
     vm = pool.vms.get(event.vm)
     if vm is not None and isinstance(event.arguments, args.Clone):
-        _check_new_size("VM", vm.config)
-        _check_object_count(pool, "VM")
+        _check_copy(pool, vm, event.arguments)
     if isinstance(event.arguments, args.NewSr):
         _check_size("PBD", event.arguments.device_config)
     if isinstance(event.arguments, args.NewLocation):

@@ -531,3 +531,77 @@ def test_param_add_adds_all_keys_or_none(client: SimulatedClient, kind: str) -> 
         with pytest.raises(ApiError, match=f"MAP_DUPLICATE_KEY .* {entries[-1][0]}$"):
             xe.run(client, add, [*words, *entries])
     assert client.call(f"{kind}.get_other_config", ref) == before
+
+
+def test_param_set_changes_a_running_guests_nic_as_a_whole(client):
+    start(client)
+    vif = client.call("VM.get_VIFs", client.teams.web)[0]
+    words = [f"uuid={client.call('VIF.get_uuid', vif)}", "locking-mode=locked"]
+    before = client.call("VIF.get_record", vif)
+    with pytest.raises(ApiError, match="INVALID_IP"):
+        xe.run(client, "vif-param-set", [*words, "ipv4-allowed=192.0.2.300"])
+    assert client.call("VIF.get_record", vif) == before
+    xe.run(client, "vif-param-set", [*words, "ipv4-allowed=192.0.2.3", "other-config:a=b"])
+    store = client.teams.pool.cluster.store
+    ((_, domain),) = store.find(client.call("VM.get_uuid", client.teams.web))
+    assert "192.0.2.3" in str(domain)
+    assert client.call("VIF.get_other_config", vif)["a"] == "b"
+
+
+def test_param_set_changes_a_running_guests_memory_as_a_whole(client):
+    vm = client.teams.web
+    size = int(client.call("VM.get_memory_static_max", vm))
+    client.call("VM.set_memory_limits", vm, size // 4, size, size, size)
+    start(client)
+    words = ["uuid=web", f"memory-dynamic-max={size // 2}", f"memory-dynamic-min={size // 2}"]
+    with pytest.raises(ApiError):
+        xe.run(client, "vm-param-set", [*words, "actions-after-crash=destroy", "VCPUs-max=0"])
+    assert int(client.call("VM.get_memory_dynamic_max", vm)) == size
+    xe.run(client, "vm-param-set", [*words, "name-description=smaller"])
+    assert int(client.call("VM.get_memory_dynamic_max", vm)) == size // 2
+    assert client.call("VM.get_name_description", vm) == "smaller"
+
+
+def test_one_request_changes_at_most_one_guest(client):
+    changes = Changes()
+    for vm in (client.teams.web, client.call("VM.clone", client.teams.web, "twin")):
+        client.call("VM.start", vm, False, False)
+        changes.add("VIF.set_disconnected", vif := client.call("VM.get_VIFs", vm)[0], True)
+    with pytest.raises(ApiError, match="as an earlier change does"):
+        changes.apply(client)
+    assert not client.call("VIF.get_disconnected", vif)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_running"),
+    [
+        *((x, False) for x in ("vm-clone", "vm-copy", "vm-snapshot", "vdi-clone", "vdi-copy")),
+        *((x, True) for x in ("vm-clone-live", "vm-snapshot", "vm-checkpoint", "vdi-snapshot")),
+    ],
+)
+def test_a_copy_gets_its_name_and_description_or_is_not_created(client, command, is_running):
+    kind, vm = command.partition("-")[0].upper(), client.teams.web
+    source = vm if kind == "VM" else client.teams.disk_of(vm)
+    if is_running:
+        start(client)
+    words = [f"uuid={client.call(f'{kind}.get_uuid', source)}", "new-name-label=made"]
+    with pytest.raises(ApiError, match="VALUE_NOT_SUPPORTED"):
+        xe.run(client, command, [*words, f"new-name-description={'x' * 400_000}"])
+    assert not client.call(f"{kind}.get_by_name_label", "made")
+    xe.run(client, command, [*words, "new-name-description=why"])
+    (made,) = client.call(f"{kind}.get_by_name_label", "made")
+    assert client.call(f"{kind}.get_name_description", made) == "why"
+
+
+@pytest.mark.parametrize("is_default_shared", [False, True])
+@pytest.mark.parametrize("method", ["SR.create", "SR.reattach"])
+def test_a_preferred_shared_sr_replaces_only_a_local_default(client, method, is_default_shared):
+    host, config, *rest = forgotten_sr(client)
+    (pool,) = client.call("pool.get_all")
+    former = ({"location": "/former"}, 0, "former", "", "file", "user", is_default_shared, {})
+    client.call("pool.set_default_SR", pool, default := client.call("SR.create", host, *former))
+    if method == "SR.create":
+        config, rest = {"location": "/new"}, [0, "spare", "", "file", "user", True, {}]
+    client.call(method, host, config, *rest, True)
+    expected = [default] if is_default_shared else client.call("SR.get_by_name_label", "spare")
+    assert [client.call("pool.get_default_SR", pool)] == expected

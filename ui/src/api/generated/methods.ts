@@ -592,9 +592,9 @@ export interface Methods {
   "VM.compute_memory_overhead": [[vm: Ref], number, true];
   "VM.get_own_disks": [[self: Ref], Ref[], true];
   "VM.get_latest_hardware_version": [[], string, true];
-  "VM.clone": [[vm: Ref, new_name: string], Ref, true];
-  "VM.clone_live": [[vm: Ref, new_name: string], Ref, true];
-  "VM.copy": [[vm: Ref, new_name: string, sr?: Ref], Ref, true];
+  "VM.clone": [[vm: Ref, new_name: string, name_description?: string], Ref, true];
+  "VM.clone_live": [[vm: Ref, new_name: string, name_description?: string], Ref, true];
+  "VM.copy": [[vm: Ref, new_name: string, sr?: Ref, name_description?: string], Ref, true];
   "VM.provision": [[vm: Ref], void, true];
   "VM.install": [[template: Ref, record: Partial<Records["VM"]>, disks?:
     ReadonlyArray<Record<string, string>>, CDs?: ReadonlyArray<Ref>, VIFs?:
@@ -605,12 +605,12 @@ export interface Methods {
   "VM.get_images": [[], Record<string, string>[], true];
   "VM.download_image": [[name: string, SR?: Ref, refresh?: boolean], Ref, true];
   "VM.snapshot": [[vm: Ref, new_name: string, ignore_vdis?: ReadonlyArray<Ref>, ignore_vusbs?:
-    boolean], Ref, true];
+    boolean, name_description?: string], Ref, true];
   "VM.snapshot_with_quiesce": [[vm: Ref, new_name: string], Ref, true];
   "VM.create_working_snapshot": [[vm: Ref, purpose: Enums["snapshot_purpose"], target: string,
     resumable?: boolean, ignore_vdis?: ReadonlyArray<Ref>], Ref, true];
   "VM.complete_working_snapshot": [[self: Ref], void, true];
-  "VM.checkpoint": [[vm: Ref, new_name: string], Ref, true];
+  "VM.checkpoint": [[vm: Ref, new_name: string, name_description?: string], Ref, true];
   "VM.revert": [[snapshot: Ref, confirmed?: ReadonlyArray<string>], void, true];
   "VM.preview_revert": [[snapshot: Ref], Record<string, string>[], true];
   "VM.complete_conversion": [[self: Ref, clones: ReadonlyArray<Ref>, disk_type: string, nic_type:
@@ -1287,7 +1287,7 @@ export interface Methods {
   "console.get_location": [[self: Ref], string, false];
   "SR.create": [[host: Ref, device_config: Record<string, string>, physical_size: number,
     name_label: string, name_description: string, type: string, content_type: string, shared:
-    boolean, sm_config: Record<string, string>], Ref, true];
+    boolean, sm_config: Record<string, string>, prefer?: boolean], Ref, true];
   "SR.forget": [[sr: Ref, confirmed?: ReadonlyArray<string>], void, true];
   "SR.preview_forget": [[sr: Ref, confirmed?: ReadonlyArray<string>], Record<string, string>[],
     true];
@@ -1300,7 +1300,7 @@ export interface Methods {
   "SR.introduce": [[uuid: string, name_label: string, name_description: string, type: string,
     content_type: string, shared: boolean, sm_config: Record<string, string>], Ref, true];
   "SR.reattach": [[host: Ref, device_config: Record<string, string>, uuid: string, name_label:
-    string, type: string, shared: boolean], void, true];
+    string, type: string, shared: boolean, prefer?: boolean], void, true];
   "SR.relocate": [[sr: Ref, device_config: Record<string, string>, allow_missing?: boolean,
     allow_older?: boolean], void, true];
   "SR.accept_rollback": [[sr: Ref], void, true];
@@ -1414,9 +1414,12 @@ export interface Methods {
   "VDI.set_read_only": [[self: Ref, value: boolean], void, true];
   "VDI.set_sharable": [[self: Ref, value: boolean], void, true];
   "VDI.set_on_boot": [[self: Ref, value: Enums["on_boot"]], void, true];
-  "VDI.clone": [[vdi: Ref, driver_params?: Record<string, string>], Ref, true];
-  "VDI.snapshot": [[vdi: Ref, driver_params?: Record<string, string>], Ref, true];
-  "VDI.copy": [[vdi: Ref, sr?: Ref, base_vdi?: Ref, into_vdi?: Ref], Ref, true];
+  "VDI.clone": [[vdi: Ref, driver_params?: Record<string, string>, name_label?: string,
+    name_description?: string], Ref, true];
+  "VDI.snapshot": [[vdi: Ref, driver_params?: Record<string, string>, name_label?: string,
+    name_description?: string], Ref, true];
+  "VDI.copy": [[vdi: Ref, sr?: Ref, base_vdi?: Ref, into_vdi?: Ref, name_label?: string,
+    name_description?: string], Ref, true];
   "VDI.get_delta_format": [[vdi: Ref], string, true];
   "VDI.revert": [[snapshot: Ref], void, true];
   "VDI.list_changed_blocks": [[vdi_from: Ref, vdi_to: Ref], string, true];

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from tests.unit.vmpool.cli.xe.fake_pool import H1, NEW, NEW_UUID, NULL, U1, U2, FakePool, vm
+from tests.unit.vmpool.cli.xe.fake_pool import H1, NEW_UUID, NULL, U1, U2, FakePool, vm
 from vmpool.cli.xe import command as xe
 from vmpool.cli.xe.unsupported import ALTERNATIVES
 from vmpool.client.errors import NotFound, OperationError, UsageError
@@ -112,7 +112,7 @@ SIZES = ["static-min=1MiB", "dynamic-min=2MiB", "dynamic-max=3MiB", "static-max=
         (["vm-clone", "vm=db", "new-name-label=new"], [("VM.clone", DB, "new")]),
         (
             ["vm-clone", "uuid=db", "new-name-label=new", "new-name-description=why"],
-            [("VM.clone", DB, "new"), ("VM.set_name_description", NEW, "why")],
+            [("VM.clone", DB, "new", "why")],
         ),
         (
             ["vm-copy", f"uuid={U2}", "new-name-label=new", f"sr-uuid={SR_UUID}"],

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-NXQSGLRA.js";import"./chunk-HMHBKX7M.js";export{o as addHost};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-S25KCHJC.js";import"./chunk-GCRFUBHQ.js";import"./chunk-N7K3ZF5D.js";import"./chunk-AAU64RWF.js";import"./chunk-IK6JW65O.js";import"./chunk-GUDHZ3PW.js";import"./chunk-JVLXUZAC.js";import"./chunk-HMHBKX7M.js";export{o as CreateVm,m as images,r as isos};

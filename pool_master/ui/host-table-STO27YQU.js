@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-RJ25ADPH.js";import"./chunk-QM3TTFLO.js";import"./chunk-WRREERN3.js";import"./chunk-GYWKO7RB.js";import"./chunk-VHT67OES.js";import"./chunk-HGGETEO3.js";import"./chunk-HMHBKX7M.js";export{o as HostTable};

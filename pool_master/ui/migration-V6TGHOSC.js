@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-LMI3RMIK.js";import"./chunk-372XUZCW.js";import"./chunk-IK6JW65O.js";import"./chunk-GUDHZ3PW.js";import"./chunk-HMHBKX7M.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
