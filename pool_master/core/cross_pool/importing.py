@@ -173,11 +173,7 @@ def import_record(
             adjustments += _restore_schedule(draft, draft.pool.vms[created.vm], vmss)
         elif derivation is not Derivation.BACKUP_CHECK:
             notes.append("Its snapshot schedule was not imported.")
-    for number, old_vbd in enumerate(VBDs):
-        vbd = with_changes(old_vbd, VM=created.vm)
-        vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
-        adjustments += label_with_device(f"drive {vbd.userdevice}", changes)
-        draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
+    adjustments += _add_vbds(draft, context, VBDs)
     if derivation is Derivation.IMPORT_AS_COPY and mode is not ImportMode.VALIDATION:
         draft.add(*require_seed_checks(draft.pool, draft.pool.vms[created.vm]))
     for old_vif in VIFs:
@@ -198,6 +194,17 @@ def import_record(
         draft.add(*import_alert(created.uuid, name, notes, context.command_id))
         draft.add(*report_adjustments(created.uuid, name, adjustments, context.command_id))
     return draft.events
+
+
+def _add_vbds(draft: Draft, context: Context, vbds: tuple[VbdConfig, ...]) -> list[Adjustment]:
+    """Add the VBDs to the new VM in `draft`, and return the adjustments of their records."""
+    adjustments: list[Adjustment] = []
+    for number, old_vbd in enumerate(vbds):
+        vbd = with_changes(old_vbd, VM=created_vm(context))
+        vbd, changes = adjust_record(draft.pool, context, "VBD", vbd)
+        adjustments += label_with_device(f"drive {vbd.userdevice}", changes)
+        draft.add(*_attach_own_disk(draft.pool, context, vbd, number))
+    return adjustments
 
 
 def _must_give_up(pool: Pool, vm: VmRef, mac: str) -> bool:

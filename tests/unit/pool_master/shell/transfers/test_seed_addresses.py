@@ -49,7 +49,7 @@ class OldPool:
                 self.call("VBD.set_other_config", vbd, marks | {"cloud-init": ""})
         return vm
 
-    def seed(self, vm: str) -> str:
+    def seed(self, vm: str) -> Any:
         vbds = self.call("VM.get_VBDs", vm)
         return next(x for x in vbds if "cloud-init" in self.call("VBD.get_other_config", x))
 
