@@ -25,7 +25,7 @@ from pool_master.core.schema.datamodel import Audit
 from pool_master.core.storage.transfers import DiskTransfer
 from pool_master.core.vm.installation.plan import Plan
 from pool_master.core.vm.installation.request import INSTALL
-from pool_master.core.vm.installation.unread_seeds import record_seed, unread_neighbors
+from pool_master.core.vm.installation.unread_seeds import DiskContent, has_unread_seed, record_seed
 from pool_master.shell.api.async_calls import RETRY_DELAY_MIN_S
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.requester import Requester
@@ -85,19 +85,19 @@ class SeedReading:
 async def imported_seeds(caller: TransferCaller, plan: Plan) -> list[Callable[[Draft], None]]:
     """Return the changes that record the addresses in the plan's uploaded disks, for `finish`."""
     reader = _Reader(_Leader(caller.access, caller.requester, caller.peer))
-    macs, found = [x.MAC for x in plan.VIFs], dict[VdiRef, list[NicAddress] | None]()
+    macs, found = [x.MAC for x in plan.VIFs], dict[VdiRef, DiskContent | None]()
     for ref in (plan.vdi(x) for x in plan.disks[1:]):
         if (vdi := caller.pool.vdis.get(ref) if ref in plan.uploads else None) and may_be_seed(vdi):
             found[ref] = await reader.read(ref, macs)
-    if any(found.values()):
-        await reader.learn_neighbors(plan.vm)
+    if any(x and x.addresses for x in found.values()):
+        await reader.learn_others(plan.vm)
 
     def record(draft: Draft) -> None:
         for vbd in unread_seeds(draft.pool, draft.pool.vms[plan.vm]):
             if (ref := vbd.config.VDI) in found:
                 draft.add(set_key("VBD", vbd.ref, SEED_CHECK, SEED_CHECK_PENDING))
-                if (addresses := found[ref]) is not None:
-                    draft.add(*record_seed(draft.pool, plan.vm, ref, addresses=addresses))
+                if (content := found[ref]) is not None:
+                    draft.add(*record_seed(draft.pool, plan.vm, ref, content=content))
 
     return [record] if found else []
 
@@ -110,32 +110,31 @@ class _Reader:
     _stalled: set[SrRef] = field(default_factory=set, init=False)
 
     async def learn(self, ref: VmRef, *, is_source: bool = False) -> None:
-        """Record the addresses of a VM's unread seeds; of a source, after those of its neighbors."""
+        """Record the addresses of a VM's unread seeds; of a source, after those of all others."""
         vm = self.leader.pool.vms.get(ref)
         for vdi in [x.config.VDI for x in unread_seeds(self.leader.pool, vm)] if vm else ():
             macs = [vif.config.MAC for vif in vifs_of(self.leader.pool, ref)]
-            if (addresses := await self.read(vdi, macs)) is None:
+            if (content := await self.read(vdi, macs)) is None:
                 continue
-            if addresses and is_source:
-                await self.learn_neighbors(ref)
-            decide = partial(
-                record_seed, ref=ref, vdi=vdi, addresses=addresses, is_source=is_source
-            )
+            if content.addresses and is_source:
+                await self.learn_others(ref)
+            decide = partial(record_seed, ref=ref, vdi=vdi, content=content, is_source=is_source)
             context = self.leader.new_context()
             with suppress(XenApiError):  # The seed stays unread, so no copy of it starts.
                 await self.leader.services.writer.submit(Proposal.from_context(context, decide))
 
-    async def learn_neighbors(self, ref: VmRef) -> None:
-        """Record the addresses of the unread seeds in the networks of the VM `ref`."""
-        vm = self.leader.pool.vms.get(ref)
-        neighbors = unread_neighbors(self.leader.pool, vm) if vm else []
-        for batch in batched(neighbors, CONCURRENT_READS_MAX, strict=False):
+    async def learn_others(self, ref: VmRef) -> None:
+        """Record the addresses of all unread seeds, except those of the VM `ref`."""
+        pool = self.leader.pool
+        vms = sorted(pool.vms.values(), key=lambda vm: vm.is_a_snapshot)
+        for batch in batched(vms, CONCURRENT_READS_MAX, strict=False):
+            await asyncio.sleep(0)
             async with asyncio.TaskGroup() as reads:
-                for other in batch:
+                for other in (x for x in batch if x.ref != ref and has_unread_seed(pool, x)):
                     reads.create_task(self.learn(other.ref))
 
-    async def read(self, ref: VdiRef, macs: Sequence[str]) -> list[NicAddress] | None:
-        """Return the addresses that a disk gives any guest, or None if it cannot be read."""
+    async def read(self, ref: VdiRef, macs: Sequence[str]) -> DiskContent | None:
+        """Return what a disk tells a guest, or None if it cannot be read."""
         vdi = self.leader.pool.vdis.get(ref)
         if vdi is None or vdi.config.SR in self._stalled:
             return None
@@ -147,10 +146,13 @@ class _Reader:
             if isinstance(error, TimeoutError) and not vdi.current_operations:
                 self._stalled.add(vdi.config.SR)
             return None
-        data = await self.leader.access.sources.compute(partial(_network_data, image))
+        if image[_LABEL_BYTES].strip(b" \0").lower() != VOLUME_LABEL.encode():
+            return DiskContent(is_seed=False, addresses=[])
+        files = await self.leader.access.sources.compute(partial(read_seed_image, image))
+        found: list[NicAddress] = []
         with suppress(InvalidValue):  # Release 0.3.0 accepted any text.
-            return [x for x in nic_addresses(data, macs) if not x.is_bound]
-        return []
+            found = nic_addresses(files.get("network-config", b""), macs)
+        return DiskContent(is_seed=True, addresses=[x for x in found if not x.is_bound])
 
     async def _read_when_free(self, vdi: VdiRef) -> bytes:
         while True:
@@ -174,8 +176,3 @@ class _Leader(TransferCaller):
     @override
     async def _submit_when_free(self, decide: TransferDecider, request: DiskTransfer) -> Context:
         return await self.submit(lambda pool, context: decide(pool, request, context))
-
-
-def _network_data(image: bytes) -> bytes:
-    is_seed = image[_LABEL_BYTES].strip(b" \0").lower() == VOLUME_LABEL.encode()
-    return read_seed_image(image).get("network-config", b"") if is_seed else b""

@@ -14,18 +14,20 @@ from pool_master.core.state.vm import Vm
 from shared.xenapi.enums import VbdMode
 from shared.xenapi.vm_keys import CLOUD_INIT, SEED_CHECK, SEED_CHECK_DONE, SEED_CHECK_PENDING
 
-# In an OVA, a seed is an ordinary disk. An ISO image has at least 18 sectors.
-_IMPORTED_SEED_BYTES: Final = range(18 * 2048, 1 << 20)
+# In an OVA, a seed is an ordinary disk. An ISO image has at least 18 sectors. LVM rounds a volume up
+# to 4 MiB, and Proxmox VE creates its seeds with that size.
+_IMPORTED_SEED_BYTES: Final = range(18 * 2048, (4 << 20) + 1)
 
 
 def seeds_of(pool: Pool, vm: Vm) -> list[Vbd]:
-    """Return the VBDs of the seed disks that the pool has given a VM."""
+    """Return the VBDs of the seed disks that the pool has given a VM, or has found in it."""
 
     def is_seed(vbd: Vbd) -> bool:
         marks = vbd.config.other_config
         # Release 0.2.0 did not mark its seed disks.
         has_sign = CLOUD_INIT in marks or vdi_in(pool, vbd).config.name_label.endswith(SEED_SUFFIX)
-        return has_sign and vbd.config.mode is VbdMode.RO and OWNER in marks
+        is_found = bool(marks.get(CLOUD_INIT)) and SEED_CHECK in marks
+        return is_found or (has_sign and vbd.config.mode is VbdMode.RO and OWNER in marks)
 
     return [vbd for vbd in disks_of(pool, vm) if is_seed(vbd)]
 

@@ -5,6 +5,8 @@ its addresses in the same commit, so that the new mark never prevents its start.
 owner only if the seeds of all other VMs in its networks are known to lack them.
 """
 
+from typing import NamedTuple
+
 from pool_master.core.log import events as ev
 from pool_master.core.rules.access.managed_copies import is_managed_copy
 from pool_master.core.rules.copying.seed_disks import seeds_of, set_key, unread_seeds
@@ -28,16 +30,26 @@ from shared.xenapi.vm_keys import (
 )
 
 
-def unread_neighbors(pool: Pool, vm: Vm) -> list[Vm]:
-    """Return the other VMs in the VM's networks that may own addresses on an unread seed.
+class DiskContent(NamedTuple):
+    """Whether a disk is a seed, and the addresses that it gives any guest."""
 
-    The snapshots come last. They count because a revert brings their seeds back.
+    is_seed: bool
+    addresses: list[NicAddress]
+
+
+def has_unread_seed(pool: Pool, vm: Vm) -> bool:
+    """Return whether the VM may own addresses on an unread seed.
+
+    A snapshot counts, because a revert brings its seed back.
     """
+    return bool(unread_seeds(pool, vm)) and _may_own_addresses(pool, vm)
+
+
+def _has_unread_neighbor(pool: Pool, vm: Vm) -> bool:
     networks = dict.fromkeys(vif.config.network for vif in vifs_of(pool, vm.ref))
     vifs = (pool.vifs[VifRef(ref)] for x in networks for ref in pool.linked_refs("network.VIFs", x))
-    others = (pool.vms[ref] for ref in dict.fromkeys(x.config.VM for x in vifs) if ref != vm.ref)
-    found = (x for x in others if unread_seeds(pool, x) and _may_own_addresses(pool, x))
-    return sorted(found, key=lambda other: other.is_a_snapshot)
+    others = (pool.vms[x.config.VM] for x in vifs if vm.ref != x.config.VM)
+    return any(not x.config.is_a_template and has_unread_seed(pool, x) for x in others)
 
 
 def _may_own_addresses(pool: Pool, vm: Vm) -> bool:
@@ -46,7 +58,7 @@ def _may_own_addresses(pool: Pool, vm: Vm) -> bool:
 
 
 def record_seed(
-    pool: Pool, ref: VmRef, vdi: VdiRef, *, addresses: list[NicAddress], is_source: bool = False
+    pool: Pool, ref: VmRef, vdi: VdiRef, *, content: DiskContent, is_source: bool = False
 ) -> list[ev.Event]:
     """Return the events that record a seed's unbound addresses, if the VM still has that disk.
 
@@ -55,15 +67,16 @@ def record_seed(
     """
     if (vm := pool.vms.get(ref)) is None:
         return []
-    entries, is_new = [(x.address, x.position) for x in addresses], bool(unchecked_seed(pool, vm))
+    entries = [(x.address, x.position) for x in content.addresses]
+    is_new = bool(unchecked_seed(pool, vm))
     needs_neighbors = entries and (is_new or (is_source and vm.config.is_a_template))
-    if needs_neighbors and any(not x.config.is_a_template for x in unread_neighbors(pool, vm)):
+    if needs_neighbors and _has_unread_neighbor(pool, vm):
         return []
     mark, seeds = format_address_entries(entries) or NO_ADDRESSES, seeds_of(pool, vm)
     events: list[ev.Event] = []
     for vbd in (x for x in unread_seeds(pool, vm) if vdi == x.config.VDI):
         events.append(set_key("VBD", vbd.ref, SEED_CHECK, SEED_CHECK_DONE))
-        if entries or vbd in seeds:  # The mark would make a seed of any small disk.
+        if content.is_seed or vbd in seeds:  # The mark would make a seed of any small disk.
             events.append(set_key("VBD", vbd.ref, CLOUD_INIT, mark))
     if events and entries and not (is_new and assigned_address(pool, vm, entries)):
         own = format_address_entries([*static_addresses(vm), *entries])

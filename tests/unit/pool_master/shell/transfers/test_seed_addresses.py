@@ -162,3 +162,29 @@ def test_a_small_disk_that_is_no_seed_is_read_once(old):
     old.start(vm)
     old.start(old.call("VM.clone_live", vm, "second"))
     assert old.reads == [disk]
+
+
+def test_a_copy_in_another_network_cannot_move_to_its_originals_address(old):
+    template, original = old.old_vm(), old.old_vm()
+    old.call("VM.set_is_a_template", template, True)
+    isolated = old.call("network.create", {"name_label": "test", "other_config": {}})
+    old.call("VIF.move", *old.call("VM.get_VIFs", template), isolated)
+    (vif,) = old.call("VM.get_VIFs", old.install(template))
+    old.start(original)
+    with pytest.raises(Refused, match=ADDRESS):
+        old.call("VIF.move", vif, old.teams.network)
+
+
+@pytest.mark.parametrize("data", [UNBOUND, b""])
+@pytest.mark.parametrize("size", [69_632, 4 << 20])
+def test_a_new_seed_replaces_the_one_that_a_template_has_from_an_ova(old, size, data):
+    template, old.image = old.teams.db, build_seed_image({"network-config": data})
+    record = {"SR": old.teams.pool.sr, "virtual_size": str(size), "name_label": "seed"}
+    disk = old.call("VDI.create", record)
+    old.call("VBD.create", PLAIN_VBD | {"VM": template, "VDI": disk, "userdevice": "5"})
+    old.call("VM.set_is_a_template", template, True)
+    for seed in ({"address": "192.0.2.21/24"}, {"address": "192.0.2.22/24"}):
+        old.start(
+            vm := old.call("VM.install", template, {"name_label": "vm"}, [], [], [], {}, seed)
+        )
+        assert len(old.call("VM.get_VBDs", vm)) == 2
