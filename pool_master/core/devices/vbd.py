@@ -45,7 +45,7 @@ from pool_master.core.state.validation import Validation
 from pool_master.core.state.vm import Vm
 from pool_master.core.state.with_changes import with_changes
 from shared.storage.disk_names import drive_letters
-from shared.xenapi.enums import Role, VbdMode, VbdType, VdiType, VmOperation
+from shared.xenapi.enums import Role, VbdMode, VbdType, VdiOperation, VdiType, VmOperation
 from shared.xenapi.errors import (
     DeviceAlreadyAttached,
     DeviceAlreadyExists,
@@ -117,6 +117,8 @@ def validate_disk(pool: Pool, config: VbdConfig, vdi: Vdi) -> None:
         raise OperationNotAllowed(
             "the VDI is a backing file of other disks, and cannot be attached"
         )
+    if VdiOperation.DESTROY in vdi.current_operations.values():
+        raise OperationNotAllowed("the disk is being deleted")
     if vdi.config.type is VdiType.CBT_METADATA:
         raise VdiIncompatibleType(vdi.ref, vdi.config.type)
     writes = config.mode is VbdMode.RW

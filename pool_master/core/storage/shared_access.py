@@ -39,8 +39,8 @@ def set_device_config(
 
     The PBD must be unplugged, unless only the CHAP password or the Ceph key changes. The location
     must be the same as on the other hosts. With `all_hosts`, a vmpool extension, a new password is
-    also set for the other hosts that have one, which keep their other settings. The CHAP password is
-    `chappassword`, and the Ceph key is `key`.
+    also set for the hosts with the same other settings. The CHAP password is `chappassword`, and
+    the Ceph key is `key`.
     """
     sr = pool.srs[self.SR]
     assert_sr_idle(sr)
@@ -49,19 +49,14 @@ def set_device_config(
     type_named(sr.type).parse(value).validate()
     assert_same_location(pool, sr, value, except_pbd=self.ref)
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref))
-    others = ((x.ref, _new_passwords(x.device_config, value), x.device_config) for x in pbds)
-    configs = {ref: {**old, **new} for ref, new, old in others if all_hosts and new}
     return [
-        ev.FieldSet(object_class="PBD", ref=ref, field="device_config", value=config)
-        for ref, config in (configs | {self.ref: value}).items()
+        ev.FieldSet(object_class="PBD", ref=pbd.ref, field="device_config", value=value)
+        for pbd in pbds
+        if pbd.ref == self.ref or (all_hosts and _is_password_change(pbd.device_config, value))
     ]
-
-
-def _new_passwords(old: StringMap, new: StringMap) -> dict[str, str]:
-    return {key: new[key] for key in (CHAP_SECRET, KEY_SECRET) if key in old and key in new}
 
 
 def _is_password_change(old: StringMap, new: StringMap) -> bool:
     """Return whether `old` has a password, and `new` differs from it in nothing else."""
-    ids = _new_passwords(old, new)
+    ids = {key: new[key] for key in (CHAP_SECRET, KEY_SECRET) if key in old and key in new}
     return bool(ids) and new == {**old, **ids}

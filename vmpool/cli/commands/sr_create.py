@@ -126,14 +126,16 @@ def set_password(context: typer.Context, sr: SrName, *, as_json: JsonFlag = Fals
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         ref = find(client, "SR", sr)
-        pbd = next(iter(client.call("SR.get_PBDs", ref)), None)
-        config = client.call("PBD.get_device_config", pbd) if pbd else {}
-        secrets = read_secrets(config)
+        pbds = client.call("SR.get_PBDs", ref)
+        configs = {pbd: client.call("PBD.get_device_config", pbd) for pbd in pbds}
+        secrets = read_secrets(next(iter(configs.values()), {}))
         if not secrets:
             raise UsageError(f"{sr} has neither a CHAP user nor a Ceph user, so it has no password")
         if not all(secrets.values()):
             raise UsageError("the password is empty, so nothing was changed")
-        client.call("PBD.set_device_config", pbd, config | secrets, True)
+        # One call serves all hosts, unless their settings differ.
+        for config, pbd in {frozenset(x.items()): pbd for pbd, x in configs.items()}.items():
+            client.call("PBD.set_device_config", pbd, dict(config) | secrets, True)
     terminal.print_json({"ref": ref})
     terminal.print_text(f"The password of {sr} is stored. `vmpool sr plug` connects missing hosts.")
 

@@ -605,3 +605,12 @@ def test_a_preferred_shared_sr_replaces_only_a_local_default(client, method, is_
     client.call(method, host, config, *rest, True)
     expected = [default] if is_default_shared else client.call("SR.get_by_name_label", "spare")
     assert [client.call("pool.get_default_SR", pool)] == expected
+
+
+def test_a_disk_that_is_being_deleted_cannot_be_attached(client):
+    changes, disk = Changes(), client.teams.disk_of(vm := client.teams.web)
+    changes.add("VBD.uninstall", client.call("VM.get_VBDs", vm)[0], disk)
+    changes.add("VBD.create", {**NEW_DRIVE, "VM": client.teams.db, "VDI": disk, "userdevice": "5"})
+    with pytest.raises(ApiError, match="being deleted"):
+        changes.apply(client)
+    assert client.teams.disk_of(vm) == disk
