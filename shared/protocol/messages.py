@@ -647,6 +647,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         log_mark_age_s: The time since a lease has brought this agent a mark; infinity if none has.
         waiting_peers: The hosts that query this one while they wait for a lease, and that the
             leader may not know.
+        may_have_guests: The host has had a lease since its boot, and has not killed all its guests.
     """
 
     host: str
@@ -674,6 +675,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_mark: LogMark | None = None
     log_mark_age_s: float = 0.0
     waiting_peers: tuple[str, ...] = ()
+    may_have_guests: bool = False
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):

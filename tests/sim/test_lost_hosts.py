@@ -7,6 +7,7 @@ import pytest
 from host_agent.core.control.lease import LeaseGuard
 from pool_master.shell.hosts.log_marks import LOST_HOST_TIMEOUT_S
 from shared.xenapi.refs import VmRef
+from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.sim.rewinds import call, guests, rewinds, run, start_on, take_images
 from vmpool.simulator.faults.schedule import FlakyLink, PowerCut
 from vmpool.simulator.runs.stepped import SteppedWorld
@@ -19,6 +20,7 @@ class World(SteppedWorld):
 
     async def _create_pool(self, vms):
         self.cluster.lease_times, self.late = INSTALLED_TIMES, self.cluster.hosts.pop()
+        self.cluster.add_lun("36lun")
         await super()._create_pool(vms)
         machines = {host.uuid: {"name": host.name} for host in self.cluster.hosts}
         await self._client.session.call("pool.set_machines", self.checks.pool.record.ref, machines)
@@ -98,10 +100,9 @@ def test_the_pool_continues_without_a_late_host_that_stays_away():
         world.call("VM.start", 0, False, False)
         world.wait(5.0)
         (restarted,) = guests(world)
-        world.checks.is_rewind_unnoticed = True
         world.readmit()
         world.wait(60.0)
-        assert (len(rewinds(world)), len(world.checks.pool.hosts)) == (2, 3)
+        assert (len(rewinds(world)), len(world.checks.pool.hosts)) == (1, 3)
         assert (guests(world), world.problems()) == ([restarted], [])
 
 
@@ -123,3 +124,47 @@ def test_a_named_peer_delays_no_lease_after_a_change_of_leader(monkeypatch):
         run(world, partial(world.cluster.kill_master, world.cluster.leader), then_s=15.0)
         start_on(world, 0, 0)
         assert (guests(world), world.problems()) == ([("host1", 1)], [])
+
+
+def test_an_isolated_late_host_with_guests_begins_another_verification():
+    with World(hosts=3, masters=1, vms=1) as world:
+        images = take_images(world)
+        world.join()
+        start_on(world, 0, 2)
+        world.cluster.isolated_peers.append(world.late.name)
+        world.rewind(images)
+        world.wait(60.0)
+        world.checks.is_rewind_unnoticed = True
+        world.readmit()
+        world.wait(60.0)
+        assert (guests(world), len(rewinds(world))) == ([(world.late.name, 1)], 2)
+        assert world.checks.pool.vms[VmRef(world.vms[0])].resident_on == world.hosts[2]
+
+
+@pytest.mark.parametrize("away_s", [20.0, LOST_HOST_TIMEOUT_S + 60.0])
+@pytest.mark.parametrize(
+    "storage", [("lvmohba", {"SCSIid": "36lun"}), ("nfs", {"location": "/nfs"})]
+)
+def test_a_late_host_is_connected_to_shared_storage(storage, away_s):
+    def result(*request):
+        task = call(world, *request)
+        world.wait(30.0)
+        return task.result()
+
+    with World(hosts=3, masters=1, vms=1) as world:
+        sr = result(
+            "SR.create", world.hosts[0], storage[1], "0", "sr", "", storage[0], "", True, {}
+        )
+        disk = result("VDI.create", {**NEW_DISK, "SR": sr})
+        result("VBD.create", {**NEW_DRIVE, "VM": world.vms[0], "VDI": disk})
+        images = take_images(world)
+        world.join()
+        start_on(world, 0, 2, then_s=20.0)
+        world.rewind(images)
+        world.wait(away_s)
+        world.readmit()
+        world.wait(120.0)
+        assert [x.currently_attached for x in world.checks.pool.pbds.values()] == [True] * 3
+        assert len(guests(world)) == (away_s < LOST_HOST_TIMEOUT_S)
+        result("VM.snapshot", world.vms[0], "works")
+        assert "VM_DISK_ERROR" not in str(result("message.get_all_records"))

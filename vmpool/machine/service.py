@@ -435,6 +435,10 @@ class Member:
                 await asyncio.to_thread(self._services.remove, unit)
         await self._services.start()
 
+    def _has_left(self) -> bool:
+        """Return whether `leave` has run. A master from an older image has forgotten the reason."""
+        return not any(unit_file(unit).exists() for unit in (AGENT_UNIT, MASTER_UNIT))
+
     # The interval determines how soon a new master gets a replica of the event log.
     @periodic("event log replication", every_s=10.0, expected=(OSError,))
     async def replicate_log(self) -> None:
@@ -510,6 +514,7 @@ class Member:
                     machine,
                     self._identity,
                     request=request,
+                    may_return=not self._has_left(),
                 )
             except Revoked:
                 raise

@@ -296,8 +296,12 @@ class LeaseGuard:
         """
         is_useful = now >= self.ask_peers_at and not isinstance(self.status(now), MustFence)
         promise_s = self.promise_s if is_useful else 0.0
-        is_waiting = self.may_freeze or bool(self.unbound.vms)
-        return PeerRequest(asker=self.host, promise_s=promise_s, is_waiting=is_waiting)
+        return PeerRequest(asker=self.host, promise_s=promise_s, is_waiting=self.may_keep_guests)
+
+    @property
+    def may_keep_guests(self) -> bool:
+        """Whether the host has had a lease, and need not kill all its guests."""
+        return self.may_freeze or bool(self.unbound.vms)
 
     def waiting_peers(self, now: float) -> tuple[str, ...]:
         """Return the waiting peers that the leader may not know, for a lease request.

@@ -501,6 +501,7 @@ class LeaseKeeper:
             log_mark=self._lease_journal.log_mark,
             log_mark_age_s=self._clock() - self._marked_at,
             waiting_peers=self.guard.waiting_peers(self._clock()),
+            may_have_guests=self.guard.may_keep_guests and not self._lease_journal.has_rebooted,
         )
 
     async def _handle_reply(self, reply: LeaseReply, sent_at: float, known: _KnownPeers) -> None:

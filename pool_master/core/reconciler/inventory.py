@@ -266,6 +266,10 @@ def reconcile_inventory(
     if not pool.is_reachable(host):
         events.append(ev.HostBecameLive(host=host))
         events += delete_unused_memory_images(pool, context.command_id, returned_host=host)
+    # An agent that has had leases in lost records has sent its first inventory there.
+    inventory = with_changes(
+        inventory, is_first=inventory.is_first or not pool.hosts[host].has_been_live
+    )
     is_back = inventory.is_first or not pool.is_reachable(host)
     events += decide_uplinks(pool, host, inventory, context, is_back=is_back)
     events += decide_isos(pool, host, (*inventory.storages, *inventory.libraries), context)

@@ -5,6 +5,7 @@ restored from a backup, so restored.py verifies both. Only the term differs: a r
 while no master runs. Here, the leader records the term that is needed, and steps down.
 """
 
+from dataclasses import replace
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
@@ -17,11 +18,13 @@ from pool_master.core.rules.calls import call
 from pool_master.core.schema.datamodel import command
 from pool_master.core.state.alert import new_alert_event
 from pool_master.core.state.pool import Pool
+from pool_master.core.state.storage import Sr
+from pool_master.core.storage.pbd import schedule_plug
 from shared.alerts import catalog
 from shared.protocol.codec import datetime_to_us
-from shared.protocol.log_mark import LogMark
+from shared.protocol.messages import LeaseRequest
 from shared.xenapi.enums import MessageClass, Role
-from shared.xenapi.refs import derive
+from shared.xenapi.refs import PbdRef, derive
 
 # Hosts ignore a leader whose term is older than the newest that they have seen. This exceeds the
 # number of terms that can have passed since a backup.
@@ -79,27 +82,42 @@ def may_be_lost_host(pool: Pool, host_uuid: str) -> bool:
     return not (host_uuid in pool.record.forgotten_hosts or (host and host.has_been_live))
 
 
-def decide_lost_mark(
-    pool: Pool, context: Context, host_uuid: str, *, mark: LogMark
-) -> list[ev.Event]:
-    """Return the events for a host's authentic mark of a record that the log lacks.
+def decide_lost_mark(pool: Pool, context: Context, request: LeaseRequest) -> list[ev.Event]:
+    """Return the events for a request with an authentic mark of a record that the log lacks.
 
-    A host that has joined in the lost records is taken back. It shares a verification that no host
-    has completed yet, and otherwise begins a new one. On an installed pool, that waits until the
-    machine service has recorded the machine.
+    A host that has joined in the lost records is taken back, on an installed pool as soon as the
+    machine service has recorded it. It shares a verification that no host has completed yet.
+    Otherwise it begins a new one if it may have guests, and else joins as a new host.
     """
-    host, machines, draft = pool.host_of_uuid(host_uuid), pool.record.machines, Draft(pool, context)
-    name = host.name_label if host else machines.get(host_uuid, {}).get("name", host_uuid)
-    is_member = host is not None or host_uuid in machines or not machines
-    is_found = is_member and may_be_lost_host(pool, host_uuid)
+    uuid, mark, machines = request.host, request.log_mark, pool.record.machines
+    assert mark is not None
+    host, draft = pool.host_of_uuid(uuid), Draft(pool, context)
+    name = host.name_label if host else machines.get(uuid, {}).get("name", uuid)
+    is_found = may_be_lost_host(pool, uuid) and bool(host or uuid in machines or not machines)
     if is_found:
-        draft.add(*create(pool, host_uuid, name_label=name))
-    if not is_before_restore(pool, mark.term) or (is_found and not _awaits_all_hosts(pool)):
+        draft.add(*create(pool, uuid, name_label=name))
+    is_late = is_found and request.may_have_guests and not _awaits_all_hosts(pool)
+    if is_late or not is_before_restore(pool, mark.term):
         evidence = f"the host {name} has seen record {mark.position}, which this event log lacks"
         draft.add(*decide_log_rewound(draft.pool, context, evidence, seen_term=mark.term))
-    if is_found:
-        draft.add(ev.HostFoundAfterRestore(host=host_ref_of(host_uuid)))
+    if is_found and _awaits_all_hosts(draft.pool):
+        draft.add(ev.HostFoundAfterRestore(host=host_ref_of(uuid)))
+        # Its guests may be using these SRs. Other hosts would preempt its key on a LUN.
+        for sr in (x for x in pool.srs.values() if x.shared and _is_plugged(pool, x)):
+            own = replace(context, command_id=f"{context.command_id}/{sr.uuid}")
+            draft.add(*schedule_plug(draft.pool, host_ref_of(uuid), sr, own))
     return draft.events
+
+
+def needs_readmission(pool: Pool, request: LeaseRequest) -> bool:
+    """Return whether a mark from before the last restore can still change anything for its host."""
+    is_unknown = pool.host_of_uuid(request.host) is None
+    is_relevant = is_unknown or request.may_have_guests or _awaits_all_hosts(pool)
+    return may_be_lost_host(pool, request.host) and is_relevant
+
+
+def _is_plugged(pool: Pool, sr: Sr) -> bool:
+    return any(pool.pbds[PbdRef(x)].currently_attached for x in pool.linked_refs("SR.PBDs", sr.ref))
 
 
 def _awaits_all_hosts(pool: Pool) -> bool:

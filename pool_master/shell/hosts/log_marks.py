@@ -38,7 +38,11 @@ from msgspec.structs import replace
 
 from pool_master.core.leases.lease import LeaseTimes
 from pool_master.core.log.authentication import is_authentic, is_before_restore, sign
-from pool_master.core.reconciler.rewound import decide_lost_mark, may_be_lost_host
+from pool_master.core.reconciler.rewound import (
+    decide_lost_mark,
+    may_be_lost_host,
+    needs_readmission,
+)
 from pool_master.shell.log.follower import Follower
 from pool_master.shell.log.writer import Proposal, Writer
 from shared.process.cache import evict_oldest
@@ -89,7 +93,7 @@ class LogMarks:
         self._checked: dict[str, None] = {}
         # By host UUID: the last mark that was found in the log, and one whose record must be read.
         self._passed: dict[str, LogMark] = {}
-        self._unread: dict[str, LogMark] = {}
+        self._unread: dict[str, tuple[LeaseRequest, LogMark]] = {}
         self._has_unread = asyncio.Event()
         self._trust_if_due()
 
@@ -137,8 +141,8 @@ class LogMarks:
             await self._has_unread.wait()
             self._has_unread.clear()
             unread, self._unread = self._unread, {}
-            for uuid, mark in unread.items():
-                self._compare(uuid, mark, await self._history.read_hash(mark.position))
+            for request, mark in unread.values():
+                self._compare(request, mark, await self._history.read_hash(mark.position))
 
     def issue(self, host_uuid: str) -> LogMark | None:
         """Return the mark of the log's end, or None if the host must keep the mark that it has."""
@@ -157,14 +161,14 @@ class LogMarks:
         rewound. The mark of an unknown host counts too, because it may have joined in lost records.
         """
         uuid, mark = request.host, request.log_mark
-        if mark is not None and not self._is_settled(uuid, mark):
+        if mark is not None and not self._is_settled(request, mark):
             if mark.position > self._writer.tail.position:
-                self._record_rewound(uuid, mark)
+                self._record_rewound(request, mark)
             elif (found := self._history.recent_hash(mark.position)) is None:
-                self._unread[uuid] = mark
+                self._unread[uuid] = request, mark
                 self._has_unread.set()
             else:
-                self._compare(uuid, mark, found)
+                self._compare(request, mark, found)
             if self._passed.get(uuid) != mark:
                 return False
         if not request.is_copy and self._writer.pool.host_of_uuid(uuid):
@@ -186,28 +190,28 @@ class LogMarks:
         lost = (uuid for uuid in request.waiting_peers if may_be_lost_host(pool, uuid))
         return is_in_doubt and is_early and any(lost)
 
-    def _is_settled(self, host_uuid: str, mark: LogMark) -> bool:
+    def _is_settled(self, request: LeaseRequest, mark: LogMark) -> bool:
         """Return whether the mark is known to be in the log, or would prove nothing."""
         pool = self._writer.pool
         return (
-            mark in (self._issued, self._passed.get(host_uuid))
-            or (is_before_restore(pool, mark.term) and not may_be_lost_host(pool, host_uuid))
+            mark in (self._issued, self._passed.get(request.host))
+            or (is_before_restore(pool, mark.term) and not needs_readmission(pool, request))
             or not is_authentic(pool, mark.signature, PURPOSE, *_fields(mark))
         )
 
-    def _compare(self, host_uuid: str, mark: LogMark, found: bytes | None) -> None:
+    def _compare(self, request: LeaseRequest, mark: LogMark, found: bytes | None) -> None:
         """Compare a mark with the hash of the log's record. An unreadable record proves nothing."""
         if found in {mark.hash, None}:
-            self._passed[host_uuid] = mark
+            self._passed[request.host] = mark
             evict_oldest(self._passed, HOSTS_REMEMBERED_MAX)
         else:
-            self._record_rewound(host_uuid, mark)
+            self._record_rewound(request, mark)
 
-    def _record_rewound(self, host_uuid: str, mark: LogMark) -> None:
+    def _record_rewound(self, request: LeaseRequest, mark: LogMark) -> None:
         writer = self._writer
         self._is_behind |= not is_before_restore(writer.pool, mark.term)
-        context = writer.context(f"rewound/{writer.tail.position}/{host_uuid}", "rewound log")
-        decide = partial(decide_lost_mark, context=context, host_uuid=host_uuid, mark=mark)
+        context = writer.context(f"rewound/{writer.tail.position}/{request.host}", "rewound log")
+        decide = partial(decide_lost_mark, context=context, request=request)
         with contextlib.suppress(XenApiError):  # The host shows the mark again.
             self._writer.enqueue(Proposal.from_context(context, decide))
 

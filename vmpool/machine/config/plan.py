@@ -14,6 +14,7 @@ masters receive changes does not matter.
 import hmac
 import re
 import secrets
+import time
 import uuid
 from collections.abc import Iterable
 from datetime import datetime
@@ -45,6 +46,7 @@ WORD_PATTERN: Final = re.compile(r"[a-zA-Z0-9_-]+")
 # such name exists (RFC 2606).
 NO_ADDRESS_SUFFIX: Final = ".invalid"
 EARLIER_ADDRESSES_MAX: Final = 16
+DAY_S: Final = 86_400
 PROBLEM_LENGTH_MAX: Final = 2_000
 # The rate limit for a host's address changes. A host polls the masters once a minute.
 ADDRESS_CHANGE_INTERVAL_S_MIN: Final = 50.0
@@ -138,10 +140,11 @@ class Machine(Struct, kw_only=True):
 
 
 class Membership(Struct, frozen=True, kw_only=True):
-    """A machine's entry in the plan, and the UUIDs of the masters at the same time."""
+    """A machine's entry in the plan, and the UUIDs of the masters, on a day since 1970."""
 
     machine: Machine
     masters: list[str]
+    day: int
 
 
 class Installation(Struct, frozen=True, kw_only=True):
@@ -739,7 +742,8 @@ def membership_proof(plan: Plan, machine: Machine) -> str:
     if not plan.has_secrets:
         return plan.membership
     masters = [each.uuid for each in plan.master_machines]
-    text = msgspec.json.encode(Membership(machine=machine, masters=masters)).decode()
+    membership = Membership(machine=machine, masters=masters, day=int(time.time() // DAY_S))
+    text = msgspec.json.encode(membership).decode()
     return f"{membership_signature(plan, text)} {text}"
 
 

@@ -167,11 +167,13 @@ def fetch_plan(
     identity: Identity,
     *,
     request: MemberRequest | None = None,
+    may_return: bool = False,
 ) -> MemberResponse:
     """Send a signed member request to a master, and return its response with the plan.
 
     `me` is this machine. `request` can add keys to be signed and reports; by default only the plan
-    is requested. A master that does not know this machine gets the proof of its membership.
+    is requested. With `may_return`, a master that does not know this machine gets the proof of its
+    membership.
 
     Raises:
         DeployError: the master rejects this machine. `Revoked` means that its keys are revoked.
@@ -191,6 +193,8 @@ def fetch_plan(
     try:
         return send(request)
     except UnknownMachine:
+        if not may_return:
+            raise
         return send(msgspec.structs.replace(request, membership=membership_proof(plan, me)))
 
 

@@ -103,7 +103,8 @@ def find_pool(address: str) -> Plan:
     me = plan.member_by_host_key(identity.host.public)
     if me is None:
         raise DeployError("this machine's keys are revoked: it is no longer in the pool")
-    return store.merge_from_master(fetch_plan(ConnectionCache(), address, plan, me, identity).plan)
+    response = fetch_plan(ConnectionCache(), address, plan, me, identity, may_return=True)
+    return store.merge_from_master(response.plan)
 
 
 def why_storage_unusable(token: JoinToken) -> str:

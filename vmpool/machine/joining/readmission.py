@@ -9,17 +9,22 @@ meanwhile waits for the host (pool_master/shell/hosts/log_marks.py).
 
 Safety:
 - The request must be signed with the entry's key, and a revoked machine stays revoked.
+- The plan may have lost the machine's revocation too. A machine that has learned of it shows no
+  proof, and the proof of any other expires, because the masters no longer renew it.
 - A master takes no machine back from a pool whose other masters it does not know, because that
   pool may still run. After a restore, the administrator has confirmed that they are off.
 - A master's machine returns only as the second of two, which has no log store.
 """
 
 import hmac
+import time
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from vmpool.machine.config.plan import (
+    DAY_S,
     DeployError,
     Membership,
     Plan,
@@ -28,17 +33,25 @@ from vmpool.machine.config.plan import (
     with_revocations,
 )
 
+# Masters that fail on a Friday can be restored on Monday.
+PROOF_DAYS_MAX: Final = 3
+
 
 def read_proof(plan: Plan, proof: str) -> Membership:
     """Return the content of a result of `membership_proof`.
 
     Raises:
-        DeployError: this pool has not signed the proof.
+        DeployError: this pool has not signed the proof, or it has expired.
     """
     signature, _, text = proof.partition(" ")
     if not hmac.compare_digest(signature.encode(), membership_signature(plan, text).encode()):
         raise DeployError("this machine is not in the pool")
-    return msgspec.json.decode(text, type=Membership)
+    membership = msgspec.json.decode(text, type=Membership)
+    if time.time() // DAY_S > membership.day + PROOF_DAYS_MAX:
+        raise DeployError(
+            "this machine is not in the pool, and has been away too long: join it again"
+        )
+    return membership
 
 
 def with_returned_machine(plan: Plan, membership: Membership) -> Plan:

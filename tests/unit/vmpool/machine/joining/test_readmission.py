@@ -1,5 +1,7 @@
 """A master takes back the machines that its plan has lost, and no others."""
 
+import time
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -101,3 +103,14 @@ def test_a_proof_works_only_unchanged_for_its_own_machine_and_pool(ask):
         ask(old, new, "n2", edit=lambda proof: proof.replace("10.0.0.2", "10.0.0.9"))
     with pytest.raises(DeployError, match="not in the pool"):
         ask(first_of(1), new, "n2")
+
+
+def test_a_proof_expires(ask, monkeypatch):
+    new, later = joined(old := first_of(1), "n2"), time.time() + 4 * 86_400
+
+    def wait(proof):
+        monkeypatch.setattr(time, "time", lambda: later)
+        return proof
+
+    with pytest.raises(DeployError, match="away too long"):
+        ask(old, new, "n2", edit=wait)
