@@ -377,6 +377,7 @@ def _background_tasks(
         parts.master_registry,
         parts.metrics,
         checkpoints.stored_checkpoints,
+        verification=parts.audit.verification,
     )
 
     def periodic_jobs(jobs: PeriodicJobs) -> AbstractAsyncContextManager[None]:
@@ -385,7 +386,8 @@ def _background_tasks(
         expire_past = jobs.runner(parts.audit.past.expire)
         announce = [jobs.runner(announce_certificate, tls, parts.master_registry)] if tls else []
         return in_background(
-            jobs.runner(log_check.check), update_index, expire_past, write_job_states, *announce
+            *(jobs.runner(log_check.check), log_check.check_on_request),
+            *(update_index, expire_past, write_job_states, *announce),
         )
 
     return partial(checkpoints.run_in_background, period_s=config.checkpoint_s), periodic_jobs

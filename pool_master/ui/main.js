@@ -1,1 +1,1 @@
-import"./chunk-P5H4N5NW.js";
+import"./chunk-LJGM7F7A.js";

@@ -77,9 +77,9 @@ def test_an_earlier_entry_of_the_audit_log_loads_its_steps_when_it_is_expanded(
 ) -> None:
     vm = make_vm("early")
     xenapi.VM.start(vm, False, False)
-    for number in range(60):  # These are merged into one entry, and fill the first page.
+    for number in range(60):  # These fill the first page.
         xenapi.VM.set_name_description(vm, str(number))
-    open_view(page, "Audit log")
+    open_view(page, "Audit log").get_by_role("button", name="Show more").click()
 
     page.get_by_text("Started early on").click()
 

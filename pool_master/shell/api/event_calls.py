@@ -19,10 +19,13 @@ from pool_master.core.api.accounts.session import (
     EventClasses,
     EventFrom,
     EventGetLog,
+    EventGetLogStatus,
     EventGetProof,
     EventGetReasons,
     EventGetTables,
     EventInject,
+    EventSearchLog,
+    EventVerifyLog,
     Session,
 )
 from pool_master.core.api.classes import RECORD_BUILDERS
@@ -60,9 +63,10 @@ from pool_master.core.schema.streaming import (
 from pool_master.core.state.pool import TABLE_OF_CLASS, Pool
 from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
 from pool_master.shell.api.large_reads import Read
-from pool_master.shell.api.redaction import objects_in_scope, redact_in_parts, visible_log_entries
+from pool_master.shell.api.redaction import objects_in_scope, redact_in_parts, scoped_log_query
 from pool_master.shell.api.visibility_cache import VisibilityCache
 from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.search import log_users, search_log
 from pool_master.shell.http.calls import LONG_POLL_METHODS, Call, WireInt
 from pool_master.shell.log.changes import ANY
 from pool_master.shell.sessions.sessions import EventRegistration, Sessions
@@ -129,8 +133,12 @@ class EventCalls:
                 return await self._inject(caller, request, services)
             case EventClasses():
                 return await self._update_registration(caller, request, services)
-            case EventGetLog() | EventGetReasons():
+            case EventGetLog() | EventSearchLog() | EventGetReasons():
                 return await self._query_log(caller, request, services)
+            case EventGetLogStatus():
+                return self._audit.verification.status() | {"users": await log_users(self._audit)}
+            case EventVerifyLog():
+                return self._audit.verification.request()
             case EventGetProof():
                 return await self._audit.prove(request.sequence, services.writer)
             case _:
@@ -139,23 +147,28 @@ class EventCalls:
                 return await self._event_next(caller, services) if is_next else pool.sequence
 
     async def _query_log(
-        self, caller: Caller, request: EventGetLog | EventGetReasons, services: LeaderServices
+        self,
+        caller: Caller,
+        request: EventGetLog | EventSearchLog | EventGetReasons,
+        services: LeaderServices,
     ) -> list[dict[str, str]]:
-        """Return the audit log entries for `event.get_log` or `event.get_reasons`.
+        """Return the audit log entries for `event.get_log`, `search_log` or `get_reasons`.
 
-        The first method selects entries by a filter, among those that the user may see. The second
+        The first two select entries by a filter, among those that the user may see. The third
         returns the events that explain an object's current state.
         """
         writer, read = services.writer, _read_of(caller)
-        if isinstance(request, EventGetLog):
+        if not isinstance(request, EventGetReasons):
+            log_filter, scope = request.filter, None
             if user := restricted_view_of(caller.session, writer.pool):
                 async with read.brief_view(writer.pool) as view:
                     rights, visible = await self._rights_in(view, user, read)
                     own_refs = await read.pacer.run(objects_in_scope(rights, visible))
-                return await visible_log_entries(
-                    self._audit, request.filter, user, visible, own_refs=own_refs, services=services
-                )
-            return await self._audit.find(request.filter, services.changes, writer)
+                log_filter, scope = scoped_log_query(log_filter, user, visible, own_refs=own_refs)
+            if isinstance(request, EventGetLog):
+                return await self._audit.find(log_filter, services.changes, writer, scope)
+            await self._audit.wait_for_replica(writer.tail.position)
+            return await search_log(self._audit, log_filter, scope)
         await read.pacer.wait()
         reasons = reasons_of(writer.pool, request.ref, services.heartbeats.statuses())
         sequence = writer.pool.sequence

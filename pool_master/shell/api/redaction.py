@@ -1,6 +1,6 @@
 """Removes hidden objects from the results and errors of users with scoped roles (I32)."""
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from pool_master.core.api.guards.visibility import VisibleObjects
@@ -14,8 +14,8 @@ from pool_master.core.schema.streaming import (
     batches,
 )
 from pool_master.core.state.pool import Pool
-from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view_of
-from pool_master.shell.audit.queries import AuditLog, AuditScope
+from pool_master.shell.api.caller import Caller, restricted_view_of
+from pool_master.shell.audit.queries import AuditScope
 from pool_master.shell.http.streaming import divide
 from shared.xenapi.errors import ReportedError, UuidInvalid, XenApiError
 from shared.xenapi.refs import NULL
@@ -96,16 +96,10 @@ def objects_in_scope(rights: Rights, visible: VisibleObjects) -> Steps[dict[str,
     return found
 
 
-async def visible_log_entries(
-    audit: AuditLog,
-    log_filter: Mapping[str, str],
-    user: Rights,
-    visible: VisibleObjects,
-    *,
-    own_refs: dict[str, None],
-    services: LeaderServices,
-) -> list[dict[str, str]]:
-    """Execute `event.get_log` for a user whose scoped roles hide some objects.
+def scoped_log_query(
+    log_filter: dict[str, str], user: Rights, visible: VisibleObjects, *, own_refs: dict[str, None]
+) -> tuple[dict[str, str], AuditScope]:
+    """Return the filter and the scope of an audit query by a user who cannot see some objects.
 
     An entry is returned only if it matches `log_filter`, refers to no hidden object, and refers to
     one of `own_refs` (see `objects_in_scope`). Entries name only objects that the user can see now.
@@ -127,5 +121,4 @@ async def visible_log_entries(
     def is_visible(ref: str) -> bool:
         return ref in visible.classes
 
-    scope = AuditScope(tuple(own_refs), filter_entries, is_visible)
-    return await audit.find(log_filter, services.changes, services.writer, scope)
+    return log_filter, AuditScope(tuple(own_refs), filter_entries, is_visible)

@@ -25,6 +25,7 @@ from pool_master.core.state.storage import StorageTask
 from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
 from pool_master.shell.audit.categories import COPYING_METHODS, Category, Part, category_of
 from pool_master.shell.audit.phrases import Phrase, phrase_of
+from pool_master.shell.audit.routine import is_routine
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
 from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import NULL
@@ -51,6 +52,7 @@ class Action(Struct, frozen=True, array_like=True, gc=False):
     start: int
     initiator: str
     address: str
+    is_routine: bool = False
 
 
 class TaskEntry(Struct, frozen=True, array_like=True, gc=False):
@@ -136,7 +138,9 @@ def _rank(recorded: ev.RecordedEvent) -> int:
 
 
 def _new_action(recorded: ev.RecordedEvent) -> Action:
-    return Action(recorded.sequence, recorded.actor.label, recorded.actor.address)
+    return Action(
+        recorded.sequence, recorded.actor.label, recorded.actor.address, is_routine(recorded)
+    )
 
 
 def _shared_action(

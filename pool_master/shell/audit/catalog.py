@@ -6,6 +6,7 @@ sequence number of the event that wrote it. It is the only resolver of names in 
 """
 
 import hashlib
+import sys
 from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import Any, Final, Protocol, TypeVar, get_type_hints
@@ -107,6 +108,10 @@ class Catalog:
         """Return the reference of the object with this UUID, or the null reference."""
         return self.get(f"uuid/{object_class}/{uuid}", sequence, str) or NULL
 
+    def named(self, name: str) -> list[str]:
+        """Return the objects that have ever had this name, in any case, or this UUID."""
+        return [*self._versions.below(_name_key(name), 0, sys.maxsize)]
+
     def pool(self, sequence: int) -> str:
         """Return the reference of the pool; the null reference before its creation."""
         return self.get("pool", sequence, str) or NULL
@@ -202,6 +207,7 @@ class Catalog:
         name = _initial_name(event, config, object_class)[:TEXT_CHARACTERS_MAX]
         self.put(ref, sequence, KnownObject(object_class, event.uuid, name, vms))
         self._learn_config(ref, config, sequence)
+        self._learn_names(ref, sequence, name, event.uuid)
         if object_class in _FOUND_BY_UUID:
             self.put(f"uuid/{object_class}/{event.uuid}", sequence, ref)
         if object_class == "pool":
@@ -219,6 +225,10 @@ class Catalog:
             self._add_vms(event.vdi, vms, sequence)
         elif object_class == "VBD" and config.type != "CD":
             self._add_vms(config.VDI, vms, sequence)
+
+    def _learn_names(self, ref: str, sequence: int, *names: str) -> None:
+        for name in names:
+            self.put(f"{_name_key(name)}/{ref}", sequence, True)
 
     def _learn_sr_name(self, ref: str, name: str, sequence: int) -> None:
         """Remember the last two SRs that have had a name, which shows whether it is ambiguous."""
@@ -240,6 +250,7 @@ class Catalog:
             vm, name = REF_PREFIX + event.uuid, event.name_label[:TEXT_CHARACTERS_MAX] or event.uuid
             self.put(vm, sequence, KnownObject("VM", event.uuid, name))
             self.put(f"uuid/VM/{event.uuid}", sequence, vm)
+            self._learn_names(vm, sequence, name, event.uuid)
         ref = vm_backup_ref(event.uuid, event.schedule)
         known = KnownObject("VM_backup", event.uuid, f"the backups of {vm}", (vm,))
         if self.find(ref, sequence) != known:
@@ -265,6 +276,7 @@ class Catalog:
     def _rename(self, ref: str, name: str, sequence: int) -> None:
         if known := self.find(ref, sequence):
             self.put(ref, sequence, replace(known, name=name[:TEXT_CHARACTERS_MAX] or known.uuid))
+            self._learn_names(ref, sequence, name)
             if known.object_class == "SR":
                 self._learn_sr_name(ref, name[:TEXT_CHARACTERS_MAX], sequence)
 
@@ -281,6 +293,10 @@ def shortened(value: Any) -> Any:
     if isinstance(value, dict):
         return {shortened(key): shortened(each) for key, each in value.items()}
     return [shortened(each) for each in value] if isinstance(value, list | tuple) else value
+
+
+def _name_key(name: str) -> str:
+    return f"named/{name[:TEXT_CHARACTERS_MAX].casefold().replace('/', '//')}/."
 
 
 def _setting_key(event: SettingEvent) -> str:

@@ -103,6 +103,7 @@ _DISCLOSING_METHODS: Final = """
     pool.get_backup_secrets pool.get_site_account pool.create_join_token host.migrate_receive
     pool.get_proxy_credentials host.get_service_log
     session.begin_totp_enrolment session.create_historical event.get_log event.get_reasons event.get_proof
+    event.search_log event.get_log_status
 """
 DATA_ACCESS_METHODS: Final = COPYING_METHODS.union(_DISCLOSING_METHODS.split())
 CATEGORIES: Final = dict.fromkeys(BOOKKEEPING_EVENTS, Category.SYSTEM) | {

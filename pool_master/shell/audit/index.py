@@ -1,4 +1,4 @@
-"""The audit index: an SQLite file with the catalog, and the events of each VM, category and action.
+"""The audit index: an SQLite file with the catalog, and the events of each object, word and action.
 
 Problem: an event contains references, but an auditor asks about VMs, and needs the names and values
 of that time. A log can have more events than memory can hold.
@@ -16,7 +16,7 @@ import json
 import sqlite3
 import weakref
 import zlib
-from collections.abc import Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
 from operator import attrgetter
@@ -29,18 +29,25 @@ from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import hash_of
 from pool_master.shell.audit.actions import Classification, classify
 from pool_master.shell.audit.catalog import Catalog
-from pool_master.shell.audit.categories import Part, outcome_of, search_categories
-from pool_master.shell.audit.entries import Annotation, annotate
+from pool_master.shell.audit.categories import Outcome, Part, outcome_of, search_categories
+from pool_master.shell.audit.entries import Annotation, annotate, full_entry
+from pool_master.shell.audit.routine import MINOR_TYPES
+from pool_master.shell.audit.words import searchable_words
+from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
 from pool_master.shell.log.follower import decode_events
 
 # Raise this number whenever the same events would produce other rows. Otherwise `vmpool log verify`
 # reports the old rows as damage. tests/golden/replay.py detects such changes.
-INDEX_VERSION: Final = 4
+INDEX_VERSION: Final = 5
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
 INDEX_FILE: Final = "audit.sqlite"
 # The key of the events that start an action or are its result.
 MAIN_KEY: Final = "main"
+# The keys of the events that start routine work (routine.py), and of those that are not part of it.
+ROUTINE_KEY: Final = "routine"
+NOTABLE_KEY: Final = "notable"
+HOUR_US: Final = 3_600_000_000
 
 _TABLES: Final = """
 CREATE TABLE IF NOT EXISTS progress (position INTEGER NOT NULL, hash BLOB NOT NULL);
@@ -51,6 +58,9 @@ CREATE TABLE IF NOT EXISTS versions (
 CREATE TABLE IF NOT EXISTS event_keys (
     key TEXT NOT NULL, sequence INTEGER NOT NULL, PRIMARY KEY (key, sequence)
 ) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS hours (
+    hour INTEGER PRIMARY KEY, first INTEGER NOT NULL, last INTEGER NOT NULL
+);
 """
 
 
@@ -151,6 +161,12 @@ class AuditIndex:
                     (key, x.sequence) for x, found in classified for key in _keys(x, found, catalog)
                 ]
                 connection.executemany("INSERT OR IGNORE INTO event_keys VALUES (?, ?)", rows)
+        if self._is_searchable:
+            connection.executemany(
+                "INSERT INTO hours VALUES (:hour, :sequence, :sequence)"
+                " ON CONFLICT DO UPDATE SET last = :sequence",
+                [{"hour": x.time_us // HOUR_US, "sequence": x.sequence} for x in events],
+            )
 
     def annotations(
         self, events: Sequence[RecordedEvent], wanted: Sequence[int]
@@ -177,32 +193,55 @@ class AuditIndex:
                 Catalog(_StoredVersions(connection, is_writable=False)), vm, SEQUENCE_MAX
             )
 
+    def object_keys(self, name: str, is_visible: Callable[[str], bool]) -> list[str]:
+        """Return the search keys of the objects that have ever had this name, UUID or reference."""
+        with self._transaction() as connection:
+            catalog = Catalog(_StoredVersions(connection, is_writable=False))
+            refs = filter(is_visible, (name, *catalog.named(name)))
+            keys = (_object_key(catalog, ref, SEQUENCE_MAX) for ref in refs)
+            return [*dict.fromkeys(filter(None, keys))]
+
+    def keys_from(self, prefix: str, limit: int) -> list[str]:
+        """Return the first `limit` distinct search keys that begin with `prefix`."""
+        found: list[str] = []
+        with self._transaction() as connection:
+            while len(found) < limit:
+                ((key,),) = connection.execute(
+                    "SELECT min(key) FROM event_keys WHERE key >= ?",
+                    (f"{found[-1]}\0" if found else prefix,),
+                )
+                if not (key and key.startswith(prefix)):
+                    break
+                found.append(key)
+        return found
+
+    def bounds(self, since_us: int, until_us: int) -> tuple[int, int]:
+        """Return two sequence numbers between which all events of a period are. 0 is no limit."""
+        with self._transaction() as connection:
+            ((first, last),) = connection.execute(
+                "SELECT min(first), max(last) FROM hours WHERE hour BETWEEN ? AND ?",
+                (since_us // HOUR_US, (until_us or SEQUENCE_MAX) // HOUR_US),
+            )
+        return (first - 1, last + 1) if first else (0, 1)
+
     def search(
         self, keys: Sequence[Sequence[str]], *, after: int, before: int, is_backwards: bool
     ) -> tuple[list[int], int]:
         """Return a page of the events between two sequence numbers (exclusive) that match `keys`.
 
-        An event matches if it has at least one key of each group. The first group should be the
-        most selective one. A call examines at most SEARCH_PAGE_EVENTS events for each of its keys.
+        An event matches if it has at least one key of each group. The page has the next
+        SEARCH_PAGE_EVENTS events of the group in which they reach furthest.
 
         Returns:
             The sequence numbers in the order of the search, and the sequence number beyond which
             the search continues. The latter is 0 if the search is complete.
         """
-        order = "DESC" if is_backwards else "ASC"
         with self._transaction() as connection:
-            candidates = {
-                sequence
-                for key in keys[0]
-                for (sequence,) in connection.execute(
-                    "SELECT sequence FROM event_keys WHERE key = ? AND sequence > ?"  # noqa: S608 - constant fragments
-                    f" AND sequence < ? ORDER BY sequence {order} LIMIT ?",
-                    (key, after, before, SEARCH_PAGE_EVENTS),
-                )
-            }
-            found = sorted(candidates, reverse=is_backwards)[:SEARCH_PAGE_EVENTS]
+            pages = [_page(connection, x, (after, before), is_backwards=is_backwards) for x in keys]
+            sign = 1 if is_backwards else -1
+            found = min(pages, key=lambda x: (len(x), x[-1] * sign if x else 0))
             last = found[-1] if len(found) == SEARCH_PAGE_EVENTS else 0
-            for group in keys[1:]:
+            for group in [x for x, page in zip(keys, pages, strict=True) if page is not found]:
                 rows = connection.execute(
                     "SELECT DISTINCT sequence FROM event_keys"
                     " WHERE key IN (SELECT value FROM json_each(?))"
@@ -282,6 +321,27 @@ def _progress(connection: sqlite3.Connection) -> tuple[int, bytes]:
     return found or (0, b"")
 
 
+def _page(
+    connection: sqlite3.Connection,
+    keys: Sequence[str],
+    limits: tuple[int, int],
+    *,
+    is_backwards: bool,
+) -> list[int]:
+    """Return the first SEARCH_PAGE_EVENTS events between `limits` that have one of the keys."""
+    found: list[int] = []
+    for key in keys:
+        rows = connection.execute(
+            "SELECT sequence FROM event_keys WHERE key = ? AND sequence > ? AND sequence < ?"  # noqa: S608 - constant fragments
+            f" ORDER BY sequence {'DESC' if is_backwards else 'ASC'} LIMIT ?",
+            (key, *limits, SEARCH_PAGE_EVENTS),
+        )
+        found = sorted({*found, *(x for (x,) in rows)}, reverse=is_backwards)[:SEARCH_PAGE_EVENTS]
+        if len(found) == SEARCH_PAGE_EVENTS:  # Later keys can only add events before its end.
+            limits = (found[-1], limits[1]) if is_backwards else (limits[0], found[-1])
+    return found
+
+
 def _commands(events: Sequence[RecordedEvent]) -> Iterator[list[RecordedEvent]]:
     """Yield the events of each command in a record."""
     return (list(group) for _, group in groupby(events, attrgetter("command_id", "actor")))
@@ -291,6 +351,13 @@ def _vm_key(catalog: Catalog, vm: str, sequence: int) -> str:
     """Return a VM's key. It is based on the UUID, which a restored VM can share with a deleted one."""
     known = catalog.find(vm, sequence)
     return f"vm/{known.uuid if known and known.uuid else vm}"
+
+
+def _object_key(catalog: Catalog, ref: str, sequence: int) -> str:
+    """Return the key of an object, or "" if it is unknown."""
+    if (known := catalog.find(ref, sequence)) is None:
+        return ""
+    return _vm_key(catalog, ref, sequence) if known.object_class == "VM" else f"object/{known.uuid}"
 
 
 def _keys(recorded: RecordedEvent, found: Classification, catalog: Catalog) -> Iterator[str]:
@@ -306,3 +373,14 @@ def _keys(recorded: RecordedEvent, found: Classification, catalog: Catalog) -> I
             yield f"initiator/{found.action.initiator}"
     for vm in found.vms:
         yield _vm_key(catalog, vm, recorded.sequence)
+    if event_type in BOOKKEEPING_EVENTS:
+        return
+    yield from filter(None, (_object_key(catalog, ref, recorded.sequence) for ref in found.refs))
+    users = {found.action.initiator, recorded.actor.label}
+    yield from (f"by/{user}" for user in users if user.startswith("user:"))
+    if not found.action.is_routine or outcome_of(event_type) in {Outcome.FAILURE, Outcome.DENIED}:
+        yield NOTABLE_KEY
+    elif found.part is Part.START and event_type not in MINOR_TYPES:
+        yield ROUTINE_KEY
+    entry = full_entry(recorded, annotate(recorded, found, catalog))
+    yield from (f"word/{word}" for word in searchable_words(entry))

@@ -1,6 +1,7 @@
 """Keeps a master's audit index up to date with its log replica, and runs queries against both."""
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -116,8 +117,20 @@ class IndexFeed:
         The two indexes take turns: each skips to the next event that it could match. The search is
         therefore fast if either of them is selective. See `AuditIndex.search` for `keys`.
         """
+        return (await self.search_within(query, keys, sys.maxsize))[0]
+
+    async def search_within(
+        self, query: AuditQuery, keys: Sequence[Sequence[str]], pages_max: int
+    ) -> tuple[list[AuditRow], int]:
+        """Search at most `pages_max` pages of the index. Without `keys`, only the replica is used.
+
+        Returns:
+            The matches, and the sequence number at which that limit has ended the search, or 0.
+        """
+        if not keys:
+            return await self._replica.find_events(query), 0
         found: list[AuditRow] = []
-        is_backwards = bool(query.before_sequence)
+        is_backwards, stopped_at = bool(query.before_sequence), 0
         while first := await self._replica.find_events(replace(query, limit=1)):
             start = first[0].sequence
             after, before = (
@@ -133,9 +146,12 @@ class IndexFeed:
                 found += await self._replica.find_events(page)
             if not last or len(found) >= query.limit:
                 break
+            if not (pages_max := pages_max - 1):
+                stopped_at = last
+                break
             query = (
                 replace(query, before_sequence=last)
                 if is_backwards
                 else replace(query, after_sequence=last)
             )
-        return sorted(found, key=lambda row: row.sequence)
+        return sorted(found, key=lambda row: row.sequence), stopped_at

@@ -36,6 +36,7 @@ AUDIT_INDEX: Final = "audit index"
 # Each query returns the sequence number first, and is sorted by the next column and that number.
 _ROWS: Final = {
     "event_keys": "SELECT sequence, key FROM event_keys ORDER BY key, sequence",
+    "hours": "SELECT first, printf('hour %020d', hour), last FROM hours ORDER BY hour",
     "versions": "SELECT sequence, key, value, checksum FROM versions ORDER BY key, sequence",
 }
 

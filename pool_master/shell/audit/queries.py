@@ -10,35 +10,33 @@ import json
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
-from difflib import get_close_matches
 from functools import partial
 from itertools import groupby, zip_longest
 from operator import attrgetter
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
 from pool_master.core.explain.reason_types import EventSelector, Reason, causal_chain
 from pool_master.core.log.codec import event_from_bytes, events_of, without_secrets
-from pool_master.core.log.events import EVENT_TYPES, RecordedEvent
+from pool_master.core.log.events import RecordedEvent
 from pool_master.core.log.hash_chain import unseal
 from pool_master.core.log.merkle_tree import split_leaf
 from pool_master.core.schema.streaming import batches
-from pool_master.shell.audit.categories import Category, Outcome
 from pool_master.shell.audit.entries import Annotation, full_entry
 from pool_master.shell.audit.failover_report import LastFailover
-from pool_master.shell.audit.index import MAIN_KEY, SEQUENCE_MAX, AuditIndex, AuditIndexError
+from pool_master.shell.audit.filters import Keys, parse_filters, parse_keys, parse_time_us
+from pool_master.shell.audit.index import SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.audit.index_feed import IndexFeed
 from pool_master.shell.audit.past_state import PoolHistory
+from pool_master.shell.audit.verification import Verification
 from pool_master.shell.log.changes import ANY_EVENT, ChangeNotifier
-from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, split_actor, truncate
+from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, truncate
 from pool_master.shell.log.integrity.tree_builder import LogTree
 from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, LogReplicaError
 from pool_master.shell.log.writer import Writer
 from shared.process.slices import Pacer
-from shared.protocol.codec import datetime_to_us
 from shared.xenapi.errors import (
     EventsLost,
     HostStillBooting,
@@ -50,13 +48,9 @@ from shared.xenapi.errors import (
 from shared.xenapi.positions import position_of, sequence_in
 from shared.xenapi.wording import readable
 
-LIMIT_MAX: Final = 1_000
 # The limit on the event details in one response. Further events are returned without details; a
 # client gets those by requesting fewer events.
 DETAILS_BYTES_MAX: Final = 16 * 1024 * 1024
-# The number of values in a filter that is a list.
-LIST_VALUES_MAX: Final = 200
-WAIT_S_MAX: Final = 60.0
 # How many of the latest clock steps a search by time considers.
 CLOCK_STEPS_MAX: Final = 500
 POLL_INTERVAL_S: Final = 0.05
@@ -64,29 +58,6 @@ REPLICA_TIMEOUT_S: Final = 5.0
 # How many earlier events are searched for the causes of an event, and for the change of a setting.
 CAUSES_READ_MAX: Final = 50
 SETTINGS_READ_MAX: Final = 100
-FILTER_KEYS: Final = (
-    "ref",
-    "actor",
-    "address",
-    "since",
-    "until",
-    "type",
-    "vm",
-    "category",
-    "outcome",
-    "action",
-    "initiator",
-    "steps",
-    "bookkeeping",
-    "command_id",
-    "after",
-    "after_position",
-    "before",
-    "limit",
-    "wait",
-    "complete",
-)
-
 # How many events are read at most for one response that is restricted to a scope.
 SCOPED_READ_MAX: Final = 10_000
 # Each search holds up to DETAILS_BYTES_MAX. Further ones wait.
@@ -100,8 +71,6 @@ _SCOPE_HAS_GAPS: Final = (
 )
 
 Entry = Mapping[str, str]
-# Groups of keys for `AuditIndex.search`.
-Keys = Sequence[Sequence[str]]
 
 
 class AuditScope(NamedTuple):
@@ -142,6 +111,7 @@ class AuditLog:
         self._tree = tree  # A simulated master has none.
         self.past = PoolHistory(replica)
         self.last_failover = LastFailover(replica)
+        self.verification = Verification()
         self._pacer = Pacer()
         self._searches = asyncio.Semaphore(CONCURRENT_SEARCHES_MAX)
 
@@ -174,8 +144,8 @@ class AuditLog:
             EventsLost: the log does not contain the event at `after_position`.
             PermissionDenied: `after_position` and `complete` are combined with a scope.
         """
-        query, wait_s = _parse_filters(filters)
-        keys, is_complete = _parse_keys(filters), filters.get("complete") == "true"
+        query, wait_s = parse_filters(filters)
+        keys, is_complete = parse_keys(filters), filters.get("complete") == "true"
         if "after_position" in filters:
             if is_complete and scope is not None:
                 raise PermissionDenied("event.get_log", _SCOPE_HAS_GAPS)
@@ -195,7 +165,7 @@ class AuditLog:
                     else self._find_in_scope(scope, query, search)
                 )
             except AuditIndexError as error:
-                raise _index_unavailable(error) from error
+                raise index_unavailable(error) from error
             left_s = deadline - loop.time()
             if found or left_s <= 0:
                 return found
@@ -224,7 +194,7 @@ class AuditLog:
 
     async def find_in_replica(self, filters: Mapping[str, str]) -> list[dict[str, str]]:
         """Return the matching events like `find`, for a replica to which no master appends."""
-        query, keys = _parse_filters(filters)[0], _parse_keys(filters)
+        query, keys = parse_filters(filters)[0], parse_keys(filters)
         search = await self._prepare_search(filters.get("vm", ""), keys, is_complete=False)
         return await self._find(query, search)
 
@@ -236,18 +206,41 @@ class AuditLog:
         """
         if not (vm or keys or is_complete):
             return _PLAIN_SEARCH
+        return _Search([*await self.vm_keys(vm), *keys], is_complete)
+
+    async def vm_keys(self, vm: str) -> Keys:
+        """Update the audit index, and return the keys of a VM's UUID or reference; none for "".
+
+        Raises:
+            OperationNotAllowed: the index is incomplete or unavailable.
+        """
         try:
             if remaining := await self.feed.catch_up():
                 raise OperationNotAllowed(
                     f"the audit index is being built, and {remaining} log records remain: "
                     "try again later"
                 )
-            vm_keys = [await self.feed.read(partial(self.feed.index.vm_key, vm))] if vm else []
+            return [[await self.feed.read(partial(self.feed.index.vm_key, vm))]] if vm else []
         except OSError as error:
-            raise _index_unavailable(error) from error
-        # Only the actions are more selective than the VM.
-        keys = sorted(filter(None, (vm_keys, *keys)), key=lambda x: not x[0].startswith("action/"))
-        return _Search(keys, is_complete)
+            raise index_unavailable(error) from error
+
+    async def visible_entries(
+        self, rows: Sequence[AuditRow], scope: AuditScope | None
+    ) -> list[dict[str, str]]:
+        """Return the entries of these events, as far as they are visible in `scope`."""
+        is_visible = scope.is_visible if scope else lambda _ref: True
+        async with self._searches:
+            entries = await self._read_entries(rows, is_visible, is_complete=False)
+        return await self._in_scope(entries, scope) if scope else entries
+
+    async def _in_scope(
+        self, entries: list[dict[str, str]], scope: AuditScope
+    ) -> list[dict[str, str]]:
+        visible: list[dict[str, str]] = []
+        for batch in batches(entries, ENTRIES_PER_SLICE):
+            await self._pacer.wait()
+            visible += scope.filter_visible(batch)
+        return visible
 
     async def _find_in_scope(
         self, scope: AuditScope, query: AuditQuery, search: _Search
@@ -260,10 +253,7 @@ class AuditLog:
         page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
             read = await self._find(page, search, scope.is_visible)
-            visible: list[dict[str, str]] = []
-            for entries in batches(read, ENTRIES_PER_SLICE):
-                await self._pacer.wait()
-                visible += scope.filter_visible(entries)
+            visible = await self._in_scope(read, scope)
             found = visible + found if query.before_sequence else found + visible
             is_last = not read if search.is_complete else len(read) < page.limit
             if len(found) >= query.limit or is_last:
@@ -415,7 +405,7 @@ class AuditLog:
         else:
             # Event times are shown in whole milliseconds, and an event's own time must find that
             # event.
-            until_us = _parse_time_us({"point_in_time": moment}, "point_in_time") + 1_000
+            until_us = parse_time_us({"point_in_time": moment}, "point_in_time") + 1_000
             end = await self._end_of_period(until_us, writer.now_us())
             query = AuditQuery(before_sequence=end, until_us=until_us, limit=1)
         found = await self._replica.find_events(query)
@@ -434,7 +424,7 @@ class AuditLog:
         )
         end, end_us = SEQUENCE_MAX, now_us + 1_000
         for step in reversed(await self._find(query)):
-            start_us = _parse_time_us(step, "time")
+            start_us = parse_time_us(step, "time")
             if start_us < moment_us <= end_us:
                 return end
             by_us = msgspec.json.decode(step["detail"])["by_us"]
@@ -527,104 +517,12 @@ class AuditLog:
         return list(zip_longest(found, annotations))
 
 
-def _index_unavailable(error: OSError) -> OperationNotAllowed:
+def index_unavailable(error: OSError) -> OperationNotAllowed:
+    """Return the error for a query that needs the audit index."""
     return OperationNotAllowed(
         f"{error}: try again; if the error persists, check the leader's disk and run "
         "`vmpool log verify`"
     )
-
-
-def _parse_keys(filters: Mapping[str, str]) -> Keys:
-    """Return the groups of audit index keys for the filters that need the index, except `vm`.
-
-    Raises:
-        InvalidValue: a value is unknown, or a list is too long.
-    """
-    keys = []
-    for key, choices in (("action", None), ("outcome", Outcome), ("category", Category)):
-        values = list(filter(None, filters.get(key, "").split(",")))
-        if len(values) > LIST_VALUES_MAX:
-            raise InvalidValue(key, f"{len(values)} values (at most {LIST_VALUES_MAX} are allowed)")
-        for value in values:
-            if choices is None:
-                _parse_number({key: value}, key, 0, SEQUENCE_MAX)
-            elif value not in list(choices):
-                raise InvalidValue(key, f"{truncate(value)} (must be one of {', '.join(choices)})")
-        keys += [[f"{key}/{value}" for value in values]] if values else []
-    if user := filters.get("initiator", "").removeprefix("user:"):
-        keys.append([f"initiator/user:{user}"])
-    return [*keys, [MAIN_KEY]] if filters.get("steps") == "false" else keys
-
-
-def _parse_type(name: str) -> str:
-    """Return `name` if it is empty or an event type; else raise InvalidValue with similar types."""
-    if not name or name in EVENT_TYPES:
-        return name
-    # The sentences say "deleted" where XenAPI and the event types say "destroy".
-    wanted = truncate(name).lower().replace("deleted", "destroyed")
-    types = {each.lower(): each for each in EVENT_TYPES}
-    similar = [types[each] for each in get_close_matches(wanted, types, n=3)]
-    hint = f"; did you mean {' or '.join(similar)}?" if similar else ""
-    raise InvalidValue("type", f"{truncate(name)} (no such event type{hint})")
-
-
-def _parse_filters(filters: Mapping[str, str]) -> tuple[AuditQuery, float]:
-    """Return the query for the filters of `event.get_log`, and the seconds to wait.
-
-    Raises:
-        InvalidValue: a key is unknown, or a time or number is invalid.
-    """
-    for key in filters:
-        if key not in FILTER_KEYS:
-            raise InvalidValue(key, f"unknown key; valid keys: {', '.join(FILTER_KEYS)}")
-    if filters.get("complete") == "true" and "before" in filters:
-        raise InvalidValue("before", "cannot be combined with `complete`, which reads forwards")
-    query = AuditQuery(
-        object_ref=filters.get("ref", ""),
-        actor=split_actor(filters.get("actor", ""))[1],
-        address=filters.get("address", ""),
-        event_type=_parse_type(filters.get("type", "")),
-        without_types=tuple(sorted(BOOKKEEPING_EVENTS))
-        if filters.get("bookkeeping") == "false"
-        else (),
-        command_id=filters.get("command_id", ""),
-        since_us=_parse_time_us(filters, "since"),
-        until_us=_parse_time_us(filters, "until"),
-        after_sequence=_parse_number(filters, "after", 0, SEQUENCE_MAX),
-        before_sequence=_parse_number(filters, "before", 0, SEQUENCE_MAX),
-        limit=_parse_number(filters, "limit", 100, LIMIT_MAX),
-    )
-    return query, float(_parse_number(filters, "wait", 0, int(WAIT_S_MAX)))
-
-
-def _parse_time_us(values: Mapping[str, str], key: str) -> int:
-    """Return the ISO 8601 time under `key` in microseconds since 1970; 0 if absent or empty.
-
-    A time without a zone is taken as UTC.
-
-    Raises:
-        InvalidValue: the text is not such a time.
-    """
-    text = values.get(key, "")
-    if not text:
-        return 0
-    try:
-        moment = datetime.fromisoformat(text)
-    except ValueError:
-        raise InvalidValue(key, text) from None
-    return datetime_to_us(moment if moment.tzinfo else moment.replace(tzinfo=UTC))
-
-
-def _parse_number(values: Mapping[str, str], key: str, default: int, maximum: int) -> int:
-    """Return the integer under `key`, or `default`; raise InvalidValue outside 0 to `maximum`."""
-    text: Any = values.get(key, default)
-    try:
-        number = int(text)
-    except ValueError:
-        raise InvalidValue(key, text) from None
-    if not 0 <= number <= maximum:
-        raise InvalidValue(key, f"{text} (must be between 0 and {maximum})")
-    return number
 
 
 def _sequence(event: Entry) -> int:

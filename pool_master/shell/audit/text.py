@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from typing import Final
 
-from pool_master.shell.audit.queries import LIMIT_MAX, AuditLog
+from pool_master.shell.audit.filters import LIMIT_MAX
+from pool_master.shell.audit.queries import AuditLog
 from pool_master.shell.log.changes import ChangeNotifier
 from pool_master.shell.log.event_descriptions import sentence_of
 from pool_master.shell.log.writer import Writer

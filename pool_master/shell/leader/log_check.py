@@ -13,12 +13,14 @@ on a busy master.
 import asyncio
 import contextlib
 from collections.abc import Callable
+from datetime import UTC, datetime
 from typing import Final
 
 import structlog
 from msgspec.structs import replace
 
 from pool_master.core.log.hash_chain import is_foreign
+from pool_master.shell.audit.verification import Verification
 from pool_master.shell.election.registry import LogDamage, MasterRegistry
 from pool_master.shell.leader.alerts import raise_alert, resolve_alerts
 from pool_master.shell.log.foreign_messages import ForeignRecords
@@ -47,7 +49,7 @@ class LogCheck:
     """Verifies the event log in the background.
 
     Damage is published in this master's entry of `registry`. `checkpoints` returns the signed
-    checkpoints to compare with, and may block.
+    checkpoints to compare with, and may block. `verification` receives each result.
     """
 
     def __init__(
@@ -57,7 +59,10 @@ class LogCheck:
         registry: MasterRegistry,
         metrics: Metrics,
         checkpoints: Callable[[], ParsedCheckpoints] = ParsedCheckpoints,
+        *,
+        verification: Verification | None = None,
     ) -> None:
+        self._verification = verification or Verification()
         self._log = event_log
         self._replica = replica
         self._registry = registry
@@ -77,6 +82,27 @@ class LogCheck:
         Raises:
             LogUnavailable, LogReplicaError: the stream or the replica cannot be read now.
         """
+        state = self._verification
+        if state.is_running:
+            return
+        state.is_running = True
+        state.requested.clear()
+        try:
+            state.problem = await self._compare()
+        except (LogUnavailable, LogReplicaError) as error:
+            state.problem = f"The log could not be read: {error}"
+            raise
+        finally:
+            state.is_running, state.finished_at = False, datetime.now(UTC).isoformat()
+
+    async def check_on_request(self) -> None:
+        """Verify the log whenever a user asks for it, until cancelled."""
+        while await self._verification.requested.wait():
+            with contextlib.suppress(LogUnavailable, LogReplicaError):  # The user sees the error.
+                await self.check()
+
+    async def _compare(self) -> str:
+        """Publish and return the description of any damage."""
         signed = (await asyncio.to_thread(self._checkpoints)).checkpoints
         report = await verify(self._log, self._replica, checkpoints=signed, pause_s=BATCH_PAUSE_S)
         self._metrics.log_findings.set(len(report.findings))
@@ -93,6 +119,7 @@ class LogCheck:
         self._registry.me = replace(
             self._registry.me, log_damage=damage, is_log_intact=damage is None
         )
+        return damage.text if damage else ""
 
 
 @periodic("alerts about damage in the log", every_s=10.0)

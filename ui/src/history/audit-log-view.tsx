@@ -1,33 +1,26 @@
-// The Audit log view, with filters for user, category, outcome and date. The filters are part of the URL.
+// The Audit log view: its filters, which are part of the URL, its exports, and the verification of the log.
 
+import { useSignal } from "@preact/signals";
+import { isPermitted, userName } from "../api/role";
+import { reportFailure, showNotice } from "../api/tasks";
 import { call } from "../api/xenapi";
-import { EmptyState } from "../card";
+import { downloadText } from "../download";
 import { Checkbox, Options, type Option } from "../form";
-import {
-  entriesOf,
-  EventSummary,
-  MomentButton,
-  RefusalBadge,
-  useAuditLog,
-  type Entry,
-} from "./audit-log";
-import type { Filter, LogEvent } from "./log";
-import { actorName, describeEvent } from "./sentences";
+import { query } from "../model/search";
+import { route, updateRoute } from "../model/view";
 import { DateField } from "../pickers";
 import { Badge } from "../severity";
-import { Table, type Column } from "../table";
-import { formatInstant } from "../time";
+import { formatMoment } from "../time";
 import { useQuery } from "../use-query";
-import { route, updateRoute } from "../model/view";
-import { lookUp } from "../untrusted";
+import { AuditTable, CATEGORIES } from "./audit-table";
+import type { Filter } from "./log";
+import { searchAll, toCsv, toJsonLines } from "./search";
 
-const CATEGORIES: Record<string, string> = {
-  authentication: "Authentication",
-  authorization: "Authorization",
-  "data-access": "Data access",
-  change: "Change",
-  system: "System",
-};
+const STATUS_INTERVAL_MS = 3_000;
+const EXPORTS = [
+  ["Export CSV", "csv", "text/csv", toCsv],
+  ["Export JSON Lines", "jsonl", "application/jsonl", toJsonLines],
+] as const;
 const OUTCOMES = {
   success: "Success",
   failure: "Failure",
@@ -43,26 +36,50 @@ function dayFilter(day: string): Filter {
     : { since: start.toISOString(), until: end.toISOString() };
 }
 
+type LogStatus = { verified_at: string; problem: string; is_verifying: string; users: string };
+
 export function Activity() {
-  const { actor = "", day = "", category = "", outcome = "", reads } = route.value;
-  const withReads = !!reads || category === "data-access";
-  // Take the user names from the event log, because users in the masters' password files are not subjects of the pool.
-  const events = useQuery(
-    () => call("event.get_log", { limit: "1000", bookkeeping: "false" }) as Promise<LogEvent[]>,
-    [],
+  const { actor = "", day = "", category = "", outcome = "", object = "", routine } = route.value;
+  const requests = useSignal(0);
+  const status = useQuery(
+    async () =>
+      isPermitted("event.get_log_status")
+        ? ((await call("event.get_log_status")) as LogStatus)
+        : undefined,
+    [requests.value],
+    STATUS_INTERVAL_MS,
   );
-  const actors = [...new Set([actor, ...(events ?? []).map((event) => event.actor)])]
-    .filter((name) => name.startsWith("user:"))
-    .sort();
+  // The users come from the event log, because deleted users and those of the password files are no subjects of the pool.
+  const user = actor.replace(/^user:/, "");
+  const users = [...new Set([user, userName.value, ...(status?.users.split("\n") ?? [])])];
+  const filter: Filter = {
+    ...{ search: query.value, object, user, category, outcome },
+    ...dayFilter(day),
+    routine: String(!!routine),
+  };
+  const verify = async () => {
+    await call("event.verify_log");
+    requests.value += 1;
+  };
   return (
     <section class="stack" aria-label="Audit log">
       <div class="toolbar filters">
+        <input
+          type="search"
+          aria-label="Filter by object"
+          placeholder="Object name or UUID"
+          value={object}
+          onInput={(event) => updateRoute({ object: event.currentTarget.value })}
+        />
         <FilterSelect
           parameter="actor"
           label="user"
           options={[
             ["", "All users"],
-            ...actors.map((name): Option => [name, name.slice("user:".length)]),
+            ...users
+              .filter(Boolean)
+              .sort()
+              .map((name): Option => [`user:${name}`, name]),
           ]}
         />
         <FilterSelect
@@ -76,80 +93,64 @@ export function Activity() {
           options={[["", "All outcomes"], ...Object.entries(OUTCOMES)]}
         />
         <DateField label="Filter by date" value={day} onPick={(day) => updateRoute({ day })} />
-        <Checkbox
-          checked={withReads}
-          disabled={category === "data-access"}
-          onChange={() => updateRoute({ reads: reads ? "" : "1" })}
-        >
-          Include audit log access
+        <Checkbox checked={!!routine} onChange={() => updateRoute({ routine: routine ? "" : "1" })}>
+          List routine work
         </Checkbox>
       </div>
-      <AuditTable
-        key={`${actor} ${day} ${category} ${outcome} ${withReads}`}
-        withReads={withReads}
-        filter={{
-          ...(actor && { actor }),
-          ...(category && { category }),
-          ...(outcome && { outcome }),
-          ...dayFilter(day),
-        }}
-      />
+      <div class="toolbar">
+        {EXPORTS.map((format) => (
+          <ExportButton key={format[0]} format={format} filter={filter} />
+        ))}
+        {isPermitted("event.verify_log") && (
+          <button
+            type="button"
+            disabled={status?.is_verifying !== "false"}
+            onClick={() => void reportFailure("Verify log", verify())}
+          >
+            Verify log
+          </button>
+        )}
+        {status && <Verification {...status} />}
+      </div>
+      <AuditTable filter={filter} />
     </section>
   );
 }
 
-const categoryOf = ({ event }: Entry) => lookUp(CATEGORIES, event.category) ?? "";
-
-const COLUMNS: Column<Entry>[] = [
-  {
-    label: "Event",
-    kind: "prose",
-    cell: ({ events, event, refusal }) => (
-      <div title={event.cause}>
-        {refusal && <RefusalBadge refusal={refusal} />}
-        <EventSummary events={events} />
-      </div>
-    ),
-  },
-  {
-    label: "Category",
-    needs: "wide",
-    value: categoryOf,
-    cell: (entry) => categoryOf(entry) && <Badge>{categoryOf(entry)}</Badge>,
-  },
-  { label: "Actor", value: ({ event }) => actorName(event) },
-  {
-    label: "Time",
-    kind: "numeric",
-    value: ({ event }) => Number(event.sequence),
-    cell: (entry) => <MomentButton entry={entry} format={formatInstant} />,
-  },
-];
-
-/** The entries that match `filter`. Sorting and the search apply to the entries that have been loaded. */
-function AuditTable({ filter, withReads }: { filter: Filter; withReads: boolean }) {
-  const { events, onLoadMore } = useAuditLog(filter, {
-    withReads,
-    omitsSteps: !(filter.actor || filter.category || filter.outcome),
-  });
-  if (!events) return <p class="detail">Loading events…</p>;
+function Verification({ verified_at, problem, is_verifying }: LogStatus) {
+  const time = verified_at && formatMoment(new Date(verified_at));
   return (
-    <Table
-      label="Events"
-      rows={entriesOf(events)}
-      columns={COLUMNS}
-      keyOf={({ event }) => event.sequence}
-      nameOf={({ event }) => describeEvent(event)}
-      searchText={({ events, event }) =>
-        `${actorName(event)} ${events.map(describeEvent).join(" ")}`
-      }
-      onLoadMore={onLoadMore}
-      empty={
-        <EmptyState icon="activity" title="No events">
-          No event matches the filters.
-        </EmptyState>
-      }
-    />
+    <span role="status" class="detail">
+      {is_verifying === "true" ? (
+        "Verifying the log…"
+      ) : problem ? (
+        <>
+          <Badge tone="critical">Verification failed</Badge> {time}: {problem}
+        </>
+      ) : time ? (
+        `The log was intact at ${time}.`
+      ) : (
+        "The leader has not verified the log yet."
+      )}
+    </span>
+  );
+}
+
+function ExportButton({ format, filter }: { format: (typeof EXPORTS)[number]; filter: Filter }) {
+  const [label, extension, type, encode] = format;
+  const isBusy = useSignal(false);
+  async function run(): Promise<void> {
+    isBusy.value = true;
+    const [events, isComplete] = await searchAll(filter).finally(() => (isBusy.value = false));
+    const name = `vmpool-audit${isComplete ? "" : "-partial"}.${extension}`;
+    downloadText(name, encode(events), type);
+    if (!isComplete)
+      showNotice(label, "The file has only the newest entries. Use `vmpool log export` for all.");
+  }
+  return (
+    <button type="button" disabled={isBusy.value} onClick={() => void reportFailure(label, run())}>
+      {label}
+    </button>
   );
 }
 

@@ -30,8 +30,6 @@ const RETRY_DELAY_MS = 1_000;
 const GROUPING_WINDOW_MS = 30_000;
 
 interface Options {
-  /** Whether reads of the audit log are included. */
-  withReads?: boolean;
   /** Whether earlier pages omit the steps of actions. An entry then loads its steps when it is expanded. */
   omitsSteps?: boolean;
   /** Returns whether the loaded events, oldest first, are sufficient. */
@@ -47,7 +45,7 @@ const hasEntries = (count: number) => (events: LogEvent[]) =>
  */
 export function useAuditLog(
   filter: Filter,
-  { withReads, omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {},
+  { omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {},
 ) {
   const events = useSignal<LogEvent[] | null>(null);
   /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
@@ -62,7 +60,7 @@ export function useAuditLog(
     }
     void watchEvents(filter, controller.signal, (page) => {
       const isFirst = !events.peek();
-      events.value = [...(events.peek() ?? []), ...significantEvents(page, withReads)];
+      events.value = [...(events.peek() ?? []), ...significantEvents(page)];
       if (!isFirst) return;
       oldest.value = page.length < PAGE_SIZE ? "" : page[0]!.sequence;
       loadEarlier(isEnough).catch(() => undefined); // the button for more events remains
@@ -88,7 +86,7 @@ export function useAuditLog(
           filter,
         );
         oldest.value = page.length < EARLIER_PAGE_SIZE ? "" : page[0]!.sequence;
-        events.value = [...significantEvents(page, withReads), ...events.peek()!];
+        events.value = [...significantEvents(page), ...events.peek()!];
       }
     } finally {
       isLoading.value = false;
@@ -124,7 +122,7 @@ export function AuditLog({ filter }: { filter: Filter }) {
 }
 
 /** One entry of the audit log: related events, and the event that gives the entry its time and actor. */
-export type Entry = {
+type Entry = {
   events: LogEvent[];
   event: LogEvent;
   time: Date;
@@ -132,7 +130,7 @@ export type Entry = {
   refusal?: string;
 };
 
-export const entriesOf = (all: LogEvent[]): Entry[] =>
+const entriesOf = (all: LogEvent[]): Entry[] =>
   groupEvents(all).map((events) => {
     const event = events.findLast(({ part }) => part === "start") ?? events[0]!;
     return {
@@ -145,13 +143,14 @@ export const entriesOf = (all: LogEvent[]): Entry[] =>
 
 /** The time of an entry, as a button that shows the pool as it was after the entry. */
 export function MomentButton({
-  entry: { events, event, time },
+  event,
+  last,
   format,
 }: {
-  entry: Entry;
+  event: LogEvent;
+  last: number;
   format: (time: Date) => string;
 }) {
-  const last = Math.max(...events.map(({ sequence }) => Number(sequence)));
   return (
     <button
       type="button"
@@ -162,7 +161,7 @@ export function MomentButton({
       }
       onClick={() => showMoment(String(last))}
     >
-      <time dateTime={event.time}>{format(time)}</time>
+      <time dateTime={event.time}>{format(new Date(event.time))}</time>
     </button>
   );
 }
@@ -184,7 +183,11 @@ export function EventList({ events }: { events: LogEvent[] }) {
         return (
           <li key={event.sequence} data-sequences={events.map((event) => event.sequence).join(" ")}>
             {isNewDay && <h4>{formatDayHeading(time)}</h4>}
-            <MomentButton entry={entry} format={formatClockSeconds} />
+            <MomentButton
+              event={event}
+              last={Math.max(...events.map(({ sequence }) => Number(sequence)))}
+              format={formatClockSeconds}
+            />
             <span class="actor">{actorName(event)}</span>
             <span title={event.cause}>
               {refusal && <RefusalBadge refusal={refusal} />}
@@ -234,7 +237,7 @@ function describeMainEvents(main: LogEvent[]): string[] {
 }
 
 /** The text of one audit log entry: one sentence, with the other events collapsed beneath it. */
-export function EventSummary({ events }: { events: LogEvent[] }) {
+function EventSummary({ events }: { events: LogEvent[] }) {
   const loaded = useSignal<LogEvent[]>();
   const all = events.toReversed();
   const main = mainEvents(all);

@@ -52,6 +52,7 @@ export const LATEST_SEQUENCE = String(2 ** 53);
 // Event types that are hidden in addition to those that the event log marks as bookkeeping. The steps and the end of an
 // operation are implied by its effects.
 const HIDDEN_TYPES = new Set([
+  "AuditLogRead",
   "TaskSucceeded",
   "TaskUpdated",
   "OperationAdvanced",
@@ -124,13 +125,12 @@ const isChainInternal = ({ type, detail }: LogEvent) =>
 
 /**
  * Return the events that are shown to users: results, and all others except HIDDEN_TYPES and disk chain internals. Reads
- * of the audit log are included only on request, because the web UI itself causes many of them.
+ * of the audit log are left out, because the web UI itself causes many of them.
  */
-export const significantEvents = (events: LogEvent[], withReads = false): LogEvent[] =>
-  events.filter((event) =>
-    event.type === "AuditLogRead"
-      ? withReads
-      : event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)),
+export const significantEvents = (events: LogEvent[]): LogEvent[] =>
+  events.filter(
+    (event) =>
+      event.part === "result" || (!HIDDEN_TYPES.has(event.type) && !isChainInternal(event)),
   );
 
 /** The numbers of events to search for a significant one. An idle pool logs long runs of hidden events. */

@@ -200,7 +200,8 @@ export interface Route {
   category?: string;
   outcome?: string;
   day?: string;
-  reads?: string;
+  object?: string;
+  routine?: string;
   search?: string;
   tag?: string;
   columns?: string;
@@ -215,7 +216,8 @@ const VIEW_PARAMETERS = [
   "category",
   "outcome",
   "day",
-  "reads",
+  "object",
+  "routine",
   "search",
   "tag",
 ] as const;

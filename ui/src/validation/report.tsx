@@ -1,5 +1,6 @@
 // The report of the last validation: its summary, its checks, and the versions and hardware of the hosts.
 
+import { downloadText } from "../download";
 import { useMemo } from "preact/hooks";
 import { errorMessage } from "../api/errors";
 import { call, connection } from "../api/xenapi";
@@ -39,9 +40,6 @@ interface Report {
   /** The number of checks that the pool left out of a large report. */
   omitted: Partial<Record<Outcome, number>>;
 }
-
-/** How long the browser may take to start reading a downloaded report from memory. */
-const DOWNLOAD_TIMEOUT_MS = 60_000;
 
 const SECTIONS = { "": "Checks", hardware: "Versions and hardware" };
 
@@ -161,12 +159,8 @@ function parseReport(json: string): { report: Report; checks: CheckRow[]; facts:
 }
 
 function download(report: Report): void {
-  const link = document.createElement("a");
-  const text = `${JSON.stringify(report, null, 2)}\n`;
-  link.href = URL.createObjectURL(new Blob([text], { type: "application/json" }));
-  link.download = `vmpool-validation-${report.at.slice(0, 10)}.json`;
-  link.click();
-  setTimeout(() => URL.revokeObjectURL(link.href), DOWNLOAD_TIMEOUT_MS);
+  const name = `vmpool-validation-${report.at.slice(0, 10)}.json`;
+  downloadText(name, `${JSON.stringify(report, null, 2)}\n`, "application/json");
 }
 
 /** Return a text such as "1 failed, 12 passed", with the outcomes that `counts` has. */

@@ -9,6 +9,7 @@ import time
 from contextlib import AbstractContextManager
 from dataclasses import replace
 from datetime import UTC, datetime
+from itertools import groupby
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -21,17 +22,17 @@ from shared.process.backoff import Backoff
 from shared.process.control_characters import sanitize_line
 from shared.protocol.machine_login import MACHINE_ORIGINATOR
 from shared.schedules.time_zones import format_log_time
+from shared.xenapi.log_rows import Row
 from shared.xenapi.positions import position_of
 from vmpool.cli.log.filters import CategoryFilter, OutcomeFilter, parse_choices
 from vmpool.cli.log.history import (
     PAGE_SIZE,
-    Action,
     Filter,
     LogEvent,
     actor_filter,
-    newest_actions,
     newest_events,
     read_pages,
+    search_rows,
     vm_filter,
 )
 from vmpool.cli.log.keys import KeyOption
@@ -117,6 +118,26 @@ FromLogOption = Annotated[
     ),
 ]
 StepsFlag = Annotated[bool, typer.Option("--steps", help="Show the steps beneath each action.")]
+SearchOption = Annotated[
+    str,
+    typer.Option(
+        metavar="WORDS",
+        help="Show only entries with all of these words, or with words that begin with them.",
+        show_default=False,
+    ),
+]
+ObjectFilter = Annotated[
+    str,
+    typer.Option(
+        "--object",
+        metavar="NAME",
+        help="Filter by any object, also a deleted one: its UUID, or any name that it has had.",
+        show_default=False,
+    ),
+]
+RoutineFlag = Annotated[
+    bool, typer.Option("--routine", help="List routine work, such as each replication, too.")
+]
 AllFlag = Annotated[bool, typer.Option("--all", help="Include bookkeeping events.")]
 
 
@@ -170,6 +191,8 @@ def events(
 def audit(
     context: typer.Context,
     *,
+    search: SearchOption = "",
+    name: ObjectFilter = "",
     vm: VmFilter = "",
     actor: ActorFilter = "",
     address: AddressFilter = "",
@@ -180,6 +203,7 @@ def audit(
     outcome: OutcomeFilter = None,
     limit: LimitOption = 50,
     steps: StepsFlag = False,
+    routine: RoutineFlag = False,
     everything: AllFlag = False,
     proof: ProofOption = None,
     from_log: FromLogOption = None,
@@ -195,8 +219,9 @@ def audit(
     """
     terminal = Terminal(is_json=as_json)
     others = {"type": event_type, "address": address, **_choice_filters(category, outcome)}
-    for name, text in (("since", since), ("until", until)):
-        others[name] = text and parse_time(text, datetime.now(UTC)).isoformat()
+    others |= {"search": search, "object": name, "routine": "true" * routine}
+    for bound, text in (("since", since), ("until", until)):
+        others[bound] = text and parse_time(text, datetime.now(UTC)).isoformat()
     if from_log and proof:
         raise UsageError("--proof needs the running pool, and cannot be combined with --from-log")
     trust = Trust(
@@ -207,11 +232,11 @@ def audit(
         keys=[],
     )
     with _open_log(context, from_log, key, trust) as client:
-        query = _build_filter(client, vm, actor, others)
         is_per_event = everything or bool(event_type) or as_json
-        found = _show_audit(client, query, terminal, limit, steps=steps, is_per_event=is_per_event)
+        others["show"] = "events" if is_per_event else "steps" if steps else "actions"
+        found = _show_audit(client, _build_filter(client, vm, actor, others), terminal, limit)
         if proof:
-            write_proofs(client, [int(event["sequence"]) for event in found], proof, terminal)
+            write_proofs(client, found, proof, terminal)
 
 
 def _open_log(
@@ -230,44 +255,27 @@ def _open_log(
     return open_export(export, replace(trust, keys=keys))
 
 
-def _show_audit(
-    client: PoolClient,
-    query: Filter,
-    terminal: Terminal,
-    limit: int,
-    *,
-    steps: bool,
-    is_per_event: bool,
-) -> list[LogEvent]:
-    """Print the newest matching actions or events, and return their events."""
+def _show_audit(client: PoolClient, query: Filter, terminal: Terminal, limit: int) -> list[int]:
+    """Print the newest matching actions or events, and return their events' sequence numbers."""
+    rows, end = search_rows(client, query, limit=limit)
     printer = EventPrinter(terminal, include_bookkeeping=True)
-    if is_per_event:
-        found = newest_events(client, query, limit=limit, include_bookkeeping=True)
-        is_partial = len(found) == limit
-        terminal.print_json(found)
-        printer.show([] if terminal.is_json else found)
-    else:
-        found, is_partial = _show_actions(client, query, printer, limit=limit, steps=steps)
-    if not found:
-        terminal.print_text("No matching events.", "dim")
-    elif is_partial:
+    if end["note"]:
+        terminal.print_note(f"names may be missing: {end['note']}", "yellow")
+    terminal.print_json([{k: x for k, x in row.items() if k != "row"} for row in reversed(rows)])
+    groups = groupby(rows, lambda row: row.get("sequence" if row["row"] == Row.EVENT else "action"))
+    for group in () if terminal.is_json else reversed([[*group] for _, group in groups]):
+        for row in group:
+            printer.show_row(row)
+    if end["is_cut_short"] == "true":
+        terminal.print_note(
+            "the search was cut short; use --until to search earlier events", "yellow"
+        )
+    elif end["before"]:
         terminal.print_note("earlier matches are not shown; use --limit or --until to show them")
-    return found
-
-
-def _show_actions(
-    client: PoolClient, query: Filter, printer: EventPrinter, *, limit: int, steps: bool
-) -> tuple[list[LogEvent], bool]:
-    """Print the newest matching actions. Return their events, and whether earlier ones match too.
-
-    The events are those that match, with the start and the results of each action, oldest first.
-    """
-    actions, is_partial = newest_actions(client, query, limit=limit)
-    found: dict[int, LogEvent] = {}
-    for action in actions:
-        printer.show_action(action, has_all_steps=steps)
-        found |= {int(x["sequence"]): x for x in (action.start, *action.results, *action.matches)}
-    return [found[sequence] for sequence in sorted(found)], is_partial
+    elif not rows:
+        terminal.print_text("No matching events.", "dim")
+    numbers = (row.get("sequences") or row.get("sequence", "") for row in rows)
+    return sorted({int(number) for text in numbers for number in text.split()})
 
 
 def _choice_filters(category: list[str] | None, outcome: list[str] | None) -> Filter:
@@ -282,9 +290,10 @@ def _build_filter(client: PoolClient, vm: str, actor: str, others: Filter) -> Fi
     given = {key: value for key, value in others.items() if value}
     by_actor = actor_filter(client, actor)
     is_user = by_actor == {"actor": actor} and split_actor(actor)[0] in {"", "user"}
-    if is_user and "outcome" in given and actor != MACHINE_ORIGINATOR:
+    is_per_action = given.get("show", "events") != "events"
+    if is_user and (is_per_action or "outcome" in given) and actor != MACHINE_ORIGINATOR:
         # A host records the outcome of a user's operation, so the user is not its actor.
-        by_actor = {"initiator": actor}
+        by_actor = {"user" if "show" in given else "initiator": actor.removeprefix("user:")}
     return {**vm_filter(client, vm), **by_actor, **given}
 
 
@@ -317,21 +326,14 @@ class EventPrinter:
             else:
                 self._write(event)
 
-    def show_action(self, action: Action, *, has_all_steps: bool) -> None:
-        """Print an action as one line: the time and actor of its start, and its result.
-
-        Further results that differ get a line each. The matching steps are printed beneath if
-        `has_all_steps` is set, or if the action is listed only because of them.
-        """
-        start = action.start
-        results = {each["message"]: each for each in action.results}.values()
-        for result in results or [start]:
-            self._write(start | {key: result[key] for key in ("type", "message")})
-        main = {each["sequence"] for each in (start, *action.results)}
-        if has_all_steps or not any(each["sequence"] in main for each in action.matches):
-            for event in action.matches:
-                if results or event["sequence"] != start["sequence"]:
-                    self._write(event, indent="    ")
+    def show_row(self, row: LogEvent) -> None:
+        """Print a row of `event.search_log` as one line. A step is indented."""
+        if row["row"] != Row.ROUTINE:
+            self._write(row, indent="    " if row["row"] == Row.STEP else "")
+            return
+        count = row["count"] if row["is_complete"] == "true" else f"{row['count']} or more"
+        text = f"{count} routine action{'s' * (count != '1')}; --routine lists them"
+        self.terminal.out.print(Text(f"    ({text})", style="dim"))
 
     def _write(self, event: LogEvent, indent: str = "") -> None:
         sentence = sentence_of(event)

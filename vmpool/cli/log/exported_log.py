@@ -21,6 +21,7 @@ from pool_master.shell.archive.records import ReplicaRecord, replica_record
 from pool_master.shell.audit.index import INDEX_FILE
 from pool_master.shell.audit.index_verify import extend_index
 from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.search import search_log
 from pool_master.shell.audit.temporary_space import TemporarySpace
 from pool_master.shell.log.replica import BATCH_RECORDS_MAX, IndexRow, LogReplica
 from pool_master.shell.log.replica_verify import apply_and_index
@@ -96,11 +97,14 @@ class ExportedLog:
         self._records, self._rows, self._batch_bytes = [], [], 0
 
     def call(self, method: str, *parameters: Any) -> Any:
-        """Answer `event.get_log`, or a call with which `find` looks for a VM or a host."""
+        """Answer an audit query, or a call with which `find` looks for a VM or a host."""
         try:
             if method == "event.get_log":
                 with wrap_os_error("cannot read the temporary copy of the export"):
                     return self._run(self._audit.find_in_replica(*parameters))
+            if method == "event.search_log":
+                with wrap_os_error("cannot read the temporary copy of the export"):
+                    return self._run(search_log(self._audit, *parameters))
             return self._look_up(method, *parameters)
         except XenApiError as refusal:
             raise ApiError(list(refusal.description)) from refusal

@@ -1,4 +1,4 @@
-"""Queries the event log through `event.get_log`, and groups its events into actions.
+"""Queries the event log through `event.get_log` and `event.search_log`.
 
 Responses are paginated by sequence number. The master resolves references to names.
 """
@@ -6,23 +6,18 @@ Responses are paginated by sequence number. The master resolves references to na
 import json
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from pool_master.shell.audit.categories import Part
 from pool_master.shell.log.event_descriptions import split_actor
-from vmpool.client.errors import ApiError, NotFound
+from shared.xenapi.log_rows import Row
+from vmpool.client.errors import NotFound
 from vmpool.client.lookup import find
-from vmpool.client.output.advice import explain
-from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
 PAGE_SIZE: Final = 1_000
-# The number of actions that one request may name.
-ACTIONS_PER_REQUEST: Final = 200
-# The limit on the events that one search for actions holds in memory.
-EVENTS_MAX: Final = 100_000
+ROWS_PER_REQUEST: Final = 500
+REQUESTS_MAX: Final = 250
 END_OF_LOG: Final = 2**62
 
 LogEvent = dict[str, str]
@@ -67,61 +62,25 @@ def newest_events(
     return list(islice(read_backwards(client, query, page_size=limit), limit))[::-1]
 
 
-@dataclass(frozen=True, slots=True)
-class Action:
-    """One thing that an actor did.
+def search_rows(
+    client: PoolClient, query: Filter, *, limit: int
+) -> tuple[list[LogEvent], LogEvent]:
+    """Return the rows of `event.search_log` for the last `limit` matches, and the row that ends them.
 
-    Attributes:
-        start: the event that started it, or its first known event if that one is hidden.
-        results: the events that ended it. An export of several disks has one for each disk.
-        matches: its events that match the user's filter.
+    The rows are newest first. A search that the pool cuts short is continued, up to REQUESTS_MAX
+    times.
     """
-
-    start: LogEvent
-    results: list[LogEvent]
-    matches: list[LogEvent]
-
-
-def newest_actions(client: PoolClient, query: Filter, *, limit: int) -> tuple[list[Action], bool]:
-    """Return the last `limit` actions with an event that matches `query`, oldest first.
-
-    The second value tells whether earlier matches were left out. That also happens after EVENTS_MAX
-    events. Bookkeeping events are ignored.
-    """
-    matches: dict[str, list[LogEvent]] = {}
-    is_partial = False
-    events = read_backwards(client, {**query, "bookkeeping": "false"}, page_size=4 * limit)
-    for count, event in enumerate(events):
-        action = event["action"]
-        if is_partial := count == EVENTS_MAX or (action not in matches and len(matches) == limit):
+    rows, seen = list[LogEvent](), set[str]()
+    end = {"before": str(END_OF_LOG)}
+    for _ in range(REQUESTS_MAX):
+        page = {"before": end["before"], "limit": str(min(limit - len(seen), ROWS_PER_REQUEST))}
+        *found, end = client.call("event.search_log", query | page)
+        keys = [row.get("sequence" if row["row"] == Row.EVENT else "action", "") for row in found]
+        rows += (row for row, key in zip(found, keys, strict=True) if key not in seen)
+        seen.update(filter(None, keys))
+        if len(seen) >= limit or not end["before"]:
             break
-        matches.setdefault(action, []).append(event | {"detail": ""})
-    main = _main_events(client, list(matches))
-    actions = [
-        Action(
-            start=(main.get(action) or found[::-1])[0],
-            results=[each for each in main.get(action, ()) if each["part"] == Part.RESULT],
-            matches=found[::-1],
-        )
-        for action, found in sorted(matches.items(), key=lambda item: int(item[0]))
-    ]
-    return actions, is_partial
-
-
-def _main_events(client: PoolClient, actions: list[str]) -> dict[str, list[LogEvent]]:
-    """Return the start and the results of each action; none while the audit index is being built."""
-    main: dict[str, list[LogEvent]] = {}
-    try:
-        for first in range(0, len(actions), ACTIONS_PER_REQUEST):
-            query = {"action": ",".join(actions[first : first + ACTIONS_PER_REQUEST])}
-            for page in read_pages(client, {**query, "steps": "false"}, after=0):
-                for event in page:
-                    main.setdefault(event["action"], []).append(event | {"detail": ""})
-    except ApiError as refusal:
-        if refusal.code != "OPERATION_NOT_ALLOWED":
-            raise
-        Terminal(is_json=False).print_note(f"names may be missing: {explain(refusal)}", "yellow")
-    return main
+    return rows, end | {"is_cut_short": str(bool(end["before"]) and len(seen) < limit).lower()}
 
 
 def vm_filter(client: PoolClient, vm: str) -> Filter:

@@ -277,6 +277,59 @@ class EventGetLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EventSearchLog:
+    """vmpool extension: search the whole audit log, and return its rows, newest first.
+
+    The filter keys vm, actor, address, since, until, type, category, outcome, action, after and
+    before are those of event.get_log. An action is listed if one of its events matches all keys.
+
+    | Key | Value |
+    |---|---|
+    | search | Up to eight words, each of which must begin a word of the event's text |
+    | object | An object's UUID, its reference, or any name that it has had; it may be deleted |
+    | user | The user who caused the event, or who started its action |
+    | show | `actions` (the default), `steps` for the matching steps too, or `events` |
+    | routine | `true` lists routine work too, as `search`, `category` and `outcome` always do; `only` lists no other |
+    | limit | The number of actions or events; 100 by default |
+
+    The key `row` of each row is one of these:
+
+    - `action`: the entry that started an action, with the `message`, `type` and `outcome` of a
+      result. `last` is the sequence number of its end.
+    - `step`: an entry that belongs to the preceding action.
+    - `event`: an entry of event.get_log.
+    - `routine`: the `count` of routine actions between the sequence numbers `after` and `before`. It
+      is a minimum unless `is_complete`.
+    - `end`: the last row. Unless `before` is empty, repeat the call with it for earlier rows, which
+      may repeat an action. With `is_cut_short`, the search has ended before it had `limit` rows.
+      `note` says why names are missing.
+
+    A user with scoped roles finds only the text that this user may see.
+    """
+
+    filter: dict[str, str]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventGetLogStatus:
+    """vmpool extension: return the result of the leader's last verification of the event log.
+
+    `verified_at` is its time, or empty if the leader has not finished one since its start. `problem`
+    is empty if the log is intact. `is_verifying` is true during a verification. `users` lists the
+    first 1,000 users in the audit log, one per line. The caller needs a role for the whole pool.
+    """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EventVerifyLog:
+    """vmpool extension: make the leader begin a verification of the event log, unless one is running.
+
+    It compares the log store with its own replica and the signed checkpoints, as it does daily.
+    event.get_log_status has the result.
+    """
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EventGetProof:
     """vmpool extension: return a signed proof that the event with this sequence number is in the log.
 
@@ -398,6 +451,17 @@ EVENT_MODEL: Final = ClassModel(
             audit=Audit.AUDIT_LOG,
             errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED", "EVENTS_LOST"),
         ),
+        _shell_method(
+            EventSearchLog,
+            "search_log",
+            set_of(map_of(STRING, STRING)),
+            audit=Audit.AUDIT_LOG,
+            errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
+        ),
+        _shell_method(
+            EventGetLogStatus, "get_log_status", map_of(STRING, STRING), audit=Audit.AUDIT_LOG
+        ),
+        _shell_method(EventVerifyLog, "verify_log", audit=Audit.ACTION, role=Role.POOL_OPERATOR),
         _shell_method(
             EventGetProof,
             "get_proof",

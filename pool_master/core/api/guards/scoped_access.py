@@ -38,7 +38,7 @@ from shared.xenapi.vm_keys import IN_GROUP
 _SCOPED_METHODS: Final = {
     "session": """login_with_password logout change_password begin_totp_enrolment confirm_totp_enrolment
         disable_totp""",
-    "event": "from get_tables get_log inject register unregister next get_current_id",
+    "event": "from get_tables get_log search_log inject register unregister next get_current_id",
     "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
         get_guest_secureboot_readiness get_free_memory apply_changes""",
     "host": """compute_free_memory compute_memory_overhead get_management_interface

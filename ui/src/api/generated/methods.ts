@@ -39,6 +39,9 @@ export interface Methods {
     ReadonlyArray<string>], object, false];
   "event.inject": [[cls: string, ref: string], string, false];
   "event.get_log": [[filter: Record<string, string>], Record<string, string>[], false];
+  "event.search_log": [[filter: Record<string, string>], Record<string, string>[], false];
+  "event.get_log_status": [[], Record<string, string>, false];
+  "event.verify_log": [[], void, false];
   "event.get_proof": [[sequence: number], string, false];
   "event.get_reasons": [[ref: string], Record<string, string>[], false];
   "event.register": [[classes: ReadonlyArray<string>], void, false];

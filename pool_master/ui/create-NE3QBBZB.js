@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-F3BU2FG4.js";import"./chunk-PB7J6VIA.js";import"./chunk-NLGZ3POE.js";import"./chunk-FDL22ADM.js";import"./chunk-5X7KVY2K.js";import"./chunk-V7X6K5E2.js";import"./chunk-RGLIELNX.js";import"./chunk-P5H4N5NW.js";export{o as CreateVm,m as images,r as isos};

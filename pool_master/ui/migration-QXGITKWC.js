@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-4QRNAIRD.js";import"./chunk-SZLMF56L.js";import"./chunk-5X7KVY2K.js";import"./chunk-V7X6K5E2.js";import"./chunk-P5H4N5NW.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

@@ -1,0 +1,123 @@
+"""`event.search_log` searches the whole log, and gives each action the same headline everywhere."""
+
+from datetime import datetime, timedelta
+
+import pytest
+
+from pool_master.shell.audit import index, search
+from shared.xenapi.enums import Role
+from shared.xenapi.refs import NULL
+from tests.support.scopes import WEB, two_teams
+from vmpool.simulator.clients.client import Refused
+
+
+@pytest.fixture(scope="module")
+def teams():
+    """A pool in which `bob` has renamed and deleted a VM, before much routine work."""
+    with two_teams() as teams:
+        call, bob = teams.pool.call, teams.user("bob", Role.POOL_ADMIN)
+        doomed = bob.call("VM.clone", teams.db, "shop-2")
+        bob.call("VM.set_name_label", doomed, "Old Shop")
+        bob.call("VM.destroy", doomed)
+        bob.call("VM.start", teams.web, False, False)
+        assert bob.refusal("VM.start", teams.web, False, False)
+        bob.call("Async.VM.pause", teams.db)
+        call("VM.set_affinity", teams.web, NULL)
+        here = call("VM.get_resident_on", teams.web)
+        other = next(x for x in call("host.get_all") if x != here)
+        sr = call(
+            "SR.create", other, {"location": "/spare"}, 0, "spare", "", "file", "user", False, {}
+        )
+        call("VM.replicate", teams.web, other, sr, 60, 0)
+        teams.pool.wait(400.0)
+        yield teams
+
+
+def rows(client, **filters):
+    *found, end = client.call("event.search_log", filters)
+    return found, end
+
+
+def headlines(client, **filters):
+    return [x["message"] for x in rows(client, **filters)[0] if x["row"] == "action"]
+
+
+@pytest.mark.parametrize(
+    "filters",
+    [
+        {"search": "OLD shop"},
+        {"search": "sho, dele"},
+        {"search": "bob deleted"},
+        {"object": "shop-2"},
+        {"object": "old shop", "user": "bob", "category": "change", "outcome": "success"},
+    ],
+)
+def test_a_deleted_vm_is_found_on_the_first_page(teams, filters):
+    assert "Old Shop was deleted" in headlines(teams.pool, limit="3", **filters)[:1]
+
+
+@pytest.mark.parametrize("filters", [{"search": "hop"}, {"object": "shop"}, {"user": "bo"}])
+def test_other_words_and_names_find_nothing(teams, filters):
+    assert rows(teams.pool, **filters)[0] == []
+
+
+def test_an_action_has_one_headline_under_every_filter(teams):
+    (headline,) = (x for x in headlines(teams.pool) if x.startswith("started web"))
+    for filters in ({"user": "bob"}, {"search": "running"}, {"outcome": "requested"}):
+        assert headline in headlines(teams.pool, **filters)
+    (failed,) = headlines(teams.pool, user="bob", outcome="failure")
+    assert failed in headlines(teams.pool, user="bob")
+
+
+def test_routine_work_is_counted_unless_it_is_asked_for_or_searched(teams):
+    found, _ = rows(teams.pool, limit="500")
+    collapsed = [x for x in found if x["row"] == "routine"]
+    listed = {x["action"] for x in rows(teams.pool, routine="only", limit="500")[0]}
+    shown = {x["action"] for x in found if x["row"] == "action"}
+    assert sum(int(x["count"]) for x in collapsed) == len(listed) > 5
+    assert listed.isdisjoint(shown)
+    assert sum("snapshot" in x for x in headlines(teams.pool)) == 0
+    assert sum("snapshot" in x for x in headlines(teams.pool, search="web")) > 5
+
+
+def test_a_period_selects_its_actions(teams):
+    (row, *_), _ = rows(teams.pool, search="old shop deleted")
+    time, second = datetime.fromisoformat(row["time"]), timedelta(seconds=1)
+    assert row["message"] in headlines(teams.pool, since=str(time), until=str(time + second))
+    assert row["message"] not in headlines(teams.pool, since=str(time + second))
+    assert headlines(teams.pool, until=str(time - timedelta(days=1))) == []
+
+
+@pytest.mark.parametrize("limit", ["EVENTS_READ_MAX", "INDEX_PAGES_MAX"])
+def test_a_search_that_is_cut_short_says_so_and_can_be_continued(teams, monkeypatch, limit):
+    filters = {"search": "web", "category": "change"}
+    end = {"before": str(teams.pool.call("event.get_current_id"))}
+    expected, found, cuts = {*headlines(teams.pool, limit="500", **end, **filters)}, set(), []
+    monkeypatch.setattr(index, "SEARCH_PAGE_EVENTS", 5)
+    monkeypatch.setattr(search, limit, 3)
+    while end["before"]:
+        page, end = rows(teams.pool, before=end["before"], **filters)
+        found |= {x["message"] for x in page if x["row"] == "action"}
+        cuts.append(end["is_cut_short"])
+    assert (found, cuts[0], cuts[-1]) == (expected, "true", "false")
+
+
+def test_a_scoped_user_finds_only_visible_text(teams):
+    anna = teams.user("anna", Role.VM_ADMIN, WEB)
+    assert any(x.startswith("started web") for x in headlines(anna, search="web start"))
+    nothing = rows(anna, search="unheard")
+    for filters in ({"search": "shop"}, {"search": "db"}, {"object": "db"}, {"object": "shop-2"}):
+        assert rows(anna, **filters) == nothing
+    assert anna.refusal("event.get_log_status")
+
+
+def test_all_users_are_listed(teams):
+    assert {"bob", "root"} <= {*teams.pool.call("event.get_log_status")["users"].split("\n")}
+
+
+@pytest.mark.parametrize(
+    "filters", [{"serch": "x"}, {"show": "all"}, {"search": "a b c d e f g h i"}, {"limit": "-1"}]
+)
+def test_an_invalid_filter_is_refused(teams, filters):
+    with pytest.raises(Refused, match="INVALID_VALUE"):
+        rows(teams.pool, **filters)
