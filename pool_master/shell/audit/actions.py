@@ -24,7 +24,8 @@ from pool_master.core.state.protection.backup import BackupAction
 from pool_master.core.state.storage import StorageTask
 from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
 from pool_master.shell.audit.categories import COPYING_METHODS, Category, Part, category_of
-from pool_master.shell.audit.phrases import Phrase, phrase_of
+from pool_master.shell.audit.headlines import MAIN_EVENTS
+from pool_master.shell.audit.phrases import Phrase, phrase_of, request_phrase
 from pool_master.shell.audit.routine import is_routine
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
 from shared.xenapi.methods import APPLY_CHANGES
@@ -125,8 +126,8 @@ def task_entry(catalog: Catalog, ref: str, sequence: int) -> TaskEntry | None:
 
 def _rank(recorded: ev.RecordedEvent) -> int:
     """Return how well an event describes its whole command. The lowest rank is the best."""
-    if isinstance(recorded.event, ev.VmDestroyed) and recorded.cause.endswith("VM.uninstall"):
-        return -2  # The deletions of the VM's disks are its steps.
+    if type(recorded.event).__name__ == MAIN_EVENTS.get(recorded.cause.removeprefix("Async.")):
+        return -2
     if isinstance(recorded.event, AcceptanceEvent):
         # The requested operation outranks one that prepares it, such as the power-off of a revert.
         label = getattr(recorded.event, "name_label", "").removeprefix("Async.")
@@ -264,7 +265,10 @@ def _record_task(
     assert isinstance(event, AcceptanceEvent | ev.TaskCreated)
     vms = catalog.vms_of(refs, sequence)
     uuid = event.uuid if isinstance(event, ev.TaskCreated) else event.task_uuid
-    entry = TaskEntry(uuid, phrase_of(recorded, refs, vms), category, refs)
+    known = ((catalog.find(ref, sequence), ref) for ref in reversed((*refs, *vms)))
+    objects = {found.object_class: ref for found, ref in known if found}
+    phrase = request_phrase(recorded, objects) or phrase_of(recorded, refs, vms)
+    entry = TaskEntry(uuid, phrase, category, refs)
     if isinstance(event, ev.TaskCreated):
         is_access = event.method in COPYING_METHODS
         entry = replace(entry, category=Category.DATA_ACCESS if is_access else Category.CHANGE)

@@ -22,6 +22,7 @@ from pool_master.core.log.codec import refs_of, without_secrets
 from pool_master.shell.audit.actions import Classification, task_entry
 from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
 from pool_master.shell.audit.categories import Part, category_of, outcome_of
+from pool_master.shell.audit.headlines import INTRODUCTIONS
 from pool_master.shell.log.event_descriptions import NameResolver, actor_name, describe, truncate
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import NULL
@@ -107,7 +108,7 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
     for ref in found.vms[:1]:
         collect(ref)
     annotation = Annotation(found, main, objects, facts)
-    _sentence(event, annotation, collect)
+    _sentence(recorded, annotation, collect)
     return annotation
 
 
@@ -154,7 +155,7 @@ def full_entry(
         found = annotation.classification
         entry |= {
             "category": found.category,
-            "message": _REPEATED_HOST.sub(r"\1", _sentence(recorded.event, annotation, name_of)),
+            "message": _REPEATED_HOST.sub(r"\1", _sentence(recorded, annotation, name_of)),
             "initiator": found.action.initiator,
             "initiator_address": found.action.address,
             "action": str(found.action.start),
@@ -200,13 +201,13 @@ def _display_name(
     return _REFERENCE.sub(lambda x: _display_name(objects, is_visible, x[0], depth + 1), known.name)
 
 
-def _sentence(event: ev.Event, annotation: Annotation, name_of: NameResolver) -> str:
+def _sentence(recorded: ev.RecordedEvent, annotation: Annotation, name_of: NameResolver) -> str:
     """Return the sentence for an event, with the names that `name_of` returns for references."""
 
     def with_names(text: str) -> str:
         return " ".join(_REFERENCE.sub(lambda found: name_of(found[0]), text).split())
 
-    found = annotation.classification
+    event, found = recorded.event, annotation.classification
     phrase = found.task.phrase if found.task else None
     if phrase and isinstance(event, AcceptanceEvent):
         return with_names(f"asked to {phrase.verb} {phrase.rest}")
@@ -221,5 +222,8 @@ def _sentence(event: ev.Event, annotation: Annotation, name_of: NameResolver) ->
         if f"{event.ref}/old" in annotation.objects:
             detail["ref"] = f"{event.ref}/old"
     text = describe(type(event).__name__, msgspec.json.decode(msgspec.json.encode(detail)), name_of)
+    introduction = INTRODUCTIONS.get(recorded.cause.removeprefix("Async."))
+    if introduction and found.part is Part.START and found.vms:
+        return f"{introduction.format(VM=name_of(_owner(found.vms, annotation.objects)))}: {text}"
     is_of_disk = type(event).__name__ in {"VdiDestroyed", "VdiForgotten", "VbdDestroyed"}
     return f"{text} (VM {name_of(found.vms[0])})" if is_of_disk and found.vms else text

@@ -5,7 +5,8 @@ A task's phrase is stored when its operation is accepted. The audit log uses it 
 A phrase contains references, which are replaced with names when it is shown.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
@@ -16,6 +17,7 @@ from pool_master.core.log.schedule_events import SnapshotRunAccepted
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.backup import BackupAction
+from pool_master.shell.audit.headlines import METHOD_PHRASES
 from pool_master.shell.log.event_descriptions import describe_load_move, truncate
 from shared.xenapi.refs import NULL
 from shared.xenapi.wording import readable
@@ -88,6 +90,18 @@ class Phrase(Struct, frozen=True, array_like=True, gc=False):
     verb: str
     past: str
     rest: str
+
+
+def request_phrase(recorded: ev.RecordedEvent, objects: Mapping[str, str]) -> Phrase | None:
+    """Return the phrase of the requested method, if it has one. `objects` are references by class."""
+    event = recorded.event
+    method = getattr(event, "name_label", "").removeprefix("Async.")
+    if isinstance(event, ev.TaskCreated) and not event.method:  # A client has chosen this name.
+        return None
+    with suppress(KeyError):
+        verb, past, template = METHOD_PHRASES[method].split("|")
+        return Phrase(verb, past, template.format_map(objects))
+    return None
 
 
 def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str]) -> Phrase:  # noqa: PLR0911 - one return per case
