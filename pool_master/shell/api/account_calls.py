@@ -71,6 +71,7 @@ async def handle_account_call(
     match request:
         case SetPassword():
             subject = lookup_record(writer.pool.subjects, "subject", request.self)
+            _assert_not_in_password_file(sessions, subject.config.subject_identifier)
             await validate_new_password(request.password, subject.config.subject_identifier)
             await _set_password(caller, request.self, request.password, writer)
         case ChangePassword():
@@ -87,10 +88,20 @@ async def handle_account_call(
         case LogoutSubjectIdentifier():
             sessions.logout_subject(request.subject_identifier)
         case CreateUser():
+            _assert_not_in_password_file(sessions, request.subject_identifier)
             return await _create_user(caller, request, context, writer)
         case CreateToken():
             return await _create_token(caller, request, context, writer)
     return None
+
+
+def _assert_not_in_password_file(sessions: Sessions, name: str) -> None:
+    """Refuse a password in the pool that would leave the one in the file in force."""
+    if sessions.accounts.is_in_password_file(name):
+        raise OperationNotAllowed(
+            f"{name} is a user of the masters' password file: change its password in that file on "
+            "each master, or choose another name"
+        )
 
 
 async def _set_password(caller: Caller, subject: SubjectRef, password: str, writer: Writer) -> None:

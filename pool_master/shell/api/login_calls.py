@@ -145,7 +145,7 @@ class LoginCalls:
             raise OperationNotAllowed("this session has no enrolment in progress: start again")
         step = matching_step(pending.secret, code, now)
         if step is None:
-            raise InvalidValue("code", f"verified. {clock_advice(now)}")
+            raise InvalidValue("code", f"the code is wrong. {clock_advice(now)}")
         store = self._sessions.accounts.totp
         del self._pending[key]
         # Not the command's ID, which a client can choose.

@@ -200,7 +200,7 @@ async def test_an_enrolment_needs_the_password_and_a_confirmation(pool: Example)
     assert "wrong" in await pool.refusal("session.begin_totp_enrolment", own, "guess")
     pool.secret = (await pool.call("session.begin_totp_enrolment", own, PASSWORD))["secret"]
     confirm = "session.confirm_totp_enrolment"
-    assert "INVALID_VALUE" in await pool.refusal(confirm, own, pool.code(5))
+    assert "code is wrong" in await pool.refusal(confirm, own, pool.code(5))
     assert "no enrolment" in await pool.refusal(confirm, other, pool.code())
     await pool.log_in("anna", PASSWORD)
     assert "wrong user" in await pool.refused_login("anna", PASSWORD + pool.code())
