@@ -84,7 +84,8 @@ def init(
     from pool_master.config import POOL_NAME
     from vmpool.machine.config.machine_files import Identity
     from vmpool.machine.config.plan import Machine, new_plan
-    from vmpool.machine.joining.membership import create_pool
+    from vmpool.machine.joining.membership import create_pool, wait_until_joinable
+    from vmpool.machine.system.services import has_systemd
     from vmpool.machine.system.storage import set_up_shared_storage
 
     if masters not in {1, 3}:
@@ -104,6 +105,8 @@ def init(
             machine,
             identity,
         )
+        if has_systemd():
+            wait_until_joinable(machine.address)
     terminal = Terminal()
     terminal.print_text(
         f"{machine.name} ({machine.address}) is the first machine of the pool {pool}."

@@ -1,11 +1,16 @@
 """Membership operations: creating or joining a pool, join tokens, storage and revocation."""
 
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import Final
 
 from msgspec.structs import replace
 
+from pool_master.shell.http.join_tokens import PORT
+from shared.process.retry import retry
 from vmpool.machine.config.machine_files import ROOT, Identity, write_private
 from vmpool.machine.config.plan import (
     DeployError,
@@ -28,6 +33,9 @@ from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.ports import assert_ports_free
 from vmpool.machine.system.install import archive_previous_state, assert_requirements, install
 from vmpool.machine.system.storage import why_marker_missing, write_marker
+
+START_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.2
 
 
 def create_pool(
@@ -55,6 +63,22 @@ def create_pool(
     plan, keys = issue_keys(plan, machine, new_keys(identity.tls))
     archive_previous_state()
     install(plan, machine, identity, keys, settings=settings, files=files)
+
+
+def wait_until_joinable(address: str) -> None:
+    """Wait until the new master at `address` accepts other machines.
+
+    Raises:
+        DeployError: its machine service has not started in time.
+    """
+    connect = partial(socket.create_connection, (address, PORT), START_TIMEOUT_S)
+    try:
+        retry(connect, (OSError,), timeout_s=START_TIMEOUT_S, delay_s=POLL_INTERVAL_S).close()
+    except OSError as error:
+        raise DeployError(
+            f"the pool was created, but {address}:{PORT} accepts no machine ({error}): see "
+            "`journalctl -u vmpool-machine`, and then run `vmpool pool token`"
+        ) from error
 
 
 def join_pool(token: JoinToken, name: str, address: str, *, is_host: bool) -> Plan:
