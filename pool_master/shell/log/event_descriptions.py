@@ -14,8 +14,9 @@ from msgspec import convert
 
 from pool_master.core.schema.restart_causes import RestartCause, describe_restart
 from pool_master.core.schema.units import describe_offset, format_size
+from pool_master.shell.log.schedule_descriptions import describe_schedule
 from shared.protocol.codec import datetime_from_us
-from shared.schedules.time_zones import UTC_NAME, format_clock
+from shared.schedules.time_zones import format_clock
 from shared.xenapi.validation import Report
 from shared.xenapi.wording import readable
 
@@ -214,7 +215,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "SnapshotRunVmFinished": "{task} finished processing {vm}",
     "ScheduledSnapshotTaken": "{snapshot} was taken by the snapshot schedule {vmss}",
     "PowerScheduleAdvanced": "the state of the scheduled starts and stops of {vm} changed",
-    "BackupScheduleSet": "a backup schedule was {schedule}",
+    "BackupScheduleSet": "the backup schedule{name} was {schedule}",
     "VmBackupNeedsChanged": "the state of the backups that {vm} needs changed",
     "BackupTargetMoved": "the store of a backup schedule has moved to {target}",
     "BackupTargetScanned": "the leader's machine scanned a backup store",
@@ -625,13 +626,10 @@ def _computed_admin_words(event_type: str, detail: dict[str, Any]) -> dict[str, 
         case "AlertRaised":
             return {"body": detail.get("body") or detail["name"]}
         case "BackupScheduleSet":
-            schedule = detail.get("schedule") or {}
-            zone = schedule.get("time_zone", UTC_NAME)
-            when = f"at {schedule['time']} {zone}" if schedule.get("time") else "on demand"
+            schedule = detail.get("schedule")
             return {
-                "schedule": f"set: to {schedule.get('target', '')}, {when}"
-                if schedule
-                else "deleted"
+                "name": f" {truncate(detail['name'])}" if detail.get("name") else "",
+                "schedule": f"set: {describe_schedule(schedule)}" if schedule else "deleted",
             }
         case _:
             return {}

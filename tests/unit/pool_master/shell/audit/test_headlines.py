@@ -6,6 +6,7 @@ from pool_master.core.api.classes import method_table
 from pool_master.core.schema.datamodel import MethodKind
 from pool_master.shell.audit.headlines import INTRODUCTIONS, MAIN_EVENTS, METHOD_PHRASES
 from pool_master.shell.audit.phrases import _VERBS
+from pool_master.shell.log.event_descriptions import describe
 from tests.support.scopes import two_teams
 
 # These methods accept an operation that has its own phrase, under another name.
@@ -75,3 +76,11 @@ def test_a_failover_is_not_named_after_its_snapshot(teams):
     )
     (headline,) = headlines(teams, "VM.fail_over", replica)
     assert headline.startswith("failed over web to its replica")
+
+
+def test_a_schedule_is_described_with_its_days_vms_and_retention():
+    fields = {"target": "/b", "time": "02:00", "days": "mon", "tags": "web", "keep_monthly": 3}
+    assert describe("BackupScheduleSet", {"name": "night", "schedule": fields}, str) == (
+        "the backup schedule night was set: to /b, at 02:00 UTC on mon, for the tags web, "
+        "keeping 7 daily, 4 weekly, 3 monthly"
+    )
