@@ -31,6 +31,9 @@ _PAIRED: Final = re.compile(
 _NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
 # A path or a hyphenated name is not the class.
 _VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
+# The record or map that contains a field or setting, which may itself be in a record.
+_CONTAINER: Final = re.compile(r"^(?:record\.)?(?:other_config:)?")
+_LABELS: Final = {"name_label": "the name", "name_description": "the description"}
 _NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
 
 
@@ -46,6 +49,12 @@ def describe_reference(ref: str) -> str:
     """Return a phrase with the UUID of an object whose name is unknown, or "none"."""
     uuid = ref.removeprefix("OpaqueRef:")
     return "none" if uuid in {"", "NULL"} else f"object {uuid}"
+
+
+def describe_field(path: str) -> str:
+    """Return the words for the field that an error names, such as "record.name_label"."""
+    name = _CONTAINER.sub("", path)
+    return _LABELS.get(name, name)
 
 
 def references_in(text: str) -> list[str]:

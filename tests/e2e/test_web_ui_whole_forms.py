@@ -154,6 +154,8 @@ def test_an_invalid_field_changes_nothing_and_no_submission_is_sent_twice(
                 has_text=re.compile(r"\w")
             ).first.wait_for()
         assert bench.changes() == before
+        shown = page.locator("dialog [role=alert], .notices, .field-error").all_inner_texts()
+        assert not re.search(r"record\.\w|other_config:|name_label|OpaqueRef", " ".join(shown))
     if name in case.valid or not name:
         bench.enter(form, {name: case.valid.get(name, "")})
         with bench.sending_once():

@@ -43,7 +43,8 @@ export function showFieldError(form: HTMLFormElement | undefined, error: unknown
   const control =
     controls.find(({ name }) => name && names.includes(name)) ??
     (withValue.length === 1 ? withValue[0] : undefined);
-  if (control) mark(control, errorMessage(error));
+  const label = [...(control?.closest("label")?.childNodes ?? [])].find((x) => x instanceof Text);
+  if (control) mark(control, errorMessage(error, label?.data.trim()));
   return !!control;
 }
 

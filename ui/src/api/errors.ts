@@ -5,7 +5,8 @@ import { ApiError, loginRefusalOf, NULL_REF, UnreachableError } from "./xenapi";
 import { formatBytes, nameOf } from "../model/view";
 import { lookUp } from "../untrusted";
 
-// {n} is the error's n-th parameter; a reference is replaced by the object's name. {n:size} formats a number of bytes.
+// {n} is the error's n-th parameter; a reference is replaced by the object's name. {n:size} formats a number of bytes,
+// {n:field} names a field, and {n:value} shows its value.
 const ERROR_MESSAGES: Record<string, string> = {
   BACKUP_FAILED: "{0}.",
   CANNOT_CONTACT_HOST: "Host {0} is not responding.",
@@ -37,7 +38,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   IMPORT_ERROR: "The import was rejected: {0}.",
   INTERNAL_ERROR:
     "Internal error: {0}. See the master's service log for details, and please report this bug.",
-  INVALID_VALUE: "Invalid value for {0}: {1}.",
+  INVALID_VALUE: "Invalid value for {0:field}: {1:value}.",
   MAC_DOES_NOT_EXIST: "No host has unused network interfaces with these names.",
   MEMORY_CONSTRAINT_VIOLATION: "The memory size is below the minimum for a guest.",
   MESSAGE_METHOD_UNKNOWN: "The leader does not support this operation. Finish the update first.",
@@ -64,7 +65,7 @@ const ERROR_MESSAGES: Record<string, string> = {
   SR_UUID_EXISTS: "This storage is already part of the pool.",
   TASK_CANCELLED: "The task was cancelled.",
   VALIDATION_ABORTED: "The validation was aborted: {0}.",
-  VALUE_NOT_SUPPORTED: "Unsupported value for {0} ({1}): {2}.",
+  VALUE_NOT_SUPPORTED: "Unsupported value for {0:field} ({1:value}): {2}.",
   VBD_CDS_MUST_BE_READONLY: "A CD drive must be read-only.",
   VBD_IS_EMPTY: "The drive is empty.",
   VBD_NOT_EMPTY: "The drive already contains a CD. Eject it first.",
@@ -92,7 +93,7 @@ const ERROR_MESSAGES: Record<string, string> = {
 export const errorFormatters = new Map<string, (parameters: string[]) => string>();
 
 /** Return the user-facing message for an ApiError or UnreachableError. Any other error is a bug and is rethrown. */
-export function errorMessage(error: unknown): string {
+export function errorMessage(error: unknown, label = ""): string {
   if (error instanceof UnreachableError)
     return "The pool is not responding. The operation may or may not have been performed.";
   if (
@@ -102,23 +103,26 @@ export function errorMessage(error: unknown): string {
   ) {
     return `Authentication failed: ${error.parameters[1]}.`;
   }
-  if (error instanceof ApiError) return errorMessageForCode(error.code, error.parameters);
+  if (error instanceof ApiError) return errorMessageForCode(error.code, error.parameters, label);
   throw error;
 }
 
 /**
  * Return the user-facing message for a XenAPI error. An unknown code is shown in lower case with
- * its parameters. References among the parameters are replaced by the objects' names.
+ * its parameters. References among the parameters are replaced by the objects' names. `label` is that
+ * of the form's field which the error concerns.
  */
-export function errorMessageForCode(code: string, parameters: string[]): string {
+export function errorMessageForCode(code: string, parameters: string[], label = ""): string {
   const format = errorFormatters.get(code);
   if (format) return readable(format(parameters.map((each) => nameOf(each) || each)));
   // The errors with XenServer's numbers have a complete message.
   const text = code.startsWith("SR_BACKEND_FAILURE_") ? "{1}." : lookUp(ERROR_MESSAGES, code);
   if (!text) return readable([code.toLowerCase().replaceAll("_", " "), ...parameters].join(": "));
-  const filled = text.replace(/\{(\d)(:size)?\}/g, (_, index, isSize) => {
+  const filled = text.replace(/\{(\d):?(\w*)\}/g, (_, index, kind) => {
     const value = parameters[Number(index)] ?? "?";
-    if (!isSize || !/^\d+$/.test(value)) return value;
+    if (kind === "field") return label ? `“${label}”` : describeField(value);
+    if (kind === "value") return value.trim() ? value : "empty";
+    if (kind !== "size" || !/^\d+$/.test(value)) return value;
     return value.length > 4 ? `${value} bytes` : formatBytes(Number(value));
   });
   return readable(filled).replace(/\.\.$/, "."); // some reasons already end with a period
@@ -133,6 +137,12 @@ const SIZE_ERROR = new RegExp(`${SIZE_CODE.source}(?:${PARAMETER.source}){1,3}`,
 const PAIRED =
   /\b\d{5,20}(?= (?:of|to) \d{5,20} bytes)|(?<= bytes instead of )\d{5,20}\b(?! bytes)/g;
 const DECIMALS_MAX = 16;
+const LABELS = { name_label: "the name", name_description: "the description" };
+
+function describeField(path: string): string {
+  const name = path.replace(/^(?:record\.)?(?:other_config:)?/, "");
+  return lookUp(LABELS, name) ?? name;
+}
 
 /** Return a text from the pool with names for references, units for sizes, and "drive" for "VBD". */
 export function readable(text: string): string {

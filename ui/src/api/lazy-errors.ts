@@ -9,8 +9,8 @@ const load = registerPreload(async () => (errors = await import("./errors")));
 setTimeout(() => void load().catch(() => undefined)); // the preload tries again
 
 /** The same as in errors.ts. Until that module is loaded, an API error is described by its code alone. */
-export function errorMessage(error: unknown): string {
-  if (errors) return errors.errorMessage(error);
+export function errorMessage(error: unknown, label = ""): string {
+  if (errors) return errors.errorMessage(error, label);
   if (error instanceof UnreachableError) return "The pool is not responding.";
   if (error instanceof ApiError) return error.code.toLowerCase().replaceAll("_", " ");
   throw error;

@@ -13,7 +13,7 @@ from shared.xenapi.totp import (
     LoginRefusal,
     decode_login_refusal,
 )
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import describe_field, readable
 from vmpool.client.errors import ApiError
 from vmpool.client.output.pci import describe_obstacle
 from vmpool.client.output.sizes import format_size
@@ -104,7 +104,7 @@ ADVICE: Final[dict[str, str]] = {
     "INTERNAL_ERROR": (
         "internal server error ({1}): please report it, and include the server's service log."
     ),
-    "INVALID_VALUE": "{1} cannot be {2}.",
+    "INVALID_VALUE": "{1:field} cannot be {2}.",
     "CONCURRENT_CHANGE": "{2} of {1} has changed meanwhile, so nothing was changed: check the new "
     "value, and repeat the command.",
     "VM_WOULD_NOT_START": "{1} could not start on any host after this change: {2}. Choose other "
@@ -254,7 +254,7 @@ ADVICE: Final[dict[str, str]] = {
     "UUID_INVALID": "there is no {1} with the UUID {2}: see `vmpool {1:list}`.",
     "JOB_ABORTED": "the job was aborted: {1}.",
     "VALIDATION_ABORTED": "the validation has no result: {1}.",
-    "VALUE_NOT_SUPPORTED": "{1} cannot be {2}: {3}.",
+    "VALUE_NOT_SUPPORTED": "{1:field} cannot be {2}: {3}.",
     "FEATURE_RESTRICTED": (
         "no host of the pool supports this feature ({1}). For TPMs, install swtpm and swtpm-tools."
     ),
@@ -417,7 +417,8 @@ class _ErrorParameter(str):
     """A parameter of a XenAPI error, with extra format specifiers for the texts in `ADVICE`.
 
     "size" formats a number of bytes, "or" replaces commas by "or", "list" turns a class name into
-    the command that lists its objects, and "word" quotes the text for a shell.
+    the command that lists its objects, "field" names a field as a user knows it, and "word" quotes
+    the text for a shell.
     """
 
     __slots__ = ()
@@ -426,6 +427,8 @@ class _ErrorParameter(str):
         match spec:
             case "size":
                 return format_size(int(self)) if self.isdecimal() else str(self)
+            case "field":
+                return describe_field(self)
             case "or":
                 return self.replace(", ", " or ")
             case "word":

@@ -96,3 +96,16 @@ def test_the_name_of_the_subject_is_not_reworded(name: str) -> None:
 @pytest.mark.parametrize("text", ["VBD-1", "test-VBD", "/srv/VBD/a", "nas:/VBD", "VBD/a"])
 def test_a_path_or_a_compound_name_is_not_reworded(text: str) -> None:
     assert readable(text) == text
+
+
+@pytest.mark.parametrize(
+    ("field", "shown"),
+    [
+        ("record.name_label", "the name"),
+        ("other_config:migration-rate-mib", "migration-rate-mib"),
+        ("record.other_config:needs", "needs"),
+        ("cloud_init.address", "cloud_init.address"),
+    ],
+)
+def test_an_error_names_a_field_without_its_container(field, shown):
+    assert explain(ApiError(["INVALID_VALUE", field, "x"])).endswith(f": {shown} cannot be x.")
