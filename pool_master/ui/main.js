@@ -1,1 +1,1 @@
-import"./chunk-LJGM7F7A.js";
+import"./chunk-PKK6FWU7.js";

@@ -43,6 +43,7 @@ def test_a_bulk_action_names_the_selected_vm_that_it_left_out(
     page.get_by_label("Select all listed VMs").click()
 
     page.get_by_label("Migrate the selected VMs to host").select_option(destination)
+    page.get_by_role("dialog").get_by_role("button", name="Migrate").click()
 
     page.get_by_text("Migrate: 1 of 2 done, 1 failed").wait_for()
     region(page, "Selected VMs").get_by_text("mixed pinned:").wait_for()

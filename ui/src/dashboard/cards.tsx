@@ -78,7 +78,7 @@ function BusiestVms() {
   const isByLoad = hasVmLoads.value && !pastRecords.value;
   const running = runningVms.value.map((vm) => ({
     vm,
-    value: isByLoad ? loadOfVm(vm.uuid) : memoryOf(vm),
+    value: isByLoad ? loadOfVm(vm) : memoryOf(vm),
   }));
   const top = running.sort((a, b) => (b.value ?? 0) - (a.value ?? 0)).slice(0, ROWS_MAX);
   return (

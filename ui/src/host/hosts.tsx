@@ -273,7 +273,7 @@ function VmTiles({ vms, searchTerm }: { vms: Vm[]; searchTerm: string }) {
 function VmTile({ vm }: { vm: Vm }) {
   const activity = activityOf(vm);
   const isOpen = vm.uuid === openVm.value;
-  const load = vm.power_state === "Running" ? loadOfVm(vm.uuid) : undefined;
+  const load = loadOfVm(vm);
   return (
     <li>
       <a

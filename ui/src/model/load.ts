@@ -3,6 +3,7 @@
 import { computed, effect, signal } from "@preact/signals";
 import { currentRecords, pastRecords } from "../api/live";
 import { fetchMetrics } from "../api/metrics";
+import type { Vm } from "../api/records";
 import { call, RETRY_DELAY_MS, sleep } from "../api/xenapi";
 import { freeMemory, guests, hosts } from "./view";
 
@@ -37,12 +38,12 @@ export function cpuUsage(usageOf: (uuid: string) => number | undefined): number 
 export const hasVmLoads = computed(() => guests.value.length <= VMS_MAX);
 
 /**
- * Return a VM's CPU usage from 0 to 1. Undefined if it is unknown, while the history is shown, or
- * if the pool has too many VMs for their metrics to be polled. In that last case, the caller is not
- * re-rendered on each poll.
+ * Return a VM's CPU usage from 0 to 1. Undefined if it is unknown, the VM does not run, the history
+ * is shown, or the pool has too many VMs for their metrics to be polled. In that last case, the
+ * caller is not re-rendered on each poll.
  */
-export const loadOfVm = (uuid: string): number | undefined =>
-  hasVmLoads.value ? loadOf(uuid) : undefined;
+export const loadOfVm = (vm: Vm): number | undefined =>
+  hasVmLoads.value && vm.power_state === "Running" ? loadOf(vm.uuid) : undefined;
 
 /**
  * Poll the CPU usage for as long as the web UI is open. Polling pauses while the browser tab is

@@ -107,7 +107,7 @@ async function resize(vdi: Vdi, name: string): Promise<void> {
   await showDialog({
     title: `Resize ${name}`,
     detail:
-      `The current size is ${formatBytes(vdi.virtual_size)}. Disks can only grow. Afterwards, ` +
+      `The current size is ${formatBytes(vdi.virtual_size, { isPrecise: true, decimals: 2 })}. Disks can only grow. Afterwards, ` +
       "extend the partition and file system in the guest.",
     confirmLabel: "Resize",
     text: {

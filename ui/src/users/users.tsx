@@ -219,6 +219,18 @@ const columnsFor = (roles: Roles): Column<Subject>[] => [
 function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
   const label = `Role of ${subject.subject_identifier}`;
 
+  async function choose(list: HTMLSelectElement) {
+    const role = list.value;
+    list.value = subject.roles[0] ?? ""; // The row shows only what the pool has stored.
+    const confirmation = {
+      title: `Make ${subject.subject_identifier} a pool-admin`,
+      detail: "A pool-admin can do everything, including changing other users' access.",
+      confirmLabel: "Grant",
+    };
+    if (role !== lookUp(roles, "pool-admin") || (await showDialog(confirmation)))
+      await reportFailure(label, setRole(role));
+  }
+
   function setRole(role: Ref) {
     const changes = new Changes();
     changes.expect("subject", subject.ref, "roles", subject.roles);
@@ -235,7 +247,7 @@ function RoleSelect({ subject, roles }: { subject: Subject; roles: Roles }) {
       aria-label={label}
       disabled={isDisabled}
       value={subject.roles[0]}
-      onChange={(event) => reportFailure(label, setRole(event.currentTarget.value))}
+      onChange={(event) => choose(event.currentTarget)}
     >
       <Options of={roleOptions(roles)} />
     </select>

@@ -52,8 +52,8 @@ export const COLUMNS: Record<string, Column> = {
   cpu: {
     label: "CPU",
     px: 70,
-    text: (vm) => formatLoad(loadOfVm(vm.uuid)),
-    amount: (vm) => loadOfVm(vm.uuid) ?? -1,
+    text: (vm) => formatLoad(loadOfVm(vm)),
+    amount: (vm) => loadOfVm(vm) ?? -1,
   },
   memory: { label: "Memory", px: 90, text: (vm) => formatBytes(memoryOf(vm)), amount: memoryOf },
   address: { label: "IP address", px: 140, text: addressOf, isOptional: true },

@@ -295,9 +295,8 @@ function Migrate({ vms }: { vms: Vm[] }) {
   const destinations = hosts.value.filter((host) => host.live && host.enabled);
   if (destinations.length < 2) return null;
   async function migrate(host: Ref) {
-    const moving = vms.filter((vm) => vm.resident_on !== host);
-    if (await confirmMigrations(moving, host))
-      await runBulk("Migrate", moving, (vm) => runMigration(vm, { host }));
+    const moving = await confirmMigrations(vms, host);
+    if (moving.length > 0) await runBulk("Migrate", moving, (vm) => runMigration(vm, { host }));
   }
   return (
     <ActionList

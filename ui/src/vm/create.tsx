@@ -213,7 +213,7 @@ export function CreateVm() {
             <CloudInitFields user={template?.other_config["login-user"] ?? ""} />
           </details>
         )}
-        <div class="fields" key={image?.name ?? template?.ref}>
+        <div class="fields">
           <NumberField
             label="Memory (GiB)"
             name="memory"

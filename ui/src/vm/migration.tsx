@@ -5,8 +5,8 @@ import { signal, type Signal } from "@preact/signals";
 import { errorFormatters, errorMessage } from "../api/errors";
 import { records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
-import { reportFailure, runTask } from "../api/tasks";
-import { ApiError, call } from "../api/xenapi";
+import { reportFailure, runTask, showNotice } from "../api/tasks";
+import { ApiError, call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Checkbox, Select } from "../form";
 import { formatBytes, formatNames, nameOf, pluralize, type HostView } from "../model/view";
@@ -14,6 +14,7 @@ import { PropertyList } from "../panel";
 import { Notice } from "../severity";
 import { diskSrs, hostsOf, srOptions } from "../storage/sr-options";
 import { useQuery } from "../use-query";
+import { AffectedVms } from "../vm-list/affected-vms";
 import { HostSelect, proposeHost } from "./host-select";
 
 const POLL_INTERVAL_MS = 5_000;
@@ -73,19 +74,35 @@ export async function chooseAndMigrate(vm: Vm, host?: Ref): Promise<void> {
   await showDialog({ title, detail, confirmLabel: "Migrate", run: start });
 }
 
-/** Ask for confirmation if migrating these VMs would copy or eject disks. A VM without a plan fails later. */
-export async function confirmMigrations(vms: Vm[], host: Ref): Promise<boolean> {
-  const plan: Step[] = [];
-  for (let first = 0; first < vms.length; first += CONCURRENT_PLANS_MAX) {
-    const batch = vms.slice(first, first + CONCURRENT_PLANS_MAX);
-    const plans = await Promise.all(batch.map((vm) => fetchPlan(vm, { host }).catch(() => [])));
-    plan.push(...plans.flat());
+/**
+ * Return those of the VMs that have something to move, or none if the user declines. One VM needs
+ * confirmation only if disks would be copied or ejected. A VM without a plan fails later.
+ */
+export async function confirmMigrations(selected: Vm[], host: Ref): Promise<Vm[]> {
+  const plans = new Map<Vm, Step[] | undefined>();
+  const elsewhere = selected.filter((vm) => vm.resident_on !== host);
+  for (let first = 0; first < elsewhere.length; first += CONCURRENT_PLANS_MAX) {
+    const batch = elsewhere.slice(first, first + CONCURRENT_PLANS_MAX);
+    await Promise.all(
+      batch.map(async (vm) => plans.set(vm, await fetchPlan(vm, { host }).catch(() => undefined))),
+    );
   }
-  if (plan.length === 0) return true;
+  const vms = elsewhere.filter((vm) => vm.resident_on !== NULL_REF || plans.get(vm)?.length !== 0);
+  const plan = vms.flatMap((vm) => plans.get(vm) ?? []);
+  if (vms.length === 0)
+    showNotice("Migrate", `Nothing to move: the VMs run on ${nameOf(host)}, or can start there.`);
+  if (vms.length < 2 && plan.length === 0) return vms;
   const isos = new Map(stepsOf(plan, "eject").map((iso) => [iso.VDI, iso]));
-  const detail = <Copies plan={plan} more={{ "ISOs to eject": formatNames([...isos.values()]) }} />;
+  const detail = (
+    <>
+      <AffectedVms vms={vms} />
+      {plan.length > 0 && (
+        <Copies plan={plan} more={{ "ISOs to eject": formatNames([...isos.values()]) }} />
+      )}
+    </>
+  );
   const title = `Migrate ${pluralize(vms.length, "VM")} to ${nameOf(host)}`;
-  return !!(await showDialog({ title, detail, confirmLabel: "Migrate" }));
+  return (await showDialog({ title, detail, confirmLabel: "Migrate" })) ? vms : [];
 }
 
 const isDestination = (vm: Vm, host: HostView) => host.live && host.ref !== vm.resident_on;

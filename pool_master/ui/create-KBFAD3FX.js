@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-ZPNRGG4H.js";import"./chunk-OHND4I2Q.js";import"./chunk-AFU5O2SW.js";import"./chunk-4N5FMRRC.js";import"./chunk-4AMVN6LH.js";import"./chunk-K2PKKZFY.js";import"./chunk-QIUKHP5B.js";import"./chunk-LJGM7F7A.js";export{o as CreateVm,m as images,r as isos};

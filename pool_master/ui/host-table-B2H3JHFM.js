@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-RGHGZ7RV.js";import"./chunk-2AFJPGG3.js";import"./chunk-UNKW7QAE.js";import"./chunk-FWUA7CGX.js";import"./chunk-W5QICA24.js";import"./chunk-HGGETEO3.js";import"./chunk-LJGM7F7A.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-MVA5TQWV.js";import"./chunk-YZ4Z2IUX.js";import"./chunk-4AMVN6LH.js";import"./chunk-K2PKKZFY.js";import"./chunk-LJGM7F7A.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m,d as p,e as t}from"./chunk-PYJ5LGTF.js";import"./chunk-K2PKKZFY.js";import"./chunk-LJGM7F7A.js";export{o as EVACUATION_ACTIONS,r as computePlan,m as confirmDeclareDead,t as fetchEvacuationPlan,p as retryUntilLeaseExpires};
