@@ -123,7 +123,7 @@ class Inventory:
 
     def visible_damage(self) -> Iterator[tuple[str, Damage]]:
         """Yield (restore point name, damage) for all damage that the metadata reveals."""
-        for made, images in self.points.items():
+        for made, images in self.points.items() if self.faults else ():
             used = {layer for image in images for layer in self.chain(image)}
             for path, reason in self.faults.items():
                 if path in used or path.parent.name == made:
@@ -140,6 +140,8 @@ class Inventory:
         therefore inherits the image damage that is recorded for the restore point below it.
         """
         results = {made: read_scrub_result(self.directory / made) for made in self.points}
+        if not any(result.damage for result in results.values()):
+            return
         for made, images in self.points.items():
             yield from ((made, damage) for damage in results[made].damage)
             for image in images if results[made].scrubbed is None else ():

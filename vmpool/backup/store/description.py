@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct, ValidationError, convert, to_builtins
@@ -28,6 +29,8 @@ EXCLUDED_KEY: Final = "excluded_disks"
 # a pool whose ID as an owner differs from it.
 LOST_KEY: Final = "lost_disks"
 POOL_KEY: Final = "pool_uuid"
+# Each listing parses a name several times, and `strptime` is slow.
+_PARSED_NAMES_MAX: Final = 1_024
 _NAME: Final = re.compile(r"\w[\w-]{0,99}", re.ASCII)
 
 
@@ -204,6 +207,7 @@ def is_backup_name(text: str) -> bool:
         return False
 
 
+@lru_cache(maxsize=_PARSED_NAMES_MAX)
 def _parse_backup_name(made: str) -> datetime:
     return datetime.strptime(made, RESTORE_POINT_FORMAT).replace(tzinfo=UTC)
 

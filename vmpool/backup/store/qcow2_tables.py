@@ -34,6 +34,7 @@ _FEATURES_FIELD: Final = 13
 _HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
 _SEGMENT: Final = struct.Struct(f">{SEGMENT_BLOCKS}Q")
 _EMPTY_SEGMENT: Final = bytes(_SEGMENT.size)
+_ZERO_RUNS: Final = (bytes(8_192), bytes(512))
 _TABLE_ENTRIES: Final = BLOCK_BYTES // 8
 _REFCOUNTS_PER_CLUSTER: Final = BLOCK_BYTES // 2
 _NAME_BYTES_MAX: Final = 1_023
@@ -160,7 +161,7 @@ class Qcow2Tables:
         blocks = self._offsets(header.refcounts_at, header.refcount_clusters * _TABLE_ENTRIES, 8)
         if blocks:
             index, offset = blocks[-1]
-            used = -(-len(self._read(offset, BLOCK_BYTES).rstrip(b"\0")) // 2)
+            used = -(-len(_strip_zeros(self._read(offset, BLOCK_BYTES))) // 2)
             if used and (index * _REFCOUNTS_PER_CLUSTER + used) * BLOCK_BYTES <= self._file_size:
                 return
         for segment, entries in self.segments():
@@ -184,7 +185,7 @@ class Qcow2Tables:
         """
         self._assert_within(start, count * 8 if required is None else required)
         clusters = (self._read(at, 0) for at in range(start, start + count * 8, BLOCK_BYTES))
-        table = b"".join(clusters)[: count * 8].rstrip(b"\0")
+        table = _strip_zeros(b"".join(clusters)[: count * 8])
         entries = struct.iter_unpack(">Q", table + bytes(-len(table) % 8))
         return [(n, x & OFFSET_MASK) for n, (x,) in enumerate(entries) if x & OFFSET_MASK]
 
@@ -203,6 +204,15 @@ class Qcow2Tables:
         if offset + length > self._file_size:
             reason = f"the file ends after {self._file_size} bytes, but its tables refer to more"
             raise DamagedFile(self._path, reason)
+
+
+def _strip_zeros(table: bytes) -> bytes:
+    """Return `table.rstrip(b"\\0")`, which is slow for the mostly empty tables of an image."""
+    length = len(table)
+    for zeros in _ZERO_RUNS:
+        while table.endswith(zeros, 0, length):
+            length -= len(zeros)
+    return table[:length].rstrip(b"\0")
 
 
 def _is_zero(entry: int) -> bool:

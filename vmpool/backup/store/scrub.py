@@ -128,14 +128,16 @@ class Verifier:
         """Verify an image and its backing images above `base`, and return the damage.
 
         `base` is an image in the chain whose data need not be read again, or None to verify the
-        whole chain. The result is empty if the inventory already shows a fault in the chain.
+        whole chain. Its own tables are still checked, because a merge writes to it. The result is
+        empty if the inventory already shows a fault in the chain.
         """
         chain = self.inventory.chain(image)
         if any(layer in self.inventory.faults for layer in chain):
             return []
         try:
             # A diagnosis does not wait for `qemu-img check` of every image.
-            self._check_tables(chain[::-1] if self.only_blocks is None else [])
+            unchecked = chain[: chain.index(base) + 1] if base else chain
+            self._check_tables(unchecked[::-1] if self.only_blocks is None else [])
             if image not in self.inventory.entries:
                 self._bad[image] = self._find_unreadable(chain, base)
                 return list(dict.fromkeys([*self._bad[image], *self.inherited_damage(image)]))
