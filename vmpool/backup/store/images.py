@@ -13,12 +13,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
+from shared.images.formats.blocks import BLOCK_BYTES
 from shared.images.options import ImageOptions
 from shared.xenapi.errors import SrBackendFailure, SrFull, XenApiError
 from vmpool.backup.errors import BackupError
 from vmpool.backup.store.checksums import DamagedFile, describe_error
 from vmpool.backup.store.file_io import open_regular
-from vmpool.backup.store.qcow2_tables import open_tables
+from vmpool.backup.store.qcow2_tables import header_with_backing_file, open_tables, parse_header
+from vmpool.client.errors import wrap_os_error
 from vmpool.client.output.sizes import format_size
 
 QEMU_IMG: Final = "qemu-img"
@@ -30,6 +32,8 @@ _DATA_FILE: Final = 0x4
 CHAIN_MAX: Final = 10_000
 _REASON_CHARACTERS_MAX: Final = 200
 _NAME_BYTES_MAX: Final = 1_023
+# A header with its extension and a name is shorter. The rest of its cluster stays a hole.
+_HEADER_BYTES_MAX: Final = 4_096
 
 
 class _QemuImgFailed(BackupError):
@@ -195,9 +199,16 @@ def free_leaked_clusters(image: Path) -> None:
 
 
 def set_backing_image(image: Path, base: Path) -> None:
-    """Set the backing file of an incremental image, without changing any data."""
-    name = os.path.relpath(base, image.parent)
-    _run_qemu_img(image, "rebase", "-u", "-F", "qcow2", "-b", name)
+    """Set the backing file of an image that is not published yet. The caller must flush the image.
+
+    Raises:
+        OperationError: The header is invalid, or cannot be written.
+    """
+    name = os.fsencode(os.path.relpath(base, image.parent))
+    with wrap_os_error(f"{image} cannot be written"), image.open("r+b") as file:
+        parse_header(image, cluster := file.read(BLOCK_BYTES))
+        file.seek(0)
+        file.write(header_with_backing_file(cluster, name)[:_HEADER_BYTES_MAX])
 
 
 def commit_to_backing(image: Path) -> None:

@@ -31,6 +31,9 @@ _COMPRESSED_SECTORS_MASK: Final = 0xFF
 _COMPRESSION_FEATURE: Final = 1 << 3
 _ZSTD_TYPE: Final = b"\1".ljust(8, b"\0")
 _FEATURES_FIELD: Final = 13
+_BACKING_FIELDS: Final = slice(2, 4)
+# The header extension that names the backing file's format, and the end of the extensions.
+_BACKING_EXTENSIONS: Final = struct.pack(">II8s8x", 0xE2792ACA, len(b"qcow2"), b"qcow2")
 _HEADER: Final = struct.Struct(">4sIQIIQIIQQIIQQQQII")
 _SEGMENT: Final = struct.Struct(f">{SEGMENT_BLOCKS}Q")
 _EMPTY_SEGMENT: Final = bytes(_SEGMENT.size)
@@ -86,6 +89,14 @@ def header_with_zstd(cluster: bytes) -> bytes:
     *fields, length = _HEADER.unpack_from(cluster)
     fields[_FEATURES_FIELD] = _COMPRESSION_FEATURE
     return _HEADER.pack(*fields, length + len(_ZSTD_TYPE)) + _ZSTD_TYPE
+
+
+def header_with_backing_file(cluster: bytes | memoryview, name: bytes) -> bytes:
+    """Return an image's first cluster with a qcow2 backing file, and no other header extension."""
+    *fields, length = _HEADER.unpack_from(cluster)
+    fields[_BACKING_FIELDS] = length + len(_BACKING_EXTENSIONS), len(name)
+    header = _HEADER.pack(*fields, length) + cluster[_HEADER.size : length]
+    return (header + _BACKING_EXTENSIONS + name).ljust(len(cluster), b"\0")
 
 
 def compressed_entry(offset: int, length: int) -> int:

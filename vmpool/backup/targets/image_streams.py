@@ -30,7 +30,13 @@ from vmpool.backup.store.checksums import (
     difference,
     union,
 )
-from vmpool.backup.store.qcow2_tables import DISK_BYTES_MAX, OFFSET_MASK, ZERO_FLAG, Qcow2Tables
+from vmpool.backup.store.qcow2_tables import (
+    DISK_BYTES_MAX,
+    OFFSET_MASK,
+    ZERO_FLAG,
+    Qcow2Tables,
+    header_with_backing_file,
+)
 from vmpool.backup.store.space import claim_directory
 from vmpool.backup.targets.image_chains import ImageRef, Layer
 from vmpool.backup.targets.restic import (
@@ -49,12 +55,8 @@ UPLOAD_THREADS: Final = 4
 KEEPALIVE_INTERVAL_S: Final = 60.0
 MISSING: Final = "its restic snapshot is missing"
 _ZEROS: Final = bytes(BLOCK_BYTES)
-# Fields of the qcow2 header, with their offsets.
-_BACKING, _BACKING_AT = struct.Struct(">QI"), 8
+# The disk's size in the qcow2 header, and its offset.
 _SIZE, _SIZE_AT = struct.Struct(">Q"), 24
-_HEADER_LENGTH, _HEADER_LENGTH_AT = struct.Struct(">I"), 100
-# The header extension that names the backing file's format, and the end of the extensions.
-_EXTENSIONS: Final = struct.pack(">II8s8x", 0xE2792ACA, len(b"qcow2"), b"qcow2")
 
 
 class DamagedImage(BackupError):
@@ -86,18 +88,10 @@ class ImageUpload:
         """Write one cluster."""
         if not self.length:
             (self.size,) = _SIZE.unpack_from(data, _SIZE_AT)
-            data = _with_backing_file(data, self._backing) if self._backing else data
+            data = header_with_backing_file(data, self._backing) if self._backing else data
         self._hash.update(data)
         self._pipe.write(data)
         self.length += len(data)
-
-
-def _with_backing_file(cluster: bytes | memoryview, name: bytes) -> bytes:
-    """Return an image's first cluster with a backing file, so that qemu-img can read the chain."""
-    (length,) = _HEADER_LENGTH.unpack_from(cluster, _HEADER_LENGTH_AT)
-    header = bytearray(cluster[:length])
-    _BACKING.pack_into(header, _BACKING_AT, length + len(_EXTENSIONS), len(name))
-    return (bytes(header) + _EXTENSIONS + name).ljust(len(cluster), b"\0")
 
 
 def upload_image(
