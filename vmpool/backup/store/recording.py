@@ -37,6 +37,7 @@ from vmpool.backup.store.damage import (
     take_inventory,
 )
 from vmpool.backup.store.description import Backup
+from vmpool.backup.store.direct_io import direct_sink
 from vmpool.backup.store.file_io import spool_file
 from vmpool.backup.store.listing import Item
 from vmpool.backup.store.qcow2_tables import OFFSET_MASK, ZERO_FLAG, Qcow2Tables
@@ -128,14 +129,15 @@ def record_checksums(
         OperationError: A file cannot be written, or the base's table is damaged.
     """
     with ExitStack() as stack:
-        with atomic_output(image) as file:
+        with atomic_output(image) as file, ExitStack() as writing:
             compressor = None
             if compression is BackupCompression.ZSTD:
                 # Imported here, because zstandard would slow down the start of other commands.
                 from vmpool.backup.store.compression import CompressingSink
 
                 compressor = CompressingSink(image, file, stack)
-            recorder = _Recorder(compressor or file, stack.enter_context(spool_file(image.parent)))
+            sink = compressor or writing.enter_context(direct_sink(file))
+            recorder = _Recorder(sink, stack.enter_context(spool_file(image.parent)))
             yield recorder
         with wrap_os_error(f"the checksums of {image} cannot be written"):
             entries[image.name] = recorder.finish(image, base)
