@@ -7,8 +7,10 @@ from typing import Final
 from bench.backups.ceph import measure_ceph_backups
 from bench.backups.compressed import measure_compression
 from bench.backups.directory import measure_directory_backups
+from bench.backups.growth import measure_growth
 from bench.backups.recovery import measure_recovery
 from bench.backups.s3 import measure_s3_backups
+from bench.backups.stream import measure_stream
 from bench.results import BenchmarkResult
 
 PARTS: Final = {
@@ -17,6 +19,8 @@ PARTS: Final = {
     "compressed": measure_compression,
     "s3": measure_s3_backups,
     "recovery": measure_recovery,
+    "stream": measure_stream,
+    "growth": measure_growth,
 }
 
 

@@ -86,6 +86,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         task: The task reference, or "" for a scan.
         vms: Comma-separated VM UUIDs.
         concurrency: The number of VMs that may be backed up concurrently.
+        host_concurrency: The same for the VMs of one host, or 0 for no separate limit.
         restore_point: Selects a restore point by its timestamp.
         new_name: The name of a restored VM.
         path: The path in the guest from which files are listed or restored.
@@ -100,6 +101,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     task: str = ""
     vms: str = ""
     concurrency: int = 1
+    host_concurrency: int = 0
     restore_point: str = ""
     new_name: str = ""
     sr: str = NULL_SR

@@ -16,7 +16,7 @@ from tests.e2e.maintenance import target_of
 from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.pool import RunningPool, until
 from tests.support.s3 import PASSWORD, create_repository
-from vmpool.backup.jobs import backup as backup_jobs
+from vmpool.backup.jobs import run as backup_runs
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.processes import run_in_processes
@@ -98,7 +98,7 @@ def before_the_backups(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Non
         action()
         return run_in_processes(*arguments)
 
-    monkeypatch.setattr(backup_jobs, "run_in_processes", start_later)
+    monkeypatch.setattr(backup_runs, "run_in_processes", start_later)
 
 
 @pytest.mark.nightly

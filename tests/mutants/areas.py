@@ -201,7 +201,7 @@ GROUPS: Final = (
     Group(
         area="backup-store",
         sources=(
-            *_modules("vmpool/backup/store", "directory prune file_io images locks"),
+            *_modules("vmpool/backup/store", "directory prune file_io images locks lock_files"),
             *_modules("vmpool/backup/store", "recording compression compaction"),
             "shared/backup/retention.py",
         ),

@@ -42,6 +42,7 @@ from tests.support.facts import POOL, a_pool, vm_created
 from tests.support.spec import Example, given
 from tests.support.storage import an_sr, vbd_created, vdi_created
 from vmpool.backup.jobs.backup import BackupWorker
+from vmpool.backup.jobs.scheduled_prune import VmPruner, foreign_names
 from vmpool.backup.store.checksums import DiskChecksums, write_manifest
 from vmpool.backup.store.description import FORMAT_WITH_CHECKSUMS, LOST_KEY, Backup, Disk
 from vmpool.backup.store.directory import Store
@@ -100,7 +101,7 @@ class SharedStore(RuleBasedStateMachine):
         self.model: dict[tuple[str, str], Kept] = {}
         self.sequence, self.start = itertools.count(1), self.now
         patch = self.cleanup.enter_context(pytest.MonkeyPatch.context())
-        for module in ("targets.view", "jobs.backup"):
+        for module in ("targets.view", "jobs.scheduled_prune"):
             clock = SimpleNamespace(now=lambda _zone: self.now)
             patch.setattr(f"vmpool.backup.{module}.datetime", clock)
         self.alerts_name_each_vm_without_a_recent_backup()
@@ -188,13 +189,21 @@ class SharedStore(RuleBasedStateMachine):
     def a_night_passes(self, pool: int, name: str) -> None:
         self.time_passes(23)
         self.back_up(pool, name)
-        self.prune(pool)
+        self.prune(pool, name)
 
-    @rule(pool=POOLS)
-    def prune(self, pool: int) -> None:
+    @rule(pool=POOLS, first=st.sampled_from((None, *NAMES)))
+    def prune(self, pool: int, first: str | None) -> None:
+        """Prune the whole store, or as a run does that backs up only the VM `first`."""
         before = {name: self.own_backups(pool, name) for name in NAMES}
         (worker := self.worker(pool)).scan_target()
-        worker._prune(self.pools[pool].answer("pool.get_backup_schedules", POOL)[""])
+        if first is None:
+            worker._prune(self.pools[pool].answer("pool.get_backup_schedules", POOL)[""])
+        else:
+            with self.store.backup_and_prune_lock() as lock:
+                foreign = foreign_names(worker._records.view())
+                pruner = VmPruner(self.store, self.store.name, lock, foreign)
+                pruner.prune(worker._records, UUIDS[first])
+                pruner.finish(worker._records, {UUIDS[first]})
         gone = self.check_deletions(pool)
         for name, backups in before.items():
             for device in [*backups.values()][-1].lost if backups else ():

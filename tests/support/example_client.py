@@ -4,6 +4,7 @@ from typing import Any, cast
 
 from pool_master.core.api.classes import method_table
 from shared.protocol.codec import datetime_from_us
+from shared.xenapi.errors import XenApiError
 from tests.support.spec import Example
 from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
@@ -24,7 +25,10 @@ class ExampleClient:
             if refusal := (outcome := self._example.when_called(method, *arguments)).refusal:
                 raise ApiError(refusal.description)
             return outcome.then_apply()
-        return self._example.answer(method, *arguments)
+        try:
+            return self._example.answer(method, *arguments)
+        except XenApiError as error:
+            raise ApiError(error.description) from error
 
     def _table(self, name: str, fields: list[str]) -> dict[str, list[Any]]:
         getter = next(x for x in method_table() if x.lower() == f"{name}.get_all_records")

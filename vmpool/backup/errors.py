@@ -13,6 +13,10 @@ class BackupError(OperationError):
     """A backup cannot be created, read, restored, verified or deleted."""
 
 
+class TargetBusy(BackupError):
+    """Another process holds a conflicting lock on the backup target."""
+
+
 class BackupNotFound(NotFound):
     """The requested backup or backup store does not exist, or the VM's name is ambiguous."""
 

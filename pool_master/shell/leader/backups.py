@@ -10,6 +10,7 @@ from pool_master.core.apply.backup import settings_of
 from pool_master.core.log.context import Context
 from pool_master.core.log.events import Actor, ActorKind, Event
 from pool_master.core.protection.backup.backups import decide_scheduled_backup
+from pool_master.core.protection.backup.concurrency import store_concurrency
 from pool_master.core.protection.backup.coverage import covers_any_vm, describe_empty_schedule
 from pool_master.core.protection.backup.overdue import has_overdue_backups
 from pool_master.core.protection.backup.schedules import (
@@ -98,11 +99,14 @@ async def _check_run_duration(writer: Writer, name: str, now: datetime) -> None:
     if began is None and last_due(scheduled.settings, now) <= scheduled.due:
         await resolve_alerts(writer, catalog.VM_BACKUP_TOO_SLOW, lambda x: x.about == name)
     elif began and now > max(began + timedelta(hours=hours), next_due(scheduled.settings, began)):
-        limits = (x for x in (BACKUP_RATE, PARALLEL_COPIES) if x.value_in(config))
+        limits = {
+            BACKUP_RATE.key: BACKUP_RATE.value_in(config),
+            PARALLEL_COPIES.key: store_concurrency(pool, name),
+        }
         text = (
             f"the run that began at {format_time(began)} takes longer than the interval of "
             f"{hours} h, so later runs are delayed. Raise the pool setting "
-            f"{' or '.join(f'{x.key} (now {x.value_in(config)})' for x in limits)}, choose a "
+            f"{' or '.join(f'{key} (now {x})' for key, x in limits.items() if x)}, choose a "
             "longer interval, or divide the VMs among several schedules."
         )
         await _raise_once(

@@ -176,7 +176,7 @@ def test_a_prune_that_stays_blocked_raises_one_alert_a_day(
     with db.store.scrub_lock(db.uuid) if is_scrub else db.store.read_lock():
         for day, count in ((3, 0), (5, 1), (5, 1)):
             clock = Mock(now=Mock(return_value=datetime(2020, 1, day, 2, tzinfo=UTC)))
-            monkeypatch.setattr("vmpool.backup.jobs.backup.datetime", clock)
+            monkeypatch.setattr("vmpool.backup.jobs.scheduled_prune.datetime", clock)
             worker._prune(schedule)
             assert ["is busy" in alert["body"] for alert in alerts] == [True] * count
 

@@ -4,6 +4,7 @@ import os
 import shutil
 import signal
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -11,10 +12,28 @@ import pytest
 from tests.support.backup_store import BackedUpVm
 from tests.support.pool import WAIT_TIMEOUT_S, until
 from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, OnProgress, run_in_processes
+from vmpool.backup.jobs.vm_queue import Limits, VmQueue
 from vmpool.backup.store.directory import Store
 
 # The program that does so has only idle threads.
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
+
+def queue_of(vms: Iterable[str], limit: int) -> VmQueue:
+    return VmQueue(dict.fromkeys(vms, "host"), Limits(store=limit, host=limit))
+
+
+def test_a_hung_process_gives_its_place_to_the_next_vm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def do(vm: str, _on_progress: OnProgress) -> bool:
+        (tmp_path / vm).touch()
+        until((tmp_path / "next").exists, what="the next VM has started")
+        return True
+
+    monkeypatch.setattr("vmpool.backup.jobs.processes.STALL_TIMEOUT_S", 0.01)
+    codes = run_in_processes(do, queue_of(["hung", "next"], 1), lambda *_: None)
+    assert codes == {"hung": 0, "next": 0}
 
 
 def test_concurrency_reaches_the_limit_and_does_not_exceed_it(tmp_path: Path) -> None:
@@ -25,7 +44,7 @@ def test_concurrency_reaches_the_limit_and_does_not_exceed_it(tmp_path: Path) ->
         (tmp_path / f"{vm} ended").touch()
         return int(vm) - ended < 2
 
-    assert run_in_processes(do, "0123", 2, lambda *_: None) == dict.fromkeys("0123", 0)
+    assert run_in_processes(do, queue_of("0123", 2), lambda *_: None) == dict.fromkeys("0123", 0)
 
 
 def test_a_process_that_fails_or_dies_does_not_stop_the_others() -> None:
@@ -36,7 +55,7 @@ def test_a_process_that_fails_or_dies_does_not_stop_the_others() -> None:
         return vm != "fails"
 
     told = list[tuple[float, int]]()
-    codes = run_in_processes(do, ["dies", "fails", "well"], 1, lambda *x: told.append(x))
+    codes = run_in_processes(do, queue_of(["dies", "fails", "well"], 1), lambda *x: told.append(x))
     assert codes == {"dies": -signal.SIGKILL, "fails": EXIT_REPORTED_FAILURE, "well": 0}
     assert told[-1] == (1.0, 3 << 40)
 
@@ -56,7 +75,7 @@ def test_all_processes_clean_up_when_the_run_is_stopped(tmp_path: Path) -> None:
             raise KeyboardInterrupt
 
     with pytest.raises(KeyboardInterrupt):
-        run_in_processes(do, "abc", 2, stop)
+        run_in_processes(do, queue_of("abc", 2), stop)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["a", "b"]
 
 
@@ -80,4 +99,4 @@ def test_a_process_completes_an_incremental_backup_after_its_parent_has_pruned(
     def check_deadline(_share: float, _done_bytes: int) -> None:
         assert time.monotonic() < deadline, "the backup hangs"
 
-    assert run_in_processes(back_up, [vm.uuid], 1, check_deadline) == {vm.uuid: 0}
+    assert run_in_processes(back_up, queue_of([vm.uuid], 1), check_deadline) == {vm.uuid: 0}

@@ -18,8 +18,9 @@ from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
 from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.pool import until
 from tests.support.s3 import KEY, PASSWORD, create_repository, has_s3_server, s3_server
+from vmpool.backup.errors import TargetBusy
 from vmpool.backup.store.description import Backup, PassedBootTest, select_untested
-from vmpool.backup.store.directory import Store, TargetBusy
+from vmpool.backup.store.directory import Store
 from vmpool.backup.targets import bucket as bucket_module
 from vmpool.backup.targets import restic as copies
 from vmpool.backup.targets import target as targets

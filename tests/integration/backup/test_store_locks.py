@@ -4,7 +4,7 @@ import fcntl
 import itertools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,9 +13,12 @@ from typing import Final
 import pytest
 
 from shared.process import retry
-from vmpool.backup.errors import BackupError, BackupNotFound
-from vmpool.backup.store import directory
-from vmpool.backup.store.directory import HELPER_VM_STOP_TIMEOUT_S, Store, TargetBusy
+from tests.support.backup_store import BackedUpVm
+from vmpool.backup.errors import BackupError, BackupNotFound, TargetBusy
+from vmpool.backup.store import lock_files
+from vmpool.backup.store.description import Backup
+from vmpool.backup.store.directory import IncompletePrune, Store
+from vmpool.backup.store.lock_files import HELPER_VM_STOP_TIMEOUT_S
 from vmpool.backup.store.locks import LOCK_TIMEOUT_S, wait_for_lock
 
 JOBS: Final[dict[str, Callable[[Store], AbstractContextManager[object]]]] = {
@@ -43,7 +46,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in (directory, retry):
+    for module in (lock_files, retry):
         time = SimpleNamespace(monotonic=lambda: 1_000.0 + clock.now, sleep=clock.sleep)
         monkeypatch.setattr(module, "time", time)
     return clock
@@ -91,6 +94,58 @@ def test_a_prune_and_every_job_but_a_running_scrub_exclude_each_other(
         assert is_busy(lambda: JOBS[job](store))
 
 
+def is_excluded_by_flock(store: Store, kind: int) -> bool:
+    """Return whether version 0.3.0 could not start to read (LOCK_SH) or to prune (LOCK_EX)."""
+    with (store.directory / ".reading").open() as lock, suppress(BlockingIOError):
+        fcntl.flock(lock, kind | fcntl.LOCK_NB)
+        return False
+    return True
+
+
+def test_a_prune_excludes_only_the_readers_of_its_current_vm(store: Store) -> None:
+    with store.prune_lock() as lock, lock.exclude_readers("vm"):
+        busy = {name for name, job in JOBS.items() if is_busy(partial(job, store))}
+        assert busy == {"backup", "scrub"}
+        vms = {vm for vm in ("vm", "other", "*") if is_busy(partial(store.read_lock, vm))}
+        assert vms == {"vm", "*"}
+        assert is_prune_blocked(store)
+        assert is_excluded_by_flock(store, fcntl.LOCK_SH)
+
+
+def test_a_reader_that_enters_during_a_prune_postpones_only_its_own_vm(store: Store) -> None:
+    vms = BackedUpVm(store, "read"), BackedUpVm(store, "other")
+    expired = [vm.back_up({0: 1}) for vm in vms]
+
+    def prune(_store: Store, _backup: Backup) -> None:
+        store.remove(expired, lock=lock)
+
+    with store.prune_lock() as lock:
+        with pytest.raises(IncompletePrune) as raised:
+            store.with_local_backup(expired[0], prune)
+        assert [(x.vm, x.is_postponed) for x in raised.value.problems] == [("read", True)]
+        assert store.backups() == expired[:1]
+        with pytest.raises(BackupNotFound, match="has been deleted"):
+            store.with_local_backup(expired[1], prune)
+
+
+def test_a_reader_that_outlasts_a_prune_still_excludes_the_prunes_of_older_versions(
+    store: Store,
+) -> None:
+    with ExitStack() as reader:
+        with store.prune_lock():
+            reader.enter_context(store.read_lock("vm"))
+        assert is_excluded_by_flock(store, fcntl.LOCK_EX)
+        assert not is_excluded_by_flock(store, fcntl.LOCK_SH)
+    assert not is_excluded_by_flock(store, fcntl.LOCK_EX)
+
+
+def test_without_locks_on_single_vms_a_prune_excludes_all_readers(store: Store) -> None:
+    (store.directory / ".vms" / "file").mkdir(parents=True)
+    with store.prune_lock() as lock, lock.exclude_readers("vm"):
+        assert is_busy(partial(store.read_lock, "other"))
+    assert is_busy(store.backup_and_prune_lock)
+
+
 def test_the_lock_files_keep_their_names_for_other_versions(store: Store) -> None:
     with ExitStack() as stack:
         for job in JOBS.values():
@@ -98,7 +153,7 @@ def test_the_lock_files_keep_their_names_for_other_versions(store: Store) -> Non
     store.remove([])
     assert sorted(path.name for path in store.directory.glob(".*")) == [
         *(".adding", ".browsing", ".checking", ".pruning", ".reading"),
-        *(".scrubbing-other", ".scrubbing-vm"),
+        *(".scrubbing-other", ".scrubbing-vm", ".vms"),
     ]
 
 

@@ -61,13 +61,10 @@ class Pool:
         self.vm, self.snapshots, self.queries = vm, list[Pattern](), list[dict[str, str]]()
         self.notices, self.alerts = list[tuple[Notice, str]](), list[tuple[str, str, bool]]()
         self.known_sequence, self.length, self.sr_type, self.received = 0, 0, "file", 0
-        api = SimpleNamespace(
-            VM_backup=SimpleNamespace(get_all_records_where=self._schedules),
-            SR=SimpleNamespace(get_type=lambda sr: {"sr": self.sr_type}[sr]),
-        )
+        api = SimpleNamespace(SR=SimpleNamespace(get_type=lambda sr: {"sr": self.sr_type}[sr]))
         patch.setattr(directory, "api", {self: api}.get)
         patch.setattr(directory, "datetime", SimpleNamespace(now=self._now))
-        for name in ("describe_backup", "receive", "report_damage"):
+        for name in ("describe_backup", "fetch_backup_records", "receive", "report_damage"):
             patch.setattr(directory, name, getattr(Pool, name))
 
     def back_up(self, writes: Pattern, **settings: object) -> Backup:
@@ -116,8 +113,8 @@ class Pool:
         assert zone is UTC
         return datetime(2020, 1, len(self.snapshots), tzinfo=UTC)
 
-    def _schedules(self, where: str) -> dict[str, object]:
-        assert where == f'field "VM_uuid" = "{self.vm.uuid}"'
+    def fetch_backup_records(self, vm: str) -> dict[str, object]:
+        assert vm == self.vm.uuid
         details = {"made": {"sequence": str(self.known_sequence)}}
         return {"ref": {"backups": ["made"], "details": details}} if self.known_sequence else {}
 

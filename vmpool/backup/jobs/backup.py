@@ -6,10 +6,9 @@ objects of a partial restore.
 """
 
 import os
-from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Collection
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -17,30 +16,34 @@ from typing import Final
 from shared.alerts import catalog
 from shared.backup.managed_state import OwningJob
 from shared.backup.restore_points import restore_points_of
-from shared.backup.retention import Retention, retention_of
 from shared.settings.definitions import SCRUB_RATE
 from shared.xenapi.enums import JobPurpose
 from shared.xenapi.jobs import CHECK, CHECK_SECRETS, SCAN, BackupTargetJob
 from shared.xenapi.refs import REF_PREFIX
-from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
+from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.operations import (
-    back_up_each,
     backup_run,
     boot_test_each,
     record_deleted_vms,
     select_backup,
 )
-from vmpool.backup.jobs.pool_records import PoolRecords, report_problems, report_prune
-from vmpool.backup.jobs.processes import EXIT_REPORTED_FAILURE, OnProgress, run_in_processes
+from vmpool.backup.jobs.pool_records import PoolRecords, report_problems
+from vmpool.backup.jobs.run import BackupRun
+from vmpool.backup.jobs.scheduled_prune import (
+    VmPruner,
+    foreign_names,
+    has_room_for_a_run,
+    prune_store,
+)
 from vmpool.backup.jobs.scrub import scrub_each
-from vmpool.backup.jobs.task_progress import StepProgress, TaskProgress
+from vmpool.backup.jobs.task_progress import TaskProgress
 from vmpool.backup.restore.verify import BootCriteria, remove_job_objects
 from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
 from vmpool.backup.store.description import Backup, select_untested
-from vmpool.backup.store.directory import IncompletePrune, Store, TargetBusy
-from vmpool.backup.store.listing import Item, Listing, Problem
+from vmpool.backup.store.directory import IncompletePrune, Store
+from vmpool.backup.store.listing import Listing, Problem, join_listings
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
 from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
@@ -54,9 +57,10 @@ from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import api
 from vmpool.client.api_records import VmRecord
-from vmpool.client.errors import ClientError, OperationError, Unreachable, wrap_os_error
-from vmpool.client.exit_codes import EXIT_UNREACHABLE
+from vmpool.client.disks import existing_vms
+from vmpool.client.errors import ClientError, OperationError
 from vmpool.client.http_proxy import fetch_proxy
+from vmpool.client.lookup import find_by_uuid
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Progress
 from vmpool.client.settings import Target
@@ -65,8 +69,6 @@ from vmpool.client.tables import NO_SNAPSHOTS
 SEE_ALERTS: Final = "See `vmpool alert list` for the reasons"
 # The other jobs of a schedule wait for its scan, so a scan leaves most older backups to the prune.
 SCAN_IDENTIFY_TIMEOUT_S: Final = 10.0
-# How long a busy target may delay the deletion of an expired backup without an alert.
-PRUNE_DELAY_MAX: Final = timedelta(days=2)
 # Adds a pool backup to a schedule's store. The result is False if there is no recovery key.
 StorePoolBackup = Callable[[PoolRecords], bool]
 
@@ -114,13 +116,8 @@ def _execute_on_s3(worker: BackupWorker, job: BackupTargetJob) -> str:
     return worker.execute(job)
 
 
-def _overdue_backups(view: StoreView, retention: Retention) -> list[Item]:
-    """Return the backups that are expired even without those of the last PRUNE_DELAY_MAX.
-
-    This estimates which deletions have been due for at least that long.
-    """
-    limit = f"{datetime.now(UTC) - PRUNE_DELAY_MAX:{RESTORE_POINT_FORMAT}}"
-    return view.restricted_to([x for x in view.listing.items if x.made < limit]).expired(retention)
+def _named_vms(job: BackupTargetJob) -> list[str]:
+    return [*filter(None, job.vms.split(","))]
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,18 +130,20 @@ class BackupWorker:
     schedule: str = ""
     store_pool: StorePoolBackup = lambda _: False
 
-    def scan_target(self) -> Listing:
+    def scan_target(self, vms: Collection[str] = ()) -> Listing:
         """Update the pool's records from the target's contents, and return those.
 
-        The target is initialized if necessary, but only if the pool knows of no backups in it.
+        `vms` may limit this to the VMs with these UUIDs. The target is initialized if necessary, but
+        only if the pool knows of no backups in it.
 
         Raises:
             OperationError: The target is not mounted, or contains unrelated files.
         """
         self.target.assert_available()
-        if not self._records.fetch():
+        is_store = isinstance(self.target, Store) and self.target.exists
+        if not is_store and not self._records.fetch():
             self.target.initialize()
-        listing = self._records.update()
+        listing = self._records.update_vms(vms)
         if isinstance(self.target, Bucket) and self.target.identify_owners(
             timeout_s=SCAN_IDENTIFY_TIMEOUT_S
         ):
@@ -188,21 +187,29 @@ class BackupWorker:
                     self._update_records(job.vms)
             raise
 
-    def _scan(self, _job: BackupTargetJob) -> str:
-        """Update the pool's records and the target's ID, and record deleted VMs in the target.
+    def _scan(self, job: BackupTargetJob) -> str:
+        self._scan_for(job)
+        return ""
 
-        A failure raises an alert, and is re-raised. The result for the task is always "".
+    def _scan_for(self, job: BackupTargetJob) -> Listing:
+        """Update the pool's records of the job's VMs, or else of all VMs, and return their listing.
+
+        This also reports the target's ID. It records deleted VMs in the target. A failure
+        raises an alert, and is re-raised.
         """
         with self._new_batch(self.client, BackgroundProgress()).item():
-            listing = self.scan_target()
+            listing = self.scan_target(_named_vms(job))
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
             self._report_lost_pool_backups()
             self._record_deleted_vms(listing)
-        return ""
+        return listing
 
     def _record_deleted_vms(self, listing: Listing) -> None:
-        view = StoreView(self.target, listing, self._records.owner, self._records.fetch().values())
-        record_deleted_vms(self.client, view)
+        vms = [*listing.by_vm()]
+        records = self._records.fetch(vms[0] if len(vms) == 1 else "*").values()
+        record_deleted_vms(
+            self.client, StoreView(self.target, listing, self._records.owner, records)
+        )
 
     def _report_lost_pool_backups(self) -> None:
         """Tell the pool if its own backups have vanished from a directory, so that it adds one."""
@@ -231,49 +238,76 @@ class BackupWorker:
         )
 
     def _run_backups(self, job: BackupTargetJob) -> str:
-        """Back up the job's VMs. A scheduled run also prunes first, and runs boot tests last.
+        """Back up the job's VMs. A scheduled run also prunes, and runs boot tests last.
 
         The target is scanned at the start. After the backups, a directory target is copied to the
         repository in COPY_REPOSITORY_VARIABLE, if that is set, and an alert reports the copy. A
         failed backup or copy raises an alert, and fails the job after the remaining steps. A failed
         boot test only raises an alert. The result for the task is always "".
         """
-        self._scan(job)
+        records = replace(self._records, known_owner=self._records.owner)
+        view = StoreView(self.target, self._scan_for(job), records.owner)
         (pool,) = api(self.client).pool.get_all()
         schedule = api(self.client).pool.get_backup_schedules(pool)[self.schedule]
-        # A client clears the time while it asks whether a new store's backups may be deleted.
-        if job.is_scheduled and schedule["time"]:
-            self._prune(schedule)
-        view = StoreView(self.target, self.target.listing(), self._records.owner)
         if isinstance(self.target, Store):
             correct_permissions(self.target.directory, view.listing.items, view.reader)
         vms = self._remaining_vms(job, view.listing.backups)
         progress = TaskProgress(self.client, job.task)
         attempts = self._new_batch(self.client, progress)
-        with attempts.item(), wait_for_lock(self.target.backup_lock):
-            with backup_run(attempts, self.target) as backed_up:
-                backed_up.update(self._back_up(attempts, vms, job, progress))
-            # A VM may have been deleted during its backup.
-            is_bucket = isinstance(self.target, Bucket)
-            self._record_deleted_vms(self._records.update() if is_bucket else self.target.listing())
+        with attempts.item(), ExitStack() as locks:
+            # A client clears the time while it asks whether a new store's backups may be deleted.
+            prunes = job.is_scheduled and schedule["time"]
+            pruner = self._begin_prune(view, schedule, locks) if prunes else None
+            del view  # Each backup forks this process, which costs more with a large listing.
+            if pruner is None:
+                lock = partial(self.target.backup_lock, _named_vms(job) or ["*"])
+                locks.enter_context(wait_for_lock(lock))
+            self._back_up(BackupRun(self.pool, records, job, attempts, progress, pruner), vms)
             if not job.vms:
                 with attempts.item("the pool's state"):
                     self.store_pool(self._records)
-            if isinstance(self.target, Store) and (
-                repository := os.environ.get(COPY_REPOSITORY_VARIABLE)
-            ):
-                with attempts.item(f"the copy of {self.target.name}"):
-                    copy_store(self.target, repository)
-                    create_alert(
-                        self.client,
-                        catalog.VM_BACKUPS_COPIED,
-                        f"{self.target.name} was copied to {repository}.",
-                    )
-        if job.is_scheduled:
-            untested = select_untested(self.target.listing().owned_by(self._records.owner).backups)
-            self._boot_test(progress, untested[: int(schedule["verify"])])
+            self._copy_off_site(attempts)
+        if count := job.is_scheduled and int(schedule["verify"]):
+            untested = select_untested(self.target.listing().owned_by(records.owner).backups)
+            self._boot_test(progress, untested[:count])
         attempts.finish("not backed up", SEE_ALERTS)
         return ""
+
+    def _begin_prune(
+        self, view: StoreView, schedule: dict[str, str], locks: ExitStack
+    ) -> VmPruner | None:
+        """Return the pruner for the single VMs of a run, whose lock is entered on `locks`.
+
+        If the target is on S3, nearly full or in use, it is pruned as a whole instead, and the result
+        is None.
+        """
+        if isinstance(store := self.target, Store) and has_room_for_a_run(store, view):
+            with suppress(OperationError):
+                lock = locks.enter_context(store.backup_and_prune_lock())
+                return VmPruner(store, schedule["target"], lock, foreign_names(view))
+        self._prune(schedule)
+        return None
+
+    def _prune(self, schedule: dict[str, str]) -> None:
+        prune_store(self._records, schedule)
+
+    def _back_up(self, run: BackupRun, vms: dict[str, VmRecord]) -> None:
+        """Back up VMs, given as records by reference, and mark those that were deleted meanwhile."""
+        with backup_run(run.attempts, self.target) as backed_up:
+            backed_up.update(run.back_up(vms))
+        if isinstance(self.target, Bucket):
+            self._record_deleted_vms(self._records.update())
+        elif deleted := vms.keys() - api(self.client).VM.get_all():
+            listings = (self.target.listing(vms[ref]["uuid"]) for ref in deleted)
+            self._record_deleted_vms(join_listings(listings))
+
+    def _copy_off_site(self, attempts: AlertingBatch) -> None:
+        repository = os.environ.get(COPY_REPOSITORY_VARIABLE)
+        if isinstance(self.target, Store) and repository:
+            with attempts.item(f"the copy of {self.target.name}"):
+                copy_store(self.target, repository)
+                text = f"{self.target.name} was copied to {repository}."
+                create_alert(self.client, catalog.VM_BACKUPS_COPIED, text)
 
     def _back_up_pool(self, _job: BackupTargetJob) -> str:
         if not self.store_pool(self._records):
@@ -282,106 +316,26 @@ class BackupWorker:
             )
         return ""
 
-    def _back_up(
-        self,
-        attempts: AlertingBatch,
-        vms: dict[str, VmRecord],
-        job: BackupTargetJob,
-        progress: TaskProgress,
-    ) -> set[str]:
-        """Back up VMs, given as records by reference, and return the UUIDs of the successful ones.
-
-        Each VM has its own process, and up to `job.concurrency` of them run concurrently. The pool's
-        records are updated after each backup. Failed VMs are recorded in `attempts`.
-
-        Raises:
-            Unreachable: A process has lost its connection to the master.
-        """
-
-        def back_up(ref: str, on_progress: OnProgress) -> bool:
-            with open_client(self.pool) as client:
-                vm_attempts = self._new_batch(client, StepProgress(on_progress, 1))
-                records = replace(self._records, client=client)
-                if isinstance(self.target, Bucket):
-                    with suppress(ClientError):  # The backup reports a lasting error.
-                        records.update_if_changed(vms[ref]["uuid"])
-                back_up_each(
-                    vm_attempts,
-                    self.target,
-                    {ref: vms[ref]},
-                    records.add,
-                    task=job.id,
-                    schedule=self.schedule,
-                    time_zone=job.time_zone,
-                    compression=job.compression,
-                )
-            return not vm_attempts.failed
-
-        on_progress = partial(progress.advance, "Backing up")
-        codes = run_in_processes(back_up, list(vms), job.concurrency, on_progress)
-        for ref, code in codes.items():
-            name, uuid = vms[ref]["name_label"], vms[ref]["uuid"]
-            if code == EXIT_UNREACHABLE:
-                raise Unreachable(f"the master became unreachable during the backup of {name}")
-            if code == EXIT_REPORTED_FAILURE:  # The process has already reported the reason.
-                attempts.failed.append(name)
-            elif code:
-                with attempts.item(name, uuid):
-                    raise BackupError(f"the backup process exited with code {code}")
-        return {vms[ref]["uuid"] for ref, code in codes.items() if not code}
-
     def _remaining_vms(self, job: BackupTargetJob, backups: list[Backup]) -> dict[str, VmRecord]:
         """Return the records, by reference, of the VMs that this job has yet to back up.
 
         The job covers the VMs in `job.vms`, or the schedule's VMs if that is empty. A VM is omitted
         if `backups` already has a backup of it from this job.
         """
-        uuids = {*filter(None, job.vms.split(","))}
-        refs = (
-            {*api(self.client).VM_backup.get_scheduled_VMs(self.schedule)} if not uuids else set()
-        )
-        backed_up = {backup.vm for backup in backups if backup.task == job.id}
+        client, backed_up = self.client, {backup.vm for backup in backups if backup.task == job.id}
+        if job.vms:
+            vms = existing_vms(
+                client, filter(None, map(partial(find_by_uuid, client, "VM"), _named_vms(job)))
+            )
+        else:
+            refs = {*api(client).VM_backup.get_scheduled_VMs(self.schedule)}
+            records = api(client).VM.get_all_records_where(NO_SNAPSHOTS)
+            vms = {ref: vm for ref, vm in records.items() if ref in refs}
         return {
             ref: vm
-            for ref, vm in api(self.client).VM.get_all_records_where(NO_SNAPSHOTS).items()
-            if (ref in refs or vm["uuid"] in uuids) and vm["uuid"] not in backed_up
+            for ref, vm in vms.items()
+            if not (vm["is_a_snapshot"] or vm["uuid"] in backed_up)
         }
-
-    def _prune(self, schedule: dict[str, str]) -> None:
-        """Delete the expired backups, given the schedule's settings, and update the pool's records.
-
-        Only the schedule's own backups are considered. Nothing is deleted while the pool has
-        suspended retention after a clock jump. A failed deletion raises an alert, and does not stop
-        the backups. If the target is busy, the deletion is postponed, with an alert only after
-        PRUNE_DELAY_MAX.
-        """
-        retention, view = retention_of(schedule), self._records.view()
-        expired = view.deletable(view.expired(retention))
-        self._records.report_unreadable()
-        if api(self.client).pool.get_retention_hold(api(self.client).pool.get_all()[0]):
-            return
-        problems: list[Problem] = []
-        postponed = set[str]()
-        try:
-            marked = self._records.deleting(expired) if expired else nullcontext()
-            with marked, wrap_os_error(self.target.name):
-                self.target.remove(expired, view.reader)
-        except TargetBusy:
-            postponed = {item.vm for item in expired}
-        except IncompletePrune as error:
-            problems = [x for x in error.problems if not x.is_postponed]
-            postponed = {x.vm for x in error.problems if x.is_postponed}
-        except OperationError as error:
-            problems = [Problem(text=str(error))]
-        overdue = _overdue_backups(view, retention) if postponed else []
-        if count := sum(item.vm in postponed and item in expired for item in overdue):
-            text = (
-                f"{self.target.name} is busy, and backups that expired more than"
-                f" {PRUNE_DELAY_MAX.days} days ago still use space ({count}). Stop the process that"
-                " uses the target, or run the schedule at another time"
-            )
-            problems.append(Problem(text=text))
-        report_prune(self.client, problems, self.schedule)
 
     def _restore(self, job: BackupTargetJob) -> str:
         """Restore the job's backup as a new VM, and return its reference as an XML-RPC value.
@@ -426,7 +380,7 @@ class BackupWorker:
                 is_disconnected=job.is_disconnected,
             )
 
-        with wait_for_lock(self.target.read_lock):
+        with wait_for_lock(partial(self.target.read_lock, job.vms)):
             return self.target.with_local_backup(
                 self._selected_backup(job), restore_from, force=job.force
             )
@@ -434,7 +388,7 @@ class BackupWorker:
     def _read_files(self, job: BackupTargetJob) -> str:
         from vmpool.backup.file_restore.files import upload_requested_files
 
-        with wait_for_lock(self.target.read_lock):
+        with wait_for_lock(partial(self.target.read_lock, job.vms)):
             upload_requested_files(self.client, job, self.target, self._selected_backup(job))
         return ""
 
@@ -497,7 +451,7 @@ class BackupWorker:
         items = view.deletions(job.vms, job.restore_point.split(","))
         try:
             with self._records.deleting(items, job.vms):
-                retry_while_busy(partial(self.target.remove, items, view.reader))
+                retry_while_busy(partial(self.target.remove, items, view.reader, vm=job.vms))
         except IncompletePrune as error:
             if vm_problems := [problem for problem in error.problems if problem.vm == job.vms]:
                 raise IncompletePrune(vm_problems) from error
@@ -517,7 +471,8 @@ class BackupWorker:
         Raises:
             BackupError: Damage was found, or a scrub failed. The other VMs were still scrubbed.
         """
-        vms, known = [*filter(None, job.vms.split(","))], self._records.fetch()
+        vms = _named_vms(job)
+        known = self._records.fetch(vms[0] if len(vms) == 1 else "*")
         progress, failures = TaskProgress(self.client, job.task, len(vms)), list[str]()
         self.target.assert_available()
         self._report_lost_pool_backups()

@@ -22,8 +22,8 @@ from vmpool.backup.transfer.run import copy_vm
 from vmpool.client.alerts import AlertingBatch, create_alert
 from vmpool.client.api import api
 from vmpool.client.api_records import VmRecord
-from vmpool.client.errors import NotFound, OperationError, wrap_os_error
-from vmpool.client.lookup import find
+from vmpool.client.errors import ClientError, NotFound, OperationError, wrap_os_error
+from vmpool.client.lookup import find, find_by_uuid
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import BackgroundProgress, Notice, Progress
@@ -104,6 +104,7 @@ def back_up_each(
     schedule: str | None = None,
     time_zone: str = UTC_NAME,
     compression: BackupCompression = BackupCompression.NONE,
+    on_failure: Callable[[ClientError], None] = lambda _error: None,
 ) -> None:
     """Back up VMs one after another, and raise an informational alert for each success.
 
@@ -116,10 +117,15 @@ def back_up_each(
         schedule: The name of the schedule that owns the backups, if any.
         time_zone: The schedule's time zone, whose UTC offset is recorded in the backups.
         compression: The compression of the images, if the target is a directory.
+        on_failure: Called before a failure is reported, which it can prevent by raising an error.
     """
     client, progress = attempts.client, attempts.progress
     for ref, record in vms.items():
-        with attempts.item(record["name_label"], record["uuid"]), wrap_os_error(target.name):
+        with (
+            attempts.item(record["name_label"], record["uuid"]),
+            _observe_failure(on_failure),
+            wrap_os_error(target.name),
+        ):
             backup = back_up(
                 client,
                 progress,
@@ -142,6 +148,15 @@ def back_up_each(
             for notify in (partial(on_created, backup), alert, warn):
                 retry_on_leader_change(client, notify, progress.notify)
             progress.notify(f"{backup.name}: {size}", Notice.RESULT)
+
+
+@contextmanager
+def _observe_failure(on_failure: Callable[[ClientError], None]) -> Iterator[None]:
+    try:
+        yield
+    except ClientError as error:
+        on_failure(error)
+        raise
 
 
 def _report_lost_disks(client: PoolClient, progress: Progress, backup: Backup) -> None:
@@ -288,7 +303,10 @@ def record_deleted_vms(client: PoolClient, view: StoreView) -> None:
 
     A failure raises an alert, and the next run tries again.
     """
-    existing = {vm["uuid"] for vm in read_tables(client, {"vm": ["uuid"]})["vm"].values()}
+    if len(view.items) > 1:
+        existing = {vm["uuid"] for vm in read_tables(client, {"vm": ["uuid"]})["vm"].values()}
+    else:
+        existing = {vm for vm in view.items if find_by_uuid(client, "VM", vm)}
     for item in view.outdated_deletion_marks(existing):
         try:
             view.target.mark_vm_deleted(item, is_deleted=not item.is_vm_deleted)

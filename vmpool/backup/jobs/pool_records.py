@@ -14,7 +14,7 @@ record, and updates all records at its end.
 """
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -35,8 +35,16 @@ from shared.xenapi.enums import AlertStatus, BackupState
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.store.damage import abbreviate, report_damage
 from vmpool.backup.store.description import Backup
-from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items, vm_name_of
+from vmpool.backup.store.listing import (
+    Item,
+    Listing,
+    Problem,
+    foreign_items,
+    join_listings,
+    vm_name_of,
+)
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
+from vmpool.backup.store.records import fetch_backup_records
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.target import BackupTarget
@@ -78,21 +86,28 @@ class _Alert(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PoolRecords:
-    """The pool's VM_backup records for one schedule and its target."""
+    """The pool's VM_backup records for one schedule and its target.
+
+    `known_owner` saves the queries of `owner`. Only a restore of the pool changes the owner.
+    """
 
     client: PoolClient
     target: BackupTarget
     schedule: str
+    known_owner: Owner | None = None
 
     @property
     def owner(self) -> Owner:
-        """The pool and the schedule, as the owner of backups. This queries the pool."""
-        return Owner(backup_owner_id(self.client), self.schedule)
+        """The pool and the schedule, as the owner of backups."""
+        return self.known_owner or Owner(backup_owner_id(self.client), self.schedule)
 
     def fetch(self, vm: str = "*") -> dict[str, VmBackupRecord]:
         """Return the schedule's records of all VMs, or of one, keyed by the VM's UUID."""
-        field, value = ("schedule", self.schedule) if vm == "*" else ("VM_uuid", vm)
-        found = api(self.client).VM_backup.get_all_records_where(f'field "{field}" = "{value}"')
+        if vm == "*":
+            where = f'field "schedule" = "{self.schedule}"'
+            found = api(self.client).VM_backup.get_all_records_where(where)
+        else:
+            found = fetch_backup_records(self.client, vm)
         return {x["VM_uuid"]: x for x in found.values() if x["schedule"] == self.schedule}
 
     def update(self, vm: str = "*") -> Listing:
@@ -125,6 +140,15 @@ class PoolRecords:
             if not is_changed:
                 break
         return listing
+
+    def update_vms(self, vms: Collection[str]) -> Listing:
+        """Like `update`, for the VMs with these UUIDs. An empty collection selects all VMs.
+
+        On S3, all records are updated, because each listing reads the whole repository.
+        """
+        if not vms or isinstance(self.target, Bucket):
+            return self.update()
+        return join_listings(map(self.update, vms))
 
     @contextmanager
     def deleting(self, items: Sequence[Item], vm: str = "*") -> Iterator[None]:
@@ -264,7 +288,7 @@ class PoolRecords:
 
         No alert is raised if another schedule still has a damaged backup of the VM.
         """
-        found = api(self.client).VM_backup.get_all_records_where(f'field "VM_uuid" = "{vm}"')
+        found = fetch_backup_records(self.client, vm)
         others = (x for x in found.values() if x["schedule"] != self.schedule)
         if not any(point.damage for record in others for point in restore_points_of(record)):
             text = f"{name}: the damaged backups were deleted or repaired."

@@ -18,35 +18,27 @@ All state is therefore in the directory itself:
         scrub.json                  the time of the last scrub, and known damage (damage.py)
         sequence-N, pinned, ...     marker files (layout.py)
 
-The processes coordinate through non-blocking flock(2) locks on these files:
-
-    .reading        shared by all readers and writers; exclusive during a prune
-    .adding         exclusive while backups are written
-    .checking       exclusive while boot tests run
-    .scrubbing-VM   exclusive during a scrub of that VM; a prune skips the VM
-    .browsing       shared by the helper VMs for file restore
-    .pruning        exclusive while a prune waits for the helper VMs to exit
+The processes coordinate through locks (lock_files.py).
 
 Safety:
 - A backup is written to a draft directory, flushed, and then renamed. It exists from that rename
   until its description is renamed to `deleted.json`. An interrupted backup or deletion therefore
   harms no other backup (see also prune.py).
-- Only a prune modifies or deletes the images of a published backup, and it excludes all readers. A
-  scrub acquires its lock while it holds the read lock, so a prune cannot overlook a scrub.
-- Locks are released when their process dies. Garbage collection needs no further state: the next
-  backup deletes abandoned drafts, and the next prune completes interrupted deletions and removes
-  scratch directories.
+- Only a prune modifies or deletes the images of a published backup, and it excludes the readers of
+  that VM.
+- Garbage collection needs no state: the VM's next backup deletes its abandoned drafts. The next
+  prune does so too, completes interrupted deletions, and removes scratch directories.
 """
 
-import fcntl
 import os
 import shutil
 import socket
 import time
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -73,7 +65,7 @@ from shared.storage.sr_types import type_or_default
 from shared.storage.system_entries import is_system_entry
 from shared.xenapi.enums import BackupCompression, SnapshotPurpose
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from vmpool.backup.errors import BackupError, BackupNotFound
+from vmpool.backup.errors import BackupError, BackupNotFound, TargetBusy
 from vmpool.backup.store.checksums import DiskChecksums, write_manifest
 from vmpool.backup.store.damage import (
     Damage,
@@ -102,9 +94,12 @@ from vmpool.backup.store.layout import (
     takeover_file,
 )
 from vmpool.backup.store.listing import Item, Listing, Problem
+from vmpool.backup.store.lock_files import LockFiles, PruneLock, remove_unless_regular
+from vmpool.backup.store.locks import wait_for_lock
 from vmpool.backup.store.ownership import Owner, Takeover, next_takeover
 from vmpool.backup.store.permissions import make_backup_private
 from vmpool.backup.store.recording import Base, find_bases, record_checksums
+from vmpool.backup.store.records import fetch_backup_records
 from vmpool.backup.store.space import guard_download
 from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -127,11 +122,8 @@ IDENTITY_FILE: Final = "store.json"
 IDENTITY_COPY_FILE: Final = "store.json.bak"
 IDENTITY_BYTES_MAX: Final = 4_096
 SCRATCH_PREFIX: Final = ".scratch-"
-SCRUB_LOCK_PREFIX: Final = ".scrubbing"
 README_FILE: Final = "README.txt"
 NAME_RETRY_DELAY_S: Final = 0.1
-HELPER_VM_STOP_TIMEOUT_S: Final = 30.0
-LOCK_POLL_INTERVAL_S: Final = 0.1
 README: Final = """\
 This directory contains VM backups that were created by vmpool. You can restore them without vmpool.
 
@@ -151,10 +143,6 @@ same reason, do not delete individual backups manually. Use `vmpool backup destr
 """
 
 
-class TargetBusy(BackupError):
-    """Another process holds a conflicting lock on the backup target."""
-
-
 class IncompletePrune(BackupError):
     """A prune skipped or failed on the items in `problems`, and processed all others."""
 
@@ -169,7 +157,7 @@ class _Identity(Struct, frozen=True, kw_only=True):
     id: str
 
 
-class Store:
+class Store(LockFiles):
     """A backup target that stores incremental backups in a directory.
 
     Args:
@@ -195,11 +183,7 @@ class Store:
         Raises:
             BackupNotFound: The directory is not a backup store.
         """
-        if not self.exists:
-            raise BackupNotFound(
-                f"there are no backups in {self.directory}. Check that it is mounted, or create a "
-                f"backup store with `vmpool backup run --to {self.directory} --new`"
-            )
+        self.assert_is_store()
         stored = (
             _read_identity(self.directory / name) for name in (IDENTITY_FILE, IDENTITY_COPY_FILE)
         )
@@ -265,9 +249,9 @@ class Store:
                     "backup store. Choose an empty directory"
                 )
 
-    def _glob_in_vms(self, pattern: str) -> Iterator[Path]:
+    def _glob_in_vms(self, pattern: str, vm: str = "*") -> Iterator[Path]:
         """Yield the matches in the VMs' directories, but not in a NAS's recycle bin or index."""
-        for directory in self.directory.glob("*"):
+        for directory in self.directory.glob(vm) if vm == "*" else [self.directory / vm]:
             if not is_system_entry(directory.name):
                 yield from directory.glob(pattern)
 
@@ -298,20 +282,54 @@ class Store:
         except OSError as error:
             raise BackupError(f"cannot write to {self.directory}: {error.strerror}") from error
 
-    @contextmanager
-    def backup_lock(self) -> Iterator[None]:
-        """Hold the exclusive right to add backups, together with the read lock.
+    def assert_is_store(self) -> None:
+        """Raise BackupNotFound unless the directory is a backup store."""
+        if not self.exists:
+            raise BackupNotFound(
+                f"there are no backups in {self.directory}. Check that it is mounted, or create a "
+                f"backup store with `vmpool backup run --to {self.directory} --new`"
+            )
 
-        Entering the context also deletes abandoned drafts, and repairs the identity files.
+    @contextmanager
+    def backup_lock(self, vms: Collection[str] = ("*",)) -> Iterator[None]:
+        """Hold the exclusive right to add backups, which also prevents all prunes.
+
+        Entering the context deletes the abandoned drafts of `vms`, which are UUIDs or "*", and
+        repairs the identity files.
 
         Raises:
             TargetBusy: Another process is adding or deleting backups.
         """
-        with self._lock(".adding", fcntl.LOCK_EX), self.read_lock():
-            for draft in self._glob_in_vms(f"*{DRAFT_SUFFIX}"):
-                shutil.rmtree(draft, ignore_errors=True)
-            self._repair_identity()
+        with self._write_lock(prunes=False):
+            self._prepare_backups(vms)
             yield
+
+    @contextmanager
+    def backup_and_prune_lock(self) -> Iterator[PruneLock]:
+        """Like `backup_lock`, and yield the lock with which the holder can `remove` backups.
+
+        Raises:
+            TargetBusy: Another process is using the store, or readers would have to wait until the
+                end of the block.
+        """
+        with self._write_lock(prunes=True) as lock:
+            if not (lock and lock.admits_readers):
+                raise TargetBusy(f"{self.directory} does not support locks on single VMs")
+            self._prepare_backups(["*"])
+            yield lock
+
+    def _prepare_backups(self, vms: Collection[str]) -> None:
+        for vm in vms:
+            self._delete_drafts(vm)
+        self._repair_identity()
+
+    def _delete_drafts(self, vm: str) -> None:
+        for draft in self._glob_in_vms(f"*{DRAFT_SUFFIX}", vm):
+            shutil.rmtree(draft, ignore_errors=True)
+
+    def _clean_up_before_prune(self) -> None:
+        for scratch in self.directory.glob(f"{SCRATCH_PREFIX}*"):
+            shutil.rmtree(scratch, ignore_errors=True)
 
     def _repair_identity(self) -> None:
         """Rewrite missing or damaged identity files. Errors are left for `listing` to report."""
@@ -319,128 +337,9 @@ class Store:
         for path in (self.directory / IDENTITY_FILE, self.directory / IDENTITY_COPY_FILE):
             if _read_identity(path) != identity:
                 with suppress(OSError):
-                    _remove_unless_regular(path)
+                    remove_unless_regular(path)
                     write_atomically(path, msgspec.json.encode(_Identity(id=identity)))
         make_private(self.directory / IDENTITY_COPY_FILE)
-
-    @contextmanager
-    def boot_test_lock(self) -> Iterator[None]:
-        """Hold the exclusive right to run boot tests, together with the read lock.
-
-        Raises:
-            TargetBusy: Another process is running boot tests or deleting backups.
-        """
-        with self._lock(".checking", fcntl.LOCK_EX), self.read_lock():
-            yield
-
-    @contextmanager
-    def read_lock(self) -> Iterator[None]:
-        """Hold the shared read lock, which prevents the deletion of backups.
-
-        Raises:
-            TargetBusy: Another process is deleting backups.
-        """
-        with self._lock(".reading", fcntl.LOCK_SH):
-            yield
-
-    @contextmanager
-    def scrub_lock(self, vm: str) -> Iterator[None]:
-        """Hold the lock that prevents the deletion of one VM's backups during a scrub.
-
-        A scrub can take hours, so this lock blocks neither new backups nor the pruning of other
-        VMs. If the lock file cannot be created, the read lock is held instead.
-
-        Raises:
-            TargetBusy: Another scrub of the VM, or a prune, is running.
-        """
-        with ExitStack() as stack:
-            # A prune checks the lock while it excludes all readers.
-            with self.read_lock():
-                try:
-                    stack.enter_context(self._lock(f"{SCRUB_LOCK_PREFIX}-{vm}", fcntl.LOCK_EX))
-                except TargetBusy:
-                    raise
-                except OperationError:
-                    # The storage has no space even for an empty file, so all prunes must wait.
-                    stack.enter_context(self.read_lock())
-            yield
-
-    def is_being_scrubbed(self, vm: str) -> bool:
-        """Return whether a process holds `scrub_lock(vm)`."""
-        with suppress(TargetBusy), self._lock(f"{SCRUB_LOCK_PREFIX}-{vm}", fcntl.LOCK_SH):
-            return False
-        return True
-
-    @contextmanager
-    def browse_lock(self) -> Iterator[Callable[[], bool]]:
-        """Hold the read lock for a helper VM, and yield a function that detects a waiting prune.
-
-        The caller must poll that function while it is idle, and release the lock if it returns
-        True.
-
-        Raises:
-            TargetBusy: Another process is deleting backups, or is stopping the helper VMs.
-        """
-
-        def is_prune_waiting() -> bool:
-            with suppress(TargetBusy), self._lock(".pruning", fcntl.LOCK_SH):
-                return False
-            return True
-
-        with self._lock(".browsing", fcntl.LOCK_SH), self.read_lock():
-            yield is_prune_waiting
-
-    def stop_helper_vms(self) -> None:
-        """Signal the store's helper VMs on all machines to exit, and wait for up to 30 s.
-
-        A timeout raises no error. The signal is a lock rather than a file, so it ends with this
-        process and is not delayed by the attribute cache of NFS.
-        """
-        if not (self.directory / ".browsing").exists():
-            return
-        deadline, lock_names = (
-            time.monotonic() + HELPER_VM_STOP_TIMEOUT_S,
-            [".pruning", ".browsing"],
-        )
-        with ExitStack() as locks:
-            while lock_names and time.monotonic() < deadline:
-                try:
-                    locks.enter_context(self._lock(lock_names[0], fcntl.LOCK_EX))
-                    del lock_names[0]
-                except TargetBusy:
-                    time.sleep(LOCK_POLL_INTERVAL_S)
-
-    @contextmanager
-    def _lock(self, name: str, kind: int) -> Iterator[None]:
-        """Lock the file `name` in the store without waiting. `kind` is LOCK_SH or LOCK_EX.
-
-        If a shared lock fails for another reason than a conflict, the caller proceeds without it. A
-        symbolic link or empty directory at the lock file's path is removed first.
-
-        Raises:
-            TargetBusy: Another process holds a conflicting lock.
-            BackupError: An exclusive lock failed for another reason.
-            BackupNotFound: The directory is not a backup store.
-        """
-        assert self.identity
-        path = self.directory / name
-        with ExitStack() as stack:
-            try:
-                _remove_unless_regular(path)
-                # NFS grants exclusive locks only on files that are open for writing.
-                mode = os.O_RDWR if kind == fcntl.LOCK_EX else os.O_RDONLY
-                lock = os.open(path, mode | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK, 0o666)
-                stack.callback(os.close, lock)
-                _lock_or_fail(lock, kind)
-            except BlockingIOError:
-                raise TargetBusy(
-                    f"{self.directory} is in use by another vmpool process. Try again later"
-                ) from None
-            except OSError as error:
-                # A restore from read-only media needs no lock, because no prune can run there.
-                if kind == fcntl.LOCK_EX:
-                    raise BackupError(f"{path} cannot be locked: {error.strerror}") from error
-            yield
 
     def listing(self, vm: str = "*") -> Listing:
         """Return the backups of all VMs, or of one VM by UUID, including unreadable ones.
@@ -450,7 +349,7 @@ class Store:
         Raises:
             ClientError: The directory is not a store, or is unreadable as a whole.
         """
-        assert self.identity
+        self.assert_is_store()
         found, path = read_listing(self.directory, vm), self.directory / IDENTITY_FILE
         if vm != "*" or _read_identity(path):
             return found
@@ -478,8 +377,20 @@ class Store:
     def with_local_backup(
         self, backup: Backup, use: Callable[[Store, Backup], T], *, force: bool = False
     ) -> T:
-        """Return `use(self, backup)`. The backup is already local, so `force` has no effect."""
-        return use(self, backup)
+        """Return `use(self, backup)`, while no prune can change the backups of that VM.
+
+        The backup is already local, so `force` has no effect.
+
+        Raises:
+            TargetBusy: The VM's prune has not finished in time.
+            BackupNotFound: A prune has deleted the backup.
+        """
+        with wait_for_lock(partial(self.read_lock, backup.vm)):
+            if is_deleted(path := self.path(backup)) or not os.path.lexists(path):
+                raise BackupNotFound(
+                    f"backup {backup.made} of {backup.name} has been deleted. Choose another backup"
+                )
+            return use(self, backup)
 
     def path(self, backup: Backup | Item) -> Path:
         """Return the directory of a backup."""
@@ -591,8 +502,8 @@ class Store:
         """Pin a backup, which protects it from deletion, or unpin it.
 
         Raises:
-            OperationError: A prune is running, the backup is deleted, or the backup's directory is
-                not writable.
+            OperationError: The VM is being pruned, the backup is deleted, or the backup's directory
+                is not writable.
         """
         self._set_marker(self.path(item) / PINNED, is_set=is_pinned)
 
@@ -601,7 +512,8 @@ class Store:
         self._set_marker(self.path(item) / VM_DELETED, is_set=is_deleted)
 
     def _set_marker(self, marker: Path, *, is_set: bool) -> None:
-        with self.read_lock(), wrap_os_error(f"{marker} cannot be changed"):
+        vm = marker.parent.parent.name
+        with self.read_lock(vm), wrap_os_error(f"{marker} cannot be changed"):
             if is_deleted(marker.parent) or marker.parent.is_symlink():
                 raise BackupError(f"{marker.parent} is not a backup: see `vmpool backup list`")
             if not is_set:
@@ -616,55 +528,72 @@ class Store:
         Raises:
             OperationError: A prune is running, or the store is not writable.
         """
-        with self.read_lock(), wrap_os_error(f"{self.directory} cannot be taken over"):
+        with self.read_lock("*"), wrap_os_error(f"{self.directory} cannot be taken over"):
             generations = (backup.generation for backup in self.backups())
             takeover = next_takeover(owner, self.takeover, generations)
             write_atomically(self.directory / takeover_file(takeover), b"")
 
-    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
+    def remove(
+        self,
+        backups: Sequence[Backup | Item],
+        owner: Owner | None = None,
+        *,
+        vm: str = "*",
+        lock: PruneLock | None = None,
+    ) -> None:
         """Delete backups, and merge the data that later backups need into those backups.
 
         This method also performs garbage collection, even if `backups` is empty: it completes
-        interrupted deletions, and removes the scratch directories of dead processes. The store's
-        helper VMs are stopped first. A VM is skipped if it is being scrubbed, or if one of its
-        backups in `backups` is pinned. A backup that cannot be deleted safely is retained (see
-        prune.py). With `owner`, the backups of other owners are retained too.
+        interrupted deletions, and removes the drafts of dead processes. A VM is skipped if it is
+        being read or scrubbed, or if one of its backups in `backups` is pinned. A backup that cannot
+        be deleted safely is retained (see prune.py).
+
+        Args:
+            owner: The backups of other owners are retained too.
+            vm: Limits the garbage collection to the VM with this UUID.
+            lock: The lock, if the caller holds it. No backup of `vm` may be in progress.
 
         Raises:
             TargetBusy: Another process is reading or writing the store.
             IncompletePrune: Some VMs' backups could not be deleted or merged. The backups of the
                 other VMs were deleted.
         """
-        self.stop_helper_vms()
-        problems: list[Problem] = []
+        with nullcontext(lock) if lock else self.prune_lock() as held:
+            self._delete_drafts(vm)
+            interrupted = self._glob_in_vms(f"*Z/{DELETED}", vm)
+            names = {path.parent.parent.name: set[str]() for path in interrupted}
+            for backup in backups:
+                names.setdefault(backup.vm, set()).add(backup.made)
+            if problems := self._prune(names, owner, held):
+                raise IncompletePrune(problems)
 
-        @contextmanager
-        def collect_errors(vm: str) -> Iterator[None]:
+    def _prune(
+        self, names: dict[str, set[str]], owner: Owner | None, lock: PruneLock
+    ) -> list[Problem]:
+        """Delete the backups with these names, by the UUID of their VM, and return the problems."""
+        problems: list[Problem] = []
+        prunings: dict[str, Pruning] = {}
+
+        def run_locked(vm: str, step: Callable[[], object]) -> None:
             try:
-                yield
+                with lock.exclude_readers(vm):
+                    step()
+            except TargetBusy as error:
+                problems.append(Problem(text=str(error), vm=vm, is_postponed=True))
             except (OSError, OperationError) as error:
                 text = f"backups in {self.directory / vm} cannot be deleted: {error}"
                 problems.append(Problem(text=text, vm=vm))
 
-        with self._lock(".reading", fcntl.LOCK_EX):
-            interrupted = {path.parent.parent.name for path in self._glob_in_vms(f"*Z/{DELETED}")}
-            prunings = {}
-            for vm in sorted(interrupted | {backup.vm for backup in backups}):
-                if self.is_being_scrubbed(vm):
-                    text = f"backups in {self.directory / vm} are being scrubbed: delete them later"
-                    problems.append(Problem(text=text, vm=vm, is_postponed=True))
-                    continue
-                with collect_errors(vm):
-                    prunings[vm] = self._delete(vm, {x.made for x in backups if x.vm == vm}, owner)
-            # Merges need space, so they follow all deletions.
-            for vm, pruning in prunings.items():
-                with collect_errors(vm):
-                    pruning.merge()
-                problems += [Problem(text=text, vm=vm) for text in pruning.skipped]
-            for scratch in self.directory.glob(f"{SCRATCH_PREFIX}*"):
-                shutil.rmtree(scratch, ignore_errors=True)
-        if problems:
-            raise IncompletePrune(problems)
+        def delete(vm: str) -> None:
+            prunings[vm] = self._delete(vm, names[vm], owner)
+
+        for vm in sorted(names):
+            run_locked(vm, partial(delete, vm))
+        # Merges need space, so they follow all deletions.
+        for vm, pruning in prunings.items():
+            run_locked(vm, pruning.merge)
+            problems += [Problem(text=text, vm=vm) for text in pruning.skipped]
+        return problems
 
     def _delete(self, vm: str, names: set[str], owner: Owner | None) -> Pruning:
         """Delete the named backups of one VM. The caller must call `merge` on the result.
@@ -779,7 +708,7 @@ class DirectoryWriter:
         the Unix time, like a hybrid logical clock. That orders the backup relative to targets that
         the pool does not currently know. The number is capped at SEQUENCE_MAX.
         """
-        records = api(self._client).VM_backup.get_all_records_where(f'field "VM_uuid" = "{vm}"')
+        records = fetch_backup_records(self._client, vm)
         known = [
             point.sequence for record in records.values() for point in restore_points_of(record)
         ]
@@ -828,22 +757,6 @@ def _read_identity(path: Path) -> str:
     except OSError, ValueError, RecursionError, msgspec.DecodeError:
         return ""
     return found if is_uuid(found) else ""
-
-
-def _lock_or_fail(descriptor: int, kind: int) -> None:
-    """Lock a file without waiting, and raise BlockingIOError for a conflict."""
-    try:
-        fcntl.flock(descriptor, kind | fcntl.LOCK_NB)
-    except PermissionError as error:  # SMB reports a conflict as EACCES.
-        raise BlockingIOError from error
-
-
-def _remove_unless_regular(path: Path) -> None:
-    """Remove a symbolic link or empty directory that occupies the path of a store file."""
-    if path.is_symlink():
-        path.unlink(missing_ok=True)
-    elif path.is_dir():
-        path.rmdir()
 
 
 def _encode_description(backup: Backup) -> bytes:

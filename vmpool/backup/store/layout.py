@@ -25,7 +25,7 @@ import msgspec
 from shared.backup.restore_points import SEQUENCE_MAX
 from shared.limits.names import is_uuid
 from shared.storage.system_entries import is_system_entry
-from vmpool.backup.store.checksums import DamagedFile, verify_description
+from vmpool.backup.store.checksums import READ_ERRORS, DamagedFile, verify_description
 from vmpool.backup.store.description import DESCRIPTION, Backup, is_backup_name, is_safe_name
 from vmpool.backup.store.file_io import read_file
 from vmpool.backup.store.listing import Item, Listing, Problem, build_listing
@@ -45,6 +45,10 @@ _SEQUENCE: Final = re.compile(SEQUENCE.format(r"(\d{1,15})"), re.ASCII)
 _TAKEOVER: Final = re.compile(r"takeover\.(\d{1,16})\.([\w-]+)(?:\.schedule-([\w-]*))?", re.ASCII)
 
 
+class _Named(msgspec.Struct):
+    name: str
+
+
 def read_listing(store: Path, vm: str = "*") -> Listing:
     """Return the backups of all VMs in a store, or of one VM by UUID.
 
@@ -55,7 +59,7 @@ def read_listing(store: Path, vm: str = "*") -> Listing:
     """
     entries = _list_store(store)
     takeover = _parse_takeover(entries)
-    names = sorted(name for name in entries if vm in {"*", name} and is_safe_name(name))
+    names = sorted(filter(is_safe_name, entries if vm == "*" else [vm] * (vm in entries)))
     found = [
         each
         for name in filterfalse(is_system_entry, names)
@@ -63,6 +67,24 @@ def read_listing(store: Path, vm: str = "*") -> Listing:
     ]
     items = (each for each in found if isinstance(each, Item))
     return build_listing(items, (each for each in found if isinstance(each, Problem)))
+
+
+def find_vms_named(store: Path, name: str) -> list[str]:
+    """Return the UUIDs of the VMs that have this name in any backup, without verifying anything.
+
+    Raises:
+        OperationError: The store's own directory is unreadable.
+    """
+
+    def has_name(directory: Path) -> bool:
+        try:
+            data = read_file(directory / DESCRIPTION, DESCRIPTION_BYTES_MAX)
+            return msgspec.json.decode(data, type=_Named).name == name
+        except READ_ERRORS:
+            return False
+
+    vms = filterfalse(is_system_entry, filter(is_safe_name, _list_store(store)))
+    return [vm for vm in sorted(vms) if any(map(has_name, (store / vm).glob("*Z")))]
 
 
 def read_takeover(store: Path) -> Takeover:
@@ -81,7 +103,8 @@ def takeover_file(takeover: Takeover) -> str:
 
 
 def _parse_takeover(entries: Iterable[str]) -> Takeover:
-    matches = filter(None, map(_TAKEOVER.fullmatch, entries))
+    # A regular expression would take several times as long for the directories of all VMs.
+    matches = filter(None, (_TAKEOVER.fullmatch(x) for x in entries if x[0] == "t"))
     return last_takeover(Takeover(min(int(x[1]), SEQUENCE_MAX), Owner(x[2], x[3])) for x in matches)
 
 

@@ -145,6 +145,13 @@ def build_listing(items: Iterable[Item], strays: Iterable[Problem] = ()) -> List
     return Listing(tuple(x for group in groups for x in _sort_items(group, horizon)), tuple(strays))
 
 
+def join_listings(listings: Iterable[Listing]) -> Listing:
+    """Return one listing for the listings of different VMs."""
+    parts = list(listings)
+    strays = dict.fromkeys(stray for part in parts for stray in part.strays)
+    return Listing(tuple(item for part in parts for item in part.items), tuple(strays))
+
+
 def _by_vm(items: Iterable[Item]) -> dict[str, list[Item]]:
     groups: dict[str, list[Item]] = {}
     for item in items:

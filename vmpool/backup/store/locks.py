@@ -1,6 +1,6 @@
 """Waits for the locks of a backup target by polling.
 
-The locks themselves never block (see directory.py), so a waiting process retries until a timeout.
+The locks themselves never block (see lock_files.py), so a waiting process retries until a timeout.
 """
 
 from collections.abc import Callable, Iterator
@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Final
 
 from shared.process.retry import retry
-from vmpool.backup.store.directory import TargetBusy
+from vmpool.backup.errors import TargetBusy
 
 # An NFS server retains the locks of a dead machine for 90 s, so the timeout must be longer.
 LOCK_TIMEOUT_S: Final = 300.0
@@ -25,7 +25,7 @@ def retry_while_busy[T](attempt: Callable[[], T]) -> T:
 
 
 @contextmanager
-def wait_for_lock(lock: Callable[[], AbstractContextManager[None]]) -> Iterator[None]:
+def wait_for_lock(lock: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
     """Acquire a target's lock, waiting for up to LOCK_TIMEOUT_S, and hold it until exit.
 
     Raises:

@@ -5,6 +5,7 @@ Such a directory may share its file system with an SR or with the pool's event l
 See docs/design/storage.md#free-space.
 """
 
+import errno
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -26,6 +27,15 @@ class NoSpace(BackupError):
             f"not enough space in {directory} ({shortage.code}): {needed} needed, {available}"
             " available above the reserve. Delete old backups, or enlarge the file system"
         )
+
+
+def is_out_of_space(error: BaseException | None) -> bool:
+    """Return whether an error, or one of its causes, means that a file system or quota is full."""
+    while error is not None and not isinstance(error, NoSpace):
+        if isinstance(error, OSError) and error.errno in {errno.ENOSPC, errno.EDQUOT}:
+            return True
+        error = error.__cause__
+    return error is not None
 
 
 @contextmanager

@@ -28,7 +28,7 @@ import re
 import secrets
 import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -42,7 +42,7 @@ from msgspec import Struct, structs
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.storage.disk_images import QCOW2
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from vmpool.backup.errors import BackupError
+from vmpool.backup.errors import BackupError, TargetBusy
 from vmpool.backup.store.damage import Damage, DamagedBackup, describe_damage, group_damage
 from vmpool.backup.store.description import (
     DESCRIPTION,
@@ -57,7 +57,6 @@ from vmpool.backup.store.directory import (
     DirectoryWriter,
     IncompletePrune,
     Store,
-    TargetBusy,
 )
 from vmpool.backup.store.listing import Item, Listing, Problem, build_listing, vm_name_of
 from vmpool.backup.store.locks import wait_for_lock
@@ -165,7 +164,7 @@ class Base(Struct, frozen=True):
 class _Staging(Store):
     """The local directory of a repository, with its temporary files and lock files."""
 
-    def snapshots_lock(self, kind: int = fcntl.LOCK_SH) -> AbstractContextManager[None]:
+    def snapshots_lock(self, kind: int = fcntl.LOCK_SH) -> AbstractContextManager[object]:
         """Return the lock that readers of restic snapshots share, and a prune holds exclusively.
 
         Unlike the read lock, it is not needed to add a backup or an annotation.
@@ -270,7 +269,7 @@ class Bucket:
             self.initialize()
 
     @contextmanager
-    def backup_lock(self) -> Iterator[None]:
+    def backup_lock(self, vms: Collection[str] = ("*",)) -> Iterator[None]:
         """Hold the staging directory's lock for adding backups. The repository is not locked.
 
         The staging directory is created if necessary, and its helper VMs are stopped first.
@@ -281,7 +280,7 @@ class Bucket:
         self._staging.initialize()
         # A helper VM may keep a local copy of its backup, and the new backup may need that space.
         self._staging.stop_helper_vms()
-        with self._staging.backup_lock():
+        with self._staging.backup_lock(vms):
             yield
 
     def boot_test_lock(self) -> AbstractContextManager[None]:
@@ -289,10 +288,10 @@ class Bucket:
         self._staging.initialize()
         return self._staging.boot_test_lock()
 
-    def read_lock(self) -> AbstractContextManager[None]:
+    def read_lock(self, vm: str = "") -> AbstractContextManager[None]:
         """Protect the local copies in the staging directory. The repository is not locked."""
         self._staging.initialize()
-        return self._staging.read_lock()
+        return self._staging.read_lock(vm)
 
     def browse_lock(self) -> AbstractContextManager[Callable[[], bool]]:
         """Protect a helper VM's local copy, and yield a function that detects a waiting prune."""
@@ -961,7 +960,9 @@ class Bucket:
         tags = encode_tags({BOOT_TESTED: backup.vm, "made": backup.made} | values)
         add_snapshot(self.name, store.directory, *snapshot_options(tags), excluded=("*.qcow2",))
 
-    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
+    def remove(
+        self, backups: Sequence[Backup | Item], owner: Owner | None = None, *, vm: str = "*"
+    ) -> None:
         """Delete backups, and run restic's garbage collection to free the data that they used.
 
         The leftovers of killed processes in the staging directory are deleted too. The images that no
@@ -978,7 +979,7 @@ class Bucket:
         """
         self._staging.initialize()
         with suppress(TargetBusy):
-            self._staging.remove(())
+            self._staging.remove((), vm=vm)
         if not backups and not self._unused_images(self._deletable_images(owner)):
             return
         names = {(backup.vm, backup.made) for backup in backups}
@@ -986,9 +987,9 @@ class Bucket:
         with self._staging.snapshots_lock(fcntl.LOCK_EX):
             # A backup may have been pinned or taken over since the caller chose it.
             listed = self.listing(waits=False).owned_by(owner).items
-            for vm in filter(self._staging.is_being_scrubbed, sorted({vm for vm, _ in names})):
-                text = f"backups of {vm} in {self.name} are being scrubbed: delete them later"
-                problems.append(Problem(text=text, vm=vm, is_postponed=True))
+            for busy in filter(self._staging.is_being_scrubbed, sorted({x for x, _ in names})):
+                text = f"backups of {busy} in {self.name} are being scrubbed: delete them later"
+                problems.append(Problem(text=text, vm=busy, is_postponed=True))
             skipped = {problem.vm for problem in problems}
             items = [x for x in listed if (x.vm, x.made) in names and x.vm not in skipped]
             self._delete([(item.vm, item.made) for item in items if not item.is_pinned], owner)

@@ -22,8 +22,7 @@ from typing import Final
 
 import msgspec
 
-from vmpool.backup.errors import BackupError
-from vmpool.backup.store.directory import TargetBusy
+from vmpool.backup.errors import BackupError, TargetBusy
 from vmpool.backup.targets.restic import (
     FAILED_DOWNLOAD,
     REASON_CHARACTERS_MAX,
@@ -101,7 +100,9 @@ class _Findings:
         self.has_unindexed_data |= _UNINDEXED.search(message) is not None
 
 
-def check_objects(repository: str, lock: Callable[[], AbstractContextManager[None]]) -> ObjectCheck:
+def check_objects(
+    repository: str, lock: Callable[[], AbstractContextManager[object]]
+) -> ObjectCheck:
     """Check a repository as a machine without a cache sees it, and rebuild a damaged index.
 
     `lock` excludes this machine's readers while the index is replaced, or raises TargetBusy.

@@ -26,8 +26,8 @@ import msgspec
 
 from shared.backup.recovery_key import RecoveryKey
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
-from vmpool.backup.errors import BackupError, BackupNotFound
-from vmpool.backup.store.directory import Store, TargetBusy
+from vmpool.backup.errors import BackupError, BackupNotFound, TargetBusy
+from vmpool.backup.store.directory import Store
 from vmpool.backup.targets.restic import (
     PASSWORD_VARIABLES,
     NoRepository,

@@ -29,8 +29,8 @@ from msgspec import Struct
 from shared.images.space_claims import measure_space
 from shared.process.programs import die_with_parent, set_private_hostname
 from shared.process.retry import retry
-from vmpool.backup.errors import BackupError, InvalidSetting
-from vmpool.backup.store.directory import Store, TargetBusy
+from vmpool.backup.errors import BackupError, InvalidSetting, TargetBusy
+from vmpool.backup.store.directory import Store
 from vmpool.backup.targets.restic_locks import is_stale_lock, unique_hostname
 from vmpool.client.errors import wrap_os_error
 

@@ -1,6 +1,6 @@
 """Derives the restore points of a target from its listing."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -13,8 +13,10 @@ from shared.backup.restore_points import (
 )
 from shared.xenapi.enums import Quiescence
 from vmpool.backup.store.damage import Damage
-from vmpool.backup.store.description import Backup
-from vmpool.backup.store.listing import Item, Listing
+from vmpool.backup.store.description import Backup, is_safe_name
+from vmpool.backup.store.directory import Store
+from vmpool.backup.store.layout import find_vms_named
+from vmpool.backup.store.listing import Item, Listing, join_listings
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.target import BackupTarget
 
@@ -73,6 +75,24 @@ def _with_disks(point: RestorePoint, backup: Backup) -> RestorePoint:
         lost_devices=",".join(backup.lost_disks())[:DETAIL_CHARACTERS_MAX],
         lost=backup.lost_names,
     )
+
+
+def list_vms(target: BackupTarget, vms: Collection[str]) -> Listing:
+    """Return a listing with all backups of each VM that has one of these UUIDs or names.
+
+    It covers the whole target if `vms` is empty, if one is not found, and on S3.
+    """
+    if not vms or not isinstance(target, Store):
+        return target.listing()
+    listings: dict[str, Listing] = {}
+    for vm in vms:
+        own = target.listing(vm) if is_safe_name(vm) else Listing()
+        uuids = [] if own.items else find_vms_named(target.directory, vm)
+        found = {vm: own} if own.items else {uuid: target.listing(uuid) for uuid in uuids}
+        if not any(listing.items for listing in found.values()):
+            return target.listing()  # Its problems may explain why.
+        listings |= found
+    return join_listings(listings.values())
 
 
 def list_with_owners(target: BackupTarget, vm: str = "*") -> Listing:

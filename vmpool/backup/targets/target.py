@@ -2,7 +2,7 @@
 
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Final, Protocol, TypeVar
@@ -62,16 +62,22 @@ class BackupTarget(Protocol):
         """
         ...
 
-    def backup_lock(self) -> AbstractContextManager[None]:
-        """Return a context that holds the lock for adding backups, or raises TargetBusy."""
+    def backup_lock(self, vms: Collection[str] = ("*",)) -> AbstractContextManager[None]:
+        """Return a context that holds the lock for adding backups, or raises TargetBusy.
+
+        The leftovers of interrupted backups of `vms`, which are UUIDs or "*", are deleted.
+        """
         ...
 
     def boot_test_lock(self) -> AbstractContextManager[None]:
         """Return a context that holds the lock for boot tests, or raises TargetBusy."""
         ...
 
-    def read_lock(self) -> AbstractContextManager[None]:
-        """Return a context that protects the backup files being read from a prune."""
+    def read_lock(self, vm: str = "") -> AbstractContextManager[None]:
+        """Return a context for reading, which protects the VM with this UUID from prunes.
+
+        `with_local_backup` protects the VM of its backup itself.
+        """
         ...
 
     def browse_lock(self) -> AbstractContextManager[Callable[[], bool]]:
@@ -131,10 +137,13 @@ class BackupTarget(Protocol):
         """Make `owner` the owner of all existing backups."""
         ...
 
-    def remove(self, backups: Sequence[Backup | Item], owner: Owner | None = None) -> None:
+    def remove(
+        self, backups: Sequence[Backup | Item], owner: Owner | None = None, *, vm: str = "*"
+    ) -> None:
         """Delete backups, and the leftovers of interrupted processes.
 
-        With `owner`, the backups of other owners are neither deleted nor relied on.
+        With `owner`, the backups of other owners are neither deleted nor relied on. With `vm`, the
+        leftovers of other VMs may remain.
 
         Raises:
             TargetBusy: Another process has locked the target.

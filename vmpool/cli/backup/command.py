@@ -30,7 +30,7 @@ from vmpool.backup.jobs.pool_records import report_problems
 from vmpool.backup.restore.verify import DEFAULT_PATTERN, DEFAULT_PORTS, BootCriteria
 from vmpool.backup.store.description import Disk
 from vmpool.backup.store.directory import Store
-from vmpool.backup.store.listing import Problem
+from vmpool.backup.store.listing import Listing, Problem, join_listings
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
 from vmpool.backup.targets.target import BackupTarget
@@ -160,10 +160,11 @@ def run(
             # An empty target may be an unmounted one, unless the pool has no backups yet.
             if is_new or not has_backup_snapshots(client):
                 to.initialize()
-            view = StoreView(to, to.listing(), Owner(backup_owner_id(client)))
+            uuids = [record["uuid"] for record in vms.values()] if vm else ["*"]
+            view = StoreView(to, _list_for_run(to, uuids), Owner(backup_owner_id(client)))
             _report_skipped(client, terminal, view.listing.problems)
             record_deleted_vms(client, view)
-            with to.backup_lock(), backup_run(batch, to) as backed_up:
+            with to.backup_lock(uuids), backup_run(batch, to) as backed_up:
                 back_up_each(batch, to, vms, lambda x: rows.append(maintenance.backup_row(to, x)))
                 backed_up.update(row["vm"] for row in rows)
                 if copy_to and isinstance(to, Store):
@@ -173,6 +174,11 @@ def run(
                     )
     terminal.print_json({"backups": rows, "failed": batch.failed})
     batch.finish("not backed up")
+
+
+def _list_for_run(target: BackupTarget, vms: list[str]) -> Listing:
+    """Return the backups of `vms` (UUIDs or "*"). On S3, one listing of all VMs is cheaper."""
+    return join_listings(map(target.listing, vms if isinstance(target, Store) else ["*"]))
 
 
 def _reject_copy(context: typer.Context, terminal: Terminal, target: BackupTarget) -> None:

@@ -19,8 +19,9 @@ from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import IncompletePrune, Store
-from vmpool.backup.store.listing import Item, Problem, vm_name_of
+from vmpool.backup.store.listing import Item, Listing, Problem, vm_name_of
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE
+from vmpool.backup.targets.states import list_vms
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -61,7 +62,13 @@ from vmpool.client.pool_client import PoolClient
 
 
 def list_backups(
-    context: typer.Context, *, source: FromOption = None, as_json: JsonFlag = False
+    context: typer.Context,
+    vm: Annotated[
+        str, typer.Argument(metavar="[VM]", help="Name or UUID of a VM. Default: all VMs.")
+    ] = "",
+    *,
+    source: FromOption = None,
+    as_json: JsonFlag = False,
 ) -> None:
     """List the backups of each VM, oldest first.
 
@@ -70,9 +77,9 @@ def list_backups(
     terminal = Terminal(is_json=as_json)
     if source is None:
         with pool_session(context) as client:
-            list_in_pool(client, terminal)
+            list_in_pool(client, terminal, vm)
         return
-    listing = source.listing()
+    listing = _listing_of(source, vm) if vm else source.listing()
     names = {vm: vm_name_of(items) or vm for vm, items in listing.by_vm().items()}
     view = StoreView(source, listing)
     pairs = [
@@ -103,6 +110,14 @@ def list_backups(
         terminal.out.print(backup_table)
     print_nested_stores(terminal, source)
     _fail_on_problems(terminal, listing.problems)
+
+
+def _listing_of(source: BackupTarget, vm: str) -> Listing:
+    """Return the backups of the VM with this name or UUID, and the problems that may concern it."""
+    view = StoreView(source, list_vms(source, [vm]))
+    uuid = view.find_vm(vm)
+    strays = (stray for stray in view.listing.strays if stray.vm in {"", uuid})
+    return Listing(tuple(view.items[uuid]), tuple(strays))
 
 
 def backup_row(target: BackupTarget, backup: Backup) -> dict[str, Any]:
@@ -225,7 +240,7 @@ def _set_pin(
             run_command_task(client, terminal, f"VM_backup.{verb}", ref, chosen, label=label)
     else:
         with optional_pool(context) as client_or_none:
-            view = read_store(source, vm)
+            view = read_store(source, vm, for_change=True)
             view = with_pins_of(client_or_none, view) if client_or_none else view
             item = view.select(vm, restore_point)
             if client_or_none:
@@ -303,12 +318,12 @@ def destroy(
         with pool_session(context) as client:
             names = delete_in_pool(client, vm, schedule_name, choose)
     else:
-        view, _ = view_for_deleting(context, read_store(source, vm))
+        view, _ = view_for_deleting(context, read_store(source, vm, for_change=True))
         uuid = view.find_vm(vm)
         names = choose(view.points(uuid))
         with interruptible("run `vmpool backup prune` to complete the deletion"):
             if names:
-                source.remove(view.deletions(uuid, names), view.reader)
+                source.remove(view.deletions(uuid, names), view.reader, vm=uuid)
     if not names:
         missing = "damaged backup" if damaged else f"backup {restore_point}"
         raise NotFound(f"{vm} has no {missing}: see `vmpool backup list`")
@@ -346,7 +361,7 @@ def scrub(
             scrub_in_pool(client, terminal, vms or [], schedule_name)
         terminal.print_json({"intact": True, "problems": []})
         return
-    listing = source.listing()
+    listing = list_vms(source, vms or [])
     view, groups, uuids = StoreView(source, listing), listing.by_vm(), list[str]()
     problems = [] if vms else listing.problems
     for vm in vms or groups:

@@ -1,6 +1,7 @@
 """The backup commands without --to or --from, which the pool executes as tasks."""
 
 import io
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +16,7 @@ from shared.backup.selection import AmbiguousRestorePoint, NoRestorePoint, selec
 from shared.xenapi.paths import BACKUP_FILES_PATH
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.jobs.operations import select_vms_by_tags
+from vmpool.backup.store.records import fetch_backup_records
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.client.alerts import describe_error
 from vmpool.client.batch import Batch
@@ -80,10 +82,10 @@ def run_in_pool(
     terminal.print_json({"VMs": refs, "schedule": schedule_name, "failed": []})
 
 
-def list_in_pool(client: PoolClient, terminal: Terminal) -> None:
-    """Print the restore points of the pool's backup schedules, as a table or as JSON."""
-    records = client.call("VM_backup.get_all_records").values()
-    found = [(record, point) for record in records for point in restore_points_of(record)]
+def list_in_pool(client: PoolClient, terminal: Terminal, vm: str = "") -> None:
+    """Print the restore points of the pool's backup schedules, or only those of one VM."""
+    records = _backups_of(client, vm, "") if vm else client.call("VM_backup.get_all_records")
+    found = [(record, point) for record in records.values() for point in restore_points_of(record)]
     found.sort(key=lambda x: (x[0]["name_label"], x[0]["VM_uuid"], x[1].order))
     rows = [
         {
@@ -149,7 +151,7 @@ def restore_in_pool(
         # The store may have newer backups than the pool knows. If the chosen one has disappeared,
         # the restore must fail instead of using an older one.
         schedule = client.call("VM_backup.get_schedule", ref)
-        run_command_task(client, terminal, "VM_backup.scan", schedule, label="Reading the store")
+        _scan_vm(client, terminal, schedule, client.call("VM_backup.get_VM_uuid", ref))
         if chosen not in client.call("VM_backup.get_backups", ref):
             raise NotFound(
                 f"the backup {chosen} of {vm} has disappeared from the store. Repeat the command to "
@@ -216,7 +218,7 @@ def verify_in_pool(
     """
     records = {
         ref: record
-        for ref, record in client.call("VM_backup.get_all_records").items()
+        for ref, record in ({} if vms else client.call("VM_backup.get_all_records")).items()
         if schedule_name in {"", record["schedule"]}
     }
     untested = [
@@ -232,13 +234,14 @@ def verify_in_pool(
             else:
                 chosen += [(ref,) for ref in _backups_of(client, vm, schedule_name)]
     for ref, *made in chosen:
-        name = records[ref]["name_label"]
+        record = records.get(ref) or client.call("VM_backup.get_record", ref)
+        name = record["name_label"]
         with _continue_on_error(client, terminal, name, failed):
             label = f"Running a boot test of {name}"
             run_command_task(client, terminal, "VM_backup.verify", ref, *made, label=label)
             which = f"backup {made[0]}" if made else "latest backup"
             terminal.print_text(f"The {which} of {name} passed its boot test.", "green")
-            passed.append({"vm": records[ref]["VM_uuid"], "name": name})
+            passed.append({"vm": record["VM_uuid"], "name": name})
     terminal.print_json({"passed": passed, "failed": failed})
     if failed:
         raise OperationError(f"boot test failed: {', '.join(failed)}")
@@ -256,13 +259,13 @@ def scrub_in_pool(
         OperationError: A scrub failed or found damage, or one of `vms` has no backup. The other
             scrubs were still run.
     """
-    records, failed = client.call("VM_backup.get_all_records"), list[str]()
-    refs = (
-        _find_backup_refs(client, terminal, vms, schedule_name, failed=failed)
+    failed: list[str] = []
+    records = (
+        _find_backups(client, terminal, vms, schedule_name, failed=failed)
         if vms
-        else list(records)
+        else client.call("VM_backup.get_all_records")
     )
-    chosen = [records[ref] for ref in refs if schedule_name in {"", records[ref]["schedule"]}]
+    chosen = [record for record in records.values() if schedule_name in {"", record["schedule"]}]
     if not (chosen or failed):
         raise NotFound("the pool has no backups to scrub: see `vmpool backup list`")
     for name in sorted({record["schedule"] for record in chosen}):
@@ -295,7 +298,7 @@ def delete_in_pool(
         points = []
         with _continue_on_error(client, terminal, backup_schedule_label(name), failed):
             # The confirmation must not count backups that have disappeared since the last scan.
-            run_command_task(client, terminal, "VM_backup.scan", name, label="Reading the store")
+            _scan_vm(client, terminal, name, record["VM_uuid"])
             points = restore_points_of(client.call("VM_backup.get_record", ref))
         if names := choose(points):
             chosen += names
@@ -306,19 +309,26 @@ def delete_in_pool(
     return chosen
 
 
-def _find_backup_refs(
+def _scan_vm(client: PoolClient, terminal: Terminal, schedule_name: str, uuid: str) -> None:
+    """Have the pool read the backups of one VM from a schedule's store."""
+    run_command_task(
+        client, terminal, "VM_backup.scan", schedule_name, [uuid], label="Reading the store"
+    )
+
+
+def _find_backups(
     client: PoolClient, terminal: Terminal, vms: list[str], schedule_name: str, *, failed: list[str]
-) -> list[str]:
-    """Return the VM_backup references of these VMs, in `schedule_name` unless it is "".
+) -> dict[str, Any]:
+    """Return the VM_backup records of these VMs by reference, in `schedule_name` unless it is "".
 
     If a VM has no backups or an ambiguous name, the error is printed and the name is appended to
     `failed`.
     """
-    refs: list[str] = []
+    records: dict[str, Any] = {}
     for vm in vms:
         with _continue_on_error(client, terminal, vm, failed):
-            refs += _backups_of(client, vm, schedule_name)
-    return refs
+            records |= _backups_of(client, vm, schedule_name)
+    return records
 
 
 @contextmanager
@@ -373,17 +383,20 @@ def _backups_of(client: PoolClient, vm: str, schedule_name: str) -> dict[str, An
     Raises:
         NotFound: The VM has no backups, or several VMs have this name.
     """
-    records = client.call("VM_backup.get_all_records")
-    records = {ref: x for ref, x in records.items() if schedule_name in {"", x["schedule"]}}
-    uuids = sorted(
-        {x["VM_uuid"] for x in records.values() if vm in {x["VM_uuid"], x["name_label"]}}
-    )
-    # Another schedule may have newer backups under another name, or without a readable name.
-    found = {ref: record for ref, record in records.items() if record["VM_uuid"] in uuids}
+
+    def in_schedule(records: dict[str, Any]) -> dict[str, Any]:
+        return {ref: x for ref, x in records.items() if schedule_name in {"", x["schedule"]}}
+
+    quoted = re.sub(r'["\\]', r"\\\g<0>", vm)
+    where = f'field "VM_uuid" = "{quoted}" or field "name_label" = "{quoted}"'
+    matches = in_schedule(client.call("VM_backup.get_all_records_where", where))
+    uuids = sorted({record["VM_uuid"] for record in matches.values()})
     if len(uuids) > 1:
         raise NotFound(
             f"{len(uuids)} VMs are named {vm}. Specify one by its UUID: {', '.join(uuids)}"
         )
+    # Another schedule may have newer backups under another name, or without a readable name.
+    found = in_schedule(fetch_backup_records(client, *uuids)) if uuids else {}
     if not found:
         raise NotFound(f"the pool has no backup of {vm}: see `vmpool backup list`")
     return found

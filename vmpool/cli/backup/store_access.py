@@ -10,9 +10,11 @@ import typer
 from vmpool.backup.store.damage import abbreviate
 from vmpool.backup.store.listing import Listing
 from vmpool.backup.store.ownership import Owner
-from vmpool.backup.targets.states import list_with_owners
+from vmpool.backup.store.records import fetch_backup_records
+from vmpool.backup.targets.states import list_vms, list_with_owners
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
+from vmpool.client.api import api
 from vmpool.client.errors import ClientError, OperationError
 from vmpool.client.lookup import backup_owner_id
 from vmpool.client.options import options_of
@@ -22,9 +24,13 @@ from vmpool.client.settings import resolve_target
 POOL_TIMEOUT_S: Final = 10.0
 
 
-def read_store(source: BackupTarget, vm: str = "") -> StoreView:
-    """Read a store without a pool. The owners of all backups of `vm` (name or UUID) are identified."""
-    view = StoreView(source, source.listing())
+def read_store(source: BackupTarget, vm: str = "", *, for_change: bool = False) -> StoreView:
+    """Read a store without a pool. The owners of all backups of `vm` (name or UUID) are identified.
+
+    The view may omit the other VMs, unless it is `for_change`: their backups can show that another
+    pool or schedule uses the store.
+    """
+    view = StoreView(source, list_vms(source, [vm] if vm and not for_change else []))
     items = view.items[view.find_vm(vm)] if vm else view.listing.items
     if all(item.owner or not item.backup for item in items):
         return view
@@ -45,8 +51,10 @@ def with_pins_of(client: PoolClient, view: StoreView) -> StoreView:
 
     If no schedule names the store, one may reach it by another path. All pins then apply.
     """
-    view, records = as_seen_by(client, view), client.call("VM_backup.get_all_records").values()
-    known = [record for record in records if view.reader.schedule in {None, record["schedule"]}]
+    view, vms = as_seen_by(client, view), [*view.items]
+    backups = api(client).VM_backup
+    records = fetch_backup_records(client, *vms) if len(vms) == 1 else backups.get_all_records()
+    known = [x for x in records.values() if view.reader.schedule in {None, x["schedule"]}]
     return replace(view, records=known)
 
 

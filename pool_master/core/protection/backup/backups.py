@@ -35,7 +35,7 @@ from shared.backup.selection import AmbiguousRestorePoint, select_restore_point
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
-from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmRef, is_null
+from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmBackupRef, VmRef, is_null
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 # PATH_MAX on Linux.
@@ -121,15 +121,21 @@ def verify(pool: Pool, context: Context, self: VmBackup, restore_point: str = ""
 
 
 @call(query)
+def get_by_VM_uuid(pool: Pool, VM_uuid: str) -> tuple[VmBackupRef, ...]:
+    """Return the VM_backup objects of a VM, one for each schedule that has backups of it."""
+    refs = (vm_backup_ref(VM_uuid, name) for name in pool.record.schedules)
+    return tuple(ref for ref in refs if ref in pool.vm_backups)
+
+
+@call(query)
 def get_candidates(pool: Pool, VM_uuid: str) -> tuple[StringMap, ...]:
     """Return the default restore point of a VM among all schedules, or the ones to choose from.
 
     Each entry has the keys `schedule`, `restore_point` and `reason`. The reason explains why there
     is no default, and is empty for the default. The result is empty if the VM has no backups.
     """
-    refs = {name: vm_backup_ref(VM_uuid, name) for name in pool.record.schedules}
-    records = {name: pool.vm_backups[ref] for name, ref in refs.items() if ref in pool.vm_backups}
-    schedules = {point: name for name, record in records.items() for point in record.points}
+    records = (pool.vm_backups[ref] for ref in get_by_VM_uuid(pool, VM_uuid))
+    schedules = {point: record.schedule for record in records for point in record.points}
     points, reason = sorted(schedules, key=lambda point: point.order), ""
     try:
         points = [select_restore_point(points)] if points else []
@@ -249,14 +255,19 @@ def scrub(
 
 
 @call(operation, role=Role.POOL_OPERATOR)
-def scan(pool: Pool, context: Context, schedule: str = "") -> list[ev.Event]:
+def scan(
+    pool: Pool, context: Context, schedule: str = "", VM_uuids: tuple[str, ...] = ()
+) -> list[ev.Event]:
     """Start a job that reads a schedule's store, and updates the VM_backup records.
 
     A preview counts only the backups in these records, so call this first. The default schedule is
-    the unnamed one, or else the first.
+    the unnamed one, or else the first. With `VM_uuids`, only the records of these VMs are certain to
+    be updated, which is faster in a large store.
     """
+    for uuid in VM_uuids:
+        validate(uuid, is_uuid, "VM_uuids")
     name = schedule or _default_schedule(pool)
-    return _accept_job(pool, context, BackupAction.SCAN, name, ())
+    return _accept_job(pool, context, BackupAction.SCAN, name, VM_uuids)
 
 
 @call(operation, role=Role.POOL_ADMIN)

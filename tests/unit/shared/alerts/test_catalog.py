@@ -1333,7 +1333,7 @@ def a_backup_run_outlasts_its_interval() -> Example:
 def a_backup_run_fits_its_interval_again() -> Steps:
     example = a_backup_run_outlasts_its_interval()
     (alert,) = (x for x in example.pool.alerts.values() if x.name == "VM_BACKUP_TOO_SLOW")
-    assert "setting parallel-copies (now 2)," in alert.body
+    assert "setting parallel-copies (now 8)," in alert.body
     yield example
     yield check_backups(end_backup_tasks(example))
     check_backups(end_backup_tasks(example.after(60)))

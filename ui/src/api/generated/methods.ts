@@ -945,6 +945,7 @@ export interface Methods {
   "VM_backup.restore": [[self: Ref, restore_point?: string, new_name?: string, sr?: Ref, network?:
     Ref, force?: boolean, disconnected?: boolean], Ref, true];
   "VM_backup.verify": [[self: Ref, restore_point?: string], void, true];
+  "VM_backup.get_by_VM_uuid": [[VM_uuid: string], Ref[], true];
   "VM_backup.get_candidates": [[VM_uuid: string], Record<string, string>[], true];
   "VM_backup.read_files": [[self: Ref, restore_point: string, path: string, download: boolean],
     void, true];
@@ -952,7 +953,7 @@ export interface Methods {
   "VM_backup.unpin": [[self: Ref, restore_point: string], void, true];
   "VM_backup.delete": [[self: Ref, restore_points: ReadonlyArray<string>], void, true];
   "VM_backup.scrub": [[schedule?: string, VM_uuids?: ReadonlyArray<string>], void, true];
-  "VM_backup.scan": [[schedule?: string], void, true];
+  "VM_backup.scan": [[schedule?: string, VM_uuids?: ReadonlyArray<string>], void, true];
   "VM_backup.take_over": [[schedule?: string], void, true];
   "VM_backup.back_up_pool": [[schedule?: string], void, true];
   "VM_backup.check_target": [[target: string, schedule?: string, allow_read_only?: boolean], void,

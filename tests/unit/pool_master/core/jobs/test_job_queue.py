@@ -158,6 +158,30 @@ def test_concurrent_replications_follow_the_pool_limit(limit: str, running: int)
     )
 
 
+@pytest.mark.parametrize(
+    ("settings", "targets", "expected"),
+    [
+        ({}, ["/srv/a"], (8, 2)),
+        ({}, ["s3:https://s3.example.com/bucket/a"], (2, 2)),
+        ({}, ["/srv/a", "/srv/b"], (4, 2)),
+        ({"parallel-disks": "16"}, ["/srv/a"], (2, 2)),
+        ({"parallel-copies": "1"}, ["/srv/a"], (1, 2)),
+        ({"parallel-copies": "9"}, ["/srv/a"], (9, 5)),
+    ],
+)
+def test_backup_runs_share_half_of_the_transfers_unless_a_user_has_set_their_limit(
+    settings: dict[str, str], targets: list[str], expected: tuple[int, int]
+) -> None:
+    example = given(*a_pool(2), vm_created())
+    for key, value in settings.items():
+        example.when_called("pool.add_to_other_config", POOL, key, value).then_apply()
+    for name, target in zip("ab", targets, strict=False):
+        example.when_called("pool.set_backup_schedule", POOL, {"target": target}, name).then_apply()
+        example.when_called("VM_backup.run", [], name).then_apply()
+    runs = [x for x in queued_jobs(example, BackupTargetJob) if x.action == "run"]
+    assert [(x.concurrency, x.host_concurrency) for x in runs] == [expected] * len(targets)
+
+
 def test_no_limit_stops_all_copies() -> None:
     asked = ("pool.add_to_other_config", POOL, PARALLEL_COPIES.key, "0")
     assert replicated().when_called(*asked).refusal is not None

@@ -1,0 +1,41 @@
+"""Decides how many VMs a backup run copies concurrently, for its store and for each host."""
+
+from typing import Final
+
+from pool_master.core.apply.backup import settings_of, target_of
+from pool_master.core.state.pool import Pool
+from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
+from shared.limits.quotas import TRANSFERS
+from shared.settings.definitions import PARALLEL_COPIES, PARALLEL_DISKS
+
+# The default for a directory.
+DIRECTORY_VMS_MAX: Final = 8
+# The default for a host, whose guests need its disks and its network too.
+HOST_VMS_MAX: Final = 2
+# The share of the pool's own transfers for all runs. Restores and replications need the others.
+_TRANSFERS_MAX: Final = TRANSFERS.reserved // 2
+
+
+def store_concurrency(pool: Pool, schedule: str) -> int:
+    """Return the number of VMs that a schedule may back up concurrently.
+
+    Unless a user has set PARALLEL_COPIES, a directory gets more than that setting's default. S3 does
+    not, because each restic process loads the repository's whole index.
+    """
+    config, settings = pool.record.other_config, settings_of(pool.record, schedule)
+    limit = PARALLEL_COPIES.value_in(config)
+    if config.get(PARALLEL_COPIES.key) or target_of(settings).startswith("s3:"):
+        return limit
+    jobs = pool.in_flight(BackupJobRecord).values()
+    running = {schedule} | {job.schedule for job in jobs if job.action is BackupAction.RUN}
+    share = _TRANSFERS_MAX // (len(running) * max(1, PARALLEL_DISKS.value_in(config)))
+    return max(limit, min(DIRECTORY_VMS_MAX, share))
+
+
+def host_concurrency(pool: Pool) -> int:
+    """Return the number of one host's VMs that a schedule may back up concurrently.
+
+    The result exceeds HOST_VMS_MAX only if the hosts could not reach PARALLEL_COPIES otherwise.
+    """
+    limit = PARALLEL_COPIES.value_in(pool.record.other_config)
+    return max(HOST_VMS_MAX, -(-limit // max(1, len(pool.hosts))))
