@@ -55,7 +55,8 @@ def _create_store(directory: Path, count: int) -> Store:
 
 def _cpu_s(store: Store, words: tuple[str, ...]) -> float:
     before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    command = (Path(sys.executable).with_name("vmpool"), "backup", *words, "--from", store.name)
+    vmpool = str(Path(sys.executable).with_name("vmpool"))
+    command = (vmpool, "backup", *words, "--from", store.name)
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime

@@ -34,8 +34,8 @@ def test_a_hung_host_takes_no_place_from_the_others_and_collects_few_vms() -> No
     queue, running = VmQueue(HOSTS, Limits(store=12, host=2)), list[str]()
     for _ in range(4):
         running = [vm for vm in running if vm[0] == "a"]
-        loads = start_all(queue, running, [*running])
-    assert loads == Counter("aaaa" + "bcde" * 2)
+        start_all(queue, running, [*running])
+    assert Counter(vm[0] for vm in running) == Counter("aaaa" + "bcde" * 2)
 
 
 def test_a_hung_store_collects_few_vms() -> None:
