@@ -44,7 +44,7 @@ from vmpool.backup.store.damage import abbreviate, describe_damage, report_damag
 from vmpool.backup.store.description import Backup, select_untested
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.listing import Listing, Problem, join_listings
-from vmpool.backup.store.locks import retry_while_busy, wait_for_lock
+from vmpool.backup.store.locks import retry_while_busy, wait_for_lock, wait_until_free
 from vmpool.backup.store.permissions import correct_permissions
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.pool_state import has_pool_backups
@@ -282,6 +282,8 @@ class BackupWorker:
         is None.
         """
         if isinstance(store := self.target, Store) and has_room_for_a_run(store, view):
+            # The worker of a former leader may still hold the locks.
+            wait_until_free(partial(store.backup_lock, ()))
             with suppress(OperationError):
                 lock = locks.enter_context(store.backup_and_prune_lock())
                 return VmPruner(store, schedule["target"], lock, foreign_names(view))

@@ -34,3 +34,9 @@ def wait_for_lock(lock: Callable[[], AbstractContextManager[object]]) -> Iterato
     with ExitStack() as stack:
         retry_while_busy(lambda: stack.enter_context(lock()))
         yield
+
+
+def wait_until_free(lock: Callable[[], AbstractContextManager[object]]) -> None:
+    """Like `wait_for_lock`, but release the lock immediately."""
+    with wait_for_lock(lock):
+        pass
