@@ -148,10 +148,12 @@ class _Reader:
             return None
         if image[_LABEL_BYTES].strip(b" \0").lower() != VOLUME_LABEL.encode():
             return DiskContent(is_seed=False, addresses=[])
-        files = await self.leader.access.sources.compute(partial(read_seed_image, image))
+        data = await self.leader.access.sources.compute(
+            lambda: read_seed_image(image).get("network-config", b"")
+        )
         found: list[NicAddress] = []
         with suppress(InvalidValue):  # Release 0.3.0 accepted any text.
-            found = nic_addresses(files.get("network-config", b""), macs)
+            found = nic_addresses(data, macs)
         return DiskContent(is_seed=True, addresses=[x for x in found if not x.is_bound])
 
     async def _read_when_free(self, vdi: VdiRef) -> bytes:

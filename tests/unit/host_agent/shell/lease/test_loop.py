@@ -174,6 +174,7 @@ async def test_a_request_describes_the_host_and_only_its_durable_knowledge() -> 
             unbound_known=(1, 1),
             answers_heard=1,
             wants_dependencies=True,
+            may_have_guests=True,
         )
         await host.wait(1.0, reply=None)
         first, _, third = host.requests
