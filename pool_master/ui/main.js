@@ -1,1 +1,1 @@
-import"./chunk-PKK6FWU7.js";
+import"./chunk-2ZZO53GR.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-ZQ4RMEG2.js";import"./chunk-JDUUWBAW.js";import"./chunk-SDOXNRAU.js";import"./chunk-SHKWN5FA.js";import"./chunk-WLOBPFXP.js";import"./chunk-ZNUSIECE.js";import"./chunk-KRD476OS.js";import"./chunk-PKK6FWU7.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-4QHLZWIZ.js";import"./chunk-MNXZORUI.js";import"./chunk-5IG7JDSE.js";import"./chunk-VUKU4EXZ.js";import"./chunk-IXBCVCPT.js";import"./chunk-HGGETEO3.js";import"./chunk-PKK6FWU7.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-GM3OMXGK.js";import"./chunk-LV56KW22.js";import"./chunk-L6BK5J2F.js";import"./chunk-WLOBPFXP.js";import"./chunk-ZNUSIECE.js";import"./chunk-PKK6FWU7.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
