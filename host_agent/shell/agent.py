@@ -98,7 +98,7 @@ from shared.protocol.messages import (
 from shared.protocol.migration import IncomingVmPermit
 from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
 from shared.protocol.storage import CEPH_HEARTBEAT_CAPABILITY, HEARTBEAT_SR_CAPABILITY
-from shared.protocol.vtpm import INCOMING_VTPM
+from shared.protocol.vtpm import DISKLESS_VTPM_COPY, INCOMING_VTPM
 from shared.xenapi.errors import XenApiError
 from shared.xenapi.virtual_hardware import BOOT_FLAGS
 
@@ -174,7 +174,13 @@ class Agent:
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
         scripts = ["post-install"] if config.postinstall_directory else []
-        self.capabilities = [*scripts, GENERATIONS_CAPABILITY, INCOMING_VTPM, BOOT_FLAGS]
+        self.capabilities = [
+            *scripts,
+            GENERATIONS_CAPABILITY,
+            INCOMING_VTPM,
+            BOOT_FLAGS,
+            DISKLESS_VTPM_COPY,
+        ]
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files

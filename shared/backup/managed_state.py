@@ -9,6 +9,7 @@ See docs/design/backups.md#the-engine.
 
 from collections.abc import Mapping
 from datetime import datetime
+from enum import StrEnum
 
 import msgspec
 from msgspec import Struct
@@ -34,6 +35,40 @@ class OwningJob(Struct, frozen=True, gc=False):
 def recovery_job(vm: str) -> OwningJob:
     """Return the job of `restore --all` that owns the incomplete objects of the VM with this UUID."""
     return OwningJob(JobPurpose.RESTORE, derive(vm, "recovery"))
+
+
+def is_staging(job: OwningJob | None) -> bool:
+    """Return whether an object with this `job` holds the data of a restore in place."""
+    return job is not None and job.purpose is JobPurpose.STAGING
+
+
+class StagedRestore(Struct, frozen=True, kw_only=True, gc=False):
+    """The restore in place whose data a staging VM holds. Lists are comma-separated.
+
+    Attributes:
+        VM: The reference of the VM that is restored.
+        devices: The requested device numbers; empty for all disks, with the firmware's state.
+        disks: The references of the staged disks.
+        replaces: The VM's disk for each of them, or a null reference if the VM no longer has it.
+        expires: The time at which the pool deletes the staging VM.
+    """
+
+    VM: str
+    restore_point: str
+    devices: str
+    disks: str
+    replaces: str
+    expires: datetime
+
+
+class RestoreEntry(StrEnum):
+    """The kinds of entry in the preview of a restore in place."""
+
+    REPLACED = "replaced"
+    ADDED = "added"
+    SKIPPED = "skipped"
+    FIRMWARE = "firmware"
+    WRITES = "writes"
 
 
 class WorkingSnapshot(Struct, frozen=True, gc=False):

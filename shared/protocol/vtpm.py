@@ -17,6 +17,8 @@ VTPM: Final = "vtpm"
 LOCAL_VTPM: Final = "local-vtpm"
 # The capability of hosts that execute `StoreIncomingVtpm`.
 INCOMING_VTPM: Final = "incoming-vtpm"
+# The capability of hosts that copy the `vtpm` of a `CreateDisks` without disks.
+DISKLESS_VTPM_COPY: Final = "diskless-vtpm-copy"
 
 
 class ReadVtpm(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

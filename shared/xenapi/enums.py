@@ -188,12 +188,13 @@ class PlacementPolicy(StrEnum):
 class JobPurpose(StrEnum):
     """The kind of job that creates temporary VMs, disks and networks (vmpool extension).
 
-    BOOT_TEST includes test failovers.
+    BOOT_TEST includes test failovers. STAGING is the transfer of a restore in place.
     """
 
     BOOT_TEST = "boot_test"
     CONVERSION = "conversion"
     RESTORE = "restore"
+    STAGING = "staging"
     VALIDATION = "validation"
 
 

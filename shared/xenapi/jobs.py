@@ -91,6 +91,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         new_name: The name of a restored VM.
         path: The path in the guest from which files are listed or restored.
         is_disconnected: Whether the VIFs of a restored VM are disconnected.
+        devices: The comma-separated disks that are restored in place, or "" for all.
         is_scheduled: Whether the schedule, rather than a user, started the job.
         compression: The compression of new images in a directory.
     """
@@ -109,6 +110,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     path: str = ""
     force: bool = False
     is_disconnected: bool = False
+    devices: str = ""
     is_scheduled: bool = False
     time_zone: str = "UTC"
     compression: BackupCompression = BackupCompression.NONE

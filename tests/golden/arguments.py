@@ -190,6 +190,7 @@ STORAGE_ARGUMENTS: Final[tuple[args.StorageArguments, ...]] = (
         promotes=True,
         is_planned=True,
     ),
+    args.Restore(staging=OTHER_VM, disks={_NEW: _VDI}),
     args.Provision(
         vm_operation=VmOperation.PROVISION,
         devices=("0", "2"),

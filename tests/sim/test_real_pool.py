@@ -20,7 +20,7 @@ from pool_master.core.state.with_changes import with_changes
 from pool_master.shell.hosts.fencing import FenceAgent
 from pool_master.shell.leader.channels import Mail
 from shared.protocol.sr_generations import GENERATIONS_CAPABILITY
-from shared.protocol.vtpm import INCOMING_VTPM
+from shared.protocol.vtpm import DISKLESS_VTPM_COPY, INCOMING_VTPM
 from shared.xenapi.virtual_hardware import BOOT_FLAGS
 from tests.sim.installed_pool import extended, installed, write_export
 from tests.support.facts import vm_created
@@ -156,7 +156,7 @@ def test_a_host_reports_the_hardware_of_the_real_host() -> None:
             for name in ("cpu_info", "hypervisor", "usb_devices"):
                 assert getattr(simulated, name) == getattr(real, name)
             # The simulated agent adds its own capabilities.
-            own = (GENERATIONS_CAPABILITY, INCOMING_VTPM, BOOT_FLAGS)
+            own = (GENERATIONS_CAPABILITY, INCOMING_VTPM, BOOT_FLAGS, DISKLESS_VTPM_COPY)
             assert {*simulated.capabilities} == {*real.capabilities, *own}
         assert list(world.checks.pool.pifs.items()) == list(POOL.pool.pifs.items())
 

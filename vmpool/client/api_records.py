@@ -19,7 +19,7 @@ EventOperation = Literal['add', 'del', 'mod']
 HostAllowedOperations = Literal['provision', 'evacuate', 'shutdown', 'reboot', 'power_on', 'vm_start', 'vm_resume', 'vm_migrate', 'apply_updates', 'enable']
 ImportMode = Literal['import', 'restore', 'preserve', 'check', 'validation']
 IpConfigurationMode = Literal['None', 'DHCP', 'Static']
-JobPurpose = Literal['boot_test', 'conversion', 'restore', 'validation']
+JobPurpose = Literal['boot_test', 'conversion', 'restore', 'staging', 'validation']
 MovedDisks = Literal['default', 'none', 'running', 'all']
 NetworkDefaultLockingMode = Literal['unlocked', 'disabled']
 NetworkOperations = Literal['attaching']
@@ -412,6 +412,7 @@ VmRecord = TypedDict('VmRecord', {
     'job': dict[str, str],
     'working_snapshot': dict[str, str],
     'held_replica': dict[str, str],
+    'staged_restore': dict[str, str],
     'failover_request': dict[str, str],
     'secureboot_certificates_state': SecurebootCertificatesState,
     'lost_disks': dict[str, str],

@@ -166,9 +166,8 @@ async def _(host: Host, pending: PendingCommand, make: CreateDisks) -> Result:
         # An incoming guest needs no new disks if it has none, or only shared ones.
         created = await _create_disks(host, pending, make.specs, control) if make.specs else None
         await host.volumes.expect(vm_uuid, make.incoming)
-        if created is None:
-            return None
-        host.incoming_disks.expect(pending.command.task, make.specs)
+        if created is not None:
+            host.incoming_disks.expect(pending.command.task, make.specs)
         await _copy_vtpm(host, pending, make.vtpm, make.specs)
         return created
 

@@ -54,6 +54,7 @@ from pool_master.core.storage import shared_access as sr_reach
 from pool_master.core.storage import sr as sr_methods
 from pool_master.core.storage import vdi as vdi_methods
 from pool_master.core.vm import conversion
+from pool_master.core.vm.in_place import staging
 from shared.storage.sr_types import type_named
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import (
@@ -241,7 +242,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         """,
         VDI_FIELDS,
         (
-            *calls_in(conversion, of="VDI"),
+            *calls_in(conversion, staging, of="VDI"),
             *calls_in(vdi_methods, vdi_copies, changed_blocks, nbd, vdi_introduction),
             *calls_in(restored_disks),
             *calls_in(disk_migration),

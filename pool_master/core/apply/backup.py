@@ -176,6 +176,7 @@ def _(pool: Pool, event: bev.BackupJobAccepted, recorded: RecordedEvent) -> Touc
         new_name=event.new_name,
         force=event.force,
         is_disconnected=event.is_disconnected,
+        devices=event.devices,
         sr=event.sr,
         network=event.network,
         path=event.path,

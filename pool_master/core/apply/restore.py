@@ -14,6 +14,7 @@ from pool_master.core.state.pool import Pool, Touched
 from pool_master.core.state.pool_record import PoolRecord
 from pool_master.core.state.storage import PendingComparison, RestoreResult, Sr, Vdi
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import is_staging
 from shared.protocol.codec import datetime_from_us
 from shared.xenapi.refs import NULL_VM
 
@@ -40,7 +41,12 @@ def _(pool: Pool, event: ev.DiskRecordsOutdated, recorded: RecordedEvent) -> Tou
     for vdi in list(pool.vdis.values()):
         if vdi.config.SR not in pool.srs or type_of(pool.srs[vdi.config.SR]).has_isos:
             continue
-        mark_unverified(pool, vdi, is_abandoned=vdi.ref in abandoned)
+        is_staged = is_staging(vdi.job)
+        # The lost records may have swapped a staged disk in. As a found disk, it is a candidate.
+        for vbd in pool.linked_refs("VDI.VBDs", vdi.ref) if is_staged else ():
+            touched += pool.drop("VBD", vbd)
+        released = with_changes(vdi, job=None) if is_staged else vdi
+        mark_unverified(pool, released, is_abandoned=is_staged or vdi.ref in abandoned)
         touched += touched_by_disk(pool, vdi.ref)
     for host in [host for host in pool.hosts.values() if host.guest_images]:
         pool.put(with_changes(host, guest_images=EMPTY_MAP))

@@ -56,6 +56,7 @@ SR_MARKS: Final = {
     StorageTask.DESTROY: StorageOperation.VDI_DESTROY,
     StorageTask.IMPORT: StorageOperation.VDI_DATA_DESTROY,
     StorageTask.EXPORT: StorageOperation.VDI_MIRROR,
+    StorageTask.RESTORE: StorageOperation.VDI_SNAPSHOT,
 }
 VDI_MARKS: Final = {
     StorageTask.SCAN: VdiOperation.UPDATE,
@@ -71,6 +72,7 @@ VDI_MARKS: Final = {
     StorageTask.DESTROY: VdiOperation.DESTROY,
     StorageTask.IMPORT: VdiOperation.DATA_DESTROY,
     StorageTask.EXPORT: VdiOperation.COPY,
+    StorageTask.RESTORE: VdiOperation.SNAPSHOT,
 }
 SCAN_RETRY_DELAY: Final = timedelta(minutes=1)
 COMPARISON_RETRY_DELAY_S: Final = 5.0
@@ -86,6 +88,7 @@ _NO_SCAN_NEEDED: Final = (
     StorageTask.INTRODUCE,
     StorageTask.IMPORT,
     StorageTask.EXPORT,
+    StorageTask.RESTORE,
 )
 _TRANSFERS: Final = (StorageTask.IMPORT, StorageTask.EXPORT)
 
@@ -142,6 +145,8 @@ def _srs_of(operation: StorageOperationRecord) -> list[SrRef]:
 def _vdis_of(operation: StorageOperationRecord) -> list[VdiRef]:
     arguments, sources = operation.arguments, (x.source for x in operation.new_disks)
     locked = arguments.locked if isinstance(arguments, args.Merge) and not operation.step else ()
+    if isinstance(arguments, args.Restore):
+        locked = (*arguments.disks, *arguments.disks.values())
     return list(dict.fromkeys((operation.vdi, *sources, *locked)))
 
 
@@ -169,6 +174,8 @@ def _vms_of(operation: StorageOperationRecord) -> list[tuple[VmRef, VmOperation]
     match operation.arguments:
         case args.Revert(vm_operation=kind, snapshot=snapshot):
             return [(operation.vm, kind), (snapshot, VmOperation.REVERT)]
+        case args.Restore(staging=staging):
+            return [(operation.vm, VmOperation.REVERTING), (staging, VmOperation.REVERTING)]
         case args.Clone(vm_operation=VmOperation.CLONE) if is_live:
             # The clone of a guest conflicts with the same operations as its snapshot.
             return [(operation.vm, VmOperation.SNAPSHOT)]

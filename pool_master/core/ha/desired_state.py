@@ -48,6 +48,14 @@ def decide_always_run(vm: Vm, *, should_run: bool) -> list[ev.Event]:
     return [ev.FieldSet(object_class="VM", ref=vm.ref, field="ha_always_run", value=is_desired)]
 
 
+def keep_halted(pool: Pool, vm: Vm, reason: str) -> list[ev.Event]:
+    """Return the events that cancel all pending automatic starts of a halted VM."""
+    restart = [ev.VmRestartEnded(vm=vm.ref, reason=reason)] if vm.ref in pool.restarts else []
+    hosts = (host for host in pool.hosts.values() if vm.ref in host.evacuated)
+    failbacks = (ev.FailbackEnded(host=host.ref, vms=(vm.ref,)) for host in hosts)
+    return [*decide_always_run(vm, should_run=False), *restart, *failbacks]
+
+
 def decide_always_run_for_operation(vm: Vm, kind: VmOperation) -> list[ev.Event]:
     """Return the event that updates `ha_always_run` if a user's operation starts or stops the VM."""
     return (

@@ -81,6 +81,7 @@ READERS_MAX: Final = 4
 READERS_PER_USER_MAX: Final = 3
 _READ_ONLY_ACTIONS: Final = (
     BackupAction.RESTORE,
+    BackupAction.STAGE,
     BackupAction.LIST,
     BackupAction.DOWNLOAD,
     BackupAction.CHECK,
@@ -357,6 +358,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             new_name=request.new_name,
             force=request.force,
             is_disconnected=request.is_disconnected,
+            devices=",".join(request.devices),
             sr=request.sr,
             network=request.network,
             path=request.path,

@@ -62,6 +62,7 @@ class BackupJobAccepted(Event, frozen=True, kw_only=True):
     path: str = ""
     force: bool = False
     is_disconnected: bool = False
+    devices: tuple[str, ...] = ()
 
 
 class VmBackupsReported(Event, frozen=True, kw_only=True):

@@ -26,7 +26,12 @@ from itertools import groupby
 from typing import Final
 
 from pool_master.core.apply.transaction import Draft
-from pool_master.core.ha.desired_state import NEEDS_MANUAL_START, STOPPING, decide_always_run
+from pool_master.core.ha.desired_state import (
+    NEEDS_MANUAL_START,
+    STOPPING,
+    decide_always_run,
+    keep_halted,
+)
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.schedule_events import PowerScheduleAdvanced
@@ -72,6 +77,7 @@ LATENESS_MAX: Final = timedelta(hours=1)
 START_CHECKS_MAX: Final = 12
 EVENTS_MAX: Final = 600
 NEVER: Final = Occurrence(EPOCH, EPOCH.replace(tzinfo=None))
+_STOP_REASON: Final = f"its {STOP_AT.key} time has come"
 
 
 def decide_power_schedules(pool: Pool, context: Context) -> list[ev.Event]:
@@ -242,9 +248,7 @@ def _keep_halted(pool: Pool, vm: Vm) -> list[ev.Event]:
     """Return the events that cancel all pending automatic starts of a halted VM."""
     if vm.power_state is not PowerState.HALTED:
         return []
-    events = [*decide_always_run(vm, should_run=False), *_cancel_restart(pool, vm)]
-    hosts = (host for host in pool.hosts.values() if vm.ref in host.evacuated)
-    return [*events, *(ev.FailbackEnded(host=host.ref, vms=(vm.ref,)) for host in hosts)]
+    return keep_halted(pool, vm, _STOP_REASON)
 
 
 def _cancel_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
@@ -252,8 +256,7 @@ def _cancel_restart(pool: Pool, vm: Vm) -> list[ev.Event]:
 
     A running VM still has one until its `start_delay` has passed.
     """
-    reason = f"its {STOP_AT.key} time has come"
-    return [ev.VmRestartEnded(vm=vm.ref, reason=reason)] if vm.ref in pool.restarts else []
+    return [ev.VmRestartEnded(vm=vm.ref, reason=_STOP_REASON)] if vm.ref in pool.restarts else []
 
 
 def _begin_stops(draft: Draft) -> None:

@@ -450,6 +450,16 @@ class Revert(Arguments, frozen=True):
     is_planned: bool = False
 
 
+class Restore(Arguments, frozen=True):
+    """Arguments of the swap that ends a restore in place.
+
+    `disks` maps each disk of the `staging` VM to the disk that it replaces, or to null.
+    """
+
+    staging: VmRef
+    disks: dict[VdiRef, VdiRef]
+
+
 class Relocation(Arguments, frozen=True):
     """Arguments for moving disks that no running guest uses. `returns` is the task's result.
 
@@ -515,6 +525,7 @@ StorageArguments = (
     | LiveDisk
     | Merge
     | Revert
+    | Restore
     | Provision
     | Relocation
     | Uninstall

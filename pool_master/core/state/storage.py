@@ -388,6 +388,7 @@ class StorageTask(StrEnum):
     RELOCATE = "relocate"
     UNINSTALL = "uninstall"
     REATTACH = "reattach"
+    RESTORE = "restore"
 
 
 MERGES: Final = (StorageTask.MERGE, StorageTask.MERGE_AT_REST)
@@ -451,10 +452,7 @@ class StorageOperationRecord(
 
     @property
     def awaits_shutdown(self) -> bool:
-        """Whether this is a revert that cannot start until the VM has been shut down."""
+        """Whether this is a revert or restore that cannot start until the VM is halted."""
         arguments = self.arguments
-        return (
-            self.step == 0
-            and isinstance(arguments, args.Revert)
-            and arguments.shutdown != NULL_TASK
-        )
+        is_stopping = isinstance(arguments, args.Revert) and arguments.shutdown != NULL_TASK
+        return self.step == 0 and (is_stopping or isinstance(arguments, args.Restore))

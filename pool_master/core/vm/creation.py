@@ -173,9 +173,14 @@ def destroy(pool: Pool, context: Context, self: Vm) -> list[ev.Event]:
     Its disks are kept.
     """
     assert_vm_operation_allowed(self, VmOperation.DESTROY)
-    cleanup = [*discard_saved_memory(pool, self, context.command_id), *destroy_vtpms(pool, self)]
-    cleanup += replica_cleanup_events(pool, self, context.now)
-    return [*cleanup, ev.VmDestroyed.of(self)]
+    return remove_vm(pool, context, self)
+
+
+def remove_vm(pool: Pool, context: Context, vm: Vm) -> list[ev.Event]:
+    """Return the events of VM.destroy, without its checks."""
+    cleanup = [*discard_saved_memory(pool, vm, context.command_id), *destroy_vtpms(pool, vm)]
+    cleanup += replica_cleanup_events(pool, vm, context.now)
+    return [*cleanup, ev.VmDestroyed.of(vm)]
 
 
 @call(command, role=Role.VM_ADMIN, waits=True, operation=VmOperation.MAKE_INTO_TEMPLATE)

@@ -73,6 +73,7 @@ from pool_master.core.storage.operations import accept_storage, begin_storage
 from pool_master.core.storage.vdi import cloned_disk, guard_unused_vdi
 from pool_master.core.vm.checkpoints import copy_of_memory_image, domain_device_names
 from pool_master.core.vm.cloning import new_vbd
+from pool_master.core.vm.in_place.swap import continue_restore
 from pool_master.core.vm.shutdown import hard_shutdown
 from pool_master.core.vm.snapshots import host_for_disks
 from shared.xenapi.enums import PowerState, Role, VdiOperation, VmOperation
@@ -96,7 +97,8 @@ def revert(
 
     The VM's other disks are detached, unless it has deletion protection, which refuses the call.
     `confirmed` is a vmpool extension: the IDs from VM.preview_revert. The call is refused if it would
-    detach any other disk. Without `confirmed`, an alert names the detached disks.
+    detach any other disk. Without `confirmed`, an alert names the detached disks. The snapshot from
+    VM.complete_restore has only the replaced disks, and a revert to it keeps the others attached.
 
     The VM keeps its tags, folder, schedules and other policies, such as its allowed-hosts. It also
     keeps its VIFs if any of them is locked, the rate limits that an operator has set, and the
@@ -131,8 +133,8 @@ def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
     if not snapshot.is_a_snapshot or (vm := pool.vms.get(snapshot.snapshot_of)) is None:
         return ()
     own = (vdi_in(pool, vbd) for vbd in disks_of(pool, snapshot) if not vbd.is_added)
-    replaced, losses = {disk.snapshot_of for disk in own}, []
-    for vbd in (x for x in disks_of(pool, vm) if x.config.VDI not in replaced):
+    replaced, kept, losses = {disk.snapshot_of for disk in own}, _kept_vbds(pool, vm, snapshot), []
+    for vbd in (x for x in disks_of(pool, vm) if x.config.VDI not in replaced and x not in kept):
         disk = vdi_in(pool, vbd)
         text = f"the disk {disk.config.name_label} ({disk.uuid})"
         # The other pool must not be able to prevent a failover.
@@ -147,6 +149,16 @@ def preview_revert(pool: Pool, snapshot: Vm) -> tuple[StringMap, ...]:
             {"kind": ContentKind.DISK.value, "ref": disk.ref, "text": text, "id": identity}
         )
     return tuple(losses)
+
+
+def _kept_vbds(pool: Pool, vm: Vm, snapshot: Vm) -> list[Vbd]:
+    """Return the VBDs of the VM's disks that a revert to a partial snapshot leaves alone."""
+    if not snapshot.is_partial:
+        return []
+    devices = {vbd.config.userdevice for vbd in vbds_of_vm(pool, snapshot.ref)}
+    replaced = {vdi_in(pool, vbd).snapshot_of for vbd in disks_of(pool, snapshot)}
+    others = (vbd for vbd in disks_of(pool, vm) if vbd.config.VDI not in replaced)
+    return [vbd for vbd in others if vbd.config.userdevice not in devices]
 
 
 def assert_revertible(pool: Pool, snapshot: Vm) -> None:
@@ -298,20 +310,24 @@ def _has_other_vifs(pool: Pool, checkpoint: Vm, role: Role) -> bool:
 
 
 def decide_reverts(pool: Pool, _context: Context) -> list[ev.Event]:
-    """Return the events that continue reverts whose preceding shutdown has ended.
+    """Return the events that continue reverts and restores whose preceding shutdown has ended.
 
     A revert fails instead if it was cancelled, or if the VM is not Halted.
     """
     events: list[ev.Event] = []
     for pending in pool.in_flight(StorageOperationRecord).values():
         arguments = pending.arguments
-        if not isinstance(arguments, args.Revert) or not pending.awaits_shutdown:
+        if not pending.awaits_shutdown:
             continue
-        if arguments.shutdown not in pool.operations:
-            label = operation_label(pool, pending)
-            failed = partial(fail_with_internal_error, pending.task, label)
+        if not isinstance(arguments, args.Revert):
+            proceed = partial(continue_restore, pool, pending)
+        elif arguments.shutdown not in pool.operations:
             proceed = partial(_continue_after_shutdown, pool, pending, arguments.snapshot)
-            events += contain_errors(pool, label, proceed, failed)
+        else:
+            continue
+        label = operation_label(pool, pending)
+        failed = partial(fail_with_internal_error, pending.task, label)
+        events += contain_errors(pool, label, proceed, failed)
     return events
 
 
@@ -450,7 +466,8 @@ def _revert_records(
         # As after VM.suspend, only a user may resume the VM.
         config = with_changes(config, ha_always_run=False)
     events: list[ev.Event] = [ev.VmReverted(vm=vm.ref, snapshot=snapshot.ref, config=config)]
-    events += [sev.VbdDestroyed(vbd=vbd.ref) for vbd in vbds_of_vm(pool, vm.ref)]
+    kept = _kept_vbds(pool, vm, snapshot)
+    events += [sev.VbdDestroyed(vbd=x.ref) for x in vbds_of_vm(pool, vm.ref) if x not in kept]
     events += [nev.VifDestroyed(vif=vif.ref) for vif in vifs_of(pool, vm.ref)]
     events += _restore_vbds(pool, snapshot, identity, disks, role=role)
     events += report_adjustments(vm.uuid, current.name_label, adjustments, f"{identity}/settings")

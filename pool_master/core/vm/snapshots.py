@@ -123,7 +123,7 @@ def decide_snapshot(
     )
     if not disks:
         done = ev.TaskSucceeded(task=context.task, result=f"<value>{new_ref}</value>")
-        return [*_new_snapshot(pool, vm, context.command_id, arguments, {}), done]
+        return [*snapshot_records(pool, vm, context.command_id, arguments, {}), done]
     if vm.power_state is not PowerState.HALTED:
 
         def build_arguments(places: DeviceNames) -> args.Snapshot:
@@ -190,7 +190,7 @@ def complete_snapshot(
     They also record its copy of the VTPM, if any, and the memory image of a checkpoint.
     """
     disks = {new_disk.source: new_disk.vdi for new_disk in operation.new_disks}
-    events = _new_snapshot(pool, vm, operation.identity, arguments, disks)
+    events = snapshot_records(pool, vm, operation.identity, arguments, disks)
     events += create_snapshot_vtpm(pool, operation, arguments.new_vm)
     if not isinstance(arguments, args.Checkpoint):
         return events
@@ -203,7 +203,7 @@ def complete_snapshot(
     return [*events, memory]
 
 
-def _new_snapshot(
+def snapshot_records(
     pool: Pool, vm: Vm, identity: str, arguments: args.Snapshot, disks: dict[VdiRef, VdiRef]
 ) -> list[ev.Event]:
     """Return the events that create the snapshot's VM record, VIFs and VBDs.

@@ -46,6 +46,7 @@ _VERBS: Final = {
     "checkpoint": ("take a checkpoint of", "took a checkpoint of"),
     "clone": ("clone", "cloned"),
     "copy": ("copy", "copied"),
+    "restore": ("restore", "restored"),
     "revert": ("revert", "reverted"),
     "provision": ("create the disks of", "created the disks of"),
     "create": ("create", "created"),
@@ -163,8 +164,8 @@ def _storage_phrase(event: StorageOperationAccepted, cause: str, vms: Sequence[s
         place = "" if arguments.shared else f" on {event.host}"
         return _phrase("create", f"the SR {truncate(arguments.name_label)}{place}")
     kind = event.kind.removesuffix("_live")
-    if isinstance(arguments, args.Provision):
-        return _phrase("provision", event.vm)
+    if isinstance(arguments, args.Provision | args.Restore):
+        return _phrase("restore" if isinstance(arguments, args.Restore) else "provision", event.vm)
     disks = [event.vdi, *(ref for disk in event.new_disks for ref in (disk.source, disk.vdi))]
     if disk := next((ref for ref in disks if ref != NULL), ""):
         owner = f" of {vms[0]}" if vms else ""

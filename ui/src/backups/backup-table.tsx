@@ -22,6 +22,7 @@ import { formatMoment, zoneOffset } from "../time";
 import { chooseCandidate } from "./candidates";
 import { BackupFiles } from "./backup-files";
 import { nextBackup, runsOn, type BackupSchedule as Schedule } from "./next-run";
+import { restoreInPlace } from "./restore-in-place";
 import {
   backupsByVm,
   backupTime,
@@ -400,7 +401,7 @@ export function backupActions(row: Row): ObjectAction[] {
     run: () => reportFailure(`Back up ${name}`, backUp([row])),
   };
   if (!point) return [backUpAction];
-  const { record, made } = point;
+  const [{ record, made }, { vm }] = [point, row];
   const pin = point.isPinned ? "Unpin" : "Pin";
   const blocker = permissionError("VM_backup.restore");
   const changeBlocker =
@@ -413,6 +414,16 @@ export function backupActions(row: Row): ObjectAction[] {
       run: () => withChosenPoint(row, (chosen) => restore(row, chosen)),
     },
     backUpAction,
+    vm && {
+      label: "Restore in place…",
+      icon: "backup",
+      blocker,
+      hint: "Replaces the VM's disks, and keeps its current state as a snapshot.",
+      run: () =>
+        withChosenPoint(row, (chosen) =>
+          reportFailure(`Restore ${name} in place`, restoreInPlace(vm, chosen)),
+        ),
+    },
     {
       label: "Restore files…",
       icon: "files",

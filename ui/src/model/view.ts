@@ -62,9 +62,9 @@ export const guests = computed<Vm[]>(() =>
   [...records.vm.value.values()].filter(isGuest).sort(byName),
 );
 
-/** The guests without the temporary VMs of validations and boot tests, which need no protection. */
+/** The guests without the temporary VMs of validations, boot tests and restores in place, which need no protection. */
 export const protectableGuests = computed<Vm[]>(() =>
-  guests.value.filter(({ job }) => job.purpose !== "validation" && job.purpose !== "boot_test"),
+  guests.value.filter(({ job }) => !job.purpose || job.purpose === "restore"),
 );
 
 export const templates = computed<Vm[]>(() =>

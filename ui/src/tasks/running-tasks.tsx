@@ -23,6 +23,8 @@ const ROWS_MAX = 20;
 const BACKUP_TASK_LABELS: Record<string, string> = {
   "VM_backup.run": "Backing up VMs",
   "VM_backup.restore": "Restoring a VM",
+  "VM_backup.restore_in_place": "Restoring a VM in place",
+  "VM.complete_restore": "Swapping in restored disks",
   "VM_backup.read_files": "Reading files from a backup",
   "VM_backup.verify": "Running a boot test",
   "VM_backup.pin": "Pinning a backup",

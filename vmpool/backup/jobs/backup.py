@@ -38,6 +38,7 @@ from vmpool.backup.jobs.scheduled_prune import (
 )
 from vmpool.backup.jobs.scrub import scrub_each
 from vmpool.backup.jobs.task_progress import TaskProgress
+from vmpool.backup.restore.in_place import stage_backup
 from vmpool.backup.restore.verify import BootCriteria, remove_job_objects
 from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.damage import abbreviate, describe_damage, report_damage
@@ -169,7 +170,7 @@ class BackupWorker:
             "run": self._run_backups,
             "pool": self._back_up_pool,
         }
-        actions |= {"restore": self._restore, "verify": self._verify}
+        actions |= {"restore": self._restore, "stage": self._stage, "verify": self._verify}
         actions |= dict.fromkeys(("list", "download"), self._read_files)
         actions |= {
             "pin": self._pin,
@@ -181,7 +182,7 @@ class BackupWorker:
         try:
             return actions[job.action](job)
         except OperationError:
-            if job.action in {"restore", "list", "download"}:
+            if job.action in {"restore", "stage", "list", "download"}:
                 # The read may have found damage.
                 with suppress(ClientError):
                     self._update_records(job.vms)
@@ -386,6 +387,21 @@ class BackupWorker:
             return self.target.with_local_backup(
                 self._selected_backup(job), restore_from, force=job.force
             )
+
+    def _stage(self, job: BackupTargetJob) -> str:
+        """Stage a restore in place, and return the staging VM's reference as an XML-RPC value."""
+        remove_job_objects(self.client, OwningJob(JobPurpose.STAGING, job.id))
+        stage = partial(
+            stage_backup,
+            self.client,
+            TaskProgress(self.client, job.task),
+            task=job.id,
+            devices=[*filter(None, job.devices.split(","))],
+            sr=job.sr,
+        )
+        with wait_for_lock(partial(self.target.read_lock, job.vms)):
+            staging = self.target.with_local_backup(self._selected_backup(job), stage)
+        return f"<value>{staging}</value>"
 
     def _read_files(self, job: BackupTargetJob) -> str:
         from vmpool.backup.file_restore.files import upload_requested_files

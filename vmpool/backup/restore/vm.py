@@ -29,8 +29,8 @@ from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.client.alerts import create_alert
 from vmpool.client.api import Fields, StringMap, api
 from vmpool.client.api_records import ImportMode
-from vmpool.client.disks import create_disk, provisional_disk, restore_tpm
-from vmpool.client.errors import ApiError, ClientError
+from vmpool.client.disks import create_disk, restore_tpm
+from vmpool.client.errors import ApiError, ClientError, undo_on_error
 from vmpool.client.interfaces import disconnect_vifs
 from vmpool.client.lookup import find_by_uuid, pool_uuid
 from vmpool.client.pool_client import NULL, PoolClient
@@ -114,15 +114,16 @@ def restore(
     def restore_disk(disk: Disk, new_monitor: MonitorFactory) -> None:
         checked = store.checked_disk(backup, disk)
         label = renamed_disk(disk.name, backup.name, name)
-        disks[disk.vdi], size = _import_disk(
-            client, checked, new_monitor, name=label, sr=sr, job=job, force=force
+        create = partial(create_disk, client, label, sr=sr, job=job)
+        disks[disk.vdi], size = import_disk(
+            client, checked, new_monitor, create=create, force=force
         )
         rollback.append(partial(api(client).VDI.destroy, disks[disk.vdi]))
         if checked.error:
             salvaged.append((checked, size))
 
     with _rollback_on_failure(client, backup, rollback):
-        damage = _description_damage(store, backup)
+        damage = description_damage(store, backup)
         if damage and not force:
             raise DamagedBackup(backup.name, damage, RESTORE_ADVICE)
         jobs = [(disk.size, partial(restore_disk, disk)) for disk in backup.disks]
@@ -241,7 +242,7 @@ def _rollback_on_failure(
         raise
 
 
-def _description_damage(store: Store, backup: Backup) -> list[Damage]:
+def description_damage(store: Store, backup: Backup) -> list[Damage]:
     """Return the damage of a backup's description or manifest, if any."""
     try:
         verify_description(store.path(backup), backup)
@@ -340,24 +341,23 @@ def _assert_restorable(
         )
 
 
-def _import_disk(
+def import_disk(
     client: PoolClient,
     disk: CheckedDisk,
     new_monitor: MonitorFactory,
     *,
-    name: str,
-    sr: str,
-    job: OwningJob | None,
-    force: bool,
+    create: Callable[[int], str],
+    force: bool = False,
 ) -> tuple[str, int]:
     """Create a VDI from a backed-up disk, and return its reference and its size in bytes.
 
-    The VDI belongs to `job`, if given. With `force`, bad blocks are recorded in `disk` instead of
-    aborting the import.
+    `create` returns a new VDI of the given size, which is destroyed if the import fails. With
+    `force`, bad blocks are recorded in `disk` instead of aborting the import.
     """
     with disk.salvage() if force else disk.content() as content:
         size = content.disk_size or disk.disk.size
-        with provisional_disk(client, name, size, sr=sr, job=job) as vdi:
+        vdi = create(size)
+        with undo_on_error(client.call, "VDI.destroy", vdi):
             query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
             length, on_transfer = None if content.is_estimate else content.size, new_monitor()
 

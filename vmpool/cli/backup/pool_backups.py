@@ -146,18 +146,7 @@ def restore_in_pool(
         force: Whether to restore the readable data of a damaged backup.
         is_disconnected: Whether to disconnect the NICs.
     """
-    ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
-    if chosen != restore_point:
-        # The store may have newer backups than the pool knows. If the chosen one has disappeared,
-        # the restore must fail instead of using an older one.
-        schedule = client.call("VM_backup.get_schedule", ref)
-        _scan_vm(client, terminal, schedule, client.call("VM_backup.get_VM_uuid", ref))
-        if chosen not in client.call("VM_backup.get_backups", ref):
-            raise NotFound(
-                f"the backup {chosen} of {vm} has disappeared from the store. Repeat the command to "
-                "restore the one before it"
-            )
-        ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+    ref, chosen = select_current_in_pool(client, terminal, vm, schedule_name, restore_point)
     destination = (
         find(client, "SR", sr) if sr else NULL,
         find(client, "network", network) if network else NULL,
@@ -171,6 +160,25 @@ def restore_in_pool(
     )
     assert result
     show_new_vm(client, terminal, result.value)
+
+
+def select_current_in_pool(
+    client: PoolClient, terminal: Terminal, vm: str, schedule_name: str, restore_point: str
+) -> tuple[str, str]:
+    """Return the result of `select_in_pool`, after a scan unless the timestamp is complete."""
+    ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+    if chosen != restore_point:
+        # The store may have newer backups than the pool knows. If the chosen one has disappeared,
+        # the restore must fail instead of using an older one.
+        schedule = client.call("VM_backup.get_schedule", ref)
+        _scan_vm(client, terminal, schedule, client.call("VM_backup.get_VM_uuid", ref))
+        if chosen not in client.call("VM_backup.get_backups", ref):
+            raise NotFound(
+                f"the backup {chosen} of {vm} has disappeared from the store. Repeat the command to "
+                "restore the one before it"
+            )
+        ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+    return ref, chosen
 
 
 def files_in_pool(

@@ -22,6 +22,7 @@ from vmpool.cli.backup.options import (
 )
 from vmpool.cli.backup.pool_backups import ScheduleOption, restore_in_pool
 from vmpool.cli.backup.restore_all import DeletedVms, Scope, check_store, restore_all
+from vmpool.cli.backup.restore_in_place import InPlaceRestore
 from vmpool.cli.backup.store_access import read_store, with_pins_of
 from vmpool.cli.disks.contents import show_new_vm
 from vmpool.cli.disks.vdi import SrOption
@@ -81,12 +82,38 @@ ForceFlag = Annotated[
         "exit with status 1.",
     ),
 ]
+InPlaceFlag = Annotated[
+    bool,
+    typer.Option(
+        "--in-place",
+        help="Replace the disks of the existing VM, and keep its current state as a snapshot.",
+    ),
+]
+DiskOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--disk",
+        metavar="DEVICE",
+        help="With --in-place, restore only the disk with this device number (repeatable).",
+    ),
+]
+HardShutdownFlag = Annotated[
+    bool,
+    typer.Option(
+        "--hard-shutdown",
+        help="With --in-place, power a running VM off instead of shutting it down.",
+    ),
+]
+_NEW_VM_OPTIONS: Final = ("--all", "--name", "--network", "--disconnected", "--keep-identity")
 
 
 def restore_vm(
     context: typer.Context,
     vm: VmArgument = "",
     *,
+    is_in_place: InPlaceFlag = False,
+    devices: DiskOption = None,
+    is_hard_shutdown: HardShutdownFlag = False,
     is_all: AllFlag = False,
     exclude: ExcludeOption = None,
     deleted: DeletedOption = None,
@@ -108,11 +135,25 @@ def restore_vm(
     If the original VM was in this pool and no longer exists, the restored VM takes over its
     identity. The pool does not start a restored VM automatically until you have started it once.
 
+    With --in-place, the VM keeps running during the transfer, and is then shut down for the swap of
+    its disks. --sr then applies only to disks that the VM has lost, or whose SR is unavailable.
+
     With --all, a VM that fails does not stop the others. Repeat the command to restore the rest.
     """
     _check_scope(context, vm, is_all=is_all)
     terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, "--all", "--keep-identity")
+    if is_in_place:
+        with pool_session(context) as client:
+            InPlaceRestore(
+                client=client,
+                terminal=terminal,
+                devices=[*dict.fromkeys(devices or ())],
+                sr=sr and find(client, "SR", sr),
+                is_confirmed=yes,
+                is_hard_shutdown=is_hard_shutdown,
+            ).run(vm, source, schedule_name, restore_point)
+        return
     options: dict[str, Any] = {"name": name, "sr": sr, "network": network, "force": force}
     options["is_disconnected"] = disconnected
     if source is None:
@@ -148,6 +189,11 @@ def _check_scope(context: typer.Context, vm: str, *, is_all: bool) -> None:
         raise UsageError("specify either one VM, or --all without --name")
     if vm and (unused := [x for x in given if x in {"--exclude", "--destroyed", "--made-by"}]):
         raise UsageError(f"{', '.join(unused)} cannot be used without --all")
+    is_in_place = "--in-place" in given
+    others = (*_NEW_VM_OPTIONS, "--force") if is_in_place else ("--disk", "--hard-shutdown")
+    if unused := [x for x in given if x in others]:
+        word = "with" if is_in_place else "without"
+        raise UsageError(f"{', '.join(unused)} cannot be used {word} --in-place")
 
 
 def _restore_from(

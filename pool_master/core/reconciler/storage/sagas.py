@@ -20,6 +20,7 @@ from pool_master.core.storage.sr_uninstallation import UNINSTALL
 from pool_master.core.storage.transfers import EXPORT, IMPORT
 from pool_master.core.storage.vdi import RESIZE
 from pool_master.core.storage.vdi_introduction import INTRODUCE
+from pool_master.core.vm.in_place.swap import RESTORE
 from shared.protocol.messages import CommandFailed, CommandSucceeded, HostAction
 from shared.protocol.storage import StorageObservation
 from shared.xenapi.refs import derive
@@ -47,6 +48,7 @@ STORAGE_SAGAS: Final[Mapping[StorageTask, StorageSaga]] = {
     StorageTask.IMPORT: IMPORT,
     StorageTask.EXPORT: EXPORT,
     StorageTask.INTRODUCE: INTRODUCE,
+    StorageTask.RESTORE: RESTORE,
 }
 
 

@@ -167,7 +167,7 @@ class BackupAction(StrEnum):
     """The kinds of backup job.
 
     LIST browses the files in a backup, and DOWNLOAD extracts them. CHECK tests a target that the
-    schedule does not use yet. POOL backs up the pool's state.
+    schedule does not use yet. POOL backs up the pool's state. STAGE begins a restore in place.
     """
 
     RUN = "run"
@@ -183,6 +183,7 @@ class BackupAction(StrEnum):
     TAKE_OVER = "take_over"
     SCAN = "scan"
     POOL = "pool"
+    STAGE = "stage"
 
 
 class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False, tag=True):
@@ -197,6 +198,7 @@ class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
         path: the path at which files are listed or extracted. For a check, this is the target.
         force: restore the readable data of a damaged backup. A check accepts a read-only store.
         is_disconnected: the VIFs of a restored VM are disconnected.
+        devices: the disks that are restored in place, or none for all.
         is_scheduled: the job deletes old backups first, and runs the boot checks at the end.
     """
 
@@ -212,5 +214,6 @@ class BackupJobRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=
     path: str = ""
     force: bool = False
     is_disconnected: bool = False
+    devices: tuple[str, ...] = ()
     is_scheduled: bool = False
     is_cancelling: bool = False

@@ -618,6 +618,15 @@ export interface Methods {
   "VM.preview_revert": [[snapshot: Ref], Record<string, string>[], true];
   "VM.complete_conversion": [[self: Ref, clones: ReadonlyArray<Ref>, disk_type: string, nic_type:
     string], void, true];
+  "VM.plan_restore": [[self: Ref, disks: ReadonlyArray<Record<string, string>>, devices?:
+    ReadonlyArray<string>, sr?: Ref], Record<string, string>[], true];
+  "VM.stage_restore": [[self: Ref, job_id: string, restore_point: string, devices:
+    ReadonlyArray<string>, VBDs: ReadonlyArray<Partial<Records["VBD"]>>, replaces:
+    ReadonlyArray<Ref>, NVRAM?: Record<string, string>, has_TPM?: boolean], Ref, true];
+  "VM.get_staging_VMs": [[self: Ref], Ref[], true];
+  "VM.preview_complete_restore": [[staging: Ref], Record<string, string>[], true];
+  "VM.complete_restore": [[staging: Ref, confirmed?: ReadonlyArray<string>, force?: boolean], Ref,
+    true];
   "VM.accept_disk_loss": [[self: Ref, userdevices: ReadonlyArray<string>], void, true];
   "VM.cancel_departure": [[vm: Ref], void, true];
   "VM.add_replica": [[snapshot: Ref, new_name: string, disks: Record<string, Ref>], Ref, true];
@@ -789,6 +798,7 @@ export interface Methods {
   "VM.get_job": [[self: Ref], Record<string, string>, false];
   "VM.get_working_snapshot": [[self: Ref], Record<string, string>, false];
   "VM.get_held_replica": [[self: Ref], Record<string, string>, false];
+  "VM.get_staged_restore": [[self: Ref], Record<string, string>, false];
   "VM.get_failover_request": [[self: Ref], Record<string, string>, false];
   "VM.get_secureboot_certificates_state": [[self: Ref], Enums["secureboot_certificates_state"],
     false];
@@ -965,6 +975,10 @@ export interface Methods {
   "VM_backup.set_store": [[schedule: string, store: string], void, true];
   "VM_backup.get_scheduled_VMs": [[schedule?: string, selection?: Record<string, string>], Ref[],
     true];
+  "VM_backup.preview_restore_in_place": [[self: Ref, restore_point: string, devices?:
+    ReadonlyArray<string>], Record<string, string>[], true];
+  "VM_backup.restore_in_place": [[self: Ref, restore_point: string, devices?: ReadonlyArray<string>,
+    sr?: Ref], Ref, true];
   "VM_backup.report_pool_backup": [[schedule: string, key_id: string], void, true];
   "VM_backup.preview_take_over": [[schedule?: string], Record<string, number>, true];
   "VM_backup.get_record": [[self: Ref], Records["VM_backup"], false];
@@ -1405,6 +1419,8 @@ export interface Methods {
   "PBD.add_to_other_config": [[self: Ref, key: string, value: string], void, false];
   "PBD.remove_from_other_config": [[self: Ref, key: string], void, false];
   "VDI.clone_for_conversion": [[vdi: Ref], Ref, true];
+  "VDI.create_for_restore": [[args: Partial<Records["VDI"]>, job_id: string, replaces?: Ref], Ref,
+    true];
   "VDI.create": [[args: Partial<Records["VDI"]>], Ref, true];
   "VDI.create_for_job": [[args: Partial<Records["VDI"]>, purpose: Enums["job_purpose"], job_id:
     string], Ref, true];

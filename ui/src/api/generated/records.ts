@@ -15,7 +15,7 @@ export interface Enums {
     "vm_start" | "vm_resume" | "vm_migrate" | "apply_updates" | "enable";
   import_mode: "import" | "restore" | "preserve" | "check" | "validation";
   ip_configuration_mode: "None" | "DHCP" | "Static";
-  job_purpose: "boot_test" | "conversion" | "restore" | "validation";
+  job_purpose: "boot_test" | "conversion" | "restore" | "staging" | "validation";
   moved_disks: "default" | "none" | "running" | "all";
   network_default_locking_mode: "unlocked" | "disabled";
   network_operations: "attaching";
@@ -419,6 +419,7 @@ export interface Records {
     "job": Record<string, string>;
     "working_snapshot": Record<string, string>;
     "held_replica": Record<string, string>;
+    "staged_restore": Record<string, string>;
     "failover_request": Record<string, string>;
     "secureboot_certificates_state": Enums["secureboot_certificates_state"];
     "lost_disks": Record<string, string>;
