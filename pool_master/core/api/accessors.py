@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from pool_master.core.api.field_lookup import candidates
 from pool_master.core.api.field_roles import with_roles
 from pool_master.core.api.hardware_setters import with_hardware_rules
 from pool_master.core.api.ignored_settings import with_notice
@@ -265,6 +266,8 @@ def _ref_by_uuid(pool: Pool, model: ClassModel, uuid: str) -> str:
 def _refs_by_label(pool: Pool, model: ClassModel, label: str) -> Any:
     field, table = model.field("name_label"), table_of(pool, model)
     assert field is not None
+    if (named := candidates(pool, model, {field.name: label})) is not None:
+        return in_parts(named, VALUES_PER_PART, list)
     return in_parts(
         table,
         VALUES_PER_PART,
@@ -280,7 +283,8 @@ def _matches(
 ) -> Any:
     """Return the references that match a query expression, or the map that `records_of` makes."""
     fields, table = {field.name: field for field in model.fields}, table_of(pool, model)
-    matches = parse_query(expression, fields)
+    matches, required = parse_query(expression, fields)
+    possible = candidates(pool, model, required)
 
     def select(refs: list[str]) -> Any:
         found = [ref for ref in refs if matches(_LazyFieldTexts(pool, table[ref], fields))]
@@ -288,7 +292,8 @@ def _matches(
 
     # An expression may read any field, so a part costs as much as the same number of records.
     size = RECORDS_PER_PART // record_cost(model.name)
-    return in_parts(table, size, select, is_map=records_of is not None)
+    searched = table if possible is None else possible
+    return in_parts(searched, size, select, is_map=records_of is not None)
 
 
 class _LazyFieldTexts(dict[str, Any]):

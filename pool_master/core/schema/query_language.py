@@ -7,7 +7,7 @@ names, such as `name__label`, are accepted too.
 
 import re
 from collections.abc import Callable, Collection
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from shared.xenapi.errors import InvalidValue
 
@@ -21,7 +21,18 @@ LENGTH_MAX: Final = 10_000
 TERMS_MAX: Final = 200
 
 
-def parse_query(expression: str, fields: Collection[str]) -> Predicate:
+class Query(NamedTuple):
+    """A compiled expression. Each record that `matches` has the `required` texts, by field name."""
+
+    matches: Predicate
+    required: dict[str, str]
+
+    def __call__(self, record: dict[str, Any]) -> bool:
+        """Return whether the record matches."""
+        return self.matches(record)
+
+
+def parse_query(expression: str, fields: Collection[str]) -> Query:
     """Compile the expression to a predicate on wire records that have these fields.
 
     Raises:
@@ -33,7 +44,7 @@ def parse_query(expression: str, fields: Collection[str]) -> Predicate:
     parser = _Parser(expression, fields)
     predicate = parser.disjunction(0)
     parser.expect_end()
-    return predicate
+    return Query(predicate, parser.required)
 
 
 def text_of(value: Any) -> str:
@@ -56,6 +67,7 @@ class _Parser:
         self._fields = fields
         self._tokens = self._tokenise(expression)
         self._position = 0
+        self.required: dict[str, str] = {}
         count = sum(map(self._tokens.count, ("=", "true", "false")))
         if count > TERMS_MAX:
             raise InvalidValue("expr", f"{count} comparisons (the limit is {TERMS_MAX})")
@@ -100,6 +112,8 @@ class _Parser:
         while self._peek() == "or":
             self._take()
             terms.append(self._conjunction(depth))
+        if depth == 0 and len(terms) > 1:
+            self.required.clear()
         return terms[0] if len(terms) == 1 else lambda record: any(term(record) for term in terms)
 
     def _conjunction(self, depth: int) -> Predicate:
@@ -126,12 +140,15 @@ class _Parser:
                 is_true = self._take() == "true"
                 return lambda _record: is_true
             case _:
-                return self._comparison()
+                return self._comparison(depth)
 
-    def _comparison(self) -> Predicate:
-        left = self._value()
+    def _comparison(self, depth: int) -> Predicate:
+        first, left = self._position, self._value()
         self._expect("=")
         right = self._value()
+        match self._tokens[first : self._position]:
+            case ["field", name, "=", text] if depth == 0:
+                self.required[self._literal(name).replace("__", "_")] = self._literal(text)
         return lambda record: left(record) == right(record)
 
     def _value(self) -> Reader:

@@ -217,7 +217,12 @@ def test_a_fault_during_the_copy_of_tpm_state_swaps_nothing(
     draft.add(*complete_restore(pool, context, pool.vms[staging]))
     draft.add(advance := continue_restore(pool, pending())[0])
     draft.add(with_changes(advance, step=step))
-    host, failure = pending().host, CommandFailed(command_id="", task=context.task, vm_uuid="", incarnation=0, code="VDI_IO_ERROR")
+    host, failure = (
+        pending().host,
+        CommandFailed(
+            command_id="", task=context.task, vm_uuid="", incarnation=0, code="VDI_IO_ERROR"
+        ),
+    )
     draft.add(
         *decide_storage_result(pool, pending(), failure, context)
         if fault == "error"
