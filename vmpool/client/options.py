@@ -31,8 +31,12 @@ def given_options(context: typer.Context) -> list[str]:
 
 @contextmanager
 def pool_session(context: typer.Context) -> Iterator[PoolClient]:
-    """Yield a client that is logged in to the pool that the global options select."""
+    """Yield a client that is logged in to the pool that the global options select.
+
+    A command that polls the pool keeps waiting across a leader change.
+    """
     with open_client(resolve_target(options_of(context))) as client:
+        client.repeats_reads = True
         yield client
 
 

@@ -55,16 +55,21 @@ NULL: Final = "OpaqueRef:NULL"
 REDIRECTS_MAX: Final = 3
 LEADER_WAIT_TIMEOUT_S: Final = 60.0
 LEADER_RETRY_DELAY_S: Final = 0.5
+_GETTER_PREFIXES: Final = ("get_", "ha_get_")
 
 
 class PoolClient:
     """A session with the pool's leader, which logs in on demand.
 
     Threads may share a client for `call` and `connection`, which a lock serializes.
+
+    Attributes:
+        repeats_reads: Whether a getter waits for the next leader, instead of failing with the last.
     """
 
     def __init__(self, target: Target, *, response_timeout_s: float = RESPONSE_TIMEOUT_S) -> None:
         self._target = target
+        self.repeats_reads = False
         # The target as it is used for connections.
         is_forwarded = len(target.servers) == 1 and not (target.is_fixed or target.machine)
         self._route = replace(target, is_forwarded=is_forwarded)
@@ -114,7 +119,8 @@ class PoolClient:
 
         If the session has expired or the leader has changed, log in again and retry once. A fixed
         target does not follow a leader change. An `Async.` call is also repeated if the leader
-        fails before it responds, and still starts only one task.
+        fails before it responds, and still starts only one task. So is a getter, with
+        `repeats_reads`.
 
         Raises:
             ApiError: The pool returned an error.
@@ -122,24 +128,29 @@ class PoolClient:
         """
         with self._lock:
             if method.startswith("Async."):
-                return self._start_task(method, parameters)
+                if self._session is None:
+                    self.login()  # Nothing has been sent yet, so a failure need not be waited out.
+                return self._call_next_leader(method, parameters, os.urandom(16).hex())
+            if self.repeats_reads and method.partition(".")[2].startswith(_GETTER_PREFIXES):
+                return self._call_next_leader(method, parameters)
             return self._call(method, parameters)
 
-    def _start_task(self, method: str, parameters: Iterable[Any]) -> Any:
-        """Send an `Async.` call until a leader responds, always with the same idempotency key.
+    def _call_next_leader(self, method: str, parameters: Iterable[Any], key: str = "") -> Any:
+        """Send a call until a leader responds, always with the same idempotency `key`.
 
         The last error is raised if there is no leader for LEADER_WAIT_TIMEOUT_S.
         """
-        if self._session is None:
-            self.login()  # Nothing has been sent yet, so a failure need not be waited out.
-        key, deadline = os.urandom(16).hex(), 0.0
+        deadline = 0.0
         while True:
             try:
                 return self._call(method, parameters, key)
             except ClientError as error:
                 deadline = deadline or time.monotonic() + LEADER_WAIT_TIMEOUT_S
                 is_final = self._target.is_fixed or not is_leader_unavailable(error)
-                if is_final or time.monotonic() > deadline:
+                if is_final:
+                    raise
+                if time.monotonic() > deadline:
+                    self.repeats_reads = False  # A cleanup must not wait again.
                     raise
             self.disconnect()
             time.sleep(LEADER_RETRY_DELAY_S)
@@ -411,6 +422,7 @@ def open_client(
         client.login()
         yield client
     except ApiError as refusal:
+        client.repeats_reads = False
         add_names(client, refusal)
         raise
     finally:

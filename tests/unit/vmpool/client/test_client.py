@@ -18,7 +18,7 @@ import pytest
 
 from shared.tls.certificates import ensure_certificate
 from shared.tls.contexts import TlsSettings
-from vmpool.client import pool_client
+from vmpool.client import options, pool_client
 from vmpool.client.connections import (
     DEAD_PEER_TIMEOUT_MS,
     open_connection,
@@ -152,6 +152,23 @@ def test_a_call_that_starts_a_task_is_repeated_at_the_next_leader_with_the_same_
         client.call("Async.VM.clone", "x", "web")
     repeated, other = successor.keys
     assert old.keys == [repeated] != [other]
+
+
+@pytest.mark.parametrize("method", ["VM.get_replication", "VM.set_name_label"])
+def test_a_command_repeats_only_a_getter_at_the_next_leader(
+    method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(called: str, parameters: tuple[Any, ...]) -> Any:
+        return refuse("HOST_STILL_BOOTING") if method in old.asked else master(called, parameters)
+
+    with serving(master) as successor, serving(failing) as old:
+        monkeypatch.setattr(options, "options_of", lambda _: None)
+        monkeypatch.setattr(
+            options, "resolve_target", lambda _: target(old.address, successor.address)
+        )
+        with options.pool_session(cast("Any", None)) as client, suppress(ApiError):
+            client.call(method, "x")
+    assert (method in successor.asked) == (method == "VM.get_replication")
 
 
 @pytest.mark.parametrize("is_fixed", [False, True])
