@@ -90,6 +90,7 @@ GROUPS: Final = {
 # Subcommands that are defined in a different module from their group.
 SUBCOMMANDS: Final = {
     "vm": {
+        "destroy": "vm.destroy:destroy",
         "create": "vm.create:create",
         "install": "vm.install:install",
         "migrate": "vm.migrate:migrate",

@@ -17,7 +17,7 @@ from vmpool.client.errors import (
 from vmpool.client.lookup import find
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.tables import read_tables
+from vmpool.client.tables import NO_SNAPSHOTS, read_vms
 
 
 def require_selection(names: Sequence[str] | None, tags: Sequence[str] | None) -> None:
@@ -48,8 +48,8 @@ def select_vms(
     selected = {find(client, "VM", name): name for name in names or ()}
     if not tags:
         return selected
-    kinds = ("is_a_template", "is_a_snapshot", "is_control_domain")
-    table = read_tables(client, {"vm": ("name_label", "power_state", "tags", *kinds)})["vm"]
+    kinds = ("is_a_template", "is_control_domain")
+    table = read_vms(client, ("name_label", "power_state", "tags", *kinds), NO_SNAPSHOTS)
     guests = {ref: vm for ref, vm in table.items() if not any(vm[kind] for kind in kinds)}
     for tag in tags:
         if not any(matches_tags(vm["tags"], [tag]) for vm in guests.values()):

@@ -193,6 +193,7 @@ def consoles_of(client: PoolClient, vm: str) -> dict[str, str]:
     return {record["protocol"]: record["location"] for record in records}
 
 
-def active_alerts(client: PoolClient) -> list[dict[str, Any]]:
-    """Return the records of the active alerts, oldest first."""
-    return [*client.call("message.get_all_records_where", 'field "status" = "active"').values()]
+def active_alerts(client: PoolClient, uuid: str = "") -> list[dict[str, Any]]:
+    """Return the active alerts, oldest first: all, or those about the object with this UUID."""
+    where = 'field "status" = "active"' + (f' and field "obj_uuid" = "{uuid}"' if uuid else "")
+    return [*client.call("message.get_all_records_where", where).values()]

@@ -213,8 +213,17 @@ def test_a_tag_selects_the_vms_to_which_a_command_applies(pool: RunningPool) -> 
     assert "no VM has the tag 'flet'" in refusal(pool, "vm", "stop", "--tag=fleet", "--tag=flet")
     assert "--tag" in refusal(pool, "vm", "stop", code=2)
     assert len(json_output(pool, "vm", "poweroff", "fleet-a", "--tag", "fleet", "-y")) == 2
+
+    snapshots = json_output(pool, "vm", "snapshot", "--tag", "fleet", "before")
+    vmpool(pool, "vm", "start", "fleet-a")
+    destroy = ("vm", "destroy", "--tag", "fleet", "--disks")
+    assert "1 VM (fleet-b)" in vmpool(pool, *destroy, code=1).stderr
+    assert [x["name_label"] for x in json_output(pool, *destroy, "--yes")] == ["fleet-b"]
     with pool.session() as api:
-        for vm in vms.values():
+        existing = {*api.VM.get_all()}
+        assert [x["ref"] in existing for x in snapshots] == [True, False]
+        api.VM.hard_shutdown(vms["fleet-a"])
+        for vm in (snapshots[0]["ref"], *existing.intersection(vms.values())):
             api.VM.destroy(vm)
 
 

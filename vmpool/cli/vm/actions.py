@@ -1,7 +1,7 @@
 """Helpers for the `vmpool vm` commands, which run an operation and print the VM's state."""
 
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,9 +14,10 @@ from vmpool.client.errors import ApiError
 from vmpool.client.output import views as view
 from vmpool.client.output.render import Terminal, state_text
 from vmpool.client.output.tasks import print_task, run_command_task
-from vmpool.client.pool_client import PoolClient, name_of
+from vmpool.client.pool_client import NULL, PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
-from vmpool.client.tasks import follow_task, start_task
+from vmpool.client.tables import read_tables
+from vmpool.client.tasks import TaskResult, follow_task, start_task
 
 
 def run_vm_task(
@@ -49,12 +50,18 @@ def explaining_failed_start(terminal: Terminal, name: str) -> Iterator[None]:
 
 
 def run_vm_tasks(
-    batch: Batch, calls: Sequence[tuple[Any, ...]], label: str, *, is_waiting: bool
+    batch: Batch,
+    calls: Sequence[tuple[Any, ...]],
+    label: str,
+    *,
+    is_waiting: bool,
+    show: Callable[[str, TaskResult], object] | None = None,
 ) -> None:
     """Start an operation on several VMs concurrently, and print each VM's resulting state.
 
     Each call is an API method, a VM's reference and further parameters. `batch` collects the
-    failures. Unless `is_waiting`, the tasks' UUIDs are printed instead.
+    failures. Unless `is_waiting`, the tasks' UUIDs are printed instead. `show` replaces the output
+    of the state, and gets the VM's name and the task's result.
     """
     client, terminal, started = batch.client, batch.terminal, []
     for method, ref, *parameters in calls:
@@ -66,7 +73,10 @@ def run_vm_tasks(
             continue
         with batch.item(name):
             result = follow_task(client, terminal, method, task, label=f"{label} {name}")
-            show_state(client, ref, terminal, seconds=result.seconds)
+            if show:
+                show(name, result)
+            else:
+                show_state(client, ref, terminal, seconds=result.seconds)
 
 
 def warn_of_pending_restarts(client: PoolClient, refs: Sequence[str], terminal: Terminal) -> None:
@@ -88,7 +98,9 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
     changes of a running VM, because a start or reboot can succeed without applying them.
     """
     record = client.call("VM.get_record", ref)
-    row = view.vm_rows({ref: {**record, "is_control_domain": False}}, *fetch_hosts(client))[0]
+    (row,) = view.vm_rows(
+        {ref: {**record, "is_control_domain": False}}, *fetch_hosts(client, record)
+    )
     if terminal.is_json:
         terminal.print_json(row)
         return
@@ -104,10 +116,20 @@ def show_state(client: PoolClient, ref: str, terminal: Terminal, *, seconds: flo
         )
 
 
-def fetch_hosts(client: PoolClient) -> tuple[Mapping[str, Any], frozenset[str]]:
-    """Return all host records by reference, and the references of the hosts that are lost."""
-    hosts = client.call("host.get_all_records")
-    return hosts, view.lost_hosts(hosts, client.call("host_metrics.get_all_records"))
+def fetch_hosts(
+    client: PoolClient, vm: Mapping[str, Any] | None = None
+) -> tuple[Mapping[str, Any], frozenset[str]]:
+    """Return the hosts by reference for `vm_rows`, and the references of those that are lost.
+
+    With the record of a `vm`, only its own hosts are read.
+    """
+    refs = vm and {vm["resident_on"], vm["scheduled_to_be_resident_on"]} - {NULL}
+    fields = ("uuid", "name_label", "is_unresponsive", "metrics")
+    hosts = read_tables(client, {"host": fields}, refs)["host"]
+    metrics = read_tables(
+        client, {"host_metrics": ["live"]}, [x["metrics"] for x in hosts.values()]
+    )
+    return hosts, view.lost_hosts(hosts, metrics["host_metrics"])
 
 
 def hung_vms(alerts: Iterable[Mapping[str, Any]]) -> set[str]:

@@ -47,12 +47,9 @@ from vmpool.client.output.render import Terminal, details_table, state_text, tab
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
-from vmpool.client.tables import read_tables
-from vmpool.client.uninstallation import DisksByVm, list_objects, uninstall, uninstalled_objects
+from vmpool.client.tables import NO_SNAPSHOTS, read_tables, read_vms
 
 app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
-
-REPLICA_NOTE: Final = " Its last replica is kept for a while: see `vmpool vm list --snapshots`."
 
 ForceFlag = Annotated[
     bool, typer.Option("--force", help="Do not ask the guest to shut down first.")
@@ -119,8 +116,9 @@ def list_vms(
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
         more = ("replication", "held_replica", *(["snapshot_of"] if snapshots else []))
-        tables = read_tables(client, {**TABLES, "vm": (*TABLES["vm"], *more)})
-        vms = tables["vm"]
+        tables = read_tables(client, {name: x for name, x in TABLES.items() if name != "vm"})
+        where = "" if snapshots else NO_SNAPSHOTS
+        vms = tables["vm"] = read_vms(client, (*TABLES["vm"], *more), where)
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
         if tag:
@@ -209,14 +207,14 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
     with pool_session(context) as client:
         ref = find(client, "VM", vm)
         record = client.call("VM.get_record", ref)
-        hosts, lost = fetch_hosts(client)
+        hosts, lost = fetch_hosts(client, record)
         metrics = {}
         if record["metrics"] != view.NULL:
             metrics = client.call("VM_metrics.get_record", record["metrics"])
         consoles = [client.call("console.get_location", console) for console in record["consoles"]]
         devices = device_rows(client, record)
         load = _guest_rows(client, ref, record) if record["power_state"] == "Running" else []
-        alerts = active_alerts(client)
+        alerts = active_alerts(client, record["uuid"])
         restarts = pending_restarts(client) if record["power_state"] == "Halted" else {}
         replicas = replicas_of(client, ref) if record["snapshots"] else []
     plain = plain_record(record)
@@ -539,62 +537,6 @@ def reset_power_state(context: typer.Context, vm: VmName, *, as_json: JsonFlag =
         ref = find(client, "VM", vm)
         client.call("VM.power_state_reset", ref)
         show_state(client, ref, Terminal(is_json=as_json), seconds=None)
-
-
-@app.command()
-def destroy(
-    context: typer.Context,
-    vm: VmName,
-    *,
-    disks: Annotated[
-        bool, typer.Option("--disks", help="Also destroy the VM's disks and snapshots.")
-    ] = False,
-    yes: YesFlag = False,
-    as_json: JsonFlag = False,
-) -> None:
-    """Delete a halted VM or a snapshot. Its disks are kept unless --disks is given.
-
-    With --disks, shared disks, read-only disks of others and the last replica are still kept. You
-    are asked for confirmation only on a terminal, and not with --yes.
-    """
-    terminal = Terminal(is_json=as_json)
-    with pool_session(context) as client:
-        ref = find(client, "VM", vm)
-        record = client.call("VM.get_record", ref)
-        name, uuid = record["name_label"], record["uuid"]
-        question, confirmed = f"Destroy {name} ({uuid})", None
-        if not yes and terminal.err.is_interactive:
-            confirmed = uninstalled_objects(client, ref) if disks else None
-            if lines := _confirmation_lines(client, uuid, confirmed or {}):
-                terminal.print_note("\n".join(lines), "")
-                question += " with these objects"
-            typer.confirm(f"{question}?", abort=True, err=True)
-        if disks:
-            note = REPLICA_NOTE if record["replication"].get("snapshot_time") else ""
-            uninstall(client, terminal, ref, confirmed)
-        else:
-            note = _kept_objects_note(client, ref)
-            client.call("VM.destroy", ref)
-    terminal.print_json({"ref": ref, "uuid": uuid, "name_label": name, "destroyed": True})
-    terminal.print_text(f"{name} was destroyed.{note}")
-
-
-def _confirmation_lines(client: PoolClient, uuid: str, objects: DisksByVm) -> list[str]:
-    """Return a line for each snapshot and disk that is deleted with the VM `uuid`."""
-    kinds = {"VM": "Snapshot", "VDI": "  Disk"}
-    listed = (x for x in list_objects(client, objects) if x.uuid != uuid)
-    return [f"{kinds[x.class_name]} {x.name} ({x.uuid})" for x in listed]
-
-
-def _kept_objects_note(client: PoolClient, vm: str) -> str:
-    """Return the sentences that name what --disks would have deleted, or ""."""
-    objects = uninstalled_objects(client, vm)
-    disks = (x for x in list_objects(client, {vm: objects[vm]}) if x.class_name == "VDI")
-    names = ", ".join(disk.name or disk.uuid for disk in disks)
-    note = f" These disks were kept, because --disks was not given: {names}." if names else ""
-    if len(objects) > 1:
-        note += " Its snapshots were kept: see `vmpool vm list --orphaned`."
-    return note
 
 
 def _run_operation(

@@ -5,24 +5,28 @@ from typing import Annotated, Any
 import typer
 
 from vmpool.cli.disks.contents import show_new_vm
-from vmpool.cli.vm.actions import show_state
+from vmpool.cli.vm.actions import run_vm_tasks, show_state
+from vmpool.client.batch import Batch, select_vms
 from vmpool.client.confirmation import confirm
+from vmpool.client.errors import UsageError
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.local_disks import ids_of, print_list
 from vmpool.client.lookup import find
-from vmpool.client.options import JsonFlag, VmName, YesFlag, pool_session
+from vmpool.client.options import JsonFlag, VmName, VmNames, VmTags, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import NULL, name_of
+from vmpool.client.tasks import TaskResult
 
 NewName = Annotated[str, typer.Argument(metavar="NAME", help="Name of the new VM.")]
 
 
 def snapshot(
     context: typer.Context,
-    vm: VmName,
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the snapshot.")],
+    vms: VmNames = None,
     *,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the snapshot.")],
+    tag: VmTags = None,
     memory: Annotated[
         bool,
         typer.Option(
@@ -31,12 +35,30 @@ def snapshot(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Take a snapshot of a running or halted VM, and print its UUID.
+    """Take a snapshot of each of these running or halted VMs, and print its UUID.
 
-    Use `revert` to return to the snapshot.
+    Use `revert` to return to a snapshot. Several VMs are not captured at the same instant. With
+    --memory, --tag selects only running VMs.
     """
-    method = "checkpoint" if memory else "snapshot"
-    _create_from(context, vm, method, name, label="Snapshotting", as_json=as_json)
+    if not (vms or tag):
+        raise UsageError("specify a VM and the name of its snapshot, or select VMs with --tag")
+    terminal = Terminal(is_json=as_json)
+    # A plain snapshot ignores no disk, and USB devices are no obstacle.
+    method, *options = ("VM.checkpoint",) if memory else ("VM.snapshot", list[str](), True)
+    with pool_session(context) as client:
+        if tag:
+            terminal.expect_json_array()
+        refs = select_vms(client, terminal, vms, tag, states=("Running",) if memory else ())
+
+        def show(vm: str, result: TaskResult) -> None:
+            if tag or len(refs) > 1:
+                terminal.print_note(f"{vm}:")
+            show_new_vm(client, terminal, result.value)
+
+        batch = Batch(client, terminal, len(refs))
+        calls = [(method, ref, name, *options) for ref in refs]
+        run_vm_tasks(batch, calls, "Snapshotting", is_waiting=True, show=show)
+        batch.finish()
 
 
 def clone(context: typer.Context, vm: VmName, name: NewName, *, as_json: JsonFlag = False) -> None:
@@ -105,7 +127,7 @@ def _create_from(
     storage: str | None = None,
     as_json: bool,
 ) -> None:
-    """Create a snapshot, clone or copy of a VM with `VM.<method>`, and print its UUID.
+    """Create a clone or copy of a VM with `VM.<method>`, and print its UUID.
 
     `label` starts the progress text. `storage` is the name of an SR, "" for the default, or None if
     the method has no SR parameter. A clone or copy of a snapshot becomes a VM, not a template.
@@ -122,8 +144,6 @@ def _create_from(
             return
         sr_argument = () if storage is None else (sr or NULL,)
         call: tuple[Any, ...] = (f"VM.{method}", ref, name, *sr_argument)
-        if method == "snapshot":
-            call += ([], True)  # No disk is ignored, and USB devices are no obstacle.
         result = run_command_task(client, terminal, *call, label=f"{label} {name_of(client, ref)}")
         assert result is not None, "the task was awaited"
         show_new_vm(client, terminal, result.value)

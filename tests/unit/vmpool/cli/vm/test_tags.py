@@ -21,7 +21,7 @@ def test_a_forced_operation_on_a_tag_needs_a_confirmation(
         for name, tag in (("db", "prod/db"), ("web", "prod"), ("lab", "test"))
     }
     run_tasks = Mock()
-    monkeypatch.setattr(batch, "read_tables", lambda *_: {"vm": vms})
+    monkeypatch.setattr(batch, "read_vms", lambda *_: vms)
     monkeypatch.setattr(command, "pool_session", lambda _: nullcontext(Mock()))
     monkeypatch.setattr(command, "warn_of_pending_restarts", Mock())
     monkeypatch.setattr(command, "run_vm_tasks", run_tasks)
