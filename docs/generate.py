@@ -30,6 +30,7 @@ from docs.event_schemas import Schema, describe_type, event_schema
 from docs.operations import operation_parts
 from docs.python_types import python_types
 from docs.typescript import typescript_files
+from docs.xe_catalog import xe_catalog
 from host_agent.config import AgentConfig
 from host_agent.shell.ports.metrics import Metrics as AgentMetrics
 from pool_master.config import MasterConfig
@@ -142,7 +143,7 @@ def pages() -> dict[Path, str]:
         AgentConfig, host_agent.config.ENVIRONMENT_PREFIX, AGENT_EXAMPLE
     )
     files[Path("deploy/nats/nats.conf")] = _nats_example()
-    return files | python_types()
+    return files | python_types() | xe_catalog()
 
 
 def main() -> None:

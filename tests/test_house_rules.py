@@ -14,8 +14,8 @@ from typing import Final
 import pytest
 
 from pool_master.core.api.classes import CLASSES
-from pool_master.core.api.ignored_settings import IGNORED, USED_PLATFORM_KEYS
 from pool_master.core.log.events import EVENT_TYPES
+from pool_master.core.schema.ignored_values import IGNORED, USED_PLATFORM_KEYS
 from shared.alerts.catalog import ALERT_TYPES
 from tests.golden.write import path_of
 from tests.source_files import PACKAGES, PRODUCT, ROOT, name_of, python_files, text_files

@@ -28,6 +28,7 @@ DISK_TYPES: Final = {"": "virtio", "virtio": "virtio", "sata": "sata"}
 # XenServer, `kbps` counts units of 1,024 bytes, not kilobits.
 RATE_LIMIT: Final = "ratelimit"
 KBPS: Final = "kbps"
+MTU_DEFAULT: Final = 1500
 IOPS: Final = "iops"
 VGA_TYPES: Final = {"": "", "std": "vga", "cirrus": "cirrus"}
 # The video memory sizes in MiB for VGA "std" that QEMU does not round. The size of a cirrus adapter

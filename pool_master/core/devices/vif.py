@@ -48,7 +48,7 @@ from pool_master.core.schema.datamodel import (
     record_of,
     set_of,
 )
-from pool_master.core.state.network import MTU_DEFAULT, Network, Vif, VifConfig
+from pool_master.core.state.network import Network, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import DeviceOperation, NicSettings
 from pool_master.core.state.vm import Vm
@@ -71,6 +71,7 @@ from shared.xenapi.errors import (
     XenApiError,
 )
 from shared.xenapi.refs import NetworkRef, VifRef, derive, derive_ref
+from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
 
 def created_vif(context: Context) -> VifRef:

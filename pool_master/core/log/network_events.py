@@ -1,10 +1,11 @@
 """Events about networks and network interfaces. The rules in events.py apply."""
 
 from pool_master.core.schema.event import Event
-from pool_master.core.state.network import MTU_DEFAULT, NetworkConfig, Uplink, VifConfig
+from pool_master.core.state.network import NetworkConfig, Uplink, VifConfig
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.enums import BondMode
 from shared.xenapi.refs import BondRef, HostRef, NetworkRef, PifRef, VifRef, VlanRef
+from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
 
 class NetworkCreated(Event, frozen=True, kw_only=True):

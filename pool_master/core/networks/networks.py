@@ -12,7 +12,7 @@ from pool_master.core.rules.managed_state import owning_job
 from pool_master.core.rules.networks.network_mapping import DISCOVERED_NAME_PREFIX, counterpart
 from pool_master.core.rules.networks.pifs import needs_uplink, pif_ids, pifs_of
 from pool_master.core.schema.datamodel import command, query, record_of
-from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif
+from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.names import is_interface_name, validate
@@ -25,6 +25,7 @@ from shared.xenapi.errors import (
     ValueNotSupported,
 )
 from shared.xenapi.refs import HostRef, NetworkRef, VifRef, derive, derive_ref
+from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
 
 def created_network(context: Context) -> NetworkRef:

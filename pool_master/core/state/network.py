@@ -47,8 +47,8 @@ from shared.xenapi.refs import (
     VlanRef,
     VmRef,
 )
+from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
-MTU_DEFAULT: Final = 1500
 # The reverse links from a PIF to the VLANs on top of it, and to the VLAN that created it.
 VLANS_ON: Final = "PIF.VLAN_slave_of"
 VLAN_OF: Final = "PIF.VLAN_master_of"

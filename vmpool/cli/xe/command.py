@@ -1,6 +1,6 @@
 """Dispatches commands in the syntax of XenServer's xe, such as `vm-start uuid=...`.
 
-A command name (verb) is looked up in this order: in COMMANDS, among the record commands such as
+A command name (verb) is looked up in this order: in `commands`, among the record commands such as
 vm-list and vm-param-set, and among the API methods. For an xe command that vmpool does not
 implement, the error names an alternative.
 """
@@ -15,27 +15,30 @@ from vmpool.cli.xe.event_wait import event_wait
 from vmpool.cli.xe.methods import run_method
 from vmpool.cli.xe.params import ACTIONS
 from vmpool.cli.xe.spellings import ALSO_TEMPLATES, CHOICES, VERBS
-from vmpool.cli.xe.transfers import TRANSFER_COMMANDS
 from vmpool.cli.xe.unsupported import alternative_to
 from vmpool.cli.xe.values import fold
-from vmpool.cli.xe.vms import VM_COMMANDS
+from vmpool.cli.xe.vms import VM_COMMANDS, Command
 from vmpool.cli.xe.xe_classes import VM_OR_TEMPLATE, XE_CLASSES, XeClass
 from vmpool.client.errors import UsageError
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
 
-COMMANDS: Final = {
-    **VM_COMMANDS,
-    **DEVICE_COMMANDS,
-    **TRANSFER_COMMANDS,
-    "event-wait": event_wait,
-}
+_COMMANDS: Final = {**VM_COMMANDS, **DEVICE_COMMANDS, "event-wait": event_wait}
+
+
+def commands(verb: str = "") -> dict[str, Command]:
+    """Return the verbs that have a handler: all, or those among which a folded `verb` can be."""
+    if verb and not {"import", "export"}.intersection(verb.split("-")):
+        return _COMMANDS
+    from vmpool.cli.xe.transfers import TRANSFER_COMMANDS  # As slow to import as all others.
+
+    return _COMMANDS | TRANSFER_COMMANDS
 
 
 def run(client: PoolClient, verb: str, words: list[str]) -> None:
     """Parse the arguments `words`, execute the xe command `verb`, and print its output.
 
-    The verb is looked up in `COMMANDS`, then among the record commands such as vm-list, and finally
+    The verb is looked up in `commands`, then among the record commands such as vm-list, and finally
     among the API methods of its class.
 
     Raises:
@@ -44,7 +47,7 @@ def run(client: PoolClient, verb: str, words: list[str]) -> None:
     arguments = parse_arguments(words)
     terminal = Terminal(is_json=arguments.is_json)
     folded = fold(verb)
-    if (command := COMMANDS.get(folded)) is not None:
+    if (command := commands(folded).get(folded)) is not None:
         command(client, terminal, arguments)
         return
     xe_class, action = class_and_action(verb)
@@ -64,7 +67,7 @@ def validate_verb(verb: str) -> None:
         UsageError: The command is unknown.
     """
     folded = fold(verb)
-    if folded in COMMANDS:
+    if folded in commands(folded):
         return
     xe_class, action = class_and_action(verb)
     if action not in ACTIONS and folded not in CHOICES:
@@ -120,25 +123,28 @@ def verbs() -> list[str]:
         if xe_class.model.has_get_all
         for action in ACTIONS
     ]
-    return sorted({*methods, *records, *VERBS, *CHOICES, *COMMANDS})
+    return sorted({*methods, *records, *VERBS, *CHOICES, *commands()})
 
 
 def help_on(words: list[str]) -> list[str]:
     """Return the lines that `xe help WORDS` prints: the verbs that contain all words.
 
     If the only word is a complete verb that has a description, that is returned instead. For a verb
-    in COMMANDS, it is the handler's docstring, which includes the parameters. For other verbs, it
+    in `commands`, it is the handler's docstring, which includes the parameters. For other verbs, it
     is the documentation of the API method.
     """
     found = [name for name in verbs() if all(word in name for word in words)]
     if len(words) != 1 or words[0] not in found:
         return found
     verb = words[0]
-    if (command := COMMANDS.get(verb)) is not None:
+    if (command := commands().get(verb)) is not None:
         return [command.__doc__ or verb]
     xe_class, action = class_and_action(verb)
     name = fold(VERBS.get(verb, action))
-    docs = [method.doc for method in xe_class.model.methods if fold(method.name) == name]
+    from pool_master.core.api.classes import CLASS_BY_NAME
+
+    methods = CLASS_BY_NAME[xe_class.class_name].methods
+    docs = [method.doc for method in methods if fold(method.name) == name]
     return [f"{verb}: {docs[0]}"] if docs else found
 
 

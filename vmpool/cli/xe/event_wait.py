@@ -1,5 +1,6 @@
 """The xe command event-wait."""
 
+from functools import partial
 from typing import Final
 
 from vmpool.cli.xe.arguments import Arguments
@@ -9,13 +10,14 @@ from vmpool.cli.xe.xe_classes import XE_CLASSES
 from vmpool.client.errors import UsageError
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import PoolClient
+from vmpool.client.retry import retry_on_leader_change
 
 NOT_EQUAL: Final = "/="
 # Parameters from related objects, such as metrics, change without an event of the watched class.
 RECHECK_INTERVAL_S: Final = 10.0
 
 
-def event_wait(client: PoolClient, _terminal: Terminal, arguments: Arguments) -> None:
+def event_wait(client: PoolClient, terminal: Terminal, arguments: Arguments) -> None:
     """event-wait class=vm uuid=… power-state=halted: wait until an object has these values.
 
     A value written as /=VALUE matches any other value.
@@ -33,7 +35,8 @@ def event_wait(client: PoolClient, _terminal: Terminal, arguments: Arguments) ->
     token = ""
     while True:
         # Get the token before reading the records, so that any later change ends the next wait.
-        token = client.next_events([xe_class.model.name], token, RECHECK_INTERVAL_S)["token"]
+        wait = partial(client.next_events, [xe_class.model.name], token, RECHECK_INTERVAL_S)
+        token = retry_on_leader_change(client, wait, terminal.print_note)["token"]
         formatter = ValueFormatter(client)
         for record in matching_records(client, formatter, xe_class, filters).values():
             if all(

@@ -7,7 +7,6 @@ xe command. The names in which xe differs from the API are in spellings.py.
 from dataclasses import dataclass
 from typing import Any
 
-from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.datamodel import (
     MANDATORY,
     ApiMethod,
@@ -17,6 +16,7 @@ from pool_master.core.schema.datamodel import (
     Parameter,
 )
 from shared.xenapi.virtual_hardware import CERTIFICATE_UPDATE_WARNING
+from vmpool.cli.xe.api_model import CLASS_NAMES
 from vmpool.cli.xe.arguments import Arguments
 from vmpool.cli.xe.object_params import params_of
 from vmpool.cli.xe.params import print_record
@@ -241,7 +241,7 @@ def _print_result(
     kind = api_method.returns
     if kind.kind is Kind.VOID or value == NULL:
         return
-    if kind.kind is Kind.RECORD and kind.name in CLASS_BY_NAME:
+    if kind.kind is Kind.RECORD and kind.name in CLASS_NAMES:
         print_record(formatter, value, params_of(kind.name))
     elif kind.kind is Kind.SET and kind.item is not None and kind.item.kind is not Kind.MAP:
         shown = [formatter.show(item, kind.item) for item in value]

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import cache, partial
 from typing import Any, Final
 
-from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.datamodel import STRING, ClassModel, Field, Kind, set_of
+from vmpool.cli.xe.api_model import CLASS_NAMES, model_of
 from vmpool.cli.xe.values import NOT_IN_DATABASE, ValueFormatter, fold
 
 SR_HOST: Final = "host"
@@ -155,7 +155,7 @@ def params_of(class_name: str) -> tuple[Param, ...]:
     The class's fields come first, starting with `LEADING_FIELDS`. The fields of its metrics objects
     and the computed parameters follow.
     """
-    model = CLASS_BY_NAME[class_name]
+    model = model_of(class_name)
     first = {name: index for index, name in enumerate(LEADING_FIELDS)}
     fields = sorted(model.fields, key=lambda field: first.get(field.name, len(LEADING_FIELDS)))
     own = [param for field in fields for param in _field_params(model, field)]
@@ -185,8 +185,8 @@ def _field_params(model: ClassModel, field: Field) -> Iterator[Param]:
     yield Param(name, field, lambda _, record: record[field.name], field.name, True, is_writable)
     if model.name == "SR" and field.name == "PBDs":
         yield Param(SR_HOST, _with_type(field), _host_of, field.name)
-    target = CLASS_BY_NAME.get(kind.name)
-    if is_ref and target is not None and target.field("name_label") is not None:
+    target = model_of(kind.name) if is_ref and kind.name in CLASS_NAMES else None
+    if target is not None and target.field("name_label") is not None:
         yield Param(
             f"{fold(field.name)}-name-label",
             _with_type(field),
@@ -223,7 +223,7 @@ def _metrics_params(model: ClassModel) -> Iterator[Param]:
     for reference, members in METRICS.get(model.name, {}).items():
         ref_field = model.field(reference)
         assert ref_field is not None
-        metrics = CLASS_BY_NAME[ref_field.type.name]
+        metrics = model_of(ref_field.type.name)
         for member in members:
             field = metrics.field(member)
             assert field is not None

@@ -4,17 +4,15 @@ The output matches xe exactly, including whitespace, because scripts parse it. T
 types and their writability come from the data model.
 """
 
-import re
 from collections.abc import Callable
 from typing import Any, Final
 
-from pool_master.core.api.accessors import AccessorRequest
-from pool_master.core.api.change_sets import is_combinable
-from pool_master.core.api.classes import method_table
-from pool_master.core.api.ignored_settings import describe_ignored
 from pool_master.core.schema.datamodel import STRING, Field, Kind
+from pool_master.core.schema.ignored_values import describe_ignored
 from shared.process.control_characters import sanitize_line
+from vmpool.cli.xe.api_model import has_flags
 from vmpool.cli.xe.arguments import Arguments
+from vmpool.cli.xe.filters import expression_for
 from vmpool.cli.xe.object_params import Param, params_of
 from vmpool.cli.xe.values import ValueFormatter, fold, format_minimal, parse, to_json_value
 from vmpool.cli.xe.xe_classes import XeClass
@@ -61,15 +59,8 @@ def matching_records(
     members = [(xe_class.param(key), pairs) for key, pairs in arguments.members.items()]
     named = {param.field.name for param, _ in filters}
     only = {name: value for name, value in xe_class.only.items() if name not in named}
-    # The master selects by the filters whose text it compares in the same way.
-    exact = {name: str(value).lower() for name, value in only.items()}
-    exact |= {
-        param.field.name: value
-        for param, value in filters
-        if param.field.name == "uuid" and re.fullmatch(r"[0-9a-f-]{36}", value)
-    }
-    expression = " and ".join(f'field "{name}" = "{value}"' for name, value in exact.items())
-    found = client.call(f"{xe_class.model.name}.get_all_records_where", expression or "true")
+    expression = expression_for(client, xe_class, only, filters)
+    found = client.call(f"{xe_class.model.name}.get_all_records_where", expression)
     return {
         ref: record
         for ref, record in found.items()
@@ -234,9 +225,10 @@ def _param_set(
         field = _writable_field(xe_class.param(key))
         if field.type.kind is not Kind.MAP:
             raise UsageError(f"{key} is not a map")
-        _, adder = method_table().get(f"{xe_class.model.name}.add_to_{field.name}", (None, None))
-        if adder and adder.request is AccessorRequest and is_combinable(xe_class.model.name, adder):
-            calls += ((adder.name, *member) for member in members.items())
+        if has_flags(
+            xe_class.class_name, adder := f"add_to_{field.name}", "accessor", "combinable"
+        ):
+            calls += ((adder, *member) for member in members.items())
         else:
             current = client.call(f"{xe_class.model.name}.get_{field.name}", ref)
             changes.expect(xe_class.model.name, ref, field.name, current)
@@ -265,10 +257,11 @@ def _send_together(
     """
     limits = {x[0]: x[1] for x in calls if x[0] in _DYNAMIC_LIMITS}
     for setter, *values in calls:
-        model, method = method_table()[name := f"{xe_class.model.name}.{setter}"]
-        if not is_combinable(model.name, method) and len(calls) == 1:
+        name = f"{xe_class.class_name}.{setter}"
+        is_combinable = has_flags(xe_class.class_name, setter, "combinable")
+        if not is_combinable and len(calls) == 1:
             client.call(name, ref, *values)
-        elif not is_combinable(model.name, method):
+        elif not is_combinable:
             raise UsageError(f"set {fold(setter.removeprefix('set_'))} in a command of its own")
         elif len(limits) < len(_DYNAMIC_LIMITS) or setter not in limits:
             changes.add(name, ref, *values)

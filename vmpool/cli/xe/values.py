@@ -11,8 +11,8 @@ from contextlib import suppress
 from types import MappingProxyType
 from typing import Any, Final
 
-from pool_master.core.api.classes import CLASS_BY_NAME
 from pool_master.core.schema.datamodel import STRING, Kind, WireType
+from vmpool.cli.xe.api_model import CLASS_NAMES, model_of
 from vmpool.client.errors import ApiError, UsageError
 from vmpool.client.lookup import find
 from vmpool.client.output.dates import to_iso_date
@@ -21,6 +21,8 @@ from vmpool.client.output.sizes import parse_size
 from vmpool.client.pool_client import NULL, PoolClient
 
 NOT_IN_DATABASE: Final = "<not in database>"
+# One object refers to fewer others, and must not cost as much as a list of the whole pool.
+SINGLE_READS_MAX: Final = 100
 _BOOLS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0"), False),
@@ -95,7 +97,7 @@ def parse(client: PoolClient, text: str, wire_type: WireType, name: str) -> Any:
         case Kind.REF:
             if not text:
                 return NULL
-            return find(client, wire_type.name, text) if wire_type.name in CLASS_BY_NAME else text
+            return find(client, wire_type.name, text) if wire_type.name in CLASS_NAMES else text
         case Kind.SET:
             parts = text.replace(";", ",").split(",")
             item = wire_type.item or STRING
@@ -142,7 +144,7 @@ def _map(client: PoolClient, text: str, wire_type: WireType, name: str) -> dict[
 class ValueFormatter:
     """Formats values as xe does, and caches the records that references point to.
 
-    The first record of a class is fetched individually. The second lookup fetches the whole class.
+    The first SINGLE_READS_MAX records of a class are fetched individually, and then the whole class.
     """
 
     def __init__(self, client: PoolClient) -> None:
@@ -181,14 +183,13 @@ class ValueFormatter:
     def record(self, ref: str, class_name: str) -> Mapping[str, Any]:
         """Return the record of the referenced object, or an empty record if it does not exist.
 
-        Records are cached. The first one of a class is fetched individually, and the next cache
-        miss fetches the whole class if it can be listed.
+        Records are cached.
         """
-        if ref == NULL or class_name not in CLASS_BY_NAME:
+        if ref == NULL or class_name not in CLASS_NAMES:
             return _EMPTY_RECORD
         known = self._records.setdefault(class_name, {})
         if ref not in known and class_name not in self._complete_classes:
-            if known and CLASS_BY_NAME[class_name].has_get_all:
+            if len(known) >= SINGLE_READS_MAX and model_of(class_name).has_get_all:
                 known.update(self.client.call(f"{class_name}.get_all_records"))
                 self._complete_classes.add(class_name)
             else:

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from pool_master.core.api.classes import CLASS_BY_NAME, CLASSES
 from pool_master.core.schema.datamodel import ClassModel
+from vmpool.cli.xe.api_model import CLASS_NAMES, model_of
 from vmpool.cli.xe.object_params import SR_HOST, Param, params_of
 from vmpool.cli.xe.values import fold
 from vmpool.client.errors import UsageError
@@ -46,8 +46,13 @@ class XeClass:
     """An API class under its xe name, limited to objects with the field values in `only`."""
 
     name: str
-    model: ClassModel
+    class_name: str
     only: Mapping[str, bool] = field(default_factory=dict)
+
+    @property
+    def model(self) -> ClassModel:
+        """The API class."""
+        return model_of(self.class_name)
 
     @property
     def default_params(self) -> tuple[Param, ...]:
@@ -77,11 +82,11 @@ class XeClass:
 
 
 def _xe_classes() -> dict[str, XeClass]:
-    vm, kinds = CLASS_BY_NAME["VM"], ("is_a_template", "is_a_snapshot")
-    classes = {fold(model.name): XeClass(fold(model.name), model) for model in CLASSES}
+    vm, kinds = "VM", ("is_a_template", "is_a_snapshot")
+    classes = {fold(name): XeClass(fold(name), name) for name in CLASS_NAMES}
     return {
         **classes,
-        **{name: XeClass(name, CLASS_BY_NAME[of]) for name, of in CLASS_ALIASES.items()},
+        **{name: XeClass(name, of) for name, of in CLASS_ALIASES.items()},
         "vm": XeClass("vm", vm, dict.fromkeys((*kinds, "is_control_domain"), False)),
         "template": XeClass("template", vm, {"is_a_template": True, "is_a_snapshot": False}),
         "snapshot": XeClass("snapshot", vm, {"is_a_snapshot": True}),
@@ -90,6 +95,4 @@ def _xe_classes() -> dict[str, XeClass]:
 
 XE_CLASSES: Final = _xe_classes()
 # For the verbs that accept a VM or a template.
-VM_OR_TEMPLATE: Final = XeClass(
-    "vm", CLASS_BY_NAME["VM"], {"is_a_snapshot": False, "is_control_domain": False}
-)
+VM_OR_TEMPLATE: Final = XeClass("vm", "VM", {"is_a_snapshot": False, "is_control_domain": False})

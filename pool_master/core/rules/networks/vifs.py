@@ -10,7 +10,7 @@ from pool_master.core.rules.networks.mac import generated_mac
 from pool_master.core.rules.networks.pifs import bridge_mtus
 from pool_master.core.rules.scheduling.reservations import reserved_host
 from pool_master.core.state.derived import Index, cached
-from pool_master.core.state.network import MTU_DEFAULT, Network, NetworkConfig, Pif, Vif, VifConfig
+from pool_master.core.state.network import Network, NetworkConfig, Pif, Vif, VifConfig
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.task import NicSettings
 from pool_master.core.state.vm import Vm
@@ -29,6 +29,7 @@ from shared.xenapi.refs import (
     derive,
     derive_ref,
 )
+from shared.xenapi.virtual_hardware import MTU_DEFAULT
 
 # The capability of hosts that can create bridges for internal networks, which connect only VMs.
 INTERNAL_NETWORKS: Final = "internal-networks"

@@ -385,7 +385,8 @@ def test_the_authorities_of_the_machine_count_beside_the_pools_own(
 
 def test_a_command_begins_without_the_pools_own_code() -> None:
     """It takes longer to import than most commands take; the master's classes alone a second."""
-    script = "from vmpool.cli.app import app_for; app_for([]); import sys; print(*sys.modules)"
+    script = "from vmpool.cli.app import app_for; app_for([]); import sys;"
+    script += "import vmpool.cli.xe.command; print(*sys.modules)"
     loaded = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, check=True
     ).stdout.split()

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from pool_master.core.api.ignored_settings import describe_ignored
+from pool_master.core.schema.ignored_values import describe_ignored
 from pool_master.core.vm.templates import TEMPLATES
 from tests.support.facts import VM, VM_UUID
 from tests.support.spec import Example

@@ -61,11 +61,11 @@ def test_every_method_of_the_api_has_its_verb() -> None:
     for model in CLASSES:
         for message in model.methods:
             verb = f"{model.name}-{message.name}".replace("_", "-").lower()
-            if verb in {*xe.COMMANDS, *VERBS, *CHOICES}:
+            if verb in {*xe.commands(), *VERBS, *CHOICES}:
                 continue
             xe_class, action = xe.class_and_action(verb)
-            assert xe_class.model is model
-            assert xe.find_method(xe_class, action, verb) is message
+            assert xe_class.model.name == model.name
+            assert xe.find_method(xe_class, action, verb).name == message.name
 
 
 @pytest.mark.parametrize(
