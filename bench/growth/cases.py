@@ -91,7 +91,7 @@ CASES: Final = (
         vm snapshot vm00010 marked
         vm clone vm00010 cloned
         vm stop vm00010
-        vm revert marked --yes
+        vm revert vm00010 marked --yes
         vm copy vm00010 copied
         vm start vm00010
         vm poweroff vm00010 --yes

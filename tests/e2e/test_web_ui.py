@@ -325,6 +325,13 @@ def test_a_vm_is_reverted_to_a_snapshot(page: Any, xenapi: Any, make_vm: MakeVm)
     page.get_by_role("link", name="Overview").click()
     page.get_by_text("a mistake").wait_for(state="detached")
     until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the VM runs again")
+
+    (before,) = xenapi.VM.get_snapshots(vm)
+    xenapi.VM.snapshot(vm, "tried")
+    xenapi.VM.revert(before)
+    page.get_by_role("link", name="Snapshots", exact=True).click()
+    branches = page.locator(".snapshot-tree .branch :is(strong, .badge)")
+    until(lambda: branches.all_inner_texts() == ["tried", "Current state"], what="two branches")
     for snapshot in xenapi.VM.get_snapshots(vm):
         xenapi.VM.destroy(snapshot)
 

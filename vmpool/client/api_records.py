@@ -839,6 +839,7 @@ TaskRecord = TypedDict('TaskRecord', {
     'current_operations': dict[str, TaskAllowedOperations],
     'subtasks': list[str],
     'is_client_managed': bool,
+    'VM': str,
     'backtrace': str,
 })
 

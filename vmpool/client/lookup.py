@@ -28,7 +28,7 @@ def find(
 
     A reference is returned unchecked. VMs and disks take precedence over snapshots with the same
     name. A network also matches by its bridge name, and an SR with an ambiguous name by
-    "NAME on HOST". Surrounding spaces are ignored unless a name has them.
+    "NAME on HOST". "VM/NAME" is a snapshot of that VM. Surrounding spaces are ignored unless a name has them.
 
     Args:
         only: Boolean field values that an object must have to match by name.
@@ -47,6 +47,8 @@ def find(
         named = _find_sr(client, text, named)
     if not named and text != text.strip() != "":
         return find(client, class_name, text.strip(), only)
+    if not named and class_name == "VM" and (owner := _owner_in(client, text, only)):
+        return find_snapshot(client, *owner)
     if not named:
         return _search_all_records(client, class_name, text, only)
     if len(named) > 1 and class_name in {"VM", "VDI"}:
@@ -60,8 +62,57 @@ def find(
             records = {
                 ref: x | {"status": describe_owners(client, x)} for ref, x in records.items()
             }
+        if class_name == "VM" and all(x["is_a_snapshot"] for x in records.values()):
+            raise NotFound(_snapshots_message(client, text, len(named), records))
         raise NotFound(_ambiguity_message(class_name, text, len(named), records))
     return str(named[0])
+
+
+def find_snapshot(client: PoolClient, vm: str, text: str) -> str:
+    """Return the snapshot of the VM `vm` that has this name, UUID or UUID prefix.
+
+    Raises:
+        NotFound: The VM has no such snapshot, or several.
+    """
+    fields = ("uuid", "name_label", "snapshot_of", "snapshot_time")
+    own = read_tables(client, {"vm": fields}, client.call("VM.get_snapshots", vm))["vm"]
+    found = {ref: x for ref, x in own.items() if text in {ref, x["name_label"]}}
+    if not found and _UUID_PREFIX.fullmatch(text):
+        found = {ref: x for ref, x in own.items() if x["uuid"].startswith(text.lower())}
+    if len(found) > 1:
+        raise NotFound(_snapshots_message(client, text, len(found), found))
+    if not found:
+        name, uuid = (client.call(f"VM.get_{x}", vm) for x in ("name_label", "uuid"))
+        raise NotFound(f"{name} has no snapshot {text!r}: see `vmpool vm show {uuid}`")
+    return next(iter(found))
+
+
+def _owner_in(client: PoolClient, text: str, only: Mapping[str, bool]) -> tuple[str, str] | None:
+    """Return the VM's reference and the snapshot's name if `text` is VM/NAME for exactly one VM."""
+    owners = [
+        (ref, text[slash + 1 :])
+        for slash, character in enumerate(text if only.get("is_a_snapshot", True) else "")
+        if character == "/"
+        for ref in _find_by_name(client, "VM", text[:slash])
+        if not client.call("VM.get_is_a_snapshot", ref)
+    ]
+    return owners[0] if len(owners) == 1 else None
+
+
+def _snapshots_message(client: PoolClient, text: str, count: int, records: dict[str, Any]) -> str:
+    """Return the error message for `count` matching snapshots, with the VMs and times of some."""
+    from vmpool.client.output.dates import format_local_time
+
+    shown = [*records.values()][:NAMES_MAX]
+    vms = read_tables(client, {"vm": ["name_label"]}, {x["snapshot_of"] for x in shown})["vm"]
+    names = [vms.get(x["snapshot_of"], {}).get("name_label", "a deleted VM") for x in shown]
+    listed = ", ".join(
+        f"{x['uuid']} (of {name}, {format_local_time(x['snapshot_time'])})"
+        for x, name in zip(shown, names, strict=True)
+    )
+    more = f" and {count - NAMES_MAX} more" if count > NAMES_MAX else ""
+    form = "as VM/NAME or by UUID" if len(vms) > 1 else "by UUID"
+    return f"{count} snapshots match {text!r}; specify one {form}: {listed}{more}"
 
 
 def _find_sr(client: PoolClient, text: str, named: list[str]) -> list[str]:

@@ -227,6 +227,34 @@ def test_a_tag_selects_the_vms_to_which_a_command_applies(pool: RunningPool) -> 
             api.VM.destroy(vm)
 
 
+def test_snapshots_with_one_name_can_be_told_apart(pool: RunningPool) -> None:
+    uuids = [create_vm(pool, name) for name in ("mail", "shop")]
+    vmpool(pool, "vm", "snapshot", "mail", "shop", "base")
+    ambiguous = refusal(pool, "vm", "revert", "base")
+    assert "(of mail, 20" in ambiguous
+    assert "(of shop, 20" in ambiguous
+    vmpool(pool, "vm", "snapshot", "mail", "tried")
+    assert "shop has no snapshot 'tried'" in refusal(pool, "vm", "revert", "shop", "tried")
+    vmpool(pool, "vm", "revert", "mail", "base")
+    vmpool(pool, "vm", "snapshot", "mail", "kept")
+    lines = vmpool(pool, "vm", "list", "--snapshots").stdout.splitlines()
+    tree = [x.partition(" mail ")[0].rstrip() for x in lines if " mail " in f"{x} "]
+    assert [x.removesuffix("mail").rstrip() for x in tree] == [
+        *("base", "├─ tried", "└─ kept", "   (current state)")
+    ]
+    assert "├─ tried, 20" in vmpool(pool, "vm", "show", "mail").stdout
+    vmpool(pool, "vm", "destroy", "shop/base", "--disks")
+    places = [x["snapshot"] for x in json_output(pool, "vm", "list", "--snapshots")]
+    assert [x["is_current"] for x in places if x["vm"] in uuids] == [False, True, False]
+
+    with pool.session() as api:
+        task = api.Async.VM.start(api.VM.get_by_uuid(uuids[1]), False, False)
+        until(lambda: api.task.get_status(task) == "success", what="the VM has started")
+    assert re.search(r"shop +\d{4}-\d\d-\d\d \S+ +success", vmpool(pool, "task", "list").stdout)
+    vmpool(pool, "vm", "poweroff", "shop")
+    vmpool(pool, "vm", "destroy", *uuids, "--disks", "--yes")
+
+
 def test_the_storage_and_networks_are_shown(pool: RunningPool) -> None:
     (default,) = (sr for sr in json_output(pool, "sr", "list") if sr["is_default"])
     listed = vmpool(pool, "sr", "list").stdout.splitlines()

@@ -14,6 +14,8 @@ import { OperationButton } from "./operation-button";
 import { EmptyState } from "../card";
 import { isPermitted } from "../api/role";
 import { lookUp } from "../untrusted";
+import { Badge } from "../severity";
+import { snapshotTree, type TreeLine } from "./snapshot-tree";
 import { clone } from "./clone";
 import { idsOf, type Loss } from "../host/shown-plan";
 import { ObjectList } from "../storage/losses";
@@ -45,8 +47,14 @@ const WORKING_NAMES: Record<string, string> = {
 const displayName = ({ name_label, working_snapshot }: Vm): string =>
   lookUp(WORKING_NAMES, working_snapshot.purpose ?? "") ?? name_label;
 
+const indentation = ({ depth, startsBranch }: Omit<TreeLine, "vm">) => ({
+  class: startsBranch ? "branch" : undefined,
+  style: { "--depth": depth },
+});
+
 export function Snapshots({ vm }: { vm: Vm }) {
-  const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []).reverse();
+  const snapshots = vm.snapshots.flatMap((ref) => records.vm.value.get(ref) ?? []);
+  const lines = snapshots.length > 0 ? snapshotTree(vm, snapshots) : [];
 
   function take() {
     const text = { label: "Name of the new snapshot", value: formatInstant(new Date()) };
@@ -80,50 +88,60 @@ export function Snapshots({ vm }: { vm: Vm }) {
           later.
         </EmptyState>
       )}
-      <ul class="devices boxed">
-        {snapshots.map((snapshot) => (
-          <li key={snapshot.ref}>
-            <div>
-              <strong>{displayName(snapshot)}</strong>
-              <div class="detail">
-                {[
-                  formatSnapshotTime(snapshot),
-                  snapshot.power_state === "Suspended"
-                    ? "with memory"
-                    : quiescenceLabel(snapshot.snapshot_quiescence),
-                ]
-                  .filter(Boolean)
-                  .join(" · ")}
+      <ul class="devices boxed snapshot-tree">
+        {lines.map(({ vm: snapshot, ...place }) =>
+          snapshot === vm ? (
+            <li key={vm.ref} aria-current="true" {...indentation(place)}>
+              <div>
+                <Badge tone="good">Current state</Badge>
               </div>
-            </div>
-            <div class="actions">
-              <OperationButton
-                vm={snapshot}
-                operation="revert"
-                label={`Revert to ${snapshot.name_label}`}
-                onClick={() => void reportFailure(`Revert ${vm.name_label}`, revert(vm, snapshot))}
-              >
-                Revert
-              </OperationButton>
-              <OperationButton
-                vm={snapshot}
-                operation="clone"
-                label={`Create VM from ${snapshot.name_label}`}
-                onClick={() => void clone(snapshot, `${vm.name_label} clone`)}
-              >
-                Create VM…
-              </OperationButton>
-              <OperationButton
-                vm={snapshot}
-                operation="destroy"
-                label={`Delete snapshot ${snapshot.name_label}`}
-                onClick={() => void remove(snapshot)}
-              >
-                Delete
-              </OperationButton>
-            </div>
-          </li>
-        ))}
+            </li>
+          ) : (
+            <li key={snapshot.ref} {...indentation(place)}>
+              <div>
+                <strong>{displayName(snapshot)}</strong>
+                <div class="detail">
+                  {[
+                    formatSnapshotTime(snapshot),
+                    snapshot.power_state === "Suspended"
+                      ? "with memory"
+                      : quiescenceLabel(snapshot.snapshot_quiescence),
+                  ]
+                    .filter(Boolean)
+                    .join(" · ")}
+                </div>
+              </div>
+              <div class="actions">
+                <OperationButton
+                  vm={snapshot}
+                  operation="revert"
+                  label={`Revert to ${snapshot.name_label}`}
+                  onClick={() =>
+                    void reportFailure(`Revert ${vm.name_label}`, revert(vm, snapshot))
+                  }
+                >
+                  Revert
+                </OperationButton>
+                <OperationButton
+                  vm={snapshot}
+                  operation="clone"
+                  label={`Create VM from ${snapshot.name_label}`}
+                  onClick={() => void clone(snapshot, `${vm.name_label} clone`)}
+                >
+                  Create VM…
+                </OperationButton>
+                <OperationButton
+                  vm={snapshot}
+                  operation="destroy"
+                  label={`Delete snapshot ${snapshot.name_label}`}
+                  onClick={() => void remove(snapshot)}
+                >
+                  Delete
+                </OperationButton>
+              </div>
+            </li>
+          ),
+        )}
       </ul>
     </>
   );

@@ -1,6 +1,6 @@
 """`vmpool task`: lists and cancels tasks, and shows the job queue."""
 
-from typing import Annotated
+from typing import Annotated, Final
 
 import typer
 from rich.text import Text
@@ -9,12 +9,14 @@ from shared.xenapi.wording import readable
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
+from vmpool.client.output.dates import format_local_time
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.tasks import print_task
 from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="List and cancel tasks, and show the job queue.")
 
+FINISHED_SHOWN_MAX: Final = 20
 _STYLES = {"success": "green", "failure": "red", "cancelled": "yellow", "cancelling": "yellow"}
 
 
@@ -23,13 +25,18 @@ def list_tasks(
     context: typer.Context,
     *,
     running: Annotated[bool, typer.Option("--running", help="Show only unfinished tasks.")] = False,
+    is_all: Annotated[
+        bool, typer.Option("--all", help="Show all finished tasks that the pool has kept.")
+    ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the tasks, oldest first."""
+    """List the unfinished tasks and the last 20 finished ones, oldest first. --json lists all."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         tasks = client.call("task.get_all_records")
-        vms = read_tables(client, {"vm": ["name_label", "current_operations"]})["vm"]
+        # A leader with release 0.3.0 does not name a task's VM.
+        refs = {x["VM"] for x in tasks.values()} if all("VM" in x for x in tasks.values()) else None
+        vms = read_tables(client, {"vm": ["name_label", "current_operations"]}, refs)["vm"]
         rows = view.task_rows(tasks, vms)
     rows = tuple(row for row in rows if row.is_running or not running)
     if terminal.is_json:
@@ -37,21 +44,26 @@ def list_tasks(
     elif not rows:
         terminal.print_text("No tasks.", "dim")
     else:
-        terminal.out.print(task_table(rows, terminal))
+        finished = [row.ref for row in rows if not row.is_running]
+        older = set() if is_all else set(finished[:-FINISHED_SHOWN_MAX])
+        terminal.out.print(task_table(tuple(x for x in rows if x.ref not in older), terminal))
+        if older:
+            terminal.print_note(f"{len(older)} older tasks are not shown. Use --all.")
 
 
 def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
-    """Return a rich table of the tasks, with their VM, status, progress, message and UUID.
+    """Return a rich table of the tasks, with their VM, start, status, progress, message and UUID.
 
     The message is the error code of a failed task, and otherwise the description.
     """
-    listing = table("NAME", "VM", "STATUS", "PROGRESS", "MESSAGE", "UUID")
+    listing = table("NAME", "VM", "STARTED", "STATUS", "PROGRESS", "MESSAGE", "UUID")
     for row in rows:
         text = readable(row.error_info[0] if row.error_info else row.description)
         message = Text(text, style="red" if row.error_info else "")
         listing.add_row(
             Text(readable(row.name)),
             Text(row.about),
+            format_local_time(row.created),
             Text(row.status, style=_STYLES.get(row.status, "cyan")),
             usage_bar(row.progress, 10) if row.is_running and row.progress else Text(""),
             message,

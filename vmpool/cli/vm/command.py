@@ -3,6 +3,7 @@
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any, Final
 
 import typer
@@ -20,13 +21,14 @@ from vmpool.cli.vm.actions import (
     warn_of_pending_restarts,
 )
 from vmpool.cli.vm.devices import device_rows
-from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, listed_vm
+from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, listed_vm, place_of
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.cli.vm.replicas import (
     describe_replication,
     replica_time,
     replicas_of,
 )
+from vmpool.cli.vm.snapshot_tree import CURRENT_STATE, TREE_FIELDS, tree_of, trees_of
 from vmpool.client.addresses import known_addresses
 from vmpool.client.batch import Batch, require_selection, select_vms
 from vmpool.client.confirmation import confirm
@@ -42,12 +44,13 @@ from vmpool.client.options import (
     pool_session,
 )
 from vmpool.client.output import views as view
+from vmpool.client.output.dates import format_local_time
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
-from vmpool.client.tables import NO_SNAPSHOTS, read_tables, read_vms
+from vmpool.client.tables import NO_SNAPSHOTS, Records, read_tables, read_vms
 
 app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
 
@@ -115,7 +118,7 @@ def list_vms(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
-        more = ("replication", "held_replica", *(["snapshot_of"] if snapshots else []))
+        more = ("replication", "held_replica", *(TREE_FIELDS[1:] if snapshots else []))
         tables = read_tables(client, {name: x for name, x in TABLES.items() if name != "vm"})
         where = "" if snapshots else NO_SNAPSHOTS
         vms = tables["vm"] = read_vms(client, (*TABLES["vm"], *more), where)
@@ -135,10 +138,13 @@ def list_vms(
         if (row.is_template, row.is_snapshot) == (templates, snapshots)
         and state.lower() in {"", row.power_state.lower()}
     )
+    if snapshots:
+        rows = tuple(replace(x, snapshot=place_of(x.ref, tables["vm"])) for x in rows)
     if terminal.is_json:
         terminal.print_json(rows)
     elif rows:
-        terminal.out.print(_vm_table(rows, terminal))
+        draw = partial(_snapshot_table, tables["vm"]) if snapshots else _vm_table
+        terminal.out.print(draw(rows, terminal))
         if orphaned:
             terminal.print_note(_ORPHAN_ADVICE)
     elif state or host or tag:
@@ -198,6 +204,40 @@ def _vm_table(rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
     return vm_table
 
 
+def _snapshot_table(vms: Records, rows: tuple[ListedVm, ...], terminal: Terminal) -> Any:
+    by_ref, uuid_part = {row.ref: row for row in rows}, uuid_slice(terminal.out)
+    listing = table("NAME", "VM", "TAKEN", "UUID", "NOTES")
+    for vm, (prefix, ref) in trees_of([x for x in vms if x in by_ref], vms):
+        owner = Text(vms.get(vm, {}).get("name_label", ""))
+        if (row := by_ref.get(ref)) is None:
+            listing.add_row(Text.assemble(prefix, (CURRENT_STATE, "green")), owner, "", "", "")
+            continue
+        memory = "with memory" if row.power_state == "Suspended" else ""
+        listing.add_row(
+            Text(prefix + row.name),
+            owner,
+            format_local_time(vms[ref]["snapshot_time"]),
+            Text(row.uuid[uuid_part], style="dim"),
+            Text(
+                ", ".join(filter(None, (*row.operations, memory, row.orphan_note, row.copy))),
+                "cyan",
+            ),
+        )
+    return listing
+
+
+def _snapshot_rows(client: PoolClient, ref: str, record: dict[str, Any]) -> list[tuple[str, str]]:
+    """Return the (label, text) rows with a VM's tree of snapshots."""
+    found = read_tables(client, {"vm": TREE_FIELDS}, record["snapshots"])["vm"]
+    lines = tree_of(ref, [x for x in record["snapshots"] if x in found], found | {ref: record})
+    names = {
+        key: f"{x['name_label']}, {format_local_time(x['snapshot_time'])}"
+        for key, x in found.items()
+    }
+    texts = [x.prefix + names.get(x.ref, CURRENT_STATE) for x in lines] if found else []
+    return [("" if number else "snapshots", text) for number, text in enumerate(texts)]
+
+
 @app.command()
 def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> None:
     """Show the details of a VM."""
@@ -217,6 +257,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
         alerts = active_alerts(client, record["uuid"])
         restarts = pending_restarts(client) if record["power_state"] == "Halted" else {}
         replicas = replicas_of(client, ref) if record["snapshots"] else []
+        snapshots = _snapshot_rows(client, ref, record)
     plain = plain_record(record)
     if terminal.is_json:
         terminal.print_json({"ref": ref, **plain})
@@ -234,6 +275,7 @@ def show(context: typer.Context, vm: VmName, *, as_json: JsonFlag = False) -> No
                 ("restart", restarts.get(ref, "")),
                 ("hardware", f"version {record['platform'].get(HARDWARE_VERSION) or 1}"),
                 *devices,
+                *snapshots,
                 *(("lost disk", f"{x}: {y}") for x, y in record.get("lost_disks", {}).items()),
                 *(("replica", f"{x['name_label']}, as of {replica_time(x)}") for x in replicas),
                 ("replication", describe_replication(record["replication"])),

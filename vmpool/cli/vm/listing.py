@@ -5,6 +5,7 @@ from dataclasses import dataclass, field, fields
 from typing import Final
 
 from vmpool.client.addresses import known_addresses
+from vmpool.client.output.dates import to_iso_date
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
 from vmpool.client.pool_client import NULL, PoolClient
 from vmpool.client.tables import read_tables
@@ -27,6 +28,35 @@ TABLES: Final = {
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class SnapshotPlace:
+    """The VM and the time of a snapshot. The field names are keys of the JSON output.
+
+    Attributes:
+        vm: the UUID of its VM, or "" if that was deleted.
+        parent: the UUID of the snapshot that precedes it in its branch, or "".
+        is_current: whether the VM's current state follows from this snapshot.
+    """
+
+    vm: str
+    vm_name: str
+    time: str
+    parent: str
+    is_current: bool
+
+
+def place_of(ref: str, vms: Records) -> SnapshotPlace:
+    """Return the place of a snapshot. `vms` has TREE_FIELDS and the UUIDs."""
+    vm, parent = (vms.get(vms[ref][x], {}) for x in ("snapshot_of", "parent"))
+    return SnapshotPlace(
+        vm=vm.get("uuid", ""),
+        vm_name=vm.get("name_label", ""),
+        time=to_iso_date(vms[ref]["snapshot_time"]),
+        parent=parent.get("uuid", ""),
+        is_current=vm.get("parent") == ref,
+    )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ListedVm(VmRow):
     """One row of `vmpool vm list`. The field names are keys of the JSON output.
 
@@ -38,6 +68,7 @@ class ListedVm(VmRow):
             If there are none, the static address from the VM's creation.
         pending_changes: the `memory` (bytes) and `VCPUs` that the VM gets at its next start.
         orphaned_disks: for a snapshot whose VM was deleted, the names of its disks; otherwise None.
+        snapshot: the origin of a snapshot; otherwise None.
     """
 
     current_vcpus: int
@@ -46,6 +77,7 @@ class ListedVm(VmRow):
     pending_changes: dict[str, int] = field(default_factory=dict)
     tags: tuple[str, ...] = ()
     orphaned_disks: tuple[str, ...] | None = None
+    snapshot: SnapshotPlace | None = None
 
     @property
     def orphan_note(self) -> str:

@@ -11,7 +11,7 @@ from vmpool.client.confirmation import confirm
 from vmpool.client.errors import UsageError
 from vmpool.client.installation import Installation, install_vms
 from vmpool.client.local_disks import ids_of, print_list
-from vmpool.client.lookup import find
+from vmpool.client.lookup import find, find_snapshot
 from vmpool.client.options import JsonFlag, VmName, VmNames, VmTags, YesFlag, pool_session
 from vmpool.client.output.render import Terminal, is_interactive
 from vmpool.client.output.tasks import run_command_task
@@ -91,8 +91,12 @@ def copy(
 
 def revert(
     context: typer.Context,
-    snapshot: Annotated[str, typer.Argument(metavar="SNAPSHOT", help="Name or UUID.")],
+    vms: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[VM]", help="The snapshot's VM.", show_default=False),
+    ] = None,
     *,
+    snapshot: Annotated[str, typer.Argument(metavar="SNAPSHOT", help="Name or UUID.")],
     yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -101,9 +105,14 @@ def revert(
     Disks that the snapshot lacks are listed and detached. A replica from another pool needs a
     halted VM. You are asked for confirmation only on a terminal, and not with --yes.
     """
+    if vms and len(vms) > 1:
+        raise UsageError("specify one VM and one snapshot, and quote a name that has spaces")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        ref = find(client, "VM", snapshot, {"is_a_snapshot": True})
+        if vms:
+            ref = find_snapshot(client, find(client, "VM", vms[0]), snapshot)
+        else:
+            ref = find(client, "VM", snapshot, {"is_a_snapshot": True})
         name, vm = name_of(client, ref), client.call("VM.get_snapshot_of", ref)
         if detached := client.call("VM.preview_revert", ref):
             print_list("To detach, and keep in their SRs:", (x["text"] for x in detached))

@@ -113,6 +113,9 @@ from shell - RECORD/event+batch classes:SET/STRING token:STRING timeout:FLOAT fi
 get_tables shell - RECORD/event+tables fields:MAP/STRING/SET/STRING refs:SET/STRING=()
 inject shell - STRING cls:STRING ref:STRING
 get_log shell - SET/MAP/STRING/STRING filter:MAP/STRING/STRING
+search_log shell - SET/MAP/STRING/STRING filter:MAP/STRING/STRING
+get_log_status shell - MAP/STRING/STRING
+verify_log shell - VOID
 get_proof shell - STRING sequence:INT
 get_reasons shell - SET/MAP/STRING/STRING ref:STRING
 register shell - VOID classes:SET/STRING
@@ -2301,6 +2304,7 @@ allowed_operations SET/ENUM/task_allowed_operations RUNTIME
 current_operations MAP/STRING/ENUM/task_allowed_operations RUNTIME
 subtasks SET/REF/task RUNTIME
 is_client_managed BOOL RUNTIME
+VM REF/VM RUNTIME
 backtrace STRING RUNTIME
 """, r"""
 create command - REF/task label:STRING description:STRING
@@ -2344,6 +2348,7 @@ get_allowed_operations query - SET/ENUM/task_allowed_operations self:REF/task
 get_current_operations query - MAP/STRING/ENUM/task_allowed_operations self:REF/task
 get_subtasks query - SET/REF/task self:REF/task
 get_is_client_managed query - BOOL self:REF/task
+get_VM query - REF/VM self:REF/task
 get_backtrace query - STRING self:REF/task
 """),
     'role': (True, r"""

@@ -1,5 +1,6 @@
-"""Converts XenAPI dates to ISO 8601."""
+"""Converts XenAPI dates to ISO 8601, and to local time for tables."""
 
+from datetime import datetime
 from typing import Any
 
 
@@ -12,3 +13,11 @@ def to_iso_date(value: Any) -> str:
     if len(text) >= 17 and text[8] == "T" and text[:8].isdecimal():
         return f"{text[:4]}-{text[4:6]}-{text[6:]}"
     return text
+
+
+def format_local_time(value: Any) -> str:
+    """Return a XenAPI date in the local time zone, such as 2024-04-20 14:00:00."""
+    try:
+        return f"{datetime.fromisoformat(to_iso_date(value)).astimezone():%Y-%m-%d %H:%M:%S}"
+    except ValueError, OverflowError:
+        return to_iso_date(value)

@@ -372,7 +372,7 @@ def task_rows(tasks: Records, vms: Records) -> tuple[TaskRow, ...]:
             status=task["status"],
             progress=float(task["progress"]),
             created=str(getattr(task["created"], "value", task["created"])),
-            about=about.get(ref, ""),
+            about=about.get(ref) or vms.get(task.get("VM", ""), {}).get("name_label", ""),
             error_info=tuple(task["error_info"]),
             description=describe_task(task),
         )

@@ -1615,6 +1615,7 @@ export interface Methods {
     false];
   "task.get_subtasks": [[self: Ref], Ref[], false];
   "task.get_is_client_managed": [[self: Ref], boolean, false];
+  "task.get_VM": [[self: Ref], Ref, false];
   "task.get_backtrace": [[self: Ref], string, false];
   "role.get_permissions": [[self: Ref], Ref[], true];
   "role.get_permissions_name_label": [[self: Ref], string[], true];

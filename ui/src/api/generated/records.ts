@@ -822,6 +822,7 @@ export interface Records {
     "current_operations": Record<string, Enums["task_allowed_operations"]>;
     "subtasks": Ref[];
     "is_client_managed": boolean;
+    "VM": Ref;
     "backtrace": string;
   };
   role: {
