@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime, timedelta
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Final
 
@@ -104,10 +105,14 @@ def running_realistic_pool(data: Path, size: Size, *, masters: int) -> Iterator[
                 if name not in cluster.addresses:
                     part.start()
             asyncio.run(_install_log(cluster, log))
-            stack.enter_context(child_process(_run_agents, cluster, log.pool))
+            agents = stack.enter_context(child_process(_run_agents, cluster, log.pool))
             del log
             cluster.start_parts()
-            until(lambda: cluster.leased_hosts.value == size.hosts, what="all hosts have a lease")
+            until(
+                lambda: cluster.leased_hosts.value == size.hosts or not agents.is_alive(),
+                what="all hosts have a lease",
+            )
+            assert agents.is_alive(), "the agents have exited"
             cluster.wait_for_hosts()
             print(f"{size}: running after {time.monotonic() - began_s:.0f} s", flush=True)
             yield cluster
@@ -117,7 +122,7 @@ def running_realistic_pool(data: Path, size: Size, *, masters: int) -> Iterator[
 
 
 @contextmanager
-def child_process(function: Callable[..., object], *arguments: object) -> Iterator[None]:
+def child_process(function: Callable[..., object], *arguments: object) -> Iterator[BaseProcess]:
     """Run a function in a forked process, and kill that at the end of the block.
 
     Raises:
@@ -132,7 +137,7 @@ def child_process(function: Callable[..., object], *arguments: object) -> Iterat
     process = FORK.Process(target=run)
     process.start()
     try:
-        yield
+        yield process
         assert process.is_alive(), f"{function.__name__} has ended early"
     finally:
         process.kill()
@@ -175,6 +180,7 @@ class _RealTimeLoop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
         super().__init__()
         self.processes: list[Process] = []
+        self.is_over = False
 
 
 def _run_agents(cluster: RealisticCluster, pool: Pool) -> None:
