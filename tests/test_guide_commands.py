@@ -76,7 +76,7 @@ def usage_error(arguments: list[str]) -> str:
     [
         "vmpool vm shut web",
         "sudo vmpool vm stop web --kill",
-        "vmpool vm snapshot web  # without a name",
+        "vmpool vm clone web  # without a name",
         "vmpool vm migrate web",
         "vmpool vm show web db",
         "vmpool vm-throw vm=web",

@@ -115,6 +115,8 @@ FATAL_ERRORS: Final = (sqlite3.Error,)
 EXPECTED_ERRORS: Final = (HypervisorUnavailable,)
 
 log = structlog.get_logger(__name__)
+# The capabilities that this version of the agent has on every host.
+_CAPABILITIES: Final = (GENERATIONS_CAPABILITY, INCOMING_VTPM, BOOT_FLAGS, DISKLESS_VTPM_COPY)
 
 
 class Agent:
@@ -174,13 +176,7 @@ class Agent:
         self._hypervisor, self._peers, self._topics = hypervisor, peers, Topics(config.pool)
         self._reported_vms, self._libraries = ReportedVms(), libraries or IsoLibraries()
         scripts = ["post-install"] if config.postinstall_directory else []
-        self.capabilities = [
-            *scripts,
-            GENERATIONS_CAPABILITY,
-            INCOMING_VTPM,
-            BOOT_FLAGS,
-            DISKLESS_VTPM_COPY,
-        ]
+        self.capabilities = [*scripts, *_CAPABILITIES]
         self._storage_lister = StorageLister(config, self._libraries)
         self.shares, self.metrics = shares or NfsMounts(), metrics or Metrics()
         self._guest_files = guest_files

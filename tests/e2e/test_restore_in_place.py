@@ -148,7 +148,8 @@ def test_one_disk_of_a_running_vm_is_restored_from_a_store(
     options = ("--from", str(tmp_path), "--yes", "--hard-shutdown", "--disk")
     assert "has no disk 7" in vmpool(pool, *RESTORE, *options, "7", code=1).stderr
     assert guest.client.call("VM.get_power_state", guest.ref) == "Running"
-    assert "has run since you confirmed" in vmpool(pool, *RESTORE, *options, "1").stderr
+    guest.client.call("VDI.set_name_label", disks_of(guest.client, guest.ref)[1], "data")
+    assert "has run since you confirmed" in vmpool(pool, *RESTORE, *options, "data").stderr
     assert guest.state() == (["new", "old"], "new", "new")
 
 

@@ -110,6 +110,7 @@ SOURCES: Final[dict[str, Source]] = {
     "MASTER": lambda client, _: client.call("pool.get_masters"),
     "SITE": lambda client, _: _pool_field(client, "other_config").get("site-accounts", "").split(),
     "HOST|VM": _union("HOST", "VM"),
+    "VM|SNAPSHOT": _union("VM", "SNAPSHOT"),
     "OBJECT": _union("HOST", "SR", "NETWORK", "VM", "VDI"),
     "image IMAGE": _images,
     "vm IMAGE": _images,

@@ -101,13 +101,13 @@ def _owner_in(client: PoolClient, text: str, only: Mapping[str, bool]) -> tuple[
 
 def _snapshots_message(client: PoolClient, text: str, count: int, records: dict[str, Any]) -> str:
     """Return the error message for `count` matching snapshots, with the VMs and times of some."""
-    from vmpool.client.output.dates import format_local_time
+    from vmpool.client.output.dates import format_api_time
 
     shown = [*records.values()][:NAMES_MAX]
     vms = read_tables(client, {"vm": ["name_label"]}, {x["snapshot_of"] for x in shown})["vm"]
     names = [vms.get(x["snapshot_of"], {}).get("name_label", "a deleted VM") for x in shown]
     listed = ", ".join(
-        f"{x['uuid']} (of {name}, {format_local_time(x['snapshot_time'])})"
+        f"{x['uuid']} (of {name}, {format_api_time(x['snapshot_time'])})"
         for x, name in zip(shown, names, strict=True)
     )
     more = f" and {count - NAMES_MAX} more" if count > NAMES_MAX else ""

@@ -250,7 +250,7 @@ def test_snapshots_with_one_name_can_be_told_apart(pool: RunningPool) -> None:
     with pool.session() as api:
         task = api.Async.VM.start(api.VM.get_by_uuid(uuids[1]), False, False)
         until(lambda: api.task.get_status(task) == "success", what="the VM has started")
-    assert re.search(r"shop +\d{4}-\d\d-\d\d \S+ +success", vmpool(pool, "task", "list").stdout)
+    assert re.search(r"shop +\d{4}-\d\d-\d\d \S+ UTC +success", vmpool(pool, "task", "list").stdout)
     vmpool(pool, "vm", "poweroff", "shop")
     vmpool(pool, "vm", "destroy", *uuids, "--disks", "--yes")
 

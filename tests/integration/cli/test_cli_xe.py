@@ -215,9 +215,7 @@ def test_snapshots_and_templates_are_not_listed_as_halted_vms(pool: RunningPool,
         for kind in ((), ("--templates",), ("--snapshots",))
     }
     assert "of-kept" not in listed[()] + listed["--templates",]
-    assert ["of-kept", "kept"] in [
-        line.split()[:2] for line in listed["--snapshots",].splitlines()
-    ]
+    assert ["of-kept", "kept"] in [line.split()[:2] for line in listed["--snapshots",].splitlines()]
     assert ["mould", "template"] in [
         line.split()[:2] for line in listed["--templates",].splitlines()
     ]

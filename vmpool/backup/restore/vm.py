@@ -114,10 +114,8 @@ def restore(
     def restore_disk(disk: Disk, new_monitor: MonitorFactory) -> None:
         checked = store.checked_disk(backup, disk)
         label = renamed_disk(disk.name, backup.name, name)
-        create = partial(create_disk, client, label, sr=sr, job=job)
-        disks[disk.vdi], size = import_disk(
-            client, checked, new_monitor, create=create, force=force
-        )
+        new = partial(create_disk, client, label, sr=sr, job=job)
+        disks[disk.vdi], size = import_disk(client, checked, new_monitor, create=new, force=force)
         rollback.append(partial(api(client).VDI.destroy, disks[disk.vdi]))
         if checked.error:
             salvaged.append((checked, size))
@@ -357,7 +355,7 @@ def import_disk(
     with disk.salvage() if force else disk.content() as content:
         size = content.disk_size or disk.disk.size
         vdi = create(size)
-        with undo_on_error(client.call, "VDI.destroy", vdi):
+        with undo_on_error(api(client).VDI.destroy, vdi):
             query = {"vdi": vdi, "format": RAW, CHUNKED: "true"}
             length, on_transfer = None if content.is_estimate else content.size, new_monitor()
 

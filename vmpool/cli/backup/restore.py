@@ -15,6 +15,7 @@ from vmpool.backup.restore.recovery import StoreRecovery
 from vmpool.backup.restore.vm import PartialRestore, restore
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
+from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup.options import (
     FromOption,
     RestorePointOption,
@@ -86,15 +87,16 @@ InPlaceFlag = Annotated[
     bool,
     typer.Option(
         "--in-place",
-        help="Replace the disks of the existing VM, and keep its current state as a snapshot.",
+        help="Replace the disks of the existing VM, and keep its current state as a snapshot. The VM "
+        "is shut down after the transfer. --sr applies only to disks that have lost their SR.",
     ),
 ]
 DiskOption = Annotated[
     list[str] | None,
     typer.Option(
         "--disk",
-        metavar="DEVICE",
-        help="With --in-place, restore only the disk with this device number (repeatable).",
+        metavar="DISK",
+        help="With --in-place, restore only this disk, by device number or name (repeatable).",
     ),
 ]
 HardShutdownFlag = Annotated[
@@ -135,51 +137,58 @@ def restore_vm(
     If the original VM was in this pool and no longer exists, the restored VM takes over its
     identity. The pool does not start a restored VM automatically until you have started it once.
 
-    With --in-place, the VM keeps running during the transfer, and is then shut down for the swap of
-    its disks. --sr then applies only to disks that the VM has lost, or whose SR is unavailable.
-
     With --all, a VM that fails does not stop the others. Repeat the command to restore the rest.
     """
     _check_scope(context, vm, is_all=is_all)
     terminal = Terminal(is_json=as_json)
     reject_unused_options(context, source, "--all", "--keep-identity")
-    if is_in_place:
-        with pool_session(context) as client:
-            InPlaceRestore(
-                client=client,
-                terminal=terminal,
-                devices=[*dict.fromkeys(devices or ())],
-                sr=sr and find(client, "SR", sr),
-                is_confirmed=yes,
-                is_hard_shutdown=is_hard_shutdown,
-            ).run(vm, source, schedule_name, restore_point)
-        return
     options: dict[str, Any] = {"name": name, "sr": sr, "network": network, "force": force}
     options["is_disconnected"] = disconnected
-    if source is None:
+    if is_in_place:
+        with pool_session(context) as client:
+            chosen, target = [*dict.fromkeys(devices or ())], sr and find(client, "SR", sr)
+            in_place = InPlaceRestore(client, terminal, chosen, target, yes, is_hard_shutdown)
+            in_place.run(vm, source, schedule_name, restore_point)
+    elif source is None:
         options |= {"restore_point": restore_point, "schedule_name": schedule_name}
         with pool_session(context) as client:
             restore_in_pool(client, terminal, vm, **options)
+    else:
+        view = read_store(source, vm)
+        check_store(view, made_by)
+        scope = Scope(restore_point, made_by, frozenset(map(view.find_vm, exclude or ())), deleted)
+        options["keeps_identity"] = keeps_identity
+        with pool_session(context) as client, source.read_lock():
+            _restore_from_store(client, terminal, view, vm, scope=scope, yes=yes, options=options)
+
+
+def _restore_from_store(
+    client: PoolClient,
+    terminal: Terminal,
+    view: StoreView,
+    vm: str,
+    *,
+    scope: Scope,
+    yes: bool,
+    options: dict[str, Any],
+) -> None:
+    """Restore `vm` as a new VM, or for "" all VMs in `scope`. `options` are those of `restore`."""
+    source, force, keeps_identity = view.target, options["force"], options["keeps_identity"]
+    view = with_pins_of(client, view)
+    select = partial(select_backup, view, force=force, progress=terminal)
+    backup = select(vm, scope.restore_point) if vm else None
+    if keeps_identity:
+        confirm(OLD_POOL_WARNING, is_confirmed=yes)
+    for key, class_name in (("sr", "SR"), ("network", "network")):
+        options[key] = options[key] and find(client, class_name, options[key])
+    start = partial(_restore_from, client, terminal, **options)
+    if backup is None:
+        recovery = StoreRecovery(client, source, start, keeps_identity, force)
+        restore_all(recovery, terminal, view, scope)
         return
-    view = read_store(source, vm)
-    check_store(view, made_by)
-    scope = Scope(restore_point, made_by, frozenset(map(view.find_vm, exclude or ())), deleted)
-    with pool_session(context) as client, source.read_lock():
-        view = with_pins_of(client, view)
-        select = partial(select_backup, view, force=force, progress=terminal)
-        backup = None if is_all else select(vm, restore_point)
-        if keeps_identity:
-            confirm(OLD_POOL_WARNING, is_confirmed=yes)
-        options["sr"] = sr and find(client, "SR", sr)
-        options["network"] = network and find(client, "network", network)
-        start = partial(_restore_from, client, terminal, keeps_identity=keeps_identity, **options)
-        if backup is None:
-            recovery = StoreRecovery(client, source, start, keeps_identity, force)
-            restore_all(recovery, terminal, view, scope)
-            return
-        with interruptible("nothing was restored"), _print_partial_restore(client, terminal):
-            ref = source.with_local_backup(backup, start, force=force)
-        show_new_vm(client, terminal, ref)
+    with interruptible("nothing was restored"), _print_partial_restore(client, terminal):
+        ref = source.with_local_backup(backup, start, force=force)
+    show_new_vm(client, terminal, ref)
 
 
 def _check_scope(context: typer.Context, vm: str, *, is_all: bool) -> None:

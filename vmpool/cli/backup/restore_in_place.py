@@ -15,7 +15,15 @@ from vmpool.cli.backup.pool_backups import select_current_in_pool
 from vmpool.cli.backup.store_access import read_store, with_pins_of
 from vmpool.client.api import StringMap, api, task_api
 from vmpool.client.confirmation import confirm
-from vmpool.client.errors import ApiError, ClientError, Interrupted, OperationError, interruptible
+from vmpool.client.disks import disk_vbds
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    interruptible,
+)
 from vmpool.client.lookup import find_by_uuid
 from vmpool.client.output.render import Terminal
 from vmpool.client.pool_client import NULL, PoolClient
@@ -29,7 +37,7 @@ _VERBS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, slots=True)
 class InPlaceRestore:
     """One run of the command. `devices` and `sr` are as in VM_backup.restore_in_place."""
 
@@ -55,14 +63,15 @@ class InPlaceRestore:
         ref, point = select_current_in_pool(
             self.client, self.terminal, vm, schedule_name, restore_point
         )
+        self._resolve_disks(target := find_by_uuid(self.client, "VM", backups.get_VM_uuid(ref)))
         preview = backups.preview_restore_in_place(ref, point, self.devices)
         label = f"Restoring {backups.get_name_label(ref)}"
         start = task_api(self.client, self.terminal, label).VM_backup.restore_in_place
-        target = find_by_uuid(self.client, "VM", backups.get_VM_uuid(ref)) or NULL
         self._run(target, point, preview, partial(start, ref, point, self.devices, self.sr or NULL))
 
     def _from_store(self, source: BackupTarget, backup: Backup) -> None:
         tasks = api(self.client).task
+        self._resolve_disks(find_by_uuid(self.client, "VM", backup.vm))
         target, preview = plan_in_place(self.client, backup, self.devices, self.sr)
 
         def stage() -> str:
@@ -78,6 +87,17 @@ class InPlaceRestore:
                     tasks.destroy(task)
 
         self._run(target, backup.made, preview, stage)
+
+    def _resolve_disks(self, vm: str) -> None:
+        """Replace the names of disks in `devices` with their device numbers, if the VM exists."""
+        if not vm or all(x.isdecimal() for x in self.devices):
+            return
+        vbds, name_of = disk_vbds(self.client, vm), api(self.client).VDI.get_name_label
+        for index, text in enumerate(self.devices):
+            named = [x["userdevice"] for x in vbds if name_of(x["VDI"]) == text]
+            if not text.isdecimal() and len(named) != 1:
+                raise NotFound(f"the VM has {len(named)} disks named {text!r}: use a device number")
+            self.devices[index] = text if text.isdecimal() else named[0]
 
     def _run(self, vm: str, point: str, preview: list[StringMap], stage: Callable[[], str]) -> None:
         """Confirm the restore, `stage` it unless an earlier run has, and complete it."""

@@ -9,7 +9,7 @@ from shared.xenapi.wording import readable
 from vmpool.client.lookup import find
 from vmpool.client.options import JsonFlag, pool_session
 from vmpool.client.output import views as view
-from vmpool.client.output.dates import format_local_time
+from vmpool.client.output.dates import format_api_time
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.tasks import print_task
 from vmpool.client.tables import read_tables
@@ -63,7 +63,7 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
         listing.add_row(
             Text(readable(row.name)),
             Text(row.about),
-            format_local_time(row.created),
+            format_api_time(row.created),
             Text(row.status, style=_STYLES.get(row.status, "cyan")),
             usage_bar(row.progress, 10) if row.is_running and row.progress else Text(""),
             message,

@@ -21,7 +21,7 @@ from vmpool.cli.vm.actions import (
     warn_of_pending_restarts,
 )
 from vmpool.cli.vm.devices import device_rows
-from vmpool.cli.vm.listing import TABLES, ListedVm, fetch_orphans, listed_vm, place_of
+from vmpool.cli.vm.listing import ListedVm, fetch_orphans, listed_vm, read_listed
 from vmpool.cli.vm.pending import describe_pending
 from vmpool.cli.vm.replicas import (
     describe_replication,
@@ -44,13 +44,13 @@ from vmpool.client.options import (
     pool_session,
 )
 from vmpool.client.output import views as view
-from vmpool.client.output.dates import format_local_time
+from vmpool.client.output.dates import format_api_time
 from vmpool.client.output.load import charts, guest_usage, series_of
 from vmpool.client.output.render import Terminal, details_table, state_text, table, uuid_slice
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient, name_of
 from vmpool.client.restarts import pending_restarts
-from vmpool.client.tables import NO_SNAPSHOTS, Records, read_tables, read_vms
+from vmpool.client.tables import Records, read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage VMs.")
 
@@ -118,10 +118,7 @@ def list_vms(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         host_ref = find(client, "host", host) if host else ""
-        more = ("replication", "held_replica", *(TREE_FIELDS[1:] if snapshots else []))
-        tables = read_tables(client, {name: x for name, x in TABLES.items() if name != "vm"})
-        where = "" if snapshots else NO_SNAPSHOTS
-        vms = tables["vm"] = read_vms(client, (*TABLES["vm"], *more), where)
+        vms = (tables := read_listed(client, has_snapshots=snapshots))["vm"]
         if host_ref:
             vms = {ref: vm for ref, vm in vms.items() if vm["resident_on"] == host_ref}
         if tag:
@@ -138,8 +135,6 @@ def list_vms(
         if (row.is_template, row.is_snapshot) == (templates, snapshots)
         and state.lower() in {"", row.power_state.lower()}
     )
-    if snapshots:
-        rows = tuple(replace(x, snapshot=place_of(x.ref, tables["vm"])) for x in rows)
     if terminal.is_json:
         terminal.print_json(rows)
     elif rows:
@@ -216,7 +211,7 @@ def _snapshot_table(vms: Records, rows: tuple[ListedVm, ...], terminal: Terminal
         listing.add_row(
             Text(prefix + row.name),
             owner,
-            format_local_time(vms[ref]["snapshot_time"]),
+            format_api_time(vms[ref]["snapshot_time"]),
             Text(row.uuid[uuid_part], style="dim"),
             Text(
                 ", ".join(filter(None, (*row.operations, memory, row.orphan_note, row.copy))),
@@ -231,8 +226,7 @@ def _snapshot_rows(client: PoolClient, ref: str, record: dict[str, Any]) -> list
     found = read_tables(client, {"vm": TREE_FIELDS}, record["snapshots"])["vm"]
     lines = tree_of(ref, [x for x in record["snapshots"] if x in found], found | {ref: record})
     names = {
-        key: f"{x['name_label']}, {format_local_time(x['snapshot_time'])}"
-        for key, x in found.items()
+        key: f"{x['name_label']}, {format_api_time(x['snapshot_time'])}" for key, x in found.items()
     }
     texts = [x.prefix + names.get(x.ref, CURRENT_STATE) for x in lines] if found else []
     return [("" if number else "snapshots", text) for number, text in enumerate(texts)]

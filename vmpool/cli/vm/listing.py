@@ -4,11 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Final
 
+from vmpool.cli.vm.snapshot_tree import TREE_FIELDS
 from vmpool.client.addresses import known_addresses
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.output.views import VM_FIELDS, Records, VmRow
 from vmpool.client.pool_client import NULL, PoolClient
-from vmpool.client.tables import read_tables
+from vmpool.client.tables import NO_SNAPSHOTS, read_tables, read_vms
 
 # The fields that `listed_vm` reads, by class.
 TABLES: Final = {
@@ -93,6 +94,14 @@ class ListedVm(VmRow):
         return f"{self.addresses[0]} +{others}" if others > 0 else "".join(self.addresses)
 
 
+def read_listed(client: PoolClient, *, has_snapshots: bool) -> dict[str, Records]:
+    """Return the tables for `vm list`. Most VM records are snapshots, which are read on request."""
+    tables = read_tables(client, {name: x for name, x in TABLES.items() if name != "vm"})
+    fields = (*TABLES["vm"], "replication", "held_replica", *(TREE_FIELDS if has_snapshots else ()))
+    where = "" if has_snapshots else NO_SNAPSHOTS
+    return tables | {"vm": read_vms(client, dict.fromkeys(fields), where)}
+
+
 def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
     """Return `row` with the VM's current size and addresses. `tables` has the fields in TABLES."""
     vm, is_active = tables["vm"][row.ref], row.power_state in {"Running", "Paused"}
@@ -108,6 +117,7 @@ def listed_vm(row: VmRow, tables: Mapping[str, Records]) -> ListedVm:
         addresses=known_addresses(vm, guest.get("networks", {})) if is_active else (),
         pending_changes={key: int(value) for key, value in pending.items()},
         tags=tuple(vm["tags"]),
+        snapshot=place_of(row.ref, tables["vm"]) if row.is_snapshot else None,
     )
 
 

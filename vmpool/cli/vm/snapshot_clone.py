@@ -91,12 +91,15 @@ def copy(
 
 def revert(
     context: typer.Context,
-    vms: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="[VM]", help="The snapshot's VM.", show_default=False),
-    ] = None,
+    snapshot: Annotated[
+        str,
+        typer.Argument(metavar="VM|SNAPSHOT", help="Name or UUID of the snapshot, or of its VM."),
+    ],
+    vm_snapshot: Annotated[
+        str,
+        typer.Argument(metavar="[SNAPSHOT]", help="After a VM, its snapshot.", show_default=False),
+    ] = "",
     *,
-    snapshot: Annotated[str, typer.Argument(metavar="SNAPSHOT", help="Name or UUID.")],
     yes: YesFlag = False,
     as_json: JsonFlag = False,
 ) -> None:
@@ -105,12 +108,10 @@ def revert(
     Disks that the snapshot lacks are listed and detached. A replica from another pool needs a
     halted VM. You are asked for confirmation only on a terminal, and not with --yes.
     """
-    if vms and len(vms) > 1:
-        raise UsageError("specify one VM and one snapshot, and quote a name that has spaces")
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        if vms:
-            ref = find_snapshot(client, find(client, "VM", vms[0]), snapshot)
+        if vm_snapshot:
+            ref = find_snapshot(client, find(client, "VM", snapshot), vm_snapshot)
         else:
             ref = find(client, "VM", snapshot, {"is_a_snapshot": True})
         name, vm = name_of(client, ref), client.call("VM.get_snapshot_of", ref)

@@ -1,4 +1,4 @@
-"""Converts XenAPI dates to ISO 8601, and to local time for tables."""
+"""Converts XenAPI dates to ISO 8601, and to the text in tables."""
 
 from datetime import datetime
 from typing import Any
@@ -15,9 +15,8 @@ def to_iso_date(value: Any) -> str:
     return text
 
 
-def format_local_time(value: Any) -> str:
-    """Return a XenAPI date in the local time zone, such as 2024-04-20 14:00:00."""
-    try:
-        return f"{datetime.fromisoformat(to_iso_date(value)).astimezone():%Y-%m-%d %H:%M:%S}"
-    except ValueError, OverflowError:
-        return to_iso_date(value)
+def format_api_time(value: Any) -> str:
+    """Return a XenAPI date as text, such as "2024-04-20 12:00:00 UTC"."""
+    from shared.schedules.time_zones import format_time
+
+    return format_time(datetime.fromisoformat(to_iso_date(value)), seconds=True)

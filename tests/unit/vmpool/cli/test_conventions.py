@@ -121,14 +121,14 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[object, str, s
 
 
 GUESSES: Final = {
-    "vm destroy VM": ("vm delete web", "vm rm web", "delete vm web", "undefine web", "rm web"),
+    "vm destroy [VM...]": ("vm delete web", "vm rm web", "delete vm web", "undefine web", "rm web"),
     "vm reboot": ("vm restart web", "restart web", "vms reboot web", "vm rebot web"),
     "vm list": ("ps", "list --all", "get vms", "vms", "vm ls", "domain list", "list-vms"),
     "vm show": ("vm info web", "describe vm web", "vm status web", "inspect web", "dominfo web"),
     "vm start": ("start web", "qm start web", "vm boot web"),
     "vm poweroff": ("vm kill web",),
     "vm migrate VM --to HOST": ("vm move web host2", "migrate web host2"),
-    "vm snapshot VM NAME": ("snapshot create web one", "vm snapshot create web one"),
+    "vm snapshot [VM...] NAME": ("snapshot create web one", "vm snapshot create web one"),
     "vm list --snapshots": ("snapshot list web", "vm snapshots web", "vm list-snapshots web"),
     "vm destroy SNAPSHOT": ("snapshot delete one", "vm snapshot delete web one"),
     "vm revert": ("vm rollback web one", "snapshot restore one", "vm snapshot-revert one"),
