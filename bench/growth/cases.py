@@ -51,7 +51,6 @@ CASES: Final = (
         pci list
         backup list
         backup schedule
-        backup prune --dry-run
         alert list
         ha status
         ha plan
@@ -185,9 +184,8 @@ NOT_RUN: Final = {
         "It needs an installed machine. bench.long_log measures the commands that read the log."
     ),
     "backup run, backup restore, backup serve, backup files, backup verify, backup scrub, "
-    "backup pin, backup unpin, backup destroy, backup take-over, validate, ha forecast": (
-        "It needs a job worker or a store, which the realistic pool lacks."
-    ),
+    "backup pin, backup unpin, backup prune, backup destroy, backup take-over, validate, "
+    "ha forecast": ("It needs a job worker or a store, which the realistic pool lacks."),
     "vm install, vm import, vm export, vm convert, vdi import, vdi export, image download, "
     "vm replicate, vm failover": "It transfers disk data, which simulated disks do not have.",
     "site failover, site test-failover, site run-jobs, site add, vmware plan, vmware copy, "
