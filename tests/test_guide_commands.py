@@ -6,12 +6,10 @@ The release check runs the commands (tests/e2e/lab/test_*guide*.py).
 import re
 import shlex
 from collections.abc import Iterator
-from functools import cache
 from itertools import groupby
-from typing import Any, Final
+from typing import Final
 
 import pytest
-import typer
 
 from tests.e2e.lab.guide_steps import STEPS
 from tests.source_files import ROOT
@@ -24,20 +22,13 @@ from tests.support.guides import (
     shell_blocks,
     split_commands,
 )
-from vmpool.cli import app as cli
-from vmpool.cli.xe.arguments import parse_arguments
-from vmpool.cli.xe.command import validate_verb
+from tests.support.named_commands import usage_error
 
 REASON_WORDS_MIN: Final = 4
 OPERATOR: Final = re.compile(r"[|&;<>()\n]+")
 # The words that may precede the program in a command.
 PREFIX: Final = re.compile(r"sudo|do|ssh|root@\S+")
 each_guide = pytest.mark.parametrize("guide", TESTED_GUIDES)
-
-
-@cache
-def root_command() -> Any:
-    return typer.main.get_command(cli.app_for([]))
 
 
 def vmpool_arguments(command: str) -> Iterator[list[str]]:
@@ -51,24 +42,6 @@ def vmpool_arguments(command: str) -> Iterator[list[str]]:
             del words[0]
         if words[:1] == ["vmpool"]:
             yield words[1:]
-
-
-def usage_error(arguments: list[str]) -> str:
-    """Return why the CLI would reject these arguments, or "". Their values are not checked."""
-    command, words = root_command(), cli.translate_xe_arguments(arguments)
-    try:
-        if words[0] == cli.XE:
-            validate_verb(words[1])
-            parse_arguments(words[2:])
-            return ""
-        while hasattr(command, "commands"):
-            command, words = command.commands[words[0]], words[1:]
-        given, extra, _ = command.make_parser(typer.Context(command)).parse_args([*words])
-    except Exception as error:  # noqa: BLE001 - the class depends on typer's version
-        return repr(error)
-    required = (x.name for x in command.params if x.required)
-    missing = [name for name in required if not isinstance(given.get(name), str | list | tuple)]
-    return f"missing {missing}, unexpected {extra}" if missing or extra else ""
 
 
 @pytest.mark.parametrize(

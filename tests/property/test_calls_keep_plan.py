@@ -43,6 +43,7 @@ UNREACHED: Final = (
     *("VM.add_to_VCPUs_params_live", "VM.send_trigger", "VM.create_working_snapshot"),
     *("VM.clone_replica", "VM.complete_replica", "VM.set_replica_disks", "VUSB.unplug"),
     *("crashdump.destroy", "VM.fail_over_site", "SR.reattach", "VUSB.uninstall_all"),
+    *("VDI.create_for_restore", "VM.complete_restore"),
     # They need a foreign domain, a load or a machine service.
     *("host.adopt", "host.apply_balance_recommendation", "pool.eject_machine"),
 )

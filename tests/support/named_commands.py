@@ -3,10 +3,15 @@
 import ast
 import re
 from collections.abc import Iterator
+from functools import cache
 from itertools import pairwise
 from typing import Any
 
+import typer
+
+from vmpool.cli import app as cli
 from vmpool.cli.app import OPTIONS_WITH_VALUE
+from vmpool.cli.xe.arguments import parse_arguments
 from vmpool.cli.xe.command import validate_verb
 from vmpool.client.errors import UsageError
 
@@ -73,3 +78,26 @@ def unknown_word(command: Any, arguments: str) -> str:
     }
     options = (word.partition("=")[0] for word in words)
     return next((word for word in options if OPTION.fullmatch(word) and word not in known), "")
+
+
+@cache
+def root_command() -> Any:
+    return typer.main.get_command(cli.app_for([]))
+
+
+def usage_error(arguments: list[str]) -> str:
+    """Return why the CLI would reject these arguments, or "". Their values are not checked."""
+    command, words = root_command(), cli.translate_xe_arguments(arguments)
+    try:
+        if words[0] == cli.XE:
+            validate_verb(words[1])
+            parse_arguments(words[2:])
+            return ""
+        while hasattr(command, "commands"):
+            command, words = command.commands[words[0]], words[1:]
+        given, extra, _ = command.make_parser(typer.Context(command)).parse_args([*words])
+    except Exception as error:  # noqa: BLE001 - the class depends on typer's version
+        return repr(error)
+    required = (x.name for x in command.params if x.required)
+    missing = [name for name in required if not isinstance(given.get(name), str | list | tuple)]
+    return f"missing {missing}, unexpected {extra}" if missing or extra else ""

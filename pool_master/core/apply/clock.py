@@ -44,6 +44,7 @@ from pool_master.core.state.task import Task
 from pool_master.core.state.validation import Validation, ValidationState
 from pool_master.core.state.vm import PendingLimits, Vm
 from pool_master.core.state.with_changes import with_changes
+from shared.backup.managed_state import StagedRestore
 from shared.protocol.codec import datetime_from_us, datetime_to_us
 
 TIMERS: Final[dict[type, tuple[str, ...]]] = {
@@ -70,6 +71,7 @@ TIMERS: Final[dict[type, tuple[str, ...]]] = {
     Restart: ("due_at", "not_before", "tried_at", "waits_until", "locked_since"),
     MigrationFailures: ("failed_at",),
     SiteReplication: ("not_before", "handover_until"),
+    StagedRestore: ("expires",),
     SnapshotRun: ("advanced_at",),
     Task: ("created", "finished", "progressed_at"),
     Validation: ("accepted_at",),

@@ -22,7 +22,13 @@ from shared.settings.values import Setting
 from shared.xenapi.errors import InvalidValue
 
 VALUE_CHARACTERS_MAX: Final = 60
-CREATING_METHODS: Final = ("create", "create_for_job", "create_with_VLAN", "create_with_bond")
+CREATING_METHODS: Final = (
+    "create",
+    "create_for_job",
+    "create_for_restore",
+    "create_with_VLAN",
+    "create_with_bond",
+)
 
 
 def with_ranges(method: ApiMethod, fields: tuple[Field, ...]) -> ApiMethod:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
-from typing import Final
+from typing import Any, Final
 
 from vmpool.cli.vm.snapshot_tree import TREE_FIELDS
 from vmpool.client.addresses import known_addresses
@@ -94,7 +94,7 @@ class ListedVm(VmRow):
         return f"{self.addresses[0]} +{others}" if others > 0 else "".join(self.addresses)
 
 
-def read_listed(client: PoolClient, *, has_snapshots: bool) -> dict[str, Records]:
+def read_listed(client: PoolClient, *, has_snapshots: bool) -> dict[str, dict[str, Any]]:
     """Return the tables for `vm list`. Most VM records are snapshots, which are read on request."""
     tables = read_tables(client, {name: x for name, x in TABLES.items() if name != "vm"})
     fields = (*TABLES["vm"], "replication", "held_replica", *(TREE_FIELDS if has_snapshots else ()))

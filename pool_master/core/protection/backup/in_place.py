@@ -22,7 +22,7 @@ from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR, SrRef, is_null
 
 
-@call(query, role=Role.POOL_OPERATOR)
+@call(query)
 def preview_restore_in_place(
     pool: Pool, self: VmBackup, restore_point: str, devices: tuple[str, ...] = ()
 ) -> tuple[StringMap, ...]:

@@ -26,7 +26,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from shared.backup.managed_state import RestoreEntry
-from shared.xenapi.enums import PowerState, Role, VbdMode, VmOperation
+from shared.xenapi.enums import PowerState, VbdMode, VmOperation
 from shared.xenapi.errors import InvalidValue, OperationBlocked, OperationNotAllowed
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, is_null
 from shared.xenapi.start_blocks import decode_start_block
@@ -34,7 +34,7 @@ from shared.xenapi.start_blocks import decode_start_block
 _DISK_KEYS: Final = ("uuid", "name", "userdevice", "mode")
 
 
-@call(query, role=Role.POOL_OPERATOR)
+@call(query)
 def plan_restore(
     pool: Pool,
     self: Vm,

@@ -17,9 +17,10 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.rules.calls import call
+from pool_master.core.rules.copying.adjustments import adjust_record
 from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.managed_state import owning_job, set_state
-from pool_master.core.rules.storage.disks import vbds_of_vdi
+from pool_master.core.rules.storage.disks import vms_of_vdi
 from pool_master.core.rules.storage.lineage import as_successor
 from pool_master.core.schema.datamodel import (
     EMPTY_MAP,
@@ -39,7 +40,7 @@ from pool_master.core.storage.vdi import FORMAT_KEY, create_for_job, created_vdi
 from pool_master.core.vm.creation import created_vm, new_vm, remove_vm
 from pool_master.core.vm.in_place.planning import assert_restorable, refusal
 from shared.backup.managed_state import OwningJob, StagedRestore, is_staging
-from shared.xenapi.enums import JobPurpose, PowerState, Role, VmOperation
+from shared.xenapi.enums import JobPurpose, Role, VmOperation
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef, is_null
 
@@ -119,7 +120,8 @@ def stage_restore(
     draft.add(with_changes(created, job=job))
     for number, vbd in enumerate(VBDs):
         step = replace(context, command_id=f"{context.command_id}/VBD/{number}")
-        attached = vbd_methods.create(draft.pool, step, with_changes(vbd, VM=created.vm))[0]
+        drive, _ = adjust_record(draft.pool, step, "VBD", with_changes(vbd, VM=created.vm))
+        attached = vbd_methods.create(draft.pool, step, drive)[0]
         draft.add(with_changes(attached, is_added=False))
     if has_TPM:
         draft.add(*vtpm_methods.create(draft.pool, context, draft.pool.vms[created.vm]))
@@ -136,7 +138,7 @@ def stage_restore(
     return [*draft.events, set_state(created.vm, "staged_restore", staged)]
 
 
-@call(query, role=Role.POOL_OPERATOR)
+@call(query)
 def get_staging_VMs(pool: Pool, self: Vm) -> tuple[VmRef, ...]:
     """vmpool extension: return the complete staging VMs that wait to be swapped into this VM."""
     return tuple(x.ref for x in staging_vms(pool, self.ref) if is_complete(pool, x))
@@ -165,18 +167,24 @@ def is_complete(pool: Pool, staging: Vm) -> bool:
 
 
 def decide_staging_cleanup(pool: Pool, context: Context) -> list[ev.Event]:
-    """Return the events that delete the staging VMs and disks that no restore needs any more."""
+    """Return the events that delete the staging VMs and disks that no restore needs any more.
+
+    A staging VM that a user has started or protected, and a disk of any other VM, become the user's.
+    """
     events: list[ev.Event] = []
-    for vm in _VMS.find(pool):
-        is_idle = vm.power_state is PowerState.HALTED and not vm.current_operations
-        if is_idle and _is_obsolete(pool, vm, context):
+    for vm in (x for x in _VMS.find(pool) if not x.current_operations):
+        if vm.last_incarnation or VmOperation.DESTROY in vm.config.blocked_operations:
+            events += (set_state(vm.ref, field, None) for field in ("job", "staged_restore"))
+        elif _is_obsolete(pool, vm, context):
             events += remove_vm(pool, context, vm)
-    unused = (x for x in _DISKS.find(pool) if not vbds_of_vdi(pool, x.ref))
-    return events + [
-        ev.FieldSet(object_class="VDI", ref=disk.ref, field="is_temporary", value=True)
-        for disk in unused
-        if not _is_active(pool, disk.job)
-    ]
+    for disk in _DISKS.find(pool):
+        owners = [pool.vms[ref] for ref in vms_of_vdi(pool, disk.ref)]
+        if any(vm.job != disk.job for vm in owners):
+            events.append(ev.FieldSet(object_class="VDI", ref=disk.ref, field="job", value=None))
+        elif not (owners or _is_active(pool, disk.job)):
+            field = "is_temporary"  # The garbage collection of storage/coalescing.py deletes it.
+            events.append(ev.FieldSet(object_class="VDI", ref=disk.ref, field=field, value=True))
+    return events
 
 
 def _is_obsolete(pool: Pool, staging: Vm, context: Context) -> bool:

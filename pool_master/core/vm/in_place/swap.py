@@ -91,7 +91,7 @@ _SAVE_TPM: Final = 1
 _REPEAT: Final = "Destroy the staging VM, and repeat the restore"
 
 
-@call(query, role=Role.POOL_OPERATOR)
+@call(query)
 def preview_complete_restore(pool: Pool, staging: Vm) -> tuple[StringMap, ...]:
     """vmpool extension: return what VM.complete_restore would do, or fail if it cannot succeed.
 
@@ -113,7 +113,7 @@ def preview_complete_restore(pool: Pool, staging: Vm) -> tuple[StringMap, ...]:
     return (*entries, writes_entry(vm, staging.ref))
 
 
-@call(operation, role=Role.POOL_OPERATOR, result=created_vm)
+@call(operation, operation=VmOperation.REVERTING, role=Role.POOL_OPERATOR, result=created_vm)
 def complete_restore(
     pool: Pool, context: Context, staging: Vm, confirmed: Confirmed = None, *, force: bool = False
 ) -> list[ev.Event]:
@@ -191,8 +191,8 @@ def _validated(pool: Pool, staging: Vm) -> tuple[Vm, dict[VdiRef, VdiRef]]:
 
 
 def _assert_idle(pool: Pool, vm: Vm, staging: Vm, disks: dict[VdiRef, VdiRef]) -> None:
-    for each in (vm, staging):
-        assert_vm_operation_allowed(each, VmOperation.REVERTING)
+    assert_vm_operation_allowed(vm, VmOperation.REVERTING)
+    assert_vm_operation_allowed(staging, VmOperation.DESTROY)
     if error := merge_error(pool, [vm.ref]):
         raise error
     for vbd in disks_of(pool, vm):

@@ -10,12 +10,14 @@ from pool_master.core.state.ejection import KEY_REVOCATION_PROGRESS
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import two_teams
 from tests.support.simulated_client import SimulatedClient, after_each_death
+from vmpool.cli.backup.restore_in_place import InPlaceRestore
 from vmpool.cli.commands import host, sr
 from vmpool.cli.pool import removal
 from vmpool.cli.vm import snapshot_clone
 from vmpool.client.errors import ApiError
 from vmpool.client.local_disks import ids_of
 from vmpool.client.output.advice import explain
+from vmpool.client.output.render import Terminal
 from vmpool.client.tasks import start_task
 
 RELEASE_0_3_0: Final = {
@@ -104,6 +106,20 @@ def test_an_old_leader_changes_nothing_and_the_user_is_told_to_finish_the_update
     with pytest.raises(ApiError, match="preview") as refused:
         run()
     assert "Finish the update" in explain(refused.value)
+
+
+def test_an_old_leader_refuses_a_restore_in_place_before_any_change(
+    client: SimulatedClient,
+) -> None:
+    point, uuid = "2026-12-24T02-00-00Z", client.call("VM.get_uuid", client.teams.web)
+    client.call("pool.set_backup_schedule", *client.call("pool.get_all"), {"target": "/backups"})
+    client.call("VM_backup.introduce", uuid, "web", {point: "untested"})
+    client.old_methods = {"VM_backup.preview_restore_in_place": None}
+    tasks = client.call("task.get_all")
+    with pytest.raises(ApiError) as refused:
+        InPlaceRestore(client, Terminal(), [], "", True, False).run("web", None, "", point)
+    assert "Finish the update" in explain(refused.value)
+    assert client.call("task.get_all") == tasks
 
 
 def test_a_working_snapshot_that_is_taken_after_the_preview_needs_no_confirmation(

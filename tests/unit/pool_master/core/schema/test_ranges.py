@@ -118,7 +118,7 @@ def test_every_numeric_parameter_and_field_has_a_range() -> None:
 def test_every_method_that_takes_a_record_refuses_or_clamps_its_numbers() -> None:
     """A `create` refuses through `with_ranges`. Any other message must call `adjust_record`."""
     others = {name for name, _ in given_fields() if name.split(".")[1] not in CREATING_METHODS}
-    assert others == {"VM.import_record", "VM.prepare_replica"}
+    assert others == {"VM.import_record", "VM.prepare_replica", "VM.stage_restore"}
 
 
 def test_every_numeric_setting_has_a_range() -> None:

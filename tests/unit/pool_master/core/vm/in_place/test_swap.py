@@ -24,7 +24,7 @@ from shared.protocol.messages import CommandFailed
 from shared.xenapi.refs import NULL, VdiRef, VmRef
 from tests.fuzz.pools import NEW_DISK, NEW_DRIVE
 from tests.support.scopes import Teams, two_teams
-from vmpool.simulator.clients.client import Refused
+from vmpool.simulator.clients.client import NEW_VM, Refused
 
 POINT: Final = "2026-12-24T02-00-00Z"
 SETTLING_S: Final = 10.0
@@ -176,6 +176,39 @@ def test_an_unused_restore_is_deleted(
     else:
         teams.pool.call("VM.destroy", staging if end == "discarded" else teams.web)
     assert set(first).isdisjoint(staged_objects(teams))
+
+
+@pytest.mark.parametrize("use", ["start", "protect", "attach"])
+def test_staged_data_that_a_user_has_taken_over_is_kept(teams: Teams, use: str) -> None:
+    call = teams.pool.call
+    disk = teams.disk_of(staging := stage(teams, back_up(teams)))
+    call("VM.set_blocked_operations", staging, {"destroy": ""} if use == "protect" else {})
+    if use == "start":
+        call("VM.set_memory_limits", staging, *4 * [NEW_VM["memory_static_max"]])
+        call("VM.start", staging, False, False)
+        call("VM.hard_shutdown", staging)
+    elif use == "attach":
+        vbd = call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": teams.db, "VDI": disk})
+        teams.pool.wait(SETTLING_S)
+        call("VBD.destroy", vbd)
+    call("VM.destroy", teams.web)
+    assert not staged_objects(teams)
+    assert disk in teams.pool.records("VDI")
+
+
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_a_lost_disk_is_restored(teams: Teams, *, is_forgotten: bool) -> None:
+    call, backup, storage = teams.pool.call, back_up(teams), teams.pool.cluster.storage
+    for key in [x for x in storage if images(teams)["0"] in x]:
+        del storage[key]
+    call("SR.scan", teams.pool.sr)
+    if is_forgotten:
+        call("VDI.forget", teams.disk_of(teams.web))
+    assert teams.pool.record("VM", teams.web)["lost_disks"]
+    snapshot = call("VM.complete_restore", stage(teams, backup))
+    assert not teams.pool.record("VM", teams.web)["lost_disks"]
+    call("VM.uninstall", snapshot, call("VM.get_uninstalled_objects", snapshot))
+    call("VM.start", teams.web, False, False)
 
 
 def test_the_disks_of_an_interrupted_transfer_are_deleted(teams: Teams) -> None:
