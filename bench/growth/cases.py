@@ -51,6 +51,7 @@ CASES: Final = (
         pci list
         backup list
         backup schedule
+        schedule list
         alert list
         ha status
         ha plan
@@ -122,7 +123,6 @@ CASES: Final = (
         schedule create nightly --time 03:00
         schedule set nightly --keep 9 --yes
         schedule add-vm nightly spare
-        schedule list
         schedule run nightly
         schedule remove-vm spare
         schedule destroy nightly

@@ -20,7 +20,7 @@ from vmpool.client.options import JsonFlag, TimeZoneOption, VmNames, VmTags, Yes
 from vmpool.client.output.render import Terminal, table
 from vmpool.client.output.tasks import run_command_task
 from vmpool.client.pool_client import PoolClient
-from vmpool.client.tables import read_tables
+from vmpool.client.tables import NO_SNAPSHOTS, read_tables, read_vms
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -41,7 +41,7 @@ def list_schedules(context: typer.Context, *, as_json: JsonFlag = False) -> None
     """List all scheduled snapshots, starts and stops, each with its time zone."""
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
-        vms = read_tables(client, {"vm": ["name_label", "other_config", "is_a_template"]})["vm"]
+        vms = read_vms(client, ("name_label", "other_config", "is_a_template"), NO_SNAPSHOTS)
         rows = [
             _schedule_row(ref, x, vms) for ref, x in client.call("VMSS.get_all_records").items()
         ]
@@ -185,11 +185,9 @@ def set_schedule(
         if enabled is not None:
             changes.add("VMSS.set_enabled", ref, enabled)
         changes.apply(client)
-        row = _schedule_row(
-            ref,
-            client.call("VMSS.get_record", ref),
-            read_tables(client, {"vm": ["name_label"]})["vm"],
-        )
+        record = client.call("VMSS.get_record", ref)
+        vms = read_tables(client, {"vm": ["name_label"]}, record["VMs"])["vm"]
+        row = _schedule_row(ref, record, vms)
     terminal.print_json(row)
     state = "" if row["enabled"] else "; it is disabled"
     retained = row["retained_snapshots"]
