@@ -28,7 +28,8 @@ def find(
 
     A reference is returned unchecked. VMs and disks take precedence over snapshots with the same
     name. A network also matches by its bridge name, and an SR with an ambiguous name by
-    "NAME on HOST". "VM/NAME" is a snapshot of that VM. Surrounding spaces are ignored unless a name has them.
+    "NAME on HOST". "VM/NAME" is a snapshot of that VM. Surrounding spaces are ignored unless a name
+    has them.
 
     Args:
         only: Boolean field values that an object must have to match by name.
