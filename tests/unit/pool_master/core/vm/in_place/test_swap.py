@@ -187,6 +187,8 @@ def test_staged_data_that_a_user_has_taken_over_is_kept(teams: Teams, use: str) 
         call("VM.set_memory_limits", staging, *4 * [NEW_VM["memory_static_max"]])
         call("VM.start", staging, False, False)
         call("VM.hard_shutdown", staging)
+        with pytest.raises(Refused, match=r"has been changed|not a complete"):
+            call("VM.complete_restore", staging)
     elif use == "attach":
         vbd = call("VBD.create", {**NEW_DRIVE, "userdevice": "1", "VM": teams.db, "VDI": disk})
         teams.pool.wait(SETTLING_S)
@@ -205,7 +207,10 @@ def test_a_lost_disk_is_restored(teams: Teams, *, is_forgotten: bool) -> None:
     if is_forgotten:
         call("VDI.forget", teams.disk_of(teams.web))
     assert teams.pool.record("VM", teams.web)["lost_disks"]
+    call("VM.set_ha_restart_priority", teams.web, "restart")
+    call("VM.set_ha_always_run", teams.web, True)
     snapshot = call("VM.complete_restore", stage(teams, backup))
+    assert not teams.pool.record("VM", teams.web)["ha_always_run"]
     assert not teams.pool.record("VM", teams.web)["lost_disks"]
     call("VM.uninstall", snapshot, call("VM.get_uninstalled_objects", snapshot))
     call("VM.start", teams.web, False, False)
