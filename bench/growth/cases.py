@@ -55,7 +55,6 @@ CASES: Final = (
         alert list
         ha status
         ha plan
-        ha report --list
         ha daily-forecast
         pool show
         pool restore-report
@@ -140,7 +139,7 @@ CASES: Final = (
         host show host1
         host disable host3 --allow-overcommit
         host enable host3
-        host evacuate host3 --check
+        host evacuate host3 --check --allow-overcommit
         alert silence vm00010 --for 1h
         task list
         task queue
@@ -180,7 +179,8 @@ NOT_RUN: Final = {
     "doctor, support-bundle, network bridge, consumer list, consumer create, consumer revoke, "
     "host remove, host revoke, host accept-change, pool init, pool token, pool join, pool find, "
     "pool rejoin, pool run, pool storage, pool update, pool backup, pool recovery-key, "
-    "pool restore, pool recover, log restore, log export, log savepoint, log keys, log verify": (
+    "pool restore, pool recover, log restore, log export, log savepoint, log keys, log verify, "
+    "ha report": (
         "It needs an installed machine. bench.long_log measures the commands that read the log."
     ),
     "backup run, backup restore, backup serve, backup files, backup verify, backup scrub, "

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple
 
 from bench.scale.cluster import process_cpu_s
 
-IDLE_SAMPLE_S: Final = 5.0
+IDLE_SAMPLE_S: Final = 1.0
+IDLE_SAMPLES: Final = 8
 
 
 class Cost(NamedTuple):
@@ -26,9 +27,14 @@ class LeaderMeter:
     """Measures the leader's CPU time, without the share that it uses when it is idle."""
 
     def __init__(self, pid: int) -> None:
-        self._pid, before_s = pid, process_cpu_s(pid)
+        self._pid = pid
+        # The lowest sample counts, because the leader is still busy after the start of a pool.
+        self._idle_share = min(self._sample_share() for _ in range(IDLE_SAMPLES))
+
+    def _sample_share(self) -> float:
+        before_s = process_cpu_s(self._pid)
         time.sleep(IDLE_SAMPLE_S)
-        self._idle_share = (process_cpu_s(pid) - before_s) / IDLE_SAMPLE_S
+        return (process_cpu_s(self._pid) - before_s) / IDLE_SAMPLE_S
 
     def measure(self, run: Callable[[], Cost]) -> Cost:
         began, before_s = time.monotonic(), process_cpu_s(self._pid)
