@@ -187,10 +187,10 @@ def _search_all_records(
 
 
 def _read_candidates(client: PoolClient, class_name: str, only: Iterable[str]) -> dict[str, Any]:
-    """Return all records of a class. For a numerous class, they have only the fields for a search."""
-    if class_name not in {"VM", "VDI", "VBD", "VIF"}:
+    """Return all records of a class. Large or numerous ones have only the fields for a search."""
+    if class_name not in {"VM", "VDI", "VBD", "VIF", "SR", "network", "host"}:
         return dict(client.call(f"{class_name}.get_all_records"))
-    fields = ("uuid", "name_label", "power_state", *only)
+    fields = ("uuid", "name_label", "power_state", "bridge", *only)
     return read_tables(client, {class_name: fields})[class_name]
 
 

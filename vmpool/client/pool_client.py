@@ -27,6 +27,7 @@ from vmpool.client.errors import (
 )
 from vmpool.client.second_factor import needs_code
 from vmpool.client.settings import Target
+from vmpool.client.tables import read_tables
 
 if TYPE_CHECKING:
     import http.client
@@ -462,13 +463,13 @@ def name_of(client: PoolClient, ref: str) -> str:
 
 def read_sr_names(client: PoolClient) -> dict[str, str]:
     """Return the name of each SR by reference. A local SR that shares its name is "NAME on HOST"."""
-    srs = client.call("SR.get_all_records")
+    srs = read_tables(client, {"sr": ("name_label", "shared")})["sr"]
     names = {ref: str(sr["name_label"]) for ref, sr in srs.items()}
     counts = Counter(names.values())
     if ambiguous := {ref for ref, sr in srs.items() if counts[names[ref]] > 1 and not sr["shared"]}:
-        hosts = client.call("host.get_all_records")
-        for pbd in client.call("PBD.get_all_records").values():
-            if pbd["SR"] in ambiguous and (host := hosts.get(pbd["host"])):
+        tables = read_tables(client, {"host": ["name_label"], "pbd": ("SR", "host")})
+        for pbd in tables["pbd"].values():
+            if pbd["SR"] in ambiguous and (host := tables["host"].get(pbd["host"])):
                 names[pbd["SR"]] = f"{srs[pbd['SR']]['name_label']} on {host['name_label']}"
     return names
 

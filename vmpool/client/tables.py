@@ -1,9 +1,7 @@
 """Reads selected fields of all objects of several classes in one call."""
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Any, Final
-
-from vmpool.client.pool_client import PoolClient
+from typing import Any, Final, Protocol
 
 Records = dict[str, dict[str, Any]]
 # The filter for get_all_records_where that omits snapshots, which are most of a pool's VM records.
@@ -12,8 +10,15 @@ NO_SNAPSHOTS: Final = 'field "is_a_snapshot" = "false"'
 REFS_PER_CALL_MAX: Final = 5_000
 
 
+class Caller(Protocol):
+    """The part of `PoolClient` that is needed here. That module imports this one."""
+
+    def call(self, method: str, /, *parameters: Any) -> Any:
+        """Call an API method, and return its result."""
+
+
 def read_tables(
-    client: PoolClient, fields: Mapping[str, Iterable[str]], refs: Collection[str] | None = None
+    client: Caller, fields: Mapping[str, Iterable[str]], refs: Collection[str] | None = None
 ) -> dict[str, Records]:
     """Return the requested fields of all objects, by class name and then by reference.
 
@@ -28,7 +33,7 @@ def read_tables(
     return {name: _records(tables[name]) for name in fields}
 
 
-def read_vms(client: PoolClient, fields: Iterable[str], where: str) -> Records:
+def read_vms(client: Caller, fields: Iterable[str], where: str) -> Records:
     """Return some fields of the VM records that match a filter expression, or of all for ""."""
     refs = client.call("VM.get_all_where", where) if where else None
     is_selective = refs is not None and len(refs) <= REFS_PER_CALL_MAX

@@ -1,7 +1,7 @@
 """`vmpool vdi`: lists, imports, exports, resizes, migrates and destroys virtual disks."""
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Final
 
 import typer
 from rich.text import Text
@@ -20,6 +20,11 @@ from vmpool.client.pool_client import read_sr_names
 from vmpool.client.tables import read_tables
 
 app = typer.Typer(no_args_is_help=True, help="Manage virtual disks (VDIs).")
+
+LISTED_FIELDS: Final = (
+    *("uuid", "name_label", "virtual_size", "SR", "VBDs"),
+    *("managed", "missing", "current_operations"),
+)
 
 VdiName = Annotated[str, typer.Argument(metavar="VDI", help="Name, UUID or reference.")]
 SrOption = Annotated[
@@ -48,15 +53,15 @@ def list_vdis(
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         sr_ref = find(client, "SR", sr) if sr else ""
-        tables = read_tables(client, {"vm": ["name_label"], "vbd": ["VM"]})
-        in_sr = f' and field "SR" = "{sr_ref}"' if sr_ref else ""
-        vdis = client.call("VDI.get_all_records_where", f'field "managed" = "true"{in_sr}')
+        if terminal.is_json:
+            in_sr = f' and field "SR" = "{sr_ref}"' if sr_ref else ""
+            vdis = client.call("VDI.get_all_records_where", f'field "managed" = "true"{in_sr}')
+            terminal.print_json([{"ref": ref, **vdi} for ref, vdi in vdis.items()])
+            return
+        tables = read_tables(client, {"vm": ["name_label"], "vbd": ["VM"], "vdi": LISTED_FIELDS})
         srs = read_sr_names(client)
     vms, vbds = tables["vm"], tables["vbd"]
-    rows = [{"ref": ref, **vdi} for ref, vdi in vdis.items()]
-    if terminal.is_json:
-        terminal.print_json(rows)
-        return
+    rows = [x for x in tables["vdi"].values() if x["managed"] and sr_ref in {"", x["SR"]}]
     disk_table = table("NAME", "SIZE", "SR", "VM", "UUID", "STATE", right=("SIZE",))
     for row in sorted(rows, key=lambda row: str(row["name_label"])):
         vm_names = sorted({vms[vbds[x]["VM"]]["name_label"] for x in row["VBDs"] if x in vbds})
