@@ -13,7 +13,7 @@ from bench.growth.meter import Cost, LeaderMeter
 from bench.scale.cluster import RealisticCluster
 from tests.support.realistic_pool import vm_name
 
-COMMAND_TIMEOUT_S: Final = 30
+COMMAND_TIMEOUT_S: Final = 180
 
 
 def measure_commands(pool: RealisticCluster, cases: list[Case]) -> dict[str, Cost]:
