@@ -1,1 +1,1 @@
-import"./chunk-2ZZO53GR.js";
+import"./chunk-NI3VLN35.js";

@@ -1409,13 +1409,14 @@ VM_destroyed BOOL RUNTIME
 run operation async VOID VMs:SET/REF/VM schedule:STRING=''
 restore operation async REF/VM self:REF/VM_backup restore_point:STRING='' new_name:STRING='' sr:REF/SR='OpaqueRef:NULL' network:REF/network='OpaqueRef:NULL' force:BOOL=False disconnected:BOOL=False
 verify operation async VOID self:REF/VM_backup restore_point:STRING=''
+get_by_VM_uuid query async SET/REF/VM_backup VM_uuid:STRING
 get_candidates query async SET/MAP/STRING/STRING VM_uuid:STRING
 read_files operation async VOID self:REF/VM_backup restore_point:STRING path:STRING download:BOOL
 pin operation async VOID self:REF/VM_backup restore_point:STRING
 unpin operation async VOID self:REF/VM_backup restore_point:STRING
 delete operation async VOID self:REF/VM_backup restore_points:SET/STRING
 scrub operation async VOID schedule:STRING='' VM_uuids:SET/STRING=()
-scan operation async VOID schedule:STRING=''
+scan operation async VOID schedule:STRING='' VM_uuids:SET/STRING=()
 take_over operation async VOID schedule:STRING=''
 back_up_pool operation async VOID schedule:STRING=''
 check_target operation async VOID target:STRING schedule:STRING='' allow_read_only:BOOL=False

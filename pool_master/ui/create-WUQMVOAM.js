@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-KLEUCVYX.js";import"./chunk-S5GI4CZR.js";import"./chunk-BAVFIZDS.js";import"./chunk-SKGHUZ43.js";import"./chunk-BI4FKCYP.js";import"./chunk-NPI6ZUCE.js";import"./chunk-DLVPBI7U.js";import"./chunk-2ZZO53GR.js";export{o as CreateVm,m as images,r as isos};

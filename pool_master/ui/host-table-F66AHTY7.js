@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-X4SCHHGG.js";import"./chunk-MN2LYSUF.js";import"./chunk-TAOZVMBT.js";import"./chunk-OUXLUWXV.js";import"./chunk-B5ENMMGD.js";import"./chunk-HGGETEO3.js";import"./chunk-2ZZO53GR.js";export{o as HostTable};

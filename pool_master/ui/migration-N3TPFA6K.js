@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-3VUJYMCO.js";import"./chunk-P5APJE26.js";import"./chunk-SMOCASN6.js";import"./chunk-BI4FKCYP.js";import"./chunk-NPI6ZUCE.js";import"./chunk-2ZZO53GR.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
