@@ -17,7 +17,14 @@ from pool_master.core.api.accounts.roles import HTTP_PERMISSIONS, HttpPermission
 from pool_master.core.api.classes import method_table
 from pool_master.core.log import access_events as aev
 from pool_master.core.log.events import LoginFailed, RecordedEvent
-from pool_master.core.schema.datamodel import Audit, Kind, MethodKind, Parameter, secret_call
+from pool_master.core.schema.datamodel import (
+    MANDATORY,
+    Audit,
+    Kind,
+    MethodKind,
+    Parameter,
+    secret_call,
+)
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.calls import Call, Failure, Success
 from pool_master.shell.http.join_tokens import JoinTokens
@@ -224,7 +231,8 @@ def check_call(audited: Audited, user: User, name: str, *, is_scoped: bool) -> b
     code = response.description[0] if isinstance(response, Failure) else ""
     declared = METHOD_EVENTS.get(name)
     if code == DENIED:
-        named = next((x.type.name for x in parameters if x.type.kind is Kind.REF), "")
+        required = (x.type for x in parameters if x.default is MANDATORY)
+        named = next((x.name for x in required if x.kind is Kind.REF), "")
         audited.assert_event(found, (aev.AccessDenied, named), user, label)
         assert found[0].cause == found[0].event.method == name  # type: ignore[attr-defined]
     elif is_scoped and code in {"HANDLE_INVALID", "UUID_INVALID"}:

@@ -1,7 +1,7 @@
 """A user of the password file gets no second password in the pool, which would not replace it."""
 
-from pool_master.core.api.accounts.roles import role_ref
 from shared.xenapi.enums import Role
+from shared.xenapi.refs import role_ref
 from tests.support.logins import LoginPool
 from tests.unit.pool_master.shell.sessions.subjects import subject
 
