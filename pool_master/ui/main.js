@@ -1,1 +1,1 @@
-import"./chunk-NI3VLN35.js";
+import"./chunk-JVTYNUIU.js";

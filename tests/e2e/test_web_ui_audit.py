@@ -27,7 +27,7 @@ def test_an_old_deletion_is_found_and_exported_as_text(page, xenapi, make_vm):
     deletion.wait_for()
     view.get_by_label("Filter by object").fill("")
     deletion.wait_for(state="detached")
-    page.get_by_role("searchbox").first.fill("gone delet")
+    page.get_by_role("searchbox").first.fill("gone dele")
     deletion.wait_for()
 
     def export(label):

@@ -104,10 +104,11 @@ export function DiskActions({ vdi }: { vdi: Vdi }) {
 
 async function resize(vdi: Vdi, name: string): Promise<void> {
   const currentGib = vdi.virtual_size / GIB;
+  const current = formatBytes(vdi.virtual_size, { isPrecise: true, decimals: 2 });
   await showDialog({
     title: `Resize ${name}`,
     detail:
-      `The current size is ${formatBytes(vdi.virtual_size, { isPrecise: true, decimals: 2 })}. Disks can only grow. Afterwards, ` +
+      `The current size is ${current}. Disks can only grow. Afterwards, ` +
       "extend the partition and file system in the guest.",
     confirmLabel: "Resize",
     text: {

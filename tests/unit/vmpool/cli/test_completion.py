@@ -24,7 +24,7 @@ PLAIN_VALUES = {
     *("SHELL", "SIZE", "STATE", "TARGET", "TEXT", "TIME", "TYPE", "URL", "URLS", "UUID", "VERB"),
     *("CIDR", "IP", "SUM", "NIC=NAME", "NIC=ADDRESS", "windows|linux"),
     *("SERVER", "SHA256", "PATTERN", "DATASTORE=PATH"),
-    *("ZONE", "bios|uefi", "migrate|suspend|shutdown"),
+    *("ZONE", "bios|uefi", "migrate|suspend|shutdown", "WORDS"),
 }
 # The parameters for a new name, or for a name outside the pool. --name is always one of them, and so
 # is the NAME of a `create` command.
@@ -39,6 +39,7 @@ OTHER_NAMES = {
     *("vm create --guest-user", "vm import --guest-user", "vm import --property"),
     *("pci create-group name", "pool proxy --as", "backup restore --made-by"),
     *("vmware plan --vmware-user", "vmware plan --network", "pool restore --from"),
+    "audit --object",
     *(f"vmware {verb} vms" for verb in ("copy", "test", "cutover", "rollback")),
 }
 

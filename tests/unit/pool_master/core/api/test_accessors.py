@@ -137,7 +137,7 @@ def test_only_what_reads_or_concerns_the_caller_alone_needs_no_role() -> None:
         *("event.from", "event.inject", "event.next", "event.register", "event.unregister"),
         *("host.query_data_source", "VM.query_data_source"),
         *("session.change_password", "session.login_with_password", "session.logout"),
-        *("session.create_historical", "pool.ha_compute_quorum_loss"),
+        *("session.create_historical", "pool.ha_compute_quorum_loss", "event.search_log"),
         *("session.begin_totp_enrolment", "session.confirm_totp_enrolment", "session.disable_totp"),
     }
 

@@ -116,7 +116,7 @@ def test_all_users_are_listed(teams):
 
 
 @pytest.mark.parametrize(
-    "filters", [{"serch": "x"}, {"show": "all"}, {"search": "a b c d e f g h i"}, {"limit": "-1"}]
+    "filters", [{"words": "x"}, {"show": "all"}, {"search": "a b c d e f g h i"}, {"limit": "-1"}]
 )
 def test_an_invalid_filter_is_refused(teams, filters):
     with pytest.raises(Refused, match="INVALID_VALUE"):

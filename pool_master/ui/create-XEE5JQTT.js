@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-3SVQC24R.js";import"./chunk-J25IEMSM.js";import"./chunk-X7SYWRHH.js";import"./chunk-JQ2B5NBK.js";import"./chunk-M3355KPS.js";import"./chunk-JIRTJ7AX.js";import"./chunk-K4U7CPQA.js";import"./chunk-NI3VLN35.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-WCTB5Q75.js";import"./chunk-NHZRE3M4.js";import"./chunk-5LTYSKCX.js";import"./chunk-YH74XLGQ.js";import"./chunk-PEHDJXDB.js";import"./chunk-HGGETEO3.js";import"./chunk-NI3VLN35.js";export{o as HostTable};

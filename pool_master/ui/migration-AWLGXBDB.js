@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-PQMVAWFG.js";import"./chunk-ZMM7ZX5U.js";import"./chunk-7WGSRMCP.js";import"./chunk-M3355KPS.js";import"./chunk-JIRTJ7AX.js";import"./chunk-NI3VLN35.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
