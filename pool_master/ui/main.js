@@ -1,1 +1,1 @@
-import"./chunk-JVTYNUIU.js";
+import"./chunk-WW3SHZSC.js";

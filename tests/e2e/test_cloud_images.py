@@ -158,7 +158,9 @@ def test_the_form_needs_at_most_five_clicks_from_the_catalog_to_an_ssh_command(
         until(lambda vm=vm: xenapi.VM.get_power_state(vm) == "Running", what=f"{name} runs")  # type: ignore[misc]
     assert len(mirror.requests) == 2
     open_view(page, "Audit log")
-    page.get_by_text("Configured clicked-2").wait_for()
+    page.get_by_text("as clicked-2").first.wait_for()
+    assert not page.get_by_text("The block on start").first.is_visible()
+    assert page.get_by_text("Cancelled after").count() == 0
 
 
 @needs_browser

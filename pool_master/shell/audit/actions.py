@@ -19,7 +19,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.access_events import DataRead
 from pool_master.core.log.network_events import VifCreated
-from pool_master.core.state.arguments import Outgoing
+from pool_master.core.state.arguments import Clone, Outgoing
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.core.state.storage import StorageTask
 from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
@@ -151,6 +151,8 @@ def _shared_action(
     actor, before = main.actor, command[0].sequence - 1
     if actor.job and (job := catalog.get(f"job/{actor.job}", before, Action)):
         return job
+    if actor.is_client and (installation := _installation_action(command, main, catalog)):
+        return installation
     if actor.is_client:
         # Each changed setting gets its own line, so that no value is hidden.
         is_edit = isinstance(main.event, SettingEvent) or main.cause.endswith(_COMBINING_METHODS)
@@ -158,6 +160,26 @@ def _shared_action(
     if main.cause.startswith("Command"):  # A host reports on a command for a task.
         tasks = (task_entry(catalog, getattr(x.event, "task", NULL), before) for x in command)
         return next((task.action for task in tasks if task and task.action), None)
+    return None
+
+
+def _installation_action(
+    command: Sequence[ev.RecordedEvent], main: ev.RecordedEvent, catalog: Catalog
+) -> Action | None:
+    """Return the action of the command that has created the VM of an installation, if there is one.
+
+    Each command of an installation updates its task.
+    """
+    is_clone = isinstance(getattr(main.event, "arguments", None), Clone)
+    creates_vm = is_clone or isinstance(main.event, ev.VmCreated | ev.MoveAccepted)
+    for event in (recorded.event for recorded in command):
+        if isinstance(event, ev.TaskUpdated | ev.TaskSucceeded | ev.TaskFailed):
+            key = f"installation/{event.task}"
+            if action := catalog.get(key, command[0].sequence - 1, Action):
+                return action
+            if isinstance(event, ev.TaskUpdated) and creates_vm:
+                catalog.put(key, main.sequence, action := _new_action(main))
+                return action
     return None
 
 

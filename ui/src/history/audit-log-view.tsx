@@ -97,7 +97,7 @@ export function Activity() {
           List routine work
         </Checkbox>
       </div>
-      <div class="toolbar">
+      <div class="toolbar filters">
         {EXPORTS.map((format) => (
           <ExportButton key={format[0]} format={format} filter={filter} />
         ))}

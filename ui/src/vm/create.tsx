@@ -94,7 +94,9 @@ export function CreateVm() {
   async function submit(form: FormValues) {
     await guardUnload(create(form)).finally(() => {
       task.value = "";
-      if (isCancelled.current && created.value.length > 0)
+      // The navigation to the last new VM closes the dialog too.
+      const isPartial = created.value.length > 0 && created.value.length < count.value;
+      if (isCancelled.current && isPartial)
         showNotice("New VM", `Cancelled after creating ${created.value.join(", ")}.`);
     });
     isCreating.value = false;

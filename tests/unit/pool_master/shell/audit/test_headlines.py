@@ -13,7 +13,8 @@ from tests.support.scopes import two_teams
 SAME_AS = {
     "clone": "clone_live clone_replica clone_for_conversion",
     "snapshot": "create_working_snapshot",
-    "create": "create_for_job",
+    "create": "create_for_job create_for_restore",
+    "restore": "complete_restore",
     "resize": "resize_online",
     "scan": "update",
     "unplug": "unplug_force",

@@ -121,3 +121,17 @@ def test_all_users_are_listed(teams):
 def test_an_invalid_filter_is_refused(teams, filters):
     with pytest.raises(Refused, match="INVALID_VALUE"):
         rows(teams.pool, **filters)
+
+
+@pytest.mark.parametrize("has_disks", [True, False])
+def test_an_installation_is_one_action_with_its_settings_as_steps(has_disks):
+    with two_teams() as teams:
+        call, bob = teams.pool.call, teams.user("bob", Role.POOL_ADMIN)
+        for vbd in () if has_disks else call("VM.get_VBDs", teams.db):
+            call("VBD.destroy", vbd)
+        call("VM.set_is_a_template", teams.db, True)
+        record = {"name_label": "fresh", "name_description": "payroll"}
+        bob.call("VM.install", teams.db, record, [], [], [], {}, {})
+        (headline,) = headlines(teams.pool, user="bob", category="change")
+        assert headline.endswith(" as fresh" if has_disks else "fresh was created")
+        assert headlines(teams.pool, search="payroll") == [headline]

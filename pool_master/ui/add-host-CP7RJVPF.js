@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ZTWOXJP2.js";import"./chunk-JVTYNUIU.js";export{o as addHost};

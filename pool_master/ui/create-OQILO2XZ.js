@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-52HUXP3W.js";import"./chunk-PQYTL77K.js";import"./chunk-DW4E4ZMJ.js";import"./chunk-OFB5I7WF.js";import"./chunk-H7QA6XSS.js";import"./chunk-67DUWRYR.js";import"./chunk-MSRPXEAH.js";import"./chunk-JVTYNUIU.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-X4VQS2SP.js";import"./chunk-FUSNMPKQ.js";import"./chunk-PHZ5GSTV.js";import"./chunk-L4CPZHBB.js";import"./chunk-HPJFET4U.js";import"./chunk-HGGETEO3.js";import"./chunk-JVTYNUIU.js";export{o as HostTable};

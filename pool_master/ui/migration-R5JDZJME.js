@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-NJTDSZEA.js";import"./chunk-7Q2X2ORE.js";import"./chunk-H6DCCZUH.js";import"./chunk-H7QA6XSS.js";import"./chunk-67DUWRYR.js";import"./chunk-JVTYNUIU.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
