@@ -71,6 +71,7 @@ _VERBS: Final = {
 _BACKUP_PHRASES: Final = {
     BackupAction.RUN: ("back up", "backed up", "{vms}"),
     BackupAction.RESTORE: ("restore", "restored", "{vms} from {backup}{name}"),
+    BackupAction.STAGE: ("stage", "staged", "a restore in place of {vms} from {backup}"),
     BackupAction.VERIFY: ("boot-test", "boot-tested", "{vms} from {backup}"),
     BackupAction.LIST: ("list", "listed", "{path} of {vms} in {backup}"),
     BackupAction.DOWNLOAD: ("download", "downloaded", "{path} of {vms} from {backup}"),

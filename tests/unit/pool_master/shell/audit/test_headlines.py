@@ -4,8 +4,9 @@ import pytest
 
 from pool_master.core.api.classes import method_table
 from pool_master.core.schema.datamodel import MethodKind
+from pool_master.core.state.protection.backup import BackupAction
 from pool_master.shell.audit.headlines import INTRODUCTIONS, MAIN_EVENTS, METHOD_PHRASES
-from pool_master.shell.audit.phrases import _VERBS
+from pool_master.shell.audit.phrases import _BACKUP_PHRASES, _VERBS
 from pool_master.shell.log.event_descriptions import describe
 from tests.support.scopes import two_teams
 
@@ -30,6 +31,7 @@ def test_every_operation_has_a_phrase():
     others = [x for x in operations if x not in METHOD_PHRASES and not x.startswith(OWN_EVENTS)]
     assert [name for name in others if methods[name].name not in verbs] == []
     assert {*METHOD_PHRASES, *MAIN_EVENTS, *INTRODUCTIONS} <= methods.keys()
+    assert _BACKUP_PHRASES.keys() == {*BackupAction}
 
 
 @pytest.fixture
