@@ -149,7 +149,7 @@ def test_restore_all_leaves_out_deleted_vms_and_fails_until_the_user_decides(
     assert "retired: restored" in vmpool(site, *restore_all, "--destroyed", "restore").stdout
 
     vmpool(site, "backup", "run", "--vm", "alive")
-    assert not any(item.is_vm_deleted for item in store.listing().items)
+    until(lambda: not any(x.is_vm_deleted for x in store.listing().items), what="no VM is deleted")
 
 
 def test_concurrent_runs_of_restore_all_restore_each_vm_once(
