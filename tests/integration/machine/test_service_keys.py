@@ -105,7 +105,7 @@ class TwoMachines:
     def restart(self, name: str) -> None:
         del self._members[name]
 
-    def _answer(self, *arguments: Any, request: MemberRequest) -> MemberResponse:
+    def _answer(self, *arguments: Any, request: MemberRequest, **_: Any) -> MemberResponse:
         body = msgspec.json.encode(request)
         signature = arguments[-1].host.sign(body).decode()
         return handle_member_request(PlanStore(self.folder / "n1"), body, signature)

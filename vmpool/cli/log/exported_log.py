@@ -109,15 +109,14 @@ class ExportedLog:
         except XenApiError as refusal:
             raise ApiError(list(refusal.description)) from refusal
 
-    def _look_up(self, method: str, value: Any = None) -> Any:
+    def _look_up(self, method: str, value: Any = None, *_refs: Any) -> Any:
         class_name, _, name = method.partition(".")
         records = self._summaries("host" if class_name == "host" else "VM")
         match name:
             case "get_all_records":
                 return records
             case "get_tables":
-                columns = {key: [x[key] for x in records.values()] for key in value["VM"]}
-                return {"tables": {"VM": {"ref": [*records], **columns}}}
+                return {"tables": {x: self._table(x, fields) for x, fields in value.items()}}
             case "get_by_name_label":
                 return [ref for ref, each in records.items() if each["name_label"] == value]
             case "get_by_uuid":
@@ -131,6 +130,12 @@ class ExportedLog:
             case _:
                 raise MessageMethodUnknown(method)
 
+    def _table(self, class_name: str, fields: list[str]) -> dict[str, list[Any]]:
+        """Return the columns for `event.get_tables`, without the fields that a summary lacks."""
+        records = self._summaries(class_name)
+        known = (key for key in fields if all(key in x for x in records.values()))
+        return {"ref": [*records], **{key: [x[key] for x in records.values()] for key in known}}
+
     def _summaries(self, class_name: str) -> dict[str, dict[str, Any]]:
         """Return the fields that identify each VM or host at the end of the export."""
         if class_name == "host":
@@ -142,6 +147,8 @@ class ExportedLog:
                 "name_label": vm.config.name_label,
                 "power_state": vm.power_state,
                 "is_a_snapshot": vm.is_a_snapshot,
+                "snapshot_of": vm.snapshot_of,
+                "snapshot_time": f"{vm.snapshot_time:%Y%m%dT%H:%M:%SZ}",
             }
             for vm in self._pool.vms.values()
         }
