@@ -375,6 +375,7 @@ class EventFollower:
         # With a scoped role, this is the last visible event, if there is one.
         for last in self._client.call("event.get_log", {"before": str(after + 1), "limit": "1"}):
             self._position = position_of(last)
+        self._client.repeats_reads = False  # That would hide an outage.
         while True:
             try:
                 found = self._poll(after)
