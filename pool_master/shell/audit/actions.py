@@ -116,7 +116,7 @@ def classify(command: Sequence[ev.RecordedEvent], catalog: Catalog) -> list[Clas
     main = min(command, key=_rank)
     continued = _continued_action(main, catalog)
     shared = continued or _shared_action(command, main, catalog)
-    return [_classify_event(recorded, catalog, shared, main) for recorded in command]
+    return [_classify_event(x, catalog, shared, bool(continued) and x is main) for x in command]
 
 
 def task_entry(catalog: Catalog, ref: str, sequence: int) -> TaskEntry | None:
@@ -239,9 +239,9 @@ def _continues(last: _OpenAction, main: ev.RecordedEvent, catalog: Catalog) -> b
 
 
 def _classify_event(
-    recorded: ev.RecordedEvent, catalog: Catalog, shared: Action | None, main: ev.RecordedEvent
+    recorded: ev.RecordedEvent, catalog: Catalog, shared: Action | None, continues: bool
 ) -> Classification:
-    """Classify one event of a command whose action is `shared`, and whose main event is `main`."""
+    """Classify one event of a command whose action is `shared`, which it perhaps `continues`."""
     event, sequence = recorded.event, recorded.sequence
     ref = getattr(event, "task", NULL)
     task = task_entry(catalog, ref, sequence - 1)
@@ -263,16 +263,10 @@ def _classify_event(
         # A client's own calls fail visibly, even if they are steps. A job reports its own failure.
         is_own_failure = isinstance(event, ev.TaskFailed) and not task.is_job_step
         part = Part.RESULT if task.is_main or is_own_failure else Part.STEP
-    elif isinstance(event, ev.MapKeySet) and recorded is main and _replaces_key(main, action):
+    elif isinstance(event, ev.MapKeySet) and continues:  # It replaces the key that was removed.
         part, previous = Part.RESULT, action.start - 1
     vms = catalog.vms_of(refs, sequence)
     return Classification(action, part, category, refs, vms, task, previous)
-
-
-def _replaces_key(main: ev.RecordedEvent, action: Action) -> bool:
-    """Return whether a user's command sets the key that the start of its action has removed."""
-    is_user = main.actor.is_client and not main.actor.job
-    return is_user and action.start < main.sequence
 
 
 def _record_task(

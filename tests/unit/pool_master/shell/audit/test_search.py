@@ -135,3 +135,5 @@ def test_an_installation_is_one_action_with_its_settings_as_steps(has_disks):
         (headline,) = headlines(teams.pool, user="bob", category="change")
         assert headline.endswith(" as fresh" if has_disks else "fresh was created")
         assert headlines(teams.pool, search="payroll") == [headline]
+        bob.call("VM.install", teams.db, {"name_label": "plain"}, [], [], [], {}, {})
+        assert len(headlines(teams.pool, user="bob", category="change")) == 2
