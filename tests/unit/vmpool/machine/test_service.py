@@ -1,6 +1,7 @@
 """The main loop of the machine service."""
 
 import asyncio
+import threading
 from pathlib import Path
 
 import pytest
@@ -20,11 +21,12 @@ async def test_a_revoked_machine_does_not_restart_a_task_whose_cleanup_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, tasks = plan_of(tmp_path, ["10.0.0.1"]), list[asyncio.Task[object] | None]()
-    decided = asyncio.Event()
+    decided, serving = asyncio.Event(), threading.Event()
 
     async def serve() -> None:
         tasks.append(task := asyncio.current_task())
         assert task is not None
+        serving.set()
         task.add_done_callback(lambda _: decided.set())
         if len(tasks) > 1:
             decided.set()
@@ -35,6 +37,7 @@ async def test_a_revoked_machine_does_not_restart_a_task_whose_cleanup_fails(
             raise OSError("the cleanup has failed")
 
     def synchronize(_member: Member) -> Plan:
+        assert serving.wait(30)
         raise Revoked("revoked")
 
     async def do_nothing(*_arguments: object) -> None:
@@ -56,7 +59,7 @@ async def test_a_revoked_machine_does_not_restart_a_task_whose_cleanup_fails(
     monkeypatch.setattr(SystemdServices, "start", do_nothing)
     monkeypatch.setattr(Member, "machine", lambda _, plan: plan.members[0])
     monkeypatch.setattr(Member, "synchronize", synchronize)
-    monkeypatch.setattr(Member, "leave", lambda _: None)
+    monkeypatch.setattr(Member, "leave", do_nothing)
 
     async with asyncio.TaskGroup() as group:
         running = group.create_task(service._run())
