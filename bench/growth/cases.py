@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 
 class Scope(StrEnum):
-    """What a case prints or changes, which determines how its cost may grow."""
+    """The extent of the output or change of a case, which limits the growth of its cost."""
 
     ONE = "one object"
     POOL = "the pool"

@@ -46,7 +46,7 @@ class Guest:
         call("VM.set_NVRAM", self.ref, {"word": word})
 
     def state(self) -> tuple[list[str], str, str]:
-        """Return what `write` has left in the disks, the TPM and the UEFI variables."""
+        """Return the data from `write` in the disks, the TPM and the UEFI variables."""
         disks = [self._read(x) for x in disks_of(self.client, self.ref, writable_only=True)]
         record = self.client.call("VM.get_record", self.ref)
         tpm = base64.b64decode(self.client.call("VTPM.get_contents", record["VTPMs"][0]))

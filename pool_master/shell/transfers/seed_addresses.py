@@ -134,7 +134,7 @@ class _Reader:
                     reads.create_task(self.learn(other.ref))
 
     async def read(self, ref: VdiRef, macs: Sequence[str]) -> DiskContent | None:
-        """Return what a disk tells a guest, or None if it cannot be read."""
+        """Return whether a disk is a seed, with its addresses, or None if it cannot be read."""
         vdi = self.leader.pool.vdis.get(ref)
         if vdi is None or vdi.config.SR in self._stalled:
             return None

@@ -27,7 +27,7 @@ Safety:
 - A reader has either `.reading`, which excludes all prunes, or its VM's byte. A prune that ignores
   the bytes cannot start in between: at its end, the admitting prune keeps a shared lock on
   `.reading` until its readers have theirs.
-- A prune that cannot use `.vms` admits nobody, and a reader that cannot use it is not admitted.
+- No reader runs during a prune unless both processes can use `.vms`.
 - A scrub takes its lock as a reader of its VM, so a prune cannot overlook a scrub.
 - Locks are released when their process dies. Forked processes share the locks of their parent.
 """
