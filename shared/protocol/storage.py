@@ -190,6 +190,7 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
         quiescence: The result of the freeze that a live snapshot has requested, if any.
         generation: The stamp that InspectStorage has found, or "". An older agent leaves it None.
         marks: The marks that ScanStorage has found (sr_marks.py).
+        drafts: Up to SKIPPED_MAX incomplete or deleted images that a scan could not remove yet.
     """
 
     physical_size: int
@@ -199,6 +200,7 @@ class StorageObservation(Struct, frozen=True, kw_only=True, omit_defaults=True):
     quiescence: Quiescence | None = None
     generation: str | None = None
     marks: tuple[str, ...] = ()
+    drafts: tuple[str, ...] = ()
 
 
 class ConfiguredStorage(Struct, frozen=True, kw_only=True, omit_defaults=True):

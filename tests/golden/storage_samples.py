@@ -68,6 +68,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     sev.PbdAttached(pbd=PBD, needs_scan=True),
     sev.PbdDetached(pbd=PBD),
     sev.PbdPlugScheduled(pbd=PBD, failures=2, obstacle="The host has no open-iscsi"),
+    sev.PbdScanScheduled(pbd=PBD),
     sev.PbdPathsChanged(pbd=PBD, paths={"10.0.0.1:3260": True, "10.0.1.1:3260": False}),
     sev.VdiCreated(
         vdi=VDI,

@@ -26,6 +26,12 @@ def test_invariants_hold_across_a_restore(seed: int) -> None:
     assert not outcome.violations, str(outcome)
 
 
+@pytest.mark.nightly
+def test_a_draft_is_removed_although_the_first_scan_waits_for_a_dead_host() -> None:
+    outcome = simulate(9100002, SimulationConfig(restores_pool=True, only=(1, 2, 3, 5)))
+    assert not outcome.violations, str(outcome)
+
+
 def test_a_pool_that_trusts_its_restored_log_is_caught() -> None:
     seen = seeds_that_see(STALE_DISKS)
     assert any(text.startswith(STALE_DISKS.seen_by) for text in seen), seen

@@ -18,7 +18,7 @@ from pool_master.core.state.storage import (
 from pool_master.core.storage.operations import begin_storage
 from shared.protocol import messages
 from shared.protocol.storage import DiskObservation, StorageObservation
-from shared.xenapi.enums import Quiescence, VbdMode, VbdType
+from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import NULL_VDI, PbdRef, SrRef, VbdRef, VdiRef, VmRef, derive, derive_ref
 from tests.support.facts import (
     GIB,
@@ -154,7 +154,7 @@ def host_succeeded(
     number: int,
     *disks: DiskObservation,
     host: int = 1,
-    quiescence: Quiescence | None = None,
+    **observed: Any,
 ) -> Outcome:
     """Decide a host's report that the storage operation of command `number` has succeeded."""
     operation = example.pool.in_flight(StorageOperationRecord)[task(number)]
@@ -164,7 +164,7 @@ def host_succeeded(
         task=operation.task,
         vm_uuid="",
         incarnation=0,
-        storage=replace(storage_observation(*disks), quiescence=quiescence),
+        storage=replace(storage_observation(*disks), **observed),
     )
     return example.when_host_reports(body, number=host)
 

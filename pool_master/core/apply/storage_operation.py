@@ -25,7 +25,7 @@ from pool_master.core.rules.storage.unknown_disks import (
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.state import arguments as args
 from pool_master.core.state.pool import Pool, Touched
-from pool_master.core.state.storage import StorageOperationRecord, StorageTask
+from pool_master.core.state.storage import Pbd, StorageOperationRecord, StorageTask
 from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
 from shared.process.backoff import backoff_delay_s
@@ -119,6 +119,12 @@ def _(pool: Pool, event: ev.StorageOperationAdvanced, _recorded: RecordedEvent) 
     if host != old.host:
         touched += move_task(pool, event.task, host)
     return touched + _mark(pool, operation)
+
+
+@applies
+def _(pool: Pool, _event: ev.PbdScanScheduled, recorded: RecordedEvent, pbd: Pbd) -> Touched:
+    due = datetime_from_us(recorded.time_us) + SCAN_RETRY_DELAY
+    return pool.put(with_changes(pbd, scan_due=due)) if pbd.scan_due == EPOCH else []
 
 
 def _record_overlay_attempt(pool: Pool, ref: VdiRef) -> None:

@@ -104,6 +104,12 @@ class PbdPlugScheduled(Event, frozen=True, kw_only=True):
     obstacle: str = ""
 
 
+class PbdScanScheduled(Event, frozen=True, kw_only=True):
+    """A scan has left abandoned images in the SR, so the host scans it again after a delay."""
+
+    pbd: PbdRef
+
+
 class PbdPathsChanged(Event, frozen=True, kw_only=True):
     """The host has these paths to the SR's LUN. Each name maps to whether the path works."""
 

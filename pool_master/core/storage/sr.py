@@ -21,6 +21,7 @@ from pool_master.core.rules.storage.unknown_disks import (
     discovery_events,
     is_outdated,
     rebase_events,
+    repeat_for_drafts,
 )
 from pool_master.core.schema.datamodel import (
     StringMap,
@@ -315,8 +316,9 @@ def _on_scanned(
     if sr is not None and sr.rollback is not None:  # An agent of 0.3.0 scans it nevertheless.
         error = tuple(SrRolledBack(sr.ref).description)
         return [ev.TaskFailed(task=operation.task, error_info=error)]
+    repetition = repeat_for_drafts(pool, operation, observed)
     if sr is not None and sr.comparison is not None:
-        return [*sizes, *compare_sr(pool, sr, operation, observed)]
+        return [*sizes, *compare_sr(pool, sr, operation, observed), *repetition]
     new = discovery_events(pool, operation, observed)[:CHANGES_PER_SCAN_MAX]
     return [
         *sizes,
@@ -328,6 +330,7 @@ def _on_scanned(
         # Any image may be the base of a skipped image.
         *([] if observed.skipped else collect_unused_images(pool, operation, observed)),
         *_skipped_alert(pool, operation, observed),
+        *repetition,
     ]
 
 

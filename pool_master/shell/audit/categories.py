@@ -68,7 +68,7 @@ _TYPES_BY_CATEGORY: Final = {
         VmRestartEnded VmRestartAbandoned AlertRaised TaskUpdated StorageOperationAdvanced
         BackupTargetScanned BackupStoreIdentified VmBackupsReported VmBackupsScrubbed VmBackupNeedsChanged
         PoolBackupStored
-        SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased
+        SrMeasured SrOvercommitChanged VdiMeasured VdiChainMeasured VdiRebased PbdScanScheduled
         DiskRecordsOutdated GuestImagesReported GuestImagesSettled VdiImageLost SrCompared
         VdisDoubted VdisVerified SrGenerationsAdvanced SrRollbackDetected SrRollbackEnded
         SrKeyIssued SrRegistrationEnded SrKeyRevoked SrHostFenced SrHostLeft

@@ -298,6 +298,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "PbdAttached": "{pbd} was connected",
     "PbdDetached": "{pbd} was disconnected",
     "PbdPlugScheduled": "{pbd} will be connected automatically",
+    "PbdScanScheduled": "{pbd} will be scanned again for abandoned images",
     "PbdPathsChanged": "the paths of {pbd} changed",
     "DiskRecordsOutdated": "all disks must be verified, because the event log was rewound",
     "GuestImagesReported": "{host} has reported the images that its guests have open",

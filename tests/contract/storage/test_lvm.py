@@ -414,9 +414,27 @@ async def test_a_scan_removes_only_the_drafts_that_no_host_is_filling(host: Grou
     await host.storage.stage(here)
     await host.storage.create_disks((resumed,), calm())
 
-    assert await names_in(host.storage, host.sr) == [resumed.name]
+    seen = await host.storage.scan(host.sr)
+    assert [disk.location for disk in seen.disks] == [resumed.name]
+    assert sorted(seen.drafts) == sorted([elsewhere.name, here.name])
     assert await host.sizes() == {elsewhere.name: 4, resumed.name: 20, here.name: 20}
     await host.storage.roll_back_disks((here,))
+
+
+@on_shared_groups
+async def test_a_draft_whose_discard_outlasts_a_scan_is_removed_by_the_next(
+    host: GroupHost, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    draft = Volume(name=host.spec().name, size=MIB, tags=("vmpool.draft",))
+    await host.lvm.create(await host.groups.group(host.sr), draft)
+
+    async def time_out(*_: object) -> None:
+        raise TimeoutError
+
+    monkeypatch.setattr(host.lvm, "discard", time_out)
+    assert (await host.storage.scan(host.sr)).drafts == (draft.name,)
+    assert (await host.storage.scan(host.sr)).drafts == ()
+    assert await host.sizes() == {}
 
 
 @on_shared_groups

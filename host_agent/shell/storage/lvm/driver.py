@@ -62,7 +62,7 @@ from shared.storage.space_reserve import Space
 from shared.storage.sr_types import QCOW2, RAW
 from shared.xenapi.errors import SrBackendFailure, SrOperationNotSupported, XenApiError
 
-# How long a scan tries to remove abandoned drafts. The next scan continues.
+# How long a scan tries to remove abandoned drafts. The leader then schedules another scan.
 _CLEANUP_TIMEOUT_S: Final = 30.0
 
 log = structlog.get_logger(__name__)
@@ -176,6 +176,7 @@ class LvmStorage(WithoutFiles, WithoutBlockLists):
             physical_utilisation=metadata.size - metadata.free,
             disks=tuple(_observation(x, headers) for x in volumes if x.name not in skipped),
             skipped=tuple(skipped[:SKIPPED_MAX]),
+            drafts=tuple(draft_images(metadata)[:SKIPPED_MAX] if names is None else ()),
         )
 
     async def _read_headers(

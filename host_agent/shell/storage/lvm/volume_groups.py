@@ -21,6 +21,7 @@ from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 import structlog
@@ -67,6 +68,8 @@ class VolumeGroups:
         # The number of holds by SR UUID, volume name and whether the holder writes.
         self._holds = Counter[tuple[str, str, bool]]()
         self._deactivation_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        # The volumes with an unfinished discard. One that outlasts a scan would never be removed.
+        self._discarding = set[Path]()
         self._zeroing_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
     def coordinator(self, storage: StorageConfig) -> SrCoordinator:
@@ -366,7 +369,10 @@ class VolumeGroups:
                     # A reader on this host may have found the volume just before it became a draft.
                     if self._holds[storage.sr_uuid, name, False]:
                         raise VdiInUse(name, "destroy")
-                    await self.lvm.discard(group.path(name), metadata.volumes[name].size)
+                    if (path := group.path(name)) not in self._discarding:
+                        self._discarding.add(path)
+                        await self.lvm.discard(path, metadata.volumes[name].size)
+                    self._discarding.discard(path)
         async with coordinator.metadata_change(storage, frees=(name,)):
             metadata = await self.read(storage)
             if name in complete_volumes(metadata):

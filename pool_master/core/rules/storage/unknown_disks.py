@@ -9,10 +9,12 @@ handles them.
 from collections.abc import Iterator
 from typing import Final
 
-from pool_master.core.log.storage_events import VdiCreated, VdiRebased
+from pool_master.core.log.storage_events import PbdScanScheduled, VdiCreated, VdiRebased
+from pool_master.core.rules.storage.disks import destination_vdis, pbd_of
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import NewDisk, StorageOperationRecord, StorageTask, VdiConfig
+from pool_master.core.state.task import Operation
 from pool_master.core.state.with_changes import with_changes
 from shared.limits.names import is_image_format
 from shared.protocol.storage import UNKNOWN_CHILD_ADVICE, DiskObservation, StorageObservation
@@ -228,6 +230,22 @@ def names_to_skip(pool: Pool, operation: StorageOperationRecord) -> Iterator[str
             yield new_disk.uuid
             if new_disk.base:
                 yield new_disk.base
+
+
+def repeat_for_drafts(
+    pool: Pool, scan: StorageOperationRecord, observed: StorageObservation
+) -> list[PbdScanScheduled]:
+    """Return the event that schedules another scan, if one has left drafts that nothing fills.
+
+    It must follow the end of the scan's task, which clears the schedule.
+    """
+    pbd = pbd_of(pool, scan.sr, scan.host)
+    if pbd is None or not observed.drafts:
+        return []
+    migrating = (ref for x in pool.in_flight(Operation).values() for ref in destination_vdis(x))
+    filled = {*names_to_skip(pool, scan), *(pool.vdis[x].uuid for x in migrating if x in pool.vdis)}
+    is_abandoned = any(_stem(name) not in filled for name in observed.drafts)
+    return [PbdScanScheduled(pbd=pbd.ref)] if is_abandoned else []
 
 
 def _stem(name: str) -> str:

@@ -9,6 +9,7 @@ from pool_master.core.log import storage_events as sev
 from pool_master.core.reconciler.commands import plan_all_commands, plan_commands
 from pool_master.core.reconciler.storage.overcommit import decide_overcommit
 from pool_master.core.reconciler.storage.scans import has_pending_scans
+from pool_master.core.rules.storage.unknown_disks import repeat_for_drafts
 from pool_master.core.state.storage import StorageOperationRecord
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.vdi import LIVE_RESIZE_CAPABILITY
@@ -36,6 +37,7 @@ from tests.support.storage import (
     host_succeeded,
     pbd_ref,
     record,
+    storage_observation,
     vdi_created,
     vdi_record,
 )
@@ -170,6 +172,25 @@ def test_a_scan_marks_missing_disks() -> None:
         example, number + 1, disk_observation(example.pool.vdis[VDI].location)
     ).then_apply()
     assert not record(example, "VDI", VDI)["missing"]
+
+
+def test_a_scan_is_repeated_until_no_abandoned_draft_remains() -> None:
+    example = a_disk(hosts=1).when_called("SR.scan", SR).then_apply()
+    example = host_succeeded(example, 1, drafts=("abandoned.qcow2",)).then_apply()
+    assert has_pending_scans(example.pool)
+    example = example.when_called("SR.scan", SR).then_apply()
+    example = host_succeeded(example, 3, drafts=("abandoned.qcow2",)).then_apply()
+    assert has_pending_scans(example.pool)
+    example = example.when_called("SR.scan", SR).then_apply()
+    assert not has_pending_scans(host_succeeded(example, 5).then_apply().pool)
+
+
+def test_the_draft_of_a_running_operation_causes_no_further_scan() -> None:
+    example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
+    scan = with_changes(example.pool.operations[task(1)], task=task(2), new_disks=())
+    for draft, count in (action_of(example, 1).specs[0].name, 0), ("other.qcow2", 1):
+        observed = with_changes(storage_observation(), drafts=(draft,))
+        assert len(repeat_for_drafts(example.pool, scan, observed)) == count
 
 
 # --- disks
