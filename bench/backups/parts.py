@@ -8,6 +8,7 @@ from bench.backups.ceph import measure_ceph_backups
 from bench.backups.compressed import measure_compression
 from bench.backups.directory import measure_directory_backups
 from bench.backups.growth import measure_growth
+from bench.backups.masters import measure_masters
 from bench.backups.recovery import measure_recovery
 from bench.backups.s3 import measure_s3_backups
 from bench.backups.stream import measure_stream
@@ -20,6 +21,7 @@ PARTS: Final = {
     "s3": measure_s3_backups,
     "recovery": measure_recovery,
     "stream": measure_stream,
+    "masters": measure_masters,
     "growth": measure_growth,
 }
 

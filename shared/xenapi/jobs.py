@@ -34,6 +34,8 @@ CHECK: Final = "check"
 # The name under which a client stores the backup secrets that it wants to have checked. They replace
 # the schedule's own secrets only if the check succeeds.
 CHECK_SECRETS: Final = "vmpool-target-check"
+# The environment variable that tells a job worker that its machine is a tiebreaker.
+TIEBREAKER_VARIABLE: Final = "VMPOOL_TIEBREAKER"
 
 
 class JobStatus(StrEnum):
@@ -87,6 +89,8 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         vms: Comma-separated VM UUIDs.
         concurrency: The number of VMs that may be backed up concurrently.
         host_concurrency: The same for the VMs of one host, or 0 for no separate limit.
+        masters: The number of masters whose machines may share the VMs of a run.
+        needs_assistants: The run has waiting VMs that the other masters' machines may take.
         restore_point: Selects a restore point by its timestamp.
         new_name: The name of a restored VM.
         path: The path in the guest from which files are listed or restored.
@@ -103,6 +107,8 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     vms: str = ""
     concurrency: int = 1
     host_concurrency: int = 0
+    masters: int = 1
+    needs_assistants: bool = False
     restore_point: str = ""
     new_name: str = ""
     sr: str = NULL_SR

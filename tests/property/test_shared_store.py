@@ -5,10 +5,12 @@ the store are real; only the transfer of the disks is left out. A model of owner
 
 - No pool deletes a backup of the other, or a pinned one.
 - Retention keeps the last backup of a lost disk, and a restore does not choose one without it.
+- The workers of several masters harm none of each other's backups.
 - Each covered VM has a recent backup of its own pool, or an alert that names it.
 """
 
 import itertools
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -101,6 +103,7 @@ class SharedStore(RuleBasedStateMachine):
         self.model: dict[tuple[str, str], Kept] = {}
         self.sequence, self.start = itertools.count(1), self.now
         patch = self.cleanup.enter_context(pytest.MonkeyPatch.context())
+        patch.setattr("vmpool.backup.store.lock_files.LOCK_POLL_INTERVAL_S", 0.002)
         for module in ("targets.view", "jobs.scheduled_prune"):
             clock = SimpleNamespace(now=lambda _zone: self.now)
             patch.setattr(f"vmpool.backup.{module}.datetime", clock)
@@ -154,6 +157,11 @@ class SharedStore(RuleBasedStateMachine):
 
     @rule(pool=POOLS, name=VMS)
     def back_up(self, pool: int, name: str) -> None:
+        for _ in self.backup_steps(pool, name):
+            pass
+
+    def backup_steps(self, pool: int, name: str) -> Iterator[None]:
+        """Add a backup, with a pause before its draft is published."""
         if (vm := self.vm(pool, name)) is None:
             return
         self.time_passes(1)
@@ -171,7 +179,10 @@ class SharedStore(RuleBasedStateMachine):
             schedule="",
             generation=read_takeover(self.store.directory).number,
         )
-        with self.store.draft_directory(vm.uuid, backup.made) as draft:
+        with (
+            self.store.read_lock(vm.uuid),
+            self.store.draft_directory(vm.uuid, backup.made) as draft,
+        ):
             entries, image = dict[str, DiskChecksums](), export_qcow2({0: 1}, BLOCK_BYTES)
             for disk in backup.disks:
                 with record_checksums(
@@ -181,6 +192,7 @@ class SharedStore(RuleBasedStateMachine):
                         x.write(image[start : start + BLOCK_BYTES])
                     x.truncate(len(image))
             write_manifest(draft, backup, entries)
+            yield
             self.store.publish(draft, backup)
         self.model[vm.uuid, backup.made] = Kept(pool, {*devices}, {*lost_disks_map(vm)})
         self.worker(pool)._records.add(backup)
@@ -190,6 +202,36 @@ class SharedStore(RuleBasedStateMachine):
         self.time_passes(23)
         self.back_up(pool, name)
         self.prune(pool, name)
+
+    @rule(pool=POOLS, turns=st.lists(st.integers(0, 3), max_size=12))
+    def masters_share_a_night(self, pool: int, turns: list[int]) -> None:
+        """Interleave the coordinator, which may end early, with three assistants.
+
+        The third one is late: it has the VM of the first.
+        """
+        self.time_passes(20)
+        (worker := self.worker(pool)).scan_target()
+        records, foreign = worker._records, foreign_names(worker._records.view())
+
+        def coordinate() -> Iterator[None]:
+            with self.store.backup_and_prune_lock() as lock, self.store.announce_run("job"):
+                yield
+                VmPruner(self.store, self.store.name, lock, foreign).finish(records, ())
+                yield
+
+        def assist(name: str) -> Iterator[None]:
+            with self.store.join_prune("job") as lock:
+                yield
+                if lock and not foreign.get(UUIDS[name]):
+                    own: dict[str, set[str]] = {UUIDS[name]: set()}
+                    VmPruner(self.store, self.store.name, lock, own).prune(records, UUIDS[name])
+                yield from self.backup_steps(pool, name)
+
+        steps = [coordinate(), *map(assist, (*NAMES, NAMES[0]))]
+        for turn in (0, *turns, *(1, 2, 3) * 4, 0, 0):
+            next(steps[turn], None)
+            self.check_deletions(pool)
+        assert not [x for name in NAMES for x in self.store.damage(UUIDS[name])]
 
     @rule(pool=POOLS, first=st.sampled_from((None, *NAMES)))
     def prune(self, pool: int, first: str | None) -> None:

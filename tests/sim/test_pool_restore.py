@@ -32,6 +32,17 @@ def test_a_draft_is_removed_although_the_first_scan_waits_for_a_dead_host() -> N
     assert not outcome.violations, str(outcome)
 
 
+@pytest.mark.parametrize(
+    "seed", [1, *(pytest.param(x, marks=pytest.mark.nightly) for x in range(2, 11))]
+)
+def test_no_backup_is_stale_with_a_worker_on_each_of_three_masters(seed: int) -> None:
+    config = SimulationConfig(
+        restores_pool=True, keeps_log=seed % 2 == 1, masters=3, backup_workers=3
+    )
+    outcome = simulate(seed, config)
+    assert not outcome.violations, str(outcome)
+
+
 def test_a_pool_that_trusts_its_restored_log_is_caught() -> None:
     seen = seeds_that_see(STALE_DISKS)
     assert any(text.startswith(STALE_DISKS.seen_by) for text in seen), seen

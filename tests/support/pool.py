@@ -131,8 +131,11 @@ class _Session(XenAPI.Session):  # type: ignore[misc]
 class RunningPool:
     """A `vmpool up` process and its data directory, which persists across `restart`."""
 
-    def __init__(self, data: Path, *, hosts: int, hypervisor: str, name: str = "vmpool") -> None:
+    def __init__(
+        self, data: Path, *, hosts: int, hypervisor: str, name: str = "vmpool", masters: int = 1
+    ) -> None:
         self.data = data
+        self.masters = masters
         self.name = name
         self.hosts = hosts
         self.hypervisor = hypervisor
@@ -188,6 +191,8 @@ class RunningPool:
         )
         details = json.loads(ready.read_text())
         self.server, self.user = details["server"], details["user"]
+        if self.masters > 1:
+            self.server = json.loads((self.data / "leader.json").read_text())["server"]
 
     def stop(self) -> int:
         """Stop the pool with SIGTERM, and return the exit code; 0 if it was already stopped.
@@ -278,6 +283,7 @@ class RunningPool:
     def _argv(self, ready: Path) -> list[str]:
         options = [
             *("--hosts", str(self.hosts)),
+            *(("--masters", str(self.masters)) if self.masters > 1 else ()),
             *("--hypervisor", self.hypervisor),
             *("--data", str(self.data)),
             *("--listen", "127.0.0.1:0"),
@@ -299,10 +305,17 @@ class RunningPool:
 
 @contextmanager
 def running_pool(
-    tmp_path: Path, *, hosts: int = 3, hypervisor: str = "simulated", name: str = "vmpool"
+    tmp_path: Path,
+    *,
+    hosts: int = 3,
+    hypervisor: str = "simulated",
+    name: str = "vmpool",
+    masters: int = 1,
 ) -> Iterator[RunningPool]:
     """Run a pool in a directory below `tmp_path` during the block."""
-    pool = RunningPool(tmp_path / "pool", hosts=hosts, hypervisor=hypervisor, name=name)
+    pool = RunningPool(
+        tmp_path / "pool", hosts=hosts, hypervisor=hypervisor, name=name, masters=masters
+    )
     try:
         pool.start()
         yield pool

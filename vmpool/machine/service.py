@@ -77,6 +77,7 @@ from vmpool.machine.config.plan import (
     without_arbiter,
 )
 from vmpool.machine.config.service_keys import Service, ServiceKeys
+from vmpool.machine.jobs.assistants import Assistants
 from vmpool.machine.jobs.dispatcher import RESPONSE_TIMEOUT_S, JobDispatcher, worker_command
 from vmpool.machine.jobs.ejection import report_machines_periodically
 from vmpool.machine.jobs.installation import (
@@ -225,7 +226,10 @@ def _master_tasks(
     """Return the long-running tasks of a master's machine, by name."""
     local_api = member.local_api_target(plan)
     dispatcher = JobDispatcher(
-        local_api, worker_command(ROOT / ETC), secrets=ROOT / ETC / "backup.env"
+        local_api,
+        worker_command(ROOT / ETC),
+        secrets=ROOT / ETC / "backup.env",
+        is_tiebreaker=not member.machine(plan).is_host,
     )
     local_master = replace(local_api, is_fixed=True)
     leader = PoolClient(local_master, response_timeout_s=RESPONSE_TIMEOUT_S)
@@ -248,6 +252,8 @@ def _master_tasks(
         "job dispatcher": partial(dispatcher.run, jobs),
         "log store monitor": partial(monitor_local_store, store, machine, services),
     }
+    if machine.is_host:
+        tasks["backup assistants"] = partial(Assistants(dispatcher).run, jobs)
     # A tiebreaker in a container cannot power itself off, and must not confirm that it will.
     if not machine.is_host and has_systemd():
         client = PoolClient(local_api, response_timeout_s=RESPONSE_TIMEOUT_S)

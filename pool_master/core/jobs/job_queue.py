@@ -34,7 +34,7 @@ from pool_master.core.protection.site_replication.primary_site import (
     record_site_replica_failure,
 )
 from pool_master.core.rules.calls import call
-from pool_master.core.schema.datamodel import STRING, command, map_of, set_of, shell_call
+from pool_master.core.schema.datamodel import BOOL, STRING, command, map_of, set_of, shell_call
 from pool_master.core.state.derived import Index
 from pool_master.core.state.ejection import Ejection
 from pool_master.core.state.pool import Pool
@@ -114,6 +114,29 @@ class GetJobs:
 
     workers: tuple[str, ...] = ()
     busy: tuple[str, ...] = ()
+
+
+@call(shell_call, name="exchange_job_report", role=Role.POOL_ADMIN, returns=STRING)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExchangeJobReport:
+    """vmpool extension: report a worker's part of a backup run, and return its next orders.
+
+    Both are JSON, in a format that only the machine service needs
+    (docs/design/backups.md#several-masters). A worker whose job no longer runs is told to end.
+    """
+
+    job: str
+    report: str
+
+
+@call(shell_call, name="claim_job_VM", role=Role.POOL_ADMIN, returns=BOOL)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClaimJobVm:
+    """vmpool extension: return whether this worker of a backup run still has the VM."""
+
+    job: str
+    worker: str
+    vm: str
 
 
 def current_jobs(pool: Pool, now: datetime) -> list[AnyJob]:

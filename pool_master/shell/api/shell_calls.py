@@ -78,6 +78,7 @@ from pool_master.core.storage.probes import SrProbe
 from pool_master.core.vm.installation.images import GetImages, list_images
 from pool_master.shell.api.account_calls import REQUESTS as ACCOUNT_REQUESTS
 from pool_master.shell.api.account_calls import create_consumer, handle_account_call
+from pool_master.shell.api.backup_runs import BackupRuns
 from pool_master.shell.api.caller import Caller, LeaderServices
 from pool_master.shell.api.data_sources import fetch_server_certificate, handle_metrics_call
 from pool_master.shell.api.disk_calls import NbdExports, handle_vtpm_call, list_changed_blocks
@@ -172,6 +173,7 @@ class ShellCalls:
         )
         # The loop time of the last login or heartbeat of each job worker, by job ID.
         self.worker_heartbeats: dict[str, WorkerHeartbeat] = {}
+        self._backup_runs = BackupRuns()
         self._token_creators = JoinTokenCreators()
         sessions.revocation_listeners.append(self._token_creators.revoke)
 
@@ -219,7 +221,7 @@ class ShellCalls:
             case "host":
                 return await self._handle_host_call(caller, request, services)
             case "task":
-                return await self._get_jobs(caller, request, services)
+                return await self._handle_task_call(caller, request, services)
             case "event":
                 return await self._events.execute(caller, request, services)
             case _:
@@ -265,6 +267,13 @@ class ShellCalls:
         pool, passwords = services.writer.pool, services.storage_passwords
         await assert_erased_lun_unused(self._hosts, pool, caller.values, passwords)
 
+    async def _handle_task_call(
+        self, caller: Caller, request: Any, services: LeaderServices
+    ) -> Any:
+        if isinstance(request, GetJobs):
+            return await self._get_jobs(caller, request, services)
+        return self._backup_runs.execute(request, services.writer.pool)
+
     async def _get_jobs(
         self, caller: Caller, request: GetJobs, services: LeaderServices
     ) -> list[dict[str, str]]:
@@ -278,7 +287,8 @@ class ShellCalls:
             for job in started.intersection(request.workers):
                 busy_at = now if job in request.busy or job not in known else known[job].busy_at
                 known[job] = WorkerHeartbeat(now, busy_at, is_serial)
-        return list(map(encode_job, queue))
+        masters = len(services.leadership_transfer.addresses())
+        return list(map(encode_job, self._backup_runs.describe(queue, masters)))
 
     async def _handle_host_query(
         self, caller: Caller, request: object, services: LeaderServices

@@ -136,6 +136,26 @@ def _backup(subject: Subject) -> None:
     _finish(subject)
 
 
+def _restore_in_place(subject: Subject) -> None:
+    api = subject.api
+    subject.store.mkdir(exist_ok=True)
+    schedule = {"target": str(subject.store), "time": "", "verify": "0"}
+    api.pool.set_backup_schedule(api.pool.get_all()[0], schedule)
+    subject.run("backup", "run", "--vm", subject.name)
+    saved = subject.content
+    subject.write()
+    subject.enter(subject.cell.state)
+    subject.run("backup", "restore", subject.name, "--in-place", "--hard-shutdown", "--yes")
+    replaced, subject.content = subject.content, saved
+    subject.note_state()
+    assert subject.state is State.HALTED
+    names = map(api.VM.get_name_label, api.VM.get_snapshots(subject.vm))
+    (name,) = (x for x in names if x.startswith("before the restore"))
+    _finish(subject)
+    subject.run("vm", "revert", name)
+    assert subject.read(subject.vm) == replaced
+
+
 def _replicate(subject: Subject) -> None:
     subject.enter(subject.cell.state)
     subject.run("vm", "replicate", subject.name, "--to", "host2", "--wait")
@@ -178,6 +198,7 @@ _OPERATIONS: Final[dict[Operation, Callable[[Subject], None]]] = {
     Operation.CLONE: _clone,
     Operation.RESIZE: _resize,
     Operation.BACKUP: _backup,
+    Operation.RESTORE_IN_PLACE: _restore_in_place,
     Operation.REPLICATE: _replicate,
     Operation.EXPORT: _export,
     Operation.DELETE: _delete,

@@ -56,6 +56,7 @@ class Operation(Enum):
     CLONE = "Clone", "vm clone VM NAME"
     RESIZE = "Resize", "vm set VM --memory SIZE --vcpus N", "vdi resize VDI SIZE"
     BACKUP = "Back up and restore", "backup run --vm VM", "backup restore VM"
+    RESTORE_IN_PLACE = "Restore in place", "backup restore VM --in-place"
     REPLICATE = "Replicate and fail over", "vm replicate VM", "vm failover VM"
     EXPORT = "Export and import", "vm export VM FILE", "vm import FILE"
     DELETE = "Delete", "vm destroy VM --disks"

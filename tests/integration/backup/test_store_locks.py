@@ -3,6 +3,7 @@
 import fcntl
 import itertools
 import os
+import shutil
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
@@ -137,6 +138,43 @@ def test_a_reader_that_outlasts_a_prune_still_excludes_the_prunes_of_older_versi
         assert is_excluded_by_flock(store, fcntl.LOCK_EX)
         assert not is_excluded_by_flock(store, fcntl.LOCK_SH)
     assert not is_excluded_by_flock(store, fcntl.LOCK_EX)
+
+
+def test_an_assistant_prunes_only_beside_a_coordinator_that_does(store: Store) -> None:
+    copy = Store(Path(shutil.copytree(store.directory, store.directory.with_name("copy"))))
+    for lock, prunes in (store.backup_lock, False), (store.backup_and_prune_lock, True):
+        with lock(), store.announce_run("job"):
+            assert store.is_run_announced("job")
+            assert not store.is_run_announced("other")
+            assert not copy.is_run_announced("job")
+            with store.join_prune("job") as own, store.join_prune("other") as other:
+                assert (own is not None, other) == (prunes, None)
+    assert not store.is_run_announced("job")
+
+
+def test_an_assistant_that_outlives_its_coordinator_still_excludes_readers_and_prunes(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The coordinator is killed, and the assistant is frozen.
+    monkeypatch.setattr(lock_files, "_hand_over", lambda *_: None)
+    monkeypatch.setattr(lock_files, "LOCK_POLL_INTERVAL_S", 3_600.0)
+    with ExitStack() as assistant:
+        with store.backup_and_prune_lock(), store.announce_run("job"):
+            lock = assistant.enter_context(store.join_prune("job"))
+        assert lock is not None
+        with lock.exclude_readers("vm"):
+            busy = {vm for vm in ("vm", "other", "*") if is_busy(partial(store.read_lock, vm))}
+        assert busy == {"vm", "*"}
+        assert is_prune_blocked(store)
+    assert not is_prune_blocked(store)
+
+
+def test_the_draft_of_a_live_writer_on_another_master_is_not_deleted(store: Store) -> None:
+    with store.draft_directory("vm", "made") as draft:
+        with store.read_lock("vm"), store.backup_lock():
+            assert draft.exists()
+        with store.backup_lock():
+            assert not [*draft.parent.iterdir()]
 
 
 def test_without_locks_on_single_vms_a_prune_excludes_all_readers(store: Store) -> None:

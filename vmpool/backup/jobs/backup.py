@@ -6,8 +6,8 @@ objects of a partial restore.
 """
 
 import os
-from collections.abc import Callable, Collection
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from shared.xenapi.jobs import CHECK, CHECK_SECRETS, SCAN, BackupTargetJob
 from shared.xenapi.refs import REF_PREFIX
 from shared.xenapi.vm_keys import backup_schedule_label
 from vmpool.backup.errors import BackupError
+from vmpool.backup.jobs.board_link import BoardLink
 from vmpool.backup.jobs.operations import (
     backup_run,
     boot_test_each,
@@ -84,17 +85,27 @@ def run_backup_job(pool: Target, job: BackupTargetJob, store_pool: StorePoolBack
     Raises:
         ClientError: The job has failed or was interrupted.
     """
+    with open_worker(pool, job, store_pool) as worker:
+        return _execute_on_s3(worker, job) if job.target.startswith("s3:") else worker.execute(job)
+
+
+@contextmanager
+def open_worker(
+    pool: Target, job: BackupTargetJob, store_pool: StorePoolBackup = lambda _: False
+) -> Iterator[BackupWorker]:
+    """Log in, and yield the worker for a job's target."""
     share, location = share_and_location(job.target, job.schedule)
     with open_client(pool) as client:
         uses_restic = location.startswith("s3:") or os.environ.get(COPY_REPOSITORY_VARIABLE)
         if uses_restic and (proxy := fetch_proxy(client)):
             os.environ.update(proxy.variables)
+        target: BackupTarget
         if location.startswith("s3:"):
-            worker = BackupWorker(pool, client, resolve_target(location), job.schedule, store_pool)
-            return _execute_on_s3(worker, job)
-        home = Path(location).parent if job.schedule else Path(location)
-        target = Store(Path(location), home=home, share=job.target if share else "")
-        return BackupWorker(pool, client, target, job.schedule, store_pool).execute(job)
+            target = resolve_target(location)
+        else:
+            home = Path(location).parent if job.schedule else Path(location)
+            target = Store(Path(location), home=home, share=job.target if share else "")
+        yield BackupWorker(pool, client, target, job.schedule, store_pool)
 
 
 def _execute_on_s3(worker: BackupWorker, job: BackupTargetJob) -> str:
@@ -198,7 +209,7 @@ class BackupWorker:
         This also reports the target's ID. It records deleted VMs in the target. A failure
         raises an alert, and is re-raised.
         """
-        with self._new_batch(self.client, BackgroundProgress()).item():
+        with self.new_batch(self.client, BackgroundProgress()).item():
             listing = self.scan_target(_named_vms(job))
             api(self.client).VM_backup.set_store(self.schedule, self.target.identity)
             self._report_lost_pool_backups()
@@ -228,7 +239,7 @@ class BackupWorker:
         self.target.assert_usable(must_exist=must_exist, allow_read_only=job.force)
         return ""
 
-    def _new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
+    def new_batch(self, client: PoolClient, progress: Progress) -> AlertingBatch:
         """Return a batch that raises a VM_BACKUP_FAILED alert for each item that fails."""
         return AlertingBatch(
             client,
@@ -254,7 +265,7 @@ class BackupWorker:
             correct_permissions(self.target.directory, view.listing.items, view.reader)
         vms = self._remaining_vms(job, view.listing.backups)
         progress = TaskProgress(self.client, job.task)
-        attempts = self._new_batch(self.client, progress)
+        attempts = self.new_batch(self.client, progress)
         with attempts.item(), ExitStack() as locks:
             # A client clears the time while it asks whether a new store's backups may be deleted.
             prunes = job.is_scheduled and schedule["time"]
@@ -263,7 +274,8 @@ class BackupWorker:
             if pruner is None:
                 lock = partial(self.target.backup_lock, _named_vms(job) or ["*"])
                 locks.enter_context(wait_for_lock(lock))
-            self._back_up(BackupRun(self.pool, records, job, attempts, progress, pruner), vms)
+            link = BoardLink(self.client, job)
+            self._back_up(BackupRun(self.pool, records, job, attempts, link, pruner), vms, progress)
             if not job.vms:
                 with attempts.item("the pool's state"):
                     self.store_pool(self._records)
@@ -294,10 +306,10 @@ class BackupWorker:
     def _prune(self, schedule: dict[str, str]) -> None:
         prune_store(self._records, schedule)
 
-    def _back_up(self, run: BackupRun, vms: dict[str, VmRecord]) -> None:
+    def _back_up(self, run: BackupRun, vms: dict[str, VmRecord], progress: TaskProgress) -> None:
         """Back up VMs, given as records by reference, and mark those that were deleted meanwhile."""
         with backup_run(run.attempts, self.target) as backed_up:
-            backed_up.update(run.back_up(vms))
+            backed_up.update(run.back_up(vms, progress))
         if isinstance(self.target, Bucket):
             self._record_deleted_vms(self._records.update())
         elif deleted := vms.keys() - api(self.client).VM.get_all():

@@ -15,6 +15,7 @@ from vmpool.backup.restore.verify import BootCriteria, run_boot_test
 from vmpool.backup.store.description import Backup, PassedBootTest, select_untested
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Problem
+from vmpool.backup.store.locks import wait_for_lock
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
@@ -41,6 +42,7 @@ def back_up(
     schedule: str | None = None,
     time_zone: str = UTC_NAME,
     compression: BackupCompression = BackupCompression.NONE,
+    is_current: Callable[[], bool] = lambda: True,
 ) -> Backup:
     """Back up one VM to a target, starting again if the leader changes in the meantime.
 
@@ -50,6 +52,7 @@ def back_up(
         schedule: The name of the schedule that owns the backup, if any.
         time_zone: The schedule's time zone, whose UTC offset is recorded in the backup.
         compression: The compression of the images, if the target is a directory.
+        is_current: Returns whether no other worker has taken over the VM.
 
     Raises:
         ClientError: The backup failed. The existing backups are unchanged.
@@ -59,7 +62,7 @@ def back_up(
         writer = target.create_writer(client, progress)
         writer.task, writer.time_zone, writer.compression = task, time_zone, compression
         writer.schedule = schedule
-        return copy_vm(client, progress, vm, writer)
+        return copy_vm(client, progress, vm, writer, is_current=is_current)
 
     return retry_on_leader_change(client, attempt, progress.notify)
 
@@ -105,6 +108,7 @@ def back_up_each(
     time_zone: str = UTC_NAME,
     compression: BackupCompression = BackupCompression.NONE,
     on_failure: Callable[[ClientError], None] = lambda _error: None,
+    is_current: Callable[[], bool] = lambda: True,
 ) -> None:
     """Back up VMs one after another, and raise an informational alert for each success.
 
@@ -118,6 +122,7 @@ def back_up_each(
         time_zone: The schedule's time zone, whose UTC offset is recorded in the backups.
         compression: The compression of the images, if the target is a directory.
         on_failure: Called before a failure is reported, which it can prevent by raising an error.
+        is_current: Returns whether no other worker has taken over the VMs.
     """
     client, progress = attempts.client, attempts.progress
     for ref, record in vms.items():
@@ -125,6 +130,8 @@ def back_up_each(
             attempts.item(record["name_label"], record["uuid"]),
             _observe_failure(on_failure),
             wrap_os_error(target.name),
+            # A master that has left the run may still be pruning the VM.
+            wait_for_lock(partial(target.read_lock, record["uuid"])),
         ):
             backup = back_up(
                 client,
@@ -135,6 +142,7 @@ def back_up_each(
                 schedule=schedule,
                 time_zone=time_zone,
                 compression=compression,
+                is_current=is_current,
             )
             size = format_size(target.bytes_used(backup))
             text = f"{backup.name} was backed up to {target.location_of(backup)} ({size})."

@@ -15,20 +15,21 @@ from multiprocessing.connection import wait
 from multiprocessing.process import BaseProcess
 from typing import Final
 
+from shared.backup.run_board import EXIT_POSTPONED, Orders, VmReport
 from shared.process.programs import die_with_parent
-from vmpool.backup.jobs.vm_queue import VmQueue
 from vmpool.client.errors import ClientError, is_leader_unavailable
 from vmpool.client.exit_codes import EXIT_INTERRUPTED, EXIT_UNREACHABLE, exit_code_of
 from vmpool.client.job_queue import ActivityMeter
 
 # The exit code of a process whose operation returned False. A crash exits with 1.
 EXIT_REPORTED_FAILURE: Final = 4
-EXIT_POSTPONED: Final = 5
 POLL_INTERVAL_S: Final = 0.5
 STALL_TIMEOUT_S: Final = 60.0
 
 # Receives the completed fraction, from 0 to 1, and the bytes transferred so far.
 OnProgress = Callable[[float, int], None]
+# Sends the state of each process, by VM. The result is None if that must be repeated.
+Exchange = Callable[[dict[str, VmReport]], Orders | None]
 
 
 class Postponed(Exception):
@@ -36,49 +37,67 @@ class Postponed(Exception):
 
 
 def run_in_processes(
-    operation: Callable[[str, OnProgress], bool], queue: VmQueue, on_progress: OnProgress
+    operation: Callable[[str, OnProgress], bool], exchange: Exchange
 ) -> dict[str, int]:
-    """Run `operation` for each VM of a queue in a forked process, and return the exit codes by VM.
+    """Run `operation` in a forked process for each VM that `exchange` orders, until that ends.
 
-    If this function is interrupted, it terminates all processes and waits for them.
+    A process whose VM is no longer ordered is terminated. So are all at the end, also after an
+    interruption, and this function waits for them.
 
     Args:
         operation: Called with a VM and a progress callback. True results in exit code 0, False in
             EXIT_REPORTED_FAILURE, and the exception `Postponed` in EXIT_POSTPONED.
-        on_progress: Called periodically with the overall progress.
+        exchange: Called periodically, and when a process has ended.
+
+    Returns:
+        The exit codes of the last orders.
     """
-    context, numbers = (
-        multiprocessing.get_context("fork"),
-        {x: n for n, x in enumerate(queue.hosts)},
-    )
-    fractions, amounts = context.RawArray("d", len(numbers)), context.RawArray("q", len(numbers))
-
-    def record(vm: str, fraction: float, done_bytes: int) -> None:
-        fractions[numbers[vm]], amounts[numbers[vm]] = fraction, done_bytes
-
-    running, codes, watch = dict[str, BaseProcess](), dict[str, int](), _StallWatch()
+    running, watch = dict[str, _Child](), _StallWatch()
     gc.freeze()  # A collection in a child would copy all of the parent's memory.
     try:
-        while len(codes) < len(numbers):
-            stalled = watch.stalled(running)
-            while (vm := queue.pop(running, stalled)) is not None:
-                bound_operation = partial(operation, vm, partial(record, vm))
-                running[vm] = context.Process(target=_run_child, args=(bound_operation,))
-                running[vm].start()
-            wait([process.sentinel for process in running.values()], POLL_INTERVAL_S)
-            for vm, process in list(running.items()):
-                if process.exitcode is not None:
-                    codes[vm], fractions[numbers[vm]] = process.exitcode, 1.0
-                    del running[vm]
-            on_progress(sum(fractions) / len(numbers), sum(amounts))
+        while True:
+            stalled = watch.stalled({vm: child.process for vm, child in running.items()})
+            states = {vm: child.report(is_stalled=vm in stalled) for vm, child in running.items()}
+            if (orders := exchange(states)) is None:
+                time.sleep(POLL_INTERVAL_S)
+                continue
+            if orders.exit_codes is not None:
+                return orders.exit_codes
+            running = {vm: x for vm, x in running.items() if states[vm].exit_code is None}
+            for vm in running.keys() - orders.vms:
+                running[vm].process.terminate()
+            for vm in (x for x in orders.vms if x not in running):
+                running[vm] = _Child(partial(operation, vm))
+            wait([child.process.sentinel for child in running.values()], POLL_INTERVAL_S)
     finally:
         gc.unfreeze()
-        alive = [process for process in running.values() if process.is_alive()]
+        alive = [child.process for child in running.values() if child.process.is_alive()]
         for process in alive:
             process.terminate()
         for process in alive:
             process.join()
-    return codes
+
+
+class _Child:
+    """A started process, whose progress is in shared memory."""
+
+    def __init__(self, operation: Callable[[OnProgress], bool]) -> None:
+        context = multiprocessing.get_context("fork")
+        self._fraction, self._bytes = context.RawValue("d"), context.RawValue("q")
+        self.process = context.Process(target=_run_child, args=(partial(operation, self._record),))
+        self.process.start()
+
+    def _record(self, fraction: float, done_bytes: int) -> None:
+        self._fraction.value, self._bytes.value = fraction, done_bytes
+
+    def report(self, *, is_stalled: bool) -> VmReport:
+        """Return the state of the process."""
+        return VmReport(
+            exit_code=self.process.exitcode,
+            fraction=self._fraction.value,
+            done_bytes=self._bytes.value,
+            is_stalled=is_stalled,
+        )
 
 
 class _StallWatch:

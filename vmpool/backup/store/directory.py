@@ -324,8 +324,12 @@ class Store(LockFiles):
         self._repair_identity()
 
     def _delete_drafts(self, vm: str) -> None:
+        """Delete the drafts of dead processes. A live writer has locked its VM."""
         for draft in self._glob_in_vms(f"*{DRAFT_SUFFIX}", vm):
-            shutil.rmtree(draft, ignore_errors=True)
+            with self.unused_vm(draft.parent.name) as is_unused, suppress(OSError):
+                if is_unused:
+                    # A writer that has lost its lock must not publish what is left of its draft.
+                    shutil.rmtree(draft.rename(draft.with_name(f"{uuid.uuid4()}{DRAFT_SUFFIX}")))
 
     def _clean_up_before_prune(self) -> None:
         for scratch in self.directory.glob(f"{SCRATCH_PREFIX}*"):
@@ -586,12 +590,15 @@ class Store(LockFiles):
 
         def delete(vm: str) -> None:
             prunings[vm] = self._delete(vm, names[vm], owner)
+            if len(names) == 1:  # Another master may change the VM as soon as it is unlocked.
+                prunings[vm].merge()
 
         for vm in sorted(names):
             run_locked(vm, partial(delete, vm))
         # Merges need space, so they follow all deletions.
         for vm, pruning in prunings.items():
-            run_locked(vm, pruning.merge)
+            if len(names) > 1:
+                run_locked(vm, pruning.merge)
             problems += [Problem(text=text, vm=vm) for text in pruning.skipped]
         return problems
 

@@ -13,20 +13,21 @@ Mechanism: all versions coordinate through non-blocking flock(2) locks on these 
     .browsing       shared by the helper VMs for file restore
     .pruning        exclusive while a prune waits for the helper VMs to exit
 
-A prune that holds `.reading` then *admits* readers, through fcntl(2) locks on single bytes of the
-empty file `.vms`:
+Newer versions also use fcntl(2) locks on single bytes of the empty file `.vms`:
 
-    byte 0          exclusive while a prune admits readers
-    byte 1          shared by the admitted readers that have not chosen a VM
-    a byte per VM   shared by the VM's admitted readers; exclusive while its files are changed
+    byte 0          exclusive while a prune that holds `.reading` *admits* other processes
+    byte 1          shared by the admitted processes, until they have `.reading` too
+    a byte per VM   shared by the VM's readers and writers; exclusive while its files are changed
+    a byte per run  exclusive while the run's coordinator is alive
 
-An admitted reader takes `.reading` as soon as it can, and then releases its byte.
+The assistants of a run are admitted processes that prune single VMs.
 
 Safety:
-- A prune excludes every process of 0.3.0, all other prunes and all writers, by `.reading`.
-- A reader has either `.reading`, which excludes all prunes, or its VM's byte. A prune that ignores
-  the bytes cannot start in between: at its end, the admitting prune keeps a shared lock on
-  `.reading` until its readers have theirs.
+- A prune excludes every process of 0.3.0, and the prunes and writers outside its run, by `.reading`.
+- No VM's files are changed or its drafts deleted while a newer process has its byte. That does not
+  depend on `.reading`, so it also holds for an assistant that outlives its coordinator.
+- No newer prune starts while a process is admitted. Nor does one of 0.3.0: at its end, the admitting
+  prune keeps a shared lock on `.reading` until those processes have theirs.
 - No reader runs during a prune unless both processes can use `.vms`.
 - A scrub takes its lock as a reader of its VM, so a prune cannot overlook a scrub.
 - Locks are released when their process dies. Forked processes share the locks of their parent.
@@ -59,14 +60,15 @@ _FLOCK: Final = struct.Struct("hhqqi4x")
 
 
 class _Range(NamedTuple):
-    """Bytes of the file `.vms`. The length 0 includes all following bytes."""
+    """Bytes of the file `.vms`. Some NFS servers have only 31 bits for an offset."""
 
     start: int
     length: int = 1
 
 
 _ADMITTING: Final = _Range(0)
-_ALL_READERS: Final = _Range(1, 0)
+_ADMITTED: Final = _Range(1)
+_ALL_VMS: Final = _Range(2, 1 << 30)
 
 
 class LockFiles:
@@ -90,8 +92,26 @@ class LockFiles:
         """
         with ExitStack() as stack:
             if not self._try_to_read(stack):
-                self._enter_during_prune(vm, stack)
+                self._enter_during_prune(stack)
+            if vm:
+                self._share_vm(vm, stack)
             yield
+
+    def _share_vm(self, vm: str, stack: ExitStack) -> None:
+        try:
+            vms = stack.enter_context(self._open(_VMS, os.O_RDONLY))
+            _lock_range(vms, fcntl.F_RDLCK, _range_of(vm))
+        except BlockingIOError:
+            raise self._busy_error() from None
+        except OSError as error:
+            if self._is_locked(_ADMITTING):  # Otherwise `.reading` protects the VM.
+                raise self._busy_error() from error
+
+    def _is_locked(self, part: _Range) -> bool:
+        """Return whether any process has locked these bytes. Without byte locks, none has."""
+        with suppress(OSError), self._open(_VMS, os.O_RDONLY) as vms:
+            return _is_range_locked(vms, part)
+        return False
 
     def _try_to_read(self, stack: ExitStack) -> bool:
         with suppress(TargetBusy):
@@ -99,11 +119,11 @@ class LockFiles:
             return True
         return False
 
-    def _enter_during_prune(self, vm: str, stack: ExitStack) -> None:
-        """Lock a VM's byte on `stack`, until a thread has replaced it by `.reading`."""
+    def _enter_during_prune(self, stack: ExitStack) -> None:
+        """Lock the byte of the admitted on `stack`, until a thread has replaced it by `.reading`."""
         try:
             vms = stack.enter_context(self._open(_VMS, os.O_RDONLY))
-            _lock_range(vms, fcntl.F_RDLCK, _range_of(vm))
+            _lock_range(vms, fcntl.F_RDLCK, _ADMITTED)
             is_admitted = _is_range_locked(vms, _ADMITTING)
         except OSError:
             is_admitted = False
@@ -117,7 +137,7 @@ class LockFiles:
             with suppress(OSError, OperationError):  # The byte stays locked.
                 while not has_ended.wait(LOCK_POLL_INTERVAL_S):
                     if self._try_to_read(reading):
-                        _lock_range(vms, fcntl.F_UNLCK, _ALL_READERS)
+                        _lock_range(vms, fcntl.F_UNLCK, _ADMITTED)
                         return
 
         thread = Thread(target=take_read_lock, daemon=True)
@@ -138,6 +158,8 @@ class LockFiles:
                 stack.enter_context(self._lock(_READING, fcntl.LOCK_EX)),
                 False,
             )
+            if self._is_locked(_ADMITTED):  # Their prune was killed.
+                raise self._busy_error()
             self._clean_up_before_prune()
             with suppress(OSError):
                 vms = stack.enter_context(self._open(_VMS, os.O_RDWR))
@@ -145,6 +167,41 @@ class LockFiles:
                 stack.callback(_hand_over, reading, vms)
                 admits_readers = True
             yield PruneLock(self, admits_readers)
+
+    @contextmanager
+    def announce_run(self, job: str) -> Iterator[None]:
+        """Hold the lock that lets other machines assist in the job with this ID, if possible."""
+        with ExitStack() as stack:
+            with suppress(OSError):
+                vms = stack.enter_context(self._open(_VMS, os.O_RDWR))
+                _lock_range(vms, fcntl.F_WRLCK, _range_of_run(job))
+            yield
+
+    def is_run_announced(self, job: str) -> bool:
+        """Return whether this machine sees the lock of `announce_run`."""
+        return self._is_locked(_range_of_run(job))
+
+    @contextmanager
+    def join_prune(self, job: str) -> Iterator[PruneLock | None]:
+        """Yield the right to prune single VMs if the job's coordinator has it, and otherwise None.
+
+        No other prune starts during the block, even if the coordinator dies.
+        """
+        with self.read_lock():
+            is_pruning = self.is_run_announced(job) and self._is_locked(_ADMITTING)
+            yield PruneLock(self, admits_readers=True) if is_pruning else None
+
+    @contextmanager
+    def unused_vm(self, vm: str) -> Iterator[bool]:
+        """Yield whether no process uses the VM with this UUID. If so, none begins to in the block.
+
+        Without byte locks the result is True, because the caller's lock then excludes all writers.
+        """
+        with ExitStack() as stack:
+            is_unused = True
+            with suppress(OSError):
+                is_unused = _try_to_exclude(stack.enter_context(self._open(_VMS, os.O_RDWR)), vm)
+            yield is_unused
 
     def _clean_up_before_prune(self) -> None:
         """Delete the files that only dead processes can have left. No other process has a lock."""
@@ -324,16 +381,18 @@ def _hand_over(reading: int, vms: int) -> None:
     with suppress(OSError):
         fcntl.flock(reading, fcntl.LOCK_SH | fcntl.LOCK_NB)
         _lock_range(vms, fcntl.F_UNLCK, _ADMITTING)
-        while _is_range_locked(vms, _ALL_READERS) and time.monotonic() < deadline:
+        while _is_range_locked(vms, _ADMITTED) and time.monotonic() < deadline:
             time.sleep(LOCK_POLL_INTERVAL_S)
 
 
 def _range_of(vm: str) -> _Range:
     """Return the bytes for `read_lock(vm)`. Two VMs with the same byte only delay each other."""
-    if vm == "*":
-        return _ALL_READERS
-    # Frozen for other versions. Some NFS servers have only 31 bits for an offset.
-    return _Range(2 + (zlib.crc32(os.fsencode(vm)) >> 2) if vm else 1)
+    # Frozen for other versions.
+    return _ALL_VMS if vm == "*" else _Range(_ALL_VMS.start + (zlib.crc32(os.fsencode(vm)) >> 2))
+
+
+def _range_of_run(job: str) -> _Range:
+    return _Range(sum(_ALL_VMS) + (zlib.crc32(job.encode()) >> 3))
 
 
 def _lock_range(descriptor: int, kind: int, part: _Range) -> None:

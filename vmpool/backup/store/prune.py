@@ -19,7 +19,7 @@ Safety:
   work.
 - Step 1 prevents a prune from deleting intact backups when only damaged ones would remain.
 - An image that backs several images is never merged, because that would change the other branch.
-- The caller holds the store's exclusive lock, so no process reads an image during a merge.
+- The caller holds the VM's exclusive lock, so no process reads an image during a merge.
 """
 
 import os

@@ -17,11 +17,13 @@ Safety:
   if the base is no longer in a working snapshot or a replica, because it may then have changed.
 - Working snapshots are found by their target, so a later transfer also deletes the snapshots of a
   killed process.
+- A process whose VM another worker has taken over deletes only its own snapshot. It lists the
+  snapshots before it asks the pool, so those of a successor are never among them.
 
 See docs/design/backups.md#the-engine.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
 from functools import partial
@@ -30,6 +32,7 @@ from typing import Final, Protocol, TypeVar
 from shared.backup.managed_state import WorkingSnapshot
 from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
 from shared.xenapi.enums import Quiescence, SnapshotPurpose, SnapshotState
+from vmpool.backup.errors import BackupError
 from vmpool.backup.transfer.parallel import MonitorFactory, transfer_disks
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.snapshots import (
@@ -45,7 +48,7 @@ from vmpool.backup.transfer.snapshots import (
 )
 from vmpool.client.api import api
 from vmpool.client.disks import destroy_with_disks
-from vmpool.client.errors import ApiError, ClientError
+from vmpool.client.errors import ApiError, ClientError, Interrupted
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Notice, Progress
 
@@ -107,13 +110,20 @@ class Writer(Protocol[T_co]):
         ...
 
 
-def copy_vm[T_co](client: PoolClient, progress: Progress, vm: str, writer: Writer[T_co]) -> T_co:
+def copy_vm[T_co](
+    client: PoolClient,
+    progress: Progress,
+    vm: str,
+    writer: Writer[T_co],
+    *,
+    is_current: Callable[[], bool] = lambda: True,
+) -> T_co:
     """Snapshot a VM, send it through `writer`, and return the result of `writer.complete`.
 
     A resumable writer continues an interrupted transfer, if there is one, instead of taking a new
     snapshot. Working snapshots that are no longer needed are deleted afterwards. The transferred
     snapshot remains as the base of the next transfer. If the writer is not resumable, a failed
-    cleanup is only a warning.
+    cleanup is only a warning. `is_current` returns whether no other worker has taken over the VM.
 
     Raises:
         ClientError: The transfer failed. With a resumable writer, the error can also come from the
@@ -121,7 +131,10 @@ def copy_vm[T_co](client: PoolClient, progress: Progress, vm: str, writer: Write
     """
     is_backup = writer.working_snapshot.purpose is SnapshotPurpose.BACKUP
     excluded = excluded_disks(client, vm) if is_backup else ()
-    with _working_snapshot(client, progress, vm, writer, excluded) as ref, ExitStack() as cleanup:
+    with ExitStack() as cleanup:
+        ref = cleanup.enter_context(
+            _working_snapshot(client, progress, vm, writer, excluded, is_current=is_current)
+        )
         snapshot = describe_snapshot(client, vm, ref, excluded=excluded)
         if snapshot.quiescence is Quiescence.FAILED:
             progress.notify(
@@ -134,11 +147,15 @@ def copy_vm[T_co](client: PoolClient, progress: Progress, vm: str, writer: Write
         jobs = [(disk.size, partial(send, disk)) for disk in snapshot.disks]
         progress_label = f"Copying {snapshot.vm['name_label']}"
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
+        if not is_current():
+            raise BackupError(f"another master has taken over {snapshot.vm['name_label']}")
         result = writer.complete()
     if writer.mode is Mode.RESUMABLE:
         api(client).VM.complete_working_snapshot(ref)
     try:
-        _delete_working_snapshots(client, vm, writer.working_snapshot, keep=[ref])
+        _delete_working_snapshots(
+            client, vm, writer.working_snapshot, keep=[ref], is_current=is_current
+        )
     except ClientError as error:
         if writer.mode is Mode.RESUMABLE:
             raise
@@ -171,6 +188,8 @@ def _working_snapshot(
     vm: str,
     writer: Writer[object],
     excluded: Sequence[SnapshotDisk],
+    *,
+    is_current: Callable[[], bool],
 ) -> Iterator[str]:
     """Yield the reference of the snapshot to transfer, which is new unless one is resumed.
 
@@ -184,15 +203,20 @@ def _working_snapshot(
             else take_snapshot(client, progress, vm, _incomplete(writer.working_snapshot))
         )
         return
-    before = api(client).VM.get_snapshots(vm)
+    before, own = api(client).VM.get_snapshots(vm), ""
     try:
-        yield take_snapshot(client, progress, vm, writer.working_snapshot, without=excluded)
-    except BaseException:
+        own = take_snapshot(client, progress, vm, writer.working_snapshot, without=excluded)
+        yield own
+    except BaseException as error:
         # An interrupted call may have left a partial response on the connection.
         client.disconnect()
+        # A stopped process must not wait for a leader.
+        client.repeats_reads &= not isinstance(error, KeyboardInterrupt | Interrupted)
         with suppress(ClientError):
             wait_for_snapshot(client, vm)
-            _delete_working_snapshots(client, vm, writer.working_snapshot, keep=before)
+            _delete_working_snapshots(
+                client, vm, writer.working_snapshot, keep=before, is_current=is_current, own=own
+            )
         raise
 
 
@@ -219,18 +243,27 @@ def _send_disk(
 
 
 def _delete_working_snapshots(
-    client: PoolClient, vm: str, working: WorkingSnapshot, *, keep: list[str]
+    client: PoolClient,
+    vm: str,
+    working: WorkingSnapshot,
+    *,
+    keep: list[str],
+    is_current: Callable[[], bool] = lambda: True,
+    own: str = "",
 ) -> None:
     """Destroy a VM's working snapshots for the target of `working`, except for those in `keep`.
 
     `keep` contains references, because a snapshot that was requested earlier may appear late. An
-    unreachable SR raises no error; a later transfer deletes the snapshots on it.
+    unreachable SR raises no error; a later transfer deletes the snapshots on it. Unless the
+    process `is_current`, it destroys only its `own` snapshot.
     """
     old = [
         ref
         for ref in find_working_snapshots(client, vm, working, _incomplete(working))
         if ref not in keep
     ]
+    if {*old} - {own} and not is_current():
+        old = [ref for ref in old if ref == own]
     try:
         destroy_with_disks(client, old)
     except ApiError as api_error:

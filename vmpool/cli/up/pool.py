@@ -66,6 +66,7 @@ from vmpool.machine.config.one_machine import (
     PoolOnOneMachine,
 )
 from vmpool.machine.config.plan import DeployError, Machine
+from vmpool.machine.jobs.assistants import Assistants
 from vmpool.machine.jobs.dispatcher import JobDispatcher, worker_command
 from vmpool.machine.jobs.pool_backups import PoolBackupTimer
 
@@ -179,7 +180,7 @@ def _url_of(root: Path, leader: str) -> str:
 def _job_runners(data: Path, master: str, url: str) -> list[Coroutine[Any, Any, None]]:
     """Return a master's dispatcher for backups, forecasts and validations, and its backup timer.
 
-    As in the machine service, they act only while that master is the leader.
+    As in the machine service, a master that is not the leader only assists in backup runs.
     """
     machine = MachineLogin((data / master / MACHINE_SECRET).read_text())
     target = replace(resolve_target(options_from_directory(data)), servers=(url,), machine=machine)
@@ -189,7 +190,11 @@ def _job_runners(data: Path, master: str, url: str) -> list[Coroutine[Any, Any, 
     timer = PoolBackupTimer(
         PoolClient(replace(target, is_fixed=True)), locate_log(str(data), None).config_file.parent
     )
-    return [dispatcher.run(PeriodicJobs()), PeriodicJobs().runner(timer.poll)()]
+    return [
+        dispatcher.run(PeriodicJobs()),
+        Assistants(dispatcher).run(PeriodicJobs()),
+        PeriodicJobs().runner(timer.poll)(),
+    ]
 
 
 def _host_names(options: UpOptions) -> list[str]:

@@ -2316,6 +2316,8 @@ set_result command async VOID self:REF/task value:STRING
 set_error_info command async VOID self:REF/task value:SET/STRING
 set_status command async VOID self:REF/task value:ENUM/task_status_type
 get_jobs shell async SET/MAP/STRING/STRING workers:SET/STRING=() busy:SET/STRING=()
+exchange_job_report shell async STRING job:STRING report:STRING
+claim_job_VM shell async BOOL job:STRING worker:STRING vm:STRING
 end_job command async VOID job:STRING error:STRING='' error_info:SET/STRING=() result:STRING=''
 begin_job command async REF/task job:STRING label:STRING
 get_record query - RECORD/task self:REF/task

@@ -38,6 +38,7 @@ from shared.storage.drivers.directory import mount_point_of
 from shared.xenapi.errors import SrBackendFailure, TaskCancelled
 from shared.xenapi.jobs import (
     CHECK,
+    TIEBREAKER_VARIABLE,
     WORKER_HEARTBEAT_INTERVAL_S,
     BackupTargetJob,
     FailoverJob,
@@ -81,12 +82,14 @@ class JobDispatcher:
         kinds: only jobs of these types are run.
         secrets: an environment file with the credentials that restic needs for off-site backups.
             They are not stored in the event log.
+        is_tiebreaker: the machine copies backups only if no other master can.
     """
 
     target: Target
     command: Sequence[str]
     kinds: tuple[type[QueuedJob], ...] = (QueuedJob,)
     secrets: Path | None = None
+    is_tiebreaker: bool = False
     # By job ID: the queued jobs, the lane of each job that has a worker here, and the number of
     # consecutive interrupted attempts.
     _queued: dict[str, QueuedJob] = field(default_factory=dict)
@@ -215,34 +218,14 @@ class JobDispatcher:
     async def _run_process(self, job: QueuedJob) -> str:
         """Run a worker until it exits or is stopped; return a permanent failure's reason, or "".
 
-        For a backup job, the worker gets the `secrets`, and the target's share is mounted first. A
-        failed mount is permanent, and so is the last of ATTEMPTS_MAX consecutive nonzero exits.
+        A failed mount is permanent, and so is the last of ATTEMPTS_MAX consecutive nonzero exits.
         After an earlier one, this method sleeps to delay the retry. Exits do not count while the
         vmpool package has been replaced.
         """
-        environment = dict(os.environ)
-        if self.target.machine:
-            environment[MACHINE_SECRET_VARIABLE] = self.target.machine.secret
-        # A cleanup has no task and writes no files. It must also run if the disk is full.
-        if isinstance(job, ValidationJob) and job.task:
-            environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
-        if isinstance(job, BackupTargetJob):
-            environment |= read_environment_file(self.secrets) if self.secrets else {}
-            environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
-            if share := share_and_location(job.target, job.schedule)[0]:
-                try:
-                    await asyncio.to_thread(
-                        mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS
-                    )
-                except SrBackendFailure as error:
-                    return error.description[-1]
-        (server, *_) = self.target.servers
-        trusted = ("--ca-file", self.target.ca_file) if self.target.ca_file else ()
-        process = await asyncio.create_subprocess_exec(
-            *(*self.command, "--server", server, *trusted, job.id),
-            env=environment,
-            preexec_fn=prepare_background_process,
-        )
+        try:
+            process = await self.start_worker(job)
+        except SrBackendFailure as error:
+            return error.description[-1]
         try:
             code = await self._wait_for_exit(job, process)
         finally:
@@ -266,6 +249,35 @@ class JobDispatcher:
         log.info("job.interrupted", work=job.name, code=code)
         await asyncio.sleep(attempts * POLL_INTERVAL_S)
         return ""
+
+    async def start_worker(self, job: QueuedJob, *options: str) -> asyncio.subprocess.Process:
+        """Start a worker. That of a backup job gets the `secrets`, and its share is mounted first.
+
+        Raises:
+            SrBackendFailure: The share cannot be mounted.
+            OSError, UnicodeError: The secrets are unreadable, or the process cannot start.
+        """
+        environment = dict(os.environ)
+        if self.target.machine:
+            environment[MACHINE_SECRET_VARIABLE] = self.target.machine.secret
+        # A cleanup has no task and writes no files. It must also run if the disk is full.
+        if isinstance(job, ValidationJob) and job.task:
+            environment["TMPDIR"] = mkdtemp(prefix=self._scratch_prefix)
+        if isinstance(job, BackupTargetJob):
+            environment |= read_environment_file(self.secrets) if self.secrets else {}
+            environment[HELPER_VMS_VARIABLE] = str(self._helper_vms or "")
+            environment[TIEBREAKER_VARIABLE] = "1" if self.is_tiebreaker else ""
+            if share := share_and_location(job.target, job.schedule)[0]:
+                await asyncio.to_thread(
+                    mount, share, Path(mount_point_of(share)), DISK_MOUNT_OPTIONS
+                )
+        (server, *_) = self.target.servers
+        trusted = ("--ca-file", self.target.ca_file) if self.target.ca_file else ()
+        return await asyncio.create_subprocess_exec(
+            *(*self.command, "--server", server, *trusted, *options, job.id),
+            env=environment,
+            preexec_fn=prepare_background_process,
+        )
 
     async def _wait_for_exit(
         self, job: QueuedJob, process: asyncio.subprocess.Process

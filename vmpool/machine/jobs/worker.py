@@ -3,6 +3,8 @@
 The dispatcher (dispatcher.py) starts one worker for each job. The worker exits with 0 when it has
 reported the job's success or failure to the pool, or when the job is no longer due to run. Any
 other exit code means that the job was interrupted and is still in the queue.
+
+On the other masters' machines, a worker can assist in a backup run (assistants.py).
 """
 
 import os
@@ -42,6 +44,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("--data", default="", metavar="DIR", help="directory with vmpool.json")
     parser.add_argument("--server", default="", metavar="URL", help="address of the local master")
     parser.add_argument("--ca-file", default="", metavar="FILE", help="CA certificate (PEM)")
+    parser.add_argument("--assist", action="store_true", help="take part in a backup run")
     parser.add_argument("job_id", metavar="ID", help="the job's ID in `vmpool task queue`")
     parsed = parser.parse_args(arguments)
     options = GlobalOptions(data=parsed.data, server=parsed.server, ca_file=parsed.ca_file)
@@ -50,7 +53,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
     machine = MachineLogin(secret, parsed.job_id) if secret else None
     try:
         target = replace(resolve_target(options, may_prompt=False), machine=machine)
-        run_job(target, parsed.job_id, parsed.data)
+        if parsed.assist:
+            assist_job(target, parsed.job_id)
+        else:
+            run_job(target, parsed.job_id, parsed.data)
     except ClientError as error:
         reason = explain(error) if isinstance(error, ApiError) else error
         BackgroundProgress().notify(f"job {parsed.job_id}: {reason}")
@@ -88,6 +94,17 @@ def run_job(target: Target, job_id: str, data: str) -> None:
             run_and_report(local_master, job, partial(_run, data=data))
         else:
             BackgroundProgress().notify(f"job {job_id} is not due to run: see `vmpool task queue`")
+
+
+def assist_job(target: Target, job_id: str) -> None:
+    """Back up VMs of a run that another machine coordinates. Nothing is reported for the job."""
+    from vmpool.backup.jobs.assistant import assist
+
+    with interruptible("the other masters continue the run"):
+        with open_client(target) as client:
+            job = find_job(client, job_id)
+        if isinstance(job, BackupTargetJob) and job.needs_assistants:
+            assist(target, job)
 
 
 def _run(target: Target, job: AnyJob, *, data: str) -> str | None:

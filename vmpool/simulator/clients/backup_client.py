@@ -29,8 +29,10 @@ STORE_UUID: Final = derive("simulated", "backup store")
 class BackupClient(TransferClient):
     """A client that backs up VMs during `use_disks`."""
 
-    def __init__(self, cluster: Cluster, checks: Checks, data_checks: StaleDataChecks) -> None:
-        super().__init__(cluster, checks, "backups", vms_max=0)
+    def __init__(
+        self, cluster: Cluster, checks: Checks, data_checks: StaleDataChecks, name: str = "backups"
+    ) -> None:
+        super().__init__(cluster, checks, name, vms_max=0)
         self._data_checks, self._numbers = data_checks, count(1)
 
     async def populate(self) -> None:

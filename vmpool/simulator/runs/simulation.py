@@ -382,17 +382,22 @@ class Simulation:
     async def _run_phases_with_backups(self) -> None:
         """Run the faults while guests write and VMs are backed up, and then use every disk (I47)."""
         data_checks = StaleDataChecks(self.cluster, self.checks, self.replication_checks)
-        backups = BackupClient(self.cluster, self.checks, data_checks)
-        backups.excluded = self.replication_checks
-        self.disk_clients.append(backups)
-        self._slow_down(backups)
+        names = ("backups", *(f"assistant{x}" for x in range(1, self.config.backup_workers)))
+        backups, *_ = workers = [
+            BackupClient(self.cluster, self.checks, data_checks, x) for x in names
+        ]
+        for worker in workers:
+            worker.excluded = self.replication_checks
+            self.disk_clients.append(worker)
+            self._slow_down(worker)
         for client in self.clients:
             client.pause_s *= VM_PAUSE_FACTOR_WITH_RESTORE
         async with asyncio.TaskGroup() as group:
             writing = group.create_task(data_checks.run())
             choosing = group.create_task(self.operator.choose_images(data_checks.is_current))
             await backups.populate()
-            group.create_task(backups.use_disks(lasts=self.duration_s))
+            for worker in workers:
+                group.create_task(worker.use_disks(lasts=self.duration_s))
             await self._run_faults()
             await backups.use_every_disk()
             writing.cancel()

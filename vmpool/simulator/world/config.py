@@ -147,6 +147,7 @@ class SimulationConfig:
         rewinds_masters: With `restores_pool`, the masters start from older images instead.
         rolls_back_srs: With `restores_pool`, an SR is also replaced by an earlier copy.
         keeps_log: With `restores_pool`, only its workload runs, and the masters are not lost.
+        backup_workers: With `restores_pool`, the clients that back up VMs at once, even one VM.
         installs_vms: Whether further clients install and uninstall VMs.
         moves_vms: Whether further clients move VMs with local disks between hosts.
         operations: The total client operations per hour, or 0 for the default pace. If it is set
@@ -168,6 +169,7 @@ class SimulationConfig:
     rewinds_masters: bool = False
     rolls_back_srs: bool = False
     keeps_log: bool = False
+    backup_workers: int = 1
     installs_vms: bool = False
     moves_vms: bool = False
     operations: int = 0

@@ -1580,6 +1580,8 @@ export interface Methods {
   "task.set_status": [[self: Ref, value: Enums["task_status_type"]], void, true];
   "task.get_jobs": [[workers?: ReadonlyArray<string>, busy?: ReadonlyArray<string>], Record<string,
     string>[], true];
+  "task.exchange_job_report": [[job: string, report: string], string, true];
+  "task.claim_job_VM": [[job: string, worker: string, vm: string], boolean, true];
   "task.end_job": [[job: string, error?: string, error_info?: ReadonlyArray<string>, result?:
     string], void, true];
   "task.begin_job": [[job: string, label: string], Ref, true];

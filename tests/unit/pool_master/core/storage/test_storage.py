@@ -187,7 +187,9 @@ def test_a_scan_is_repeated_until_no_abandoned_draft_remains() -> None:
 
 def test_the_draft_of_a_running_operation_causes_no_further_scan() -> None:
     example = given(*a_pool(1), *an_sr(1)).when_called("VDI.create", vdi_record()).then_apply()
-    scan = with_changes(example.pool.operations[task(1)], task=task(2), new_disks=())
+    scan = with_changes(
+        example.pool.in_flight(StorageOperationRecord)[task(1)], task=task(2), new_disks=()
+    )
     for draft, count in (action_of(example, 1).specs[0].name, 0), ("other.qcow2", 1):
         observed = with_changes(storage_observation(), drafts=(draft,))
         assert len(repeat_for_drafts(example.pool, scan, observed)) == count
