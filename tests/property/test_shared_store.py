@@ -22,7 +22,7 @@ from typing import Any, Final, cast
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
 from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
@@ -100,6 +100,7 @@ class SharedStore(RuleBasedStateMachine):
         self.store.initialize()
         self.pools = [a_pool_with_vms(str(self.store.directory)) for _ in range(2)]
         self.pools[1].and_given(ev.PoolRestored(pool=POOL, hosts=(), backup_owner=derive("b", "x")))
+        self.has_shared_a_night = False
         self.model: dict[tuple[str, str], Kept] = {}
         self.sequence, self.start = itertools.count(1), self.now
         patch = self.cleanup.enter_context(pytest.MonkeyPatch.context())
@@ -203,12 +204,14 @@ class SharedStore(RuleBasedStateMachine):
         self.back_up(pool, name)
         self.prune(pool, name)
 
+    @precondition(lambda self: not self.has_shared_a_night and len(self.model) > 1)
     @rule(pool=POOLS, turns=st.lists(st.integers(0, 3), max_size=12))
     def masters_share_a_night(self, pool: int, turns: list[int]) -> None:
         """Interleave the coordinator, which may end early, with three assistants.
 
         The third one is late: it has the VM of the first.
         """
+        self.has_shared_a_night = True  # It takes as long as many other steps.
         self.time_passes(20)
         (worker := self.worker(pool)).scan_target()
         records, foreign = worker._records, foreign_names(worker._records.view())

@@ -142,7 +142,7 @@ REFUSALS: Final = (
         "vm remove-usb VM",
     ),
     Refusal(
-        cells(K.TEMPLATE, O.SNAPSHOT, O.REVERT, O.REPLICATE),
+        cells(K.TEMPLATE, O.SNAPSHOT, O.REVERT, O.RESTORE_IN_PLACE, O.REPLICATE),
         "VM_IS_TEMPLATE",
         "A template never runs, so it has no changes to undo and no guest to fail over.",
         "template-param-set uuid=VM is-a-template=false",
@@ -154,9 +154,9 @@ REFUSALS: Final = (
         "vm stop VM",
     ),
     Refusal(
-        cells(S.SUSPENDED, O.REPLICATE),
+        cells(S.SUSPENDED, O.RESTORE_IN_PLACE, O.REPLICATE),
         "VM_BAD_POWER_STATE",
-        "After a failover, the saved memory would not match the disks.",
+        "After a restore or a failover, the saved memory would not match the disks.",
         "vm poweroff VM",
     ),
 )

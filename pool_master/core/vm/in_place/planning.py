@@ -27,7 +27,13 @@ from pool_master.core.state.storage import Vbd, Vdi
 from pool_master.core.state.vm import Vm
 from shared.backup.managed_state import RestoreEntry
 from shared.xenapi.enums import PowerState, VbdMode, VmOperation
-from shared.xenapi.errors import InvalidValue, OperationBlocked, OperationNotAllowed
+from shared.xenapi.errors import (
+    InvalidValue,
+    OperationBlocked,
+    OperationNotAllowed,
+    VmBadPowerState,
+    VmIsTemplate,
+)
 from shared.xenapi.refs import NULL_SR, NULL_VDI, SrRef, is_null
 from shared.xenapi.start_blocks import decode_start_block
 
@@ -80,10 +86,13 @@ def assert_restorable(vm: Vm) -> None:
         raise OperationBlocked(vm.ref, blocks[VmOperation.REVERTING])
     for reason in filter(decode_start_block, blocks.values()):
         raise OperationBlocked(vm.ref, reason)
-    if vm.is_a_snapshot or vm.config.is_a_template or vm.job or source_of(vm):
-        raise refusal(vm, "it is a template, a replica or a temporary VM. Restore it as a new VM")
-    if vm.power_state is PowerState.SUSPENDED:
-        raise refusal(vm, "its saved memory needs the current disks. Resume or stop it first")
+    if vm.is_a_snapshot or vm.job or source_of(vm):
+        raise refusal(vm, "it is a snapshot, a replica or a temporary VM. Restore it as a new VM")
+    if vm.config.is_a_template:
+        raise VmIsTemplate(vm.ref, "restore_in_place")
+    if vm.power_state is PowerState.SUSPENDED:  # Its saved memory needs the current disks.
+        expected = PowerState.HALTED, PowerState.RUNNING
+        raise VmBadPowerState(vm.ref, expected=expected, actual=vm.power_state)
 
 
 def assert_in_backup(vm: Vm, devices: Iterable[str], known: list[str]) -> None:
