@@ -16,6 +16,7 @@ from vmpool.client.errors import ClientError
 from vmpool.client.job_queue import list_jobs
 from vmpool.client.pool_client import PoolClient
 from vmpool.machine.jobs.dispatcher import (
+    IDLE_POLL_INTERVAL_S,
     POLL_INTERVAL_S,
     RESPONSE_TIMEOUT_S,
     JobDispatcher,
@@ -43,13 +44,17 @@ class Assistants:
             await jobs.runner(self.poll, client, group)()
 
     @periodic("assistance in backup runs", every_s=POLL_INTERVAL_S)
-    async def poll(self, client: PoolClient, group: asyncio.TaskGroup) -> None:
-        """Fetch the queue, and start the missing workers as tasks in `group`."""
+    async def poll(self, client: PoolClient, group: asyncio.TaskGroup) -> float | None:
+        """Fetch the queue, and start the missing workers as tasks in `group`.
+
+        Returns:
+            The delay until the next poll in seconds, or None for the default interval.
+        """
         try:
             queue = await asyncio.to_thread(list_jobs, client)
         except ClientError:  # The workers keep their lease for a while.
             client.disconnect()
-            return
+            return None if self._listed_at else IDLE_POLL_INTERVAL_S
         is_standby = client.server not in client.target.servers
         for job in (x for x in queue if isinstance(x, BackupTargetJob)):
             if job.id not in self._listed_at:
@@ -57,6 +62,7 @@ class Assistants:
                     continue
                 group.create_task(self._assist(job))
             self._listed_at[job.id] = loop_time()
+        return None
 
     async def _assist(self, job: BackupTargetJob) -> None:
         try:
