@@ -126,6 +126,7 @@ def test_a_silent_assistant_loses_only_its_running_vms_and_does_not_get_them_bac
     assert not run.board.claim(SECOND, lost, run.now)
     assert not run.report(SECOND).vms
     assert run.end(LEADER).exit_codes == dict.fromkeys("abcd", 0)
+    assert not run.board.claim(SECOND, lost, run.now)
 
 
 def test_a_failure_on_an_assistant_is_postponed_and_repeated_by_the_next_plan() -> None:
@@ -143,6 +144,8 @@ def test_assistants_keep_their_vms_through_a_change_of_leader() -> None:
     assert run.report(SECOND).vms == ("b",)
     run.end(THIRD)
     assert run.report(LEADER, plan=Plan(hosts=dict(zip("abc", "abc", strict=True)))).vms == ("a",)
+    assert not run.end(LEADER).vms
+    assert not run.board.needs_assistants
 
 
 @given(
