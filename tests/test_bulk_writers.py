@@ -25,6 +25,7 @@ AGENT: Final = "host_agent/shell/"
 # Modules whose bulk writes run under the claim of another module.
 CLAIMED_BY: Final = {
     f"{AGENT}images/offline_merges.py": f"{AGENT}commands/merges.py",
+    "vmpool/backup/targets/bucket_writer.py": "vmpool/backup/targets/image_streams.py",
     "shared/images/qemu_img.py": f"{AGENT}storage/volumes.py",
     f"{AGENT}libvirt/disk_copy_jobs.py": f"{AGENT}commands/live_copies.py",
     f"{AGENT}libvirt/image_chains.py": f"{AGENT}commands/merges.py",
@@ -36,6 +37,7 @@ EXEMPT: Final = {
     f"{AGENT}storage/ceph_vtpms.py": "writes a TPM's state to a small image of fixed size",
     f"{AGENT}storage/lvm/images.py": "writes to a thick volume, which owns its space",
     "vmpool/backup/targets/schedule_secrets.py": "writes only a password to restic",
+    "vmpool/backup/targets/vm_catalog.py": "writes only a short text to restic",
     "vmpool/cli/disks/contents.py": "exports to a file that the user names",
     "vmpool/cli/disks/ova.py": "exports to a file that the user names",
     "vmpool/cli/disks/raw_export.py": "exports to a file that the user names",

@@ -20,7 +20,7 @@ from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.jobs.operations import back_up
 from vmpool.backup.restore.vm import restore
 from vmpool.backup.store.directory import Store
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.pool_client import open_client
@@ -59,7 +59,7 @@ def target(
     monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
     create_repository(tmp_path / "repository")
-    return Bucket(str(tmp_path / "repository"), tmp_path / "staging")
+    return S3Store(str(tmp_path / "repository"), tmp_path / "staging")
 
 
 def vbds_of(xenapi: Any, vm: str) -> list[dict[str, Any]]:

@@ -4,6 +4,7 @@ import shutil
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,8 +21,8 @@ from vmpool.backup.jobs import run as backup_runs
 from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.jobs.pool_records import PoolRecords
 from vmpool.backup.jobs.processes import run_in_processes
-from vmpool.backup.targets import restic
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets import bucket_writer, image_chains, restic
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.errors import OperationError
 from vmpool.client.pool_client import open_client
 
@@ -31,7 +32,7 @@ SCHEDULE: Final = "offsite"
 
 @dataclass(frozen=True, slots=True)
 class Runs:
-    """Executes the jobs of a schedule in this process. `log` has each restic command's name."""
+    """Executes the jobs of a schedule in this process. `log` has restic's commands."""
 
     worker: BackupWorker
     xenapi: Any
@@ -42,18 +43,34 @@ class Runs:
         attach(self.xenapi, vm := self.make_vm("on S3"), new_disk(self.xenapi))
         return str(self.xenapi.VM.get_uuid(vm))
 
-    def listings(self, action: str, vms: list[str]) -> int:
-        """Execute a job, and return how often it has listed the repository."""
+    @property
+    def store(self) -> S3Store:
+        assert isinstance(self.worker.target, S3Store)
+        return self.worker.target
+
+    def chains(self, vm: str) -> list[tuple[bool, int]]:
+        """Return for each backup whether it is in the VM's own repository, and its chain's length."""
+        found = ((x, self.store.repository_of(x)) for x in self.store.backups(vm))
+        return [(y is not self.store.shared, sum(map(len, y.chains(x).values()))) for x, y in found]
+
+    def listings(self, action: str, vms: list[str], *, is_scheduled: bool = False) -> int:
+        """Execute a job, and return how often it has listed the shared repository."""
         self.log.write_text("")
         task = self.xenapi.task.create(action, "")
         job = BackupTargetJob(
-            id=task, name="", lane="", action=action, task=task, vms=",".join(vms)
+            id=task,
+            name="",
+            lane="",
+            action=action,
+            task=task,
+            vms=",".join(vms),
+            is_scheduled=is_scheduled,
         )
         try:
             self.worker.execute(job)
         finally:
             self.xenapi.task.destroy(task)
-        return self.log.read_text().split().count("snapshots")
+        return self.log.read_text().split().count(f"snapshots:{self.store.name}")
 
     def points(self, vm: str) -> list[RestorePoint]:
         """Return a VM's restore points according to the pool."""
@@ -61,7 +78,7 @@ class Runs:
 
     def delete_elsewhere(self, vm: str, *, tells_pool: bool) -> None:
         """Delete a VM's backups as another process would."""
-        other = Bucket(self.worker.target.name, self.log.with_name("other"))
+        other = S3Store(self.worker.target.name, self.log.with_name("other"))
         items = other.listing(vm).items
         with self._records(other).deleting(items, vm) if tells_pool else nullcontext():
             other.remove(items)
@@ -77,11 +94,11 @@ def runs(
     monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
     program, log = tmp_path / "counting-restic", tmp_path / "commands"
-    program.write_text(f'#!/bin/sh\necho $1 >> {log}\nexec restic "$@"\n')
+    program.write_text(f'#!/bin/sh\necho $1:$3 >> {log}\nexec restic "$@"\n')
     program.chmod(0o755)
     monkeypatch.setattr(restic, "RESTIC", str(program))
     create_repository(tmp_path / "repository")
-    bucket = Bucket(str(tmp_path / "repository"), tmp_path / "staging")
+    bucket = S3Store(str(tmp_path / "repository"), tmp_path / "staging")
     # The pool's own worker only scans this empty directory.
     (own,) = xenapi.pool.get_all()
     xenapi.pool.set_backup_schedule(own, {"target": str(tmp_path), "tags": "unused"}, SCHEDULE)
@@ -89,6 +106,11 @@ def runs(
     with open_client(target_of(pool)) as client:
         yield Runs(BackupWorker(target_of(pool), client, bucket, SCHEDULE), xenapi, make_vm, log)
     xenapi.pool.set_backup_schedule(own, {}, SCHEDULE)
+
+
+def lead_with_0_3_0(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make new backups stay in the shared repository."""
+    monkeypatch.setattr(bucket_writer, "is_leader_updated", lambda _client: False)
 
 
 def before_the_backups(monkeypatch: pytest.MonkeyPatch, action: Callable[[], None]) -> None:
@@ -102,22 +124,60 @@ def before_the_backups(monkeypatch: pytest.MonkeyPatch, action: Callable[[], Non
 
 
 @pytest.mark.nightly
-def test_the_listings_of_a_run_and_of_a_scrub_do_not_grow_with_the_vms(runs: Runs) -> None:
+@pytest.mark.parametrize("is_updated", [False, True])
+def test_the_listings_of_a_run_and_of_a_scrub_do_not_grow_with_the_vms(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch, is_updated: bool
+) -> None:
+    if not is_updated:
+        lead_with_0_3_0(monkeypatch)
     one, three = [runs.new_vm()], [runs.new_vm() for _ in range(3)]
     for action in ("run", "run", "scrub"):
         assert runs.listings(action, three) == runs.listings(action, one), action
-    bucket = runs.worker.target
-    assert isinstance(bucket, Bucket)
     for vm in three:
-        assert [x.made for x in runs.points(vm)] == [x.made for x in bucket.backups(vm)]
-        assert [len(x) for x in bucket.chains(bucket.backups(vm)[-1]).values()] == [2]
-        assert bucket.last_verified(bucket.listing(vm).items)
+        assert [x.made for x in runs.points(vm)] == [x.made for x in runs.store.backups(vm)]
+        assert runs.chains(vm) == [(is_updated, 1), (is_updated, 2)]
+        assert runs.store.last_verified(runs.store.listing(vm).items)
+
+
+@pytest.mark.nightly
+def test_a_vm_moves_with_its_next_full_backup_and_a_run_prunes_both_repositories(
+    runs: Runs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(image_chains, "FIRST_INCREMENTS_MIN", 1)
+    monkeypatch.setattr(image_chains, "FULL_INTERVAL", 1)
+    with monkeypatch.context() as before_the_update:
+        lead_with_0_3_0(before_the_update)
+        runs.listings("run", [vm := runs.new_vm()])
+    for _ in range(3):
+        runs.listings("run", [vm])
+    assert runs.chains(vm) == [(False, 1), (False, 2), (True, 1), (True, 2)]
+
+    (own,) = runs.xenapi.pool.get_all()
+    settings = runs.xenapi.pool.get_backup_schedules(own)[SCHEDULE]
+    later = f"{datetime.now(UTC) + timedelta(hours=12):%H:%M}"
+    runs.xenapi.pool.set_backup_schedule(own, settings | {"time": later, "verify": "0"}, SCHEDULE)
+    runs.listings("run", [vm], is_scheduled=True)
+    assert runs.chains(vm) == [(True, 2), (True, 1)]
+    assert [x.made for x in runs.points(vm)] == [x.made for x in runs.store.backups(vm)]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_backed_up", [False, True])
+def test_a_run_checks_the_repository_of_each_vm(runs: Runs, is_backed_up: bool) -> None:
+    runs.listings("run", [vm := runs.new_vm()])
+    for file in (index := Path(runs.store.name, restic.VM_REPOSITORIES, vm, "index")).iterdir():
+        file.chmod(0o600)
+        file.write_bytes(bytes(file.stat().st_size))  # restic's cache still has the original.
+    runs.listings("run", [vm] * is_backed_up)
+    alerts = runs.xenapi.message.get_all_records().values()
+    assert any(f"the index of {index.parent} was damaged" in x["body"] for x in alerts)
 
 
 @pytest.mark.nightly
 def test_a_run_fails_if_another_machine_deletes_the_base_of_its_backup(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    lead_with_0_3_0(monkeypatch)
     runs.listings("run", [vm := runs.new_vm()])
     before_the_backups(monkeypatch, lambda: runs.delete_elsewhere(vm, tells_pool=False))
     with pytest.raises(OperationError, match="not backed up"):
@@ -129,6 +189,7 @@ def test_a_run_fails_if_another_machine_deletes_the_base_of_its_backup(
 def test_a_run_follows_a_change_that_the_pool_has_recorded_since_its_listing(
     runs: Runs, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    lead_with_0_3_0(monkeypatch)
     runs.listings("run", [vm := runs.new_vm()])
     before_the_backups(monkeypatch, lambda: runs.delete_elsewhere(vm, tells_pool=True))
     runs.listings("run", [vm])

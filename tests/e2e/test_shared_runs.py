@@ -16,8 +16,10 @@ import pytest
 from tests.e2e.sdk.transfers import CONTENT, attach, contents, new_disk, put
 from tests.support.cli import vmpool
 from tests.support.pool import RunningPool, processes_naming, running_pool, until
+from tests.support.s3 import has_s3_server, s3_repository, staging_in
 from tests.support.vms import vm_record
 from vmpool.backup.store.directory import Store
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.errors import ClientError
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.settings import options_from_directory, resolve_target
@@ -41,9 +43,8 @@ class Site:
         return self.client.call(method, *parameters)
 
     def limit(self, mbit: int) -> None:
-        self.client.set_other_config_key(
-            "pool", *self.call("pool.get_all"), "backup-mbit", str(mbit)
-        )
+        (pool,) = self.call("pool.get_all")
+        self.client.set_other_config_key("pool", pool, "backup-mbit", str(mbit))
 
     def drafts(self) -> set[Path]:
         return {*self.store.directory.glob("*/*Z.part")}
@@ -163,3 +164,21 @@ def test_the_assistants_prune_the_vms_of_a_scheduled_run(site: Site) -> None:
     until(lambda: not site.call("task.get_jobs"), what="the run has ended")
     assert site.counts() == Counter(NAMES * 2)
     site.assert_clean()
+
+
+@pytest.mark.skipif(not has_s3_server(), reason="needs restic and an S3 server")
+def test_the_assistants_prune_and_back_up_the_vms_on_s3(site: Site, tmp_path: Path) -> None:
+    (staging := tmp_path / "staging").mkdir()
+    with s3_repository(tmp_path) as repository, staging_in(staging, repository):
+        vmpool(site.pool, "backup", "schedule", "--to", repository, "--verify", "0", "--yes")
+        for command in ("run", "run", "scrub"):
+            vmpool(site.pool, "backup", command)
+        store = S3Store(repository, staging)
+        kept = {(x.vm, x.made) for x in store.backups()[1::2]}
+        due = f"{datetime.now(UTC) + timedelta(seconds=62):%H:%M}"
+        site.call("pool.set_backup_schedule", *site.call("pool.get_all"), {"time": due})
+        until(site.assistants, what="the run has assistants", timeout_s=120)
+        until(lambda: not site.call("task.get_jobs"), what="the run has ended", timeout_s=120)
+        assert {(x.vm, x.made) for x in store.backups()[::2]} == kept
+        assert Counter(x.name for x in store.backups()) == Counter(NAMES * 2)
+        assert not store.shared.vms

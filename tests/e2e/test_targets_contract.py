@@ -28,7 +28,7 @@ from vmpool.backup.restore.vm import restore
 from vmpool.backup.site.replication import SiteReplicator, replicas_of
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.transfer.parallel import MonitorFactory
 from vmpool.backup.transfer.rate_limit import RateLimit
@@ -182,7 +182,7 @@ def target(
             monkeypatch.setenv("RESTIC_PASSWORD", "secret")
             monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
             create_repository(tmp_path / "repository")
-            yield backups_in(source, Bucket(str(tmp_path / "repository"), tmp_path / "here"))
+            yield backups_in(source, S3Store(str(tmp_path / "repository"), tmp_path / "here"))
         case "pool":
             # Simulated storage writes a difference into the file that a disk shares with its
             # snapshots.
@@ -193,7 +193,7 @@ def target(
 
 def backups_in(source: Source, target: BackupTarget) -> Written:
     def read(store: Store, backup: Backup) -> list[bytes]:
-        if isinstance(target, Bucket):
+        if isinstance(target, S3Store):
             vm = restore(source.client, QUIET, store, backup)
             contents = contents_of(source.pool, source.client, vm)
             destroy_with_disks(source.client, [vm])

@@ -56,7 +56,7 @@ FROZEN: Final = {
         # The subdirectory of an SR with TPM state, and the target of state that leaves its SR.
         *("tpm", "host"),
     ),
-    "# Format of backups: do not reword.": (),
+    "# Format of backups: do not reword.": ("vm.backups", "vmpool repository {vm} {password}"),
     "# Value that guests see: do not reword.": ("vmpool-disk-{}",),
 }
 

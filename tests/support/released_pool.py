@@ -27,7 +27,7 @@ class ReleasedPool(RunningPool):
 
     def __init__(self, directory: Path, version: str) -> None:
         super().__init__(directory / "pool", hosts=1, hypervisor="embed")
-        self._code = {"PYTHONPATH": str(_export(version, directory / "code"))}
+        self._code = {"PYTHONPATH": str(export_release(version, directory / "code"))}
 
     def update(self) -> None:
         """Restart the pool with the code of this version."""
@@ -82,7 +82,7 @@ class ReleasedPool(RunningPool):
             )
 
 
-def _export(version: str, directory: Path) -> Path:
+def export_release(version: str, directory: Path) -> Path:
     """Write a release's code from the Git history to a new directory for PYTHONPATH."""
     (metadata := directory / f"vmpool-{version}.dist-info").mkdir(parents=True)
     (metadata / "METADATA").write_text(f"Metadata-Version: 2.1\nName: vmpool\nVersion: {version}\n")

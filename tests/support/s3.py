@@ -1,8 +1,5 @@
 """Restic repositories for tests and benchmarks, in a directory or on a local S3 server."""
 
-import base64
-import hashlib
-import json
 import os
 import re
 import shutil
@@ -13,12 +10,11 @@ from pathlib import Path
 from typing import Final
 
 import pytest
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
-from cryptography.hazmat.primitives.poly1305 import Poly1305
 
 from deploy.lab.minio import use_installed_minio
 from tests.support.parallel import free_port
 from tests.support.pool import until
+from vmpool.backup.targets.repository_files import repository_files
 from vmpool.backup.targets.target import resolve_target
 
 PASSWORD: Final = "secret"
@@ -28,33 +24,12 @@ use_installed_minio()
 
 
 def create_repository(directory: Path) -> None:
-    """Create an empty repository with the password PASSWORD.
-
-    `restic init` makes every later command spend half a second on scrypt, and has no option for
-    that. The format is in https://restic.readthedocs.io/en/stable/100_references.html.
-    """
-
-    def text(data: bytes) -> str:
-        return base64.b64encode(data).decode()
-
-    key, salt, cost = os.urandom(64), os.urandom(64), {"N": 2, "r": 1, "p": 1}
-    user_key = hashlib.scrypt(PASSWORD.encode(), salt=salt, n=2, r=1, p=1, dklen=64)
-    master = {"encrypt": text(key[:32]), "mac": {"k": text(key[32:48]), "r": text(key[48:])}}
-    fields = {"kdf": "scrypt", **cost, "salt": text(salt), "data": text(_seal(user_key, master))}
-    key_file = json.dumps(fields).encode()
+    """Create an empty repository with the password PASSWORD, which opens without a delay."""
     for name in ("data", "index", "keys", "locks", "snapshots"):
         (directory / name).mkdir(parents=True)
-    (directory / "keys" / hashlib.sha256(key_file).hexdigest()).write_bytes(key_file)
     config = {"version": 2, "id": os.urandom(32).hex(), "chunker_polynomial": "3da3358b4dc173"}
-    (directory / "config").write_bytes(_seal(key, config))
-
-
-def _seal(key: bytes, value: object) -> bytes:
-    """Encrypt a JSON value as restic does, with AES-256-CTR and Poly1305-AES."""
-    nonce, plain = os.urandom(16), json.dumps(value).encode()
-    data = Cipher(algorithms.AES(key[:32]), modes.CTR(nonce)).encryptor().update(plain)
-    mask = Cipher(algorithms.AES(key[32:48]), modes.CTR(nonce)).encryptor().update(bytes(16))
-    return nonce + data + Poly1305.generate_tag(key[48:] + mask, data)
+    for path, content in repository_files(PASSWORD, os.urandom(64), config).items():
+        (directory / path).write_bytes(content)
 
 
 def has_s3_server() -> bool:

@@ -245,6 +245,8 @@ BACKUP_STEPS: Final[Steps] = {
     "vmpool backup schedule offsite": Step(before=_require_s3),
     "vmpool backup run --schedule offsite": Step(before=_require_s3),
     "restic snapshots": Step(before=_require_s3, values=lambda x: {"UUID": x.vm("web")["uuid"]}),
+    "export RESTIC_PASSWORD=$(": Step(before=_require_s3),
+    "export RESTIC_REPOSITORY=$": Step(values=lambda x: {"UUID": x.vm("web")["uuid"]}),
     "restic restore": Step(
         before=_require_s3,
         values=_restic_snapshot,

@@ -38,7 +38,7 @@ from vmpool.backup.restore.vm import restore
 from vmpool.backup.site.replication import SiteReplicator, replicas_of
 from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import Store
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.transfer.rate_limit import RateLimit
 from vmpool.backup.transfer.run import Writer, copy_vm
 from vmpool.backup.transfer.snapshots import disks_by_device, find_working_snapshots
@@ -212,7 +212,7 @@ def client_of(pool: RunningPool) -> AbstractContextManager[PoolClient]:
     return open_client(resolve_target(options_from_directory(pool.data)))
 
 
-def restored(site: Site, target: Store | Bucket, backup: Backup) -> list[str]:
+def restored(site: Site, target: Store | S3Store, backup: Backup) -> list[str]:
     """Restore a backup to Ceph, and return the digests of its disks."""
     vm = target.with_local_backup(backup, partial(restore, site.client, QUIET, sr=site.sr))
     return site.digests(vm)
@@ -254,7 +254,7 @@ def test_ten_backups_on_s3_are_equal_to_the_byte(
     monkeypatch.setenv("RESTIC_PASSWORD", "secret")
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
     create_repository(tmp_path / "repository")
-    bucket = Bucket(str(tmp_path / "repository"), tmp_path / "staging")
+    bucket = S3Store(str(tmp_path / "repository"), tmp_path / "staging")
     bucket.initialize()
     writer = partial(bucket.create_writer, site.client, QUIET)
 

@@ -18,6 +18,7 @@ from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets import restic
 from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.image_chains import ImageRef
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.transfers import Sink
 
 EMPTY_IMAGE: Final = export_qcow2({}, BLOCK_BYTES)
@@ -39,6 +40,13 @@ def add(bucket: Bucket, day: str) -> None:
     """Add a backup that contains its image, as earlier builds did."""
     with bucket.staging_store() as store:
         bucket.upload(store, replace(made(store, day), utc_offset_s=-12_600), {})
+
+
+def store_of(bucket: Bucket) -> S3Store:
+    """Return the store whose shared repository is `bucket`, with its cached listing."""
+    store = S3Store(bucket.name, bucket.directory)
+    store.shared = bucket
+    return store
 
 
 def content(store: Store, backup: Backup) -> str:

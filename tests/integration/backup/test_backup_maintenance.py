@@ -17,6 +17,7 @@ import pytest
 from typer.testing import CliRunner
 
 from shared.settings.definitions import SCRUB_RATE
+from tests.integration.backup.s3_backups import store_of
 from tests.support.backup_store import BackedUpVm, flip_guest_byte
 from tests.support.pool import until
 from tests.support.s3 import create_repository
@@ -260,11 +261,11 @@ class FakeSchedule:
         """Prune as another process would, and return the days of the remaining backups."""
         schedule = {"keep_hourly": "0", "keep_daily": "1", "keep_weekly": "0", "keep_monthly": "0"}
         bucket = Bucket(self.bucket.name, self.bucket.directory)
-        BackupWorker(Mock(), fake_pool(self.alerts), bucket)._prune(schedule)
+        BackupWorker(Mock(), fake_pool(self.alerts), store_of(bucket))._prune(schedule)
         return [int(item.made[8:10]) for item in self.bucket.listing().items]
 
     def scrub(self) -> None:
-        results = scrub_each(self.bucket, [self.db.uuid, WEB], RateLimit(SCRUB_RATE))
+        results = scrub_each(store_of(self.bucket), [self.db.uuid, WEB], RateLimit(SCRUB_RATE))
         assert not any(x.error or x.damage for x in [*results])
 
 
@@ -293,7 +294,7 @@ def test_backups_and_retention_continue_during_a_scrub_on_s3_but_no_data_is_move
     s3: FakeSchedule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def night() -> None:
-        with s3.bucket.backup_lock():
+        with store_of(s3.bucket).backup_lock():
             s3.send()
         until(lambda: s3.prune() == [3], what="the expired backups are deleted")
 
@@ -407,7 +408,7 @@ def test_a_restic_repository_is_pinned_scrubbed_and_listed_despite_damage(
     (pack,) = (x for x in of_db if x.parent.parent.name == "data" and x.name not in cached)
     pack.chmod(0o600)
     pack.write_bytes(os.urandom(pack.stat().st_size))
-    whole, *results = scrub_each(bucket, [db.uuid, WEB], RateLimit(SCRUB_RATE))
+    whole, *results = scrub_each(store_of(bucket), [db.uuid, WEB], RateLimit(SCRUB_RATE))
     assert "check" in whole.error
     assert [(x.error, len(x.damage)) for x in results] == [("", 1), ("", 0)]
     send(db, 2)

@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from shared.images.formats.blocks import BLOCK_BYTES
-from tests.integration.backup.s3_backups import DAYS, VM, add, content, made
+from tests.integration.backup.s3_backups import DAYS, VM, add, content, made, store_of
 from tests.support.backup_store import BackedUpVm, blocks_of
 from tests.support.pool import until
 from tests.support.s3 import KEY, PASSWORD, create_repository, has_s3_server, s3_server
@@ -76,7 +76,7 @@ def test_any_machine_can_continue_backups_on_s3_and_each_is_self_contained(
     machines = [Bucket(repository, tmp_path / name) for name in ("first", "second")]
     for machine, day in zip(machines, DAYS, strict=True):
         machine.initialize()
-        with machine.backup_lock():
+        with store_of(machine).backup_lock():
             add(machine, day)
 
     first, _ = machines
@@ -159,7 +159,7 @@ def test_a_boot_check_is_recorded_although_a_machine_died_while_sending_another_
 ) -> None:
     bucket = Bucket(str(tmp_path / "repository"), tmp_path / "here")
     create_repository(tmp_path / "repository")
-    with bucket.backup_lock():
+    with store_of(bucket).backup_lock():
         add(bucket, DAYS[0])
     with locked_by_another_process(tmp_path / "repository"):
         (backup,) = bucket.backups()
@@ -184,7 +184,7 @@ def test_deletion_is_postponed_while_another_process_has_locked_the_backups(
 ) -> None:
     bucket = Bucket(str(tmp_path / "repository"), tmp_path / "here")
     create_repository(tmp_path / "repository")
-    with bucket.backup_lock():
+    with store_of(bucket).backup_lock():
         add(bucket, DAYS[0])
 
     def locked(*_: str, **__: object) -> str:

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from shared.settings.definitions import SCRUB_RATE
 from tests.integration.backup.file_faults import Fault, faults, inflict
-from tests.integration.backup.s3_backups import VmOnS3
+from tests.integration.backup.s3_backups import VmOnS3, store_of
 from tests.support.backup_store import backup_of
 from tests.support.repetitions import shortened
 from tests.support.s3 import PASSWORD, create_repository
@@ -62,7 +62,7 @@ def copy_of(vm: VmOnS3, directory: Path) -> VmOnS3:
 def restores(vm: VmOnS3, backup: Backup) -> bool:
     """Return whether a restore succeeds, and assert that it then has the right settings and data."""
     try:
-        blocks = vm.restored_blocks(backup_of(vm.bucket, vm.uuid, backup.made))
+        blocks = vm.restored_blocks(backup_of(store_of(vm.bucket), vm.uuid, backup.made))
     except ClientError:
         return False
     assert blocks == vm.expected_blocks(backup)
@@ -72,7 +72,7 @@ def restores(vm: VmOnS3, backup: Backup) -> bool:
 def is_reported(vm: VmOnS3, lost: list[Backup]) -> bool:
     """Return whether a scrub fails, or names each of the `lost` backups that is still listed."""
     try:
-        results = [*scrub_each(vm.bucket, [vm.uuid], RateLimit(SCRUB_RATE))]
+        results = [*scrub_each(store_of(vm.bucket), [vm.uuid], RateLimit(SCRUB_RATE))]
         listed = {backup.made for backup in vm.bucket.backups()}
     except ClientError:
         return True
@@ -105,7 +105,7 @@ def test_no_restore_succeeds_with_wrong_data(
         good = [backup for backup in backups if restores(vm, backup)]
         assert is_reported(vm, [backup for backup in backups if backup not in good])
         with suppress(ClientError):
-            vm.wrong_blocks_after_force(backup_of(vm.bucket, vm.uuid))
+            vm.wrong_blocks_after_force(backup_of(store_of(vm.bucket), vm.uuid))
         with suppress(ClientError):
             new = vm.back_up({6: 4})
             assert restores(vm, new) or is_reported(vm, [new])

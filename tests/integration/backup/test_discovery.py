@@ -7,7 +7,8 @@ import pytest
 
 from tests.support.s3 import has_s3_server, s3_repository
 from vmpool.backup.store.directory import Store
-from vmpool.backup.targets.discovery import find_stores, signed_headers
+from vmpool.backup.targets.discovery import find_stores
+from vmpool.backup.targets.s3_requests import list_subdirectories, put_object, signed_headers
 from vmpool.backup.targets.target import resolve_target
 from vmpool.cli.backup.options import parse_exact_source, parse_source
 from vmpool.client.errors import NotFound, UsageError
@@ -44,6 +45,8 @@ def test_repositories_are_found_below_a_path_in_a_bucket(tmp_path: Path) -> None
     with s3_repository(tmp_path) as bucket:
         resolve_target(f"{bucket}/vms/offsite").initialize()
         assert parse_source(f"{bucket}/vms").name == f"{bucket}/vms/offsite"
+        put_object(f"{bucket}/vm.backups/web/config", b"not a store of its own")
+        assert list_subdirectories(f"{bucket}/vm.backups") == ["web"]
         assert find_stores(resolve_target(bucket)) == (True, [])
         assert find_stores(resolve_target(f"{bucket}-missing")) == (False, [])
 

@@ -10,11 +10,12 @@ from typing import Final
 
 import pytest
 
-from tests.integration.backup.s3_backups import VmOnS3
+from tests.integration.backup.s3_backups import DAYS, VM, VmOnS3
 from tests.support.pool import until
 from tests.support.s3 import KEY, s3_server
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.store.description import Backup
 from vmpool.backup.targets.restic import run_restic
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.errors import OperationError
 
 pytestmark = [
@@ -86,9 +87,11 @@ def test_the_pools_keys_cannot_destroy_a_backup_in_a_locked_bucket(
     with s3_server(tmp_path) as url:
         a_locked_bucket(url, tmp_path / "pool.json")
         be("the-pool")
-        bucket = Bucket(f"s3:{url}/backups/vms", tmp_path / "here")
+        bucket = S3Store(f"s3:{url}/backups/vms", tmp_path / "here")
         bucket.initialize()
-        vm = VmOnS3(bucket)
+        vm = VmOnS3(
+            bucket.prepare_own_repository(Backup(vm=VM, name="db1", made=DAYS[0], record={}))
+        )
         old, new, newest = (vm.back_up({block: 1}) for block in range(3))
         bucket.remove([old, newest])
         assert [backup.made for backup in bucket.backups()] == [new.made]
@@ -107,8 +110,10 @@ def test_the_pools_keys_cannot_destroy_a_backup_in_a_locked_bucket(
         assert mc("mb", "owner/rescued") == 0
         as_of = f"{moment:%Y-%m-%dT%H:%M:%SZ}"
         assert mc("cp", "--recursive", "--rewind", as_of, "owner/backups/", "owner/rescued/") == 0
-        rescued = Bucket(f"s3:{url}/rescued/vms", tmp_path / "elsewhere")
+        rescued = S3Store(f"s3:{url}/rescued/vms", tmp_path / "elsewhere")
         run_restic(rescued.name, "unlock", "--remove-all")
         rescued.assert_available()
         (left,) = rescued.backups()
-        assert replace(vm, bucket=rescued).restored_blocks(left) == vm.expected_blocks(new)
+        assert replace(vm, bucket=rescued.repository_of(left)).restored_blocks(
+            left
+        ) == vm.expected_blocks(new)

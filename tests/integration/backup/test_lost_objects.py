@@ -14,7 +14,14 @@ from typing import Final
 import pytest
 
 from shared.settings.definitions import SCRUB_RATE
-from tests.integration.backup.s3_backups import DAYS, VM, VmOnS3, made, stand_in_for_restic
+from tests.integration.backup.s3_backups import (
+    DAYS,
+    VM,
+    VmOnS3,
+    made,
+    stand_in_for_restic,
+    store_of,
+)
 from tests.support.backup_store import BackedUpVm
 from tests.support.s3 import PASSWORD, create_repository
 from vmpool.backup.errors import BackupError
@@ -107,7 +114,7 @@ def test_the_backup_after_any_damage_to_an_object_restores_on_a_new_machine(
 ) -> None:
     fault(first_backup(vm)[kind])
     if (kind, fault) == ("data", flip):  # Only a read finds this.
-        assert [*scrub_each(vm.bucket, [VM], RateLimit(SCRUB_RATE))][-1].damage
+        assert [*scrub_each(store_of(vm.bucket), [VM], RateLimit(SCRUB_RATE))][-1].damage
     backup, _ = run(vm, {2: 3})
     assert_restores_on_new_machine(vm, backup)
     if kind == "index":
@@ -173,7 +180,7 @@ def test_a_prune_during_the_check_is_not_taken_for_damage(
 @pytest.mark.parametrize("kind", ["snapshots", pytest.param("index", marks=pytest.mark.nightly)])
 def test_a_scrub_does_not_verify_a_backup_from_the_cache(vm: VmOnS3, kind: str) -> None:
     flip(first_backup(vm)[kind])
-    *_, result = scrub_each(vm.bucket, [VM], RateLimit(SCRUB_RATE))
+    *_, result = scrub_each(store_of(vm.bucket), [VM], RateLimit(SCRUB_RATE))
     assert result.damage
     assert vm.bucket.last_verified(vm.bucket.listing().items) is None
 

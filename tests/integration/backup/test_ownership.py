@@ -25,9 +25,9 @@ from vmpool.backup.store.listing import Item
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets import bucket as bucket_module
 from vmpool.backup.targets import observations
-from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.observations import UPLOAD_GRACE_PERIOD, abandoned_images
 from vmpool.backup.targets.restic import copy_store, run_restic
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.tags import ResticSnapshot, backup_from_tags, disk_tags, encode_tags
 from vmpool.backup.targets.target import BackupTarget
@@ -51,11 +51,11 @@ def store(tmp_path: Path) -> Store:
 
 
 @pytest.fixture
-def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+def bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> S3Store:
     monkeypatch.setenv("RESTIC_PASSWORD", PASSWORD)
     monkeypatch.setenv("RESTIC_CACHE_DIR", str(tmp_path / "cache"))
     create_repository(tmp_path / "repository")
-    return Bucket(str(tmp_path / "repository"), tmp_path / "staging")
+    return S3Store(str(tmp_path / "repository"), tmp_path / "staging")
 
 
 def back_up(vm: BackedUpVm | VmOnS3, *writers: Owner) -> None:
@@ -80,7 +80,7 @@ def test_two_pools_with_the_same_vm_prune_only_their_own_backups_until_a_takeove
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     target = request.getfixturevalue(kind)
-    vm = BackedUpVm(target) if kind == "store" else VmOnS3(target)
+    vm = BackedUpVm(target) if kind == "store" else VmOnS3(target.shared)
     back_up(vm, OLD, OLD, NEW, NEW)
     assert prune(target, NEW) == [1, 2, 4]
     assert all(vm.restored_blocks(x) == vm.expected_blocks(x) for x in target.backups())
@@ -219,21 +219,21 @@ def test_a_damaged_backup_of_another_pool_does_not_block_the_deletion_of_own_one
 
 
 def test_the_pool_of_a_backup_of_0_2_0_on_s3_is_read_from_its_description(
-    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+    bucket: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as earlier_version:
         earlier_version.setattr(bucket_module, "_writer_tags", lambda _backup: {})
-        back_up(VmOnS3(bucket), Owner(OLD.pool), Owner(OLD.pool))
+        back_up(VmOnS3(bucket.shared), Owner(OLD.pool), Owner(OLD.pool))
     assert bucket.listing().owned_by(OLD).items == (), "the owner is not known yet"
     assert prune(bucket, NEW) == [1, 2]
-    later_process = Bucket(bucket.name, bucket.directory)
+    later_process = S3Store(bucket.name, bucket.directory)
     assert len(later_process.listing().owned_by(OLD).items) == 2
 
 
 def test_a_prune_spares_the_images_of_a_running_backup_whose_clock_is_years_behind(
-    bucket: Bucket,
+    bucket: S3Store,
 ) -> None:
-    vm = VmOnS3(bucket, writer=OLD)
+    vm = VmOnS3(bucket.shared, writer=OLD)
     running, image = vm.send_image({1: 1}, year=2001)
     back_up(vm, NEW)
     assert prune(bucket, OLD) == prune(bucket, NEW) == [2]
@@ -244,10 +244,10 @@ def test_a_prune_spares_the_images_of_a_running_backup_whose_clock_is_years_behi
 
 @pytest.mark.nightly
 def test_backups_that_two_pools_make_in_the_same_second_stay_apart(
-    bucket: Bucket, monkeypatch: pytest.MonkeyPatch
+    bucket: S3Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(observations, "UPLOAD_GRACE_PERIOD", timedelta())
-    vms = {writer: VmOnS3(bucket, writer=writer) for writer in (OLD, NEW)}
+    vms = {writer: VmOnS3(bucket.shared, writer=writer) for writer in (OLD, NEW)}
     for value, vm in enumerate(vms.values(), 1):
         vm.back_up({0: value})
     items = {item.owner: item for item in bucket.listing().items}
@@ -266,7 +266,7 @@ def test_only_the_pool_that_made_the_last_backup_records_that_a_vm_was_deleted(
     kind: str, request: pytest.FixtureRequest
 ) -> None:
     target = request.getfixturevalue(kind)
-    back_up(BackedUpVm(target) if kind == "store" else VmOnS3(target), OLD)
+    back_up(BackedUpVm(target) if kind == "store" else VmOnS3(target.shared), OLD)
 
     def is_deleted_after_run(owner: Owner, *existing: str) -> bool:
         for item in StoreView(target, target.listing(), owner).outdated_deletion_marks(existing):
@@ -309,7 +309,7 @@ def test_an_image_is_abandoned_a_week_after_this_machine_first_saw_it(tmp_path: 
 
 
 def test_restic_counts_the_copies_of_two_stores_with_the_same_path_separately(
-    store: Store, bucket: Bucket
+    store: Store, bucket: S3Store
 ) -> None:
     for _ in range(2):
         copy_store(store, bucket.name)

@@ -10,8 +10,8 @@ import pytest
 from tests.support.s3 import PASSWORD, create_repository, s3_repository
 from vmpool.backup.errors import BackupError
 from vmpool.backup.targets import restic
-from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.restic import NoRepository, ResticFailed, Stalled, run_restic
+from vmpool.backup.targets.s3_store import S3Store
 
 pytestmark = pytest.mark.skipif(shutil.which("restic") is None, reason="needs restic")
 RETRY: Final = "Load(<data/008fe0972d>, 200047, 0) returned error, retrying after 552ms:"
@@ -78,8 +78,8 @@ def test_commands_fail_if_the_server_never_responds(
     for name in ("STALL_TIMEOUT_S", "PROBE_TIMEOUT_S", "STOP_TIMEOUT_S"):
         monkeypatch.setattr(restic, name, 0.5)
     with socket.create_server(("127.0.0.1", 0)) as server:
-        bucket = Bucket(f"s3:http://127.0.0.1:{server.getsockname()[1]}/backups", tmp_path)
-        for command in (bucket.initialize, bucket.listing, lambda: bucket.check(0)):
+        bucket = S3Store(f"s3:http://127.0.0.1:{server.getsockname()[1]}/backups", tmp_path)
+        for command in (bucket.initialize, bucket.listing, lambda: bucket.shared.check(0)):
             with pytest.raises(Stalled, match="Check the server"):
                 command()
 
@@ -91,7 +91,7 @@ def test_a_missing_bucket_is_created_and_a_wrong_key_is_reported_without_long_re
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with s3_repository(tmp_path) as repository:
-        bucket = Bucket(f"{repository}-new/vms", tmp_path / "staging")
+        bucket = S3Store(f"{repository}-new/vms", tmp_path / "staging")
         bucket.initialize()
         assert bucket.backups() == []
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "wrong")

@@ -8,9 +8,9 @@ from typing import Final
 from shared.backup.restore_points import RestorePoint
 from tests.support.ageing.checks import Checks
 from vmpool.backup.store.listing import Item
-from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.image_chains import CHAIN_IMAGES_MAX, Layer
 from vmpool.backup.targets.restic import run_restic
+from vmpool.backup.targets.s3_store import S3Store
 
 # The images of interrupted backups remain until the prune after the next complete backup.
 UNUSED_IMAGES_MAX: Final = 4
@@ -21,52 +21,56 @@ STAGING_BYTES_MAX: Final = 1 << 20
 class S3Checks(Checks):
     """Reads the backups with restic and qemu-img. Each image is downloaded only once."""
 
-    _bucket: Bucket = field(init=False)
+    _store: S3Store = field(init=False)
 
     def __post_init__(self) -> None:
-        self._bucket = Bucket(self.workload.repository, self.workload.directory / "checks")
+        self._store = S3Store(self.workload.repository, self.workload.directory / "checks")
 
     def _chain(self, name: str, made: str) -> list[Layer]:
         item = Item(vm=self.backup_directory(name).name, made=made)
-        return next(iter(self._bucket.chains(item).values()), [])
+        return next(iter(self._store.repository_of(item).chains(item).values()), [])
+
+    def _repository(self, name: str) -> str:
+        """Return the VM's own repository, which has all its backups."""
+        return self._store.current_repository(self.backup_directory(name).name).name
 
     def _images_of(self, name: str) -> set[str]:
         """Return the IDs of the restic snapshots with images of a VM."""
         tag = f"--tag=image={self.backup_directory(name).name}"
-        listed = run_restic(self._bucket.name, "snapshots", "--no-lock", tag)
+        listed = run_restic(self._repository(name), "snapshots", "--no-lock", tag)
         return {snapshot["id"] for snapshot in json.loads(listed)}
 
     def restore_points(self) -> set[str]:
         """Return an identifier for each backup and scheduled snapshot that exists."""
-        return super().restore_points() | {x.vm + x.made for x in self._bucket.listing().items}
+        return super().restore_points() | {x.vm + x.made for x in self._store.listing().items}
 
     def damage_backup(self, name: str) -> str:
         """Delete one of the images of a VM, and describe the damage."""
-        self._bucket.listing()
+        self._store.listing()
         layers = (x for point in self.backups_of(name) for x in self._chain(name, point.made))
         layer = self.workload.random.choice([x for x in layers if x.id])
-        run_restic(self._bucket.name, "forget", layer.id)
+        run_restic(self._repository(name), "forget", layer.id)
         return f"delete {layer.ref.file}"
 
     def check_backups(self) -> None:
         """Read every backup that the repository has now, and assert that its content is right."""
-        self._bucket.listing()
+        self._store.listing()
         super().check_backups()
 
     def _convert(self, name: str, point: RestorePoint) -> bytes:
-        chain, images = self._chain(name, point.made), self._bucket.directory
+        chain, images = self._chain(name, point.made), self._store.directory
         if not (chain and all(layer.id for layer in chain)):
             return b""
         for layer in chain:
             if not (images / layer.ref.file).exists():
                 run_restic(
-                    self._bucket.name, "restore", "--no-lock", layer.id, f"--target={images}"
+                    self._repository(name), "restore", "--no-lock", layer.id, f"--target={images}"
                 )
         subprocess.run(["qemu-img", "convert", chain[0].ref.file, "raw"], cwd=images, check=True)
         return (images / "raw").read_bytes()
 
     def _check_backup_space(self, name: str, backups_max: int) -> None:
-        items = self._bucket.listing(self.backup_directory(name).name).items
+        items = self._store.listing(self.backup_directory(name).name).items
         chains = [self._chain(name, item.made) for item in items]
         assert len(items) <= backups_max, f"{name} has too many: {[x.made for x in items]}"
         assert max(map(len, chains)) <= CHAIN_IMAGES_MAX, f"a chain of {name} is too long"

@@ -21,6 +21,7 @@ from vmpool.backup.jobs.processes import OnProgress, run_in_processes
 from vmpool.backup.jobs.run import BackupRun, preload_engine
 from vmpool.backup.jobs.scheduled_prune import VmPruner
 from vmpool.backup.store.directory import Store
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.schedule_secrets import apply_secrets
 from vmpool.client.api import api
 from vmpool.client.pool_client import PoolClient, open_client
@@ -63,7 +64,7 @@ def assist(pool: Target, job: BackupTargetJob) -> None:
 
         preload_engine()
         run = BackupRun(pool, records, job, attempts, link, None, is_assistant=True)
-        with backup_run(attempts, worker.target):
+        with backup_run(attempts, worker.target, is_assistant=True):
             run_in_processes(partial(_back_up_vm, run), exchange)
     if failures >= CONSECUTIVE_FAILURES_MAX:
         raise BackupError(f"{failures} backups in a row have failed on this machine")
@@ -78,7 +79,9 @@ def _back_up_vm(run: BackupRun, ref: str, on_progress: OnProgress) -> bool:
     with open_client(run.pool) as client, ExitStack() as stack:
         client.repeats_reads = True  # A change of leader must not restart the transfer.
         record, store = api(client).VM.get_record(ref), run.records.target
+        foreign = {record["uuid"]: set[str]()}
         if isinstance(store, Store) and (lock := stack.enter_context(store.join_prune(run.job.id))):
-            pruner = VmPruner(store, run.job.target, lock, {record["uuid"]: set()})
-            run = replace(run, pruner=pruner)
+            run = replace(run, pruner=VmPruner(store, run.job.target, lock, foreign))
+        elif isinstance(store, S3Store) and run.job.is_scheduled:
+            run = replace(run, pruner=VmPruner(store, run.job.target, None, foreign))
         return run.back_up_vm(client, (ref, record), on_progress)

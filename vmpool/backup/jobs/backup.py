@@ -33,6 +33,7 @@ from vmpool.backup.jobs.pool_records import PoolRecords, report_problems
 from vmpool.backup.jobs.run import BackupRun
 from vmpool.backup.jobs.scheduled_prune import (
     VmPruner,
+    begin_s3_prune,
     foreign_names,
     has_room_for_a_run,
     prune_store,
@@ -48,9 +49,9 @@ from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.listing import Listing, Problem, join_listings
 from vmpool.backup.store.locks import retry_while_busy, wait_for_lock, wait_until_free
 from vmpool.backup.store.permissions import correct_permissions
-from vmpool.backup.targets.bucket import Bucket
 from vmpool.backup.targets.pool_state import has_pool_backups
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, WrongPassword, copy_store
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.schedule_secrets import apply_secrets, ensure_own_key
 from vmpool.backup.targets.shares import share_and_location
 from vmpool.backup.targets.target import BackupTarget, resolve_target
@@ -156,10 +157,10 @@ class BackupWorker:
         if not is_store and not self._records.fetch():
             self.target.initialize()
         listing = self._records.update_vms(vms)
-        if isinstance(self.target, Bucket) and self.target.identify_owners(
+        if isinstance(self.target, S3Store) and self.target.shared.identify_owners(
             timeout_s=SCAN_IDENTIFY_TIMEOUT_S
         ):
-            return self._records.update()
+            return self._records.update_vms(vms)
         return listing
 
     @property
@@ -291,9 +292,10 @@ class BackupWorker:
     ) -> VmPruner | None:
         """Return the pruner for the single VMs of a run, whose lock is entered on `locks`.
 
-        If the target is on S3, nearly full or in use, it is pruned as a whole instead, and the result
-        is None.
+        A directory that is nearly full or in use is pruned as a whole instead, and the result is None.
         """
+        if isinstance(self.target, S3Store):
+            return begin_s3_prune(self._records, view, schedule, locks)
         if isinstance(store := self.target, Store) and has_room_for_a_run(store, view):
             # The worker of a former leader may still hold the locks.
             wait_until_free(partial(store.backup_lock, ()))
@@ -308,10 +310,10 @@ class BackupWorker:
 
     def _back_up(self, run: BackupRun, vms: dict[str, VmRecord], progress: TaskProgress) -> None:
         """Back up VMs, given as records by reference, and mark those that were deleted meanwhile."""
-        with backup_run(run.attempts, self.target) as backed_up:
+        with backup_run(run.attempts, self.target, _named_vms(run.job)) as backed_up:
             backed_up.update(run.back_up(vms, progress))
-        if isinstance(self.target, Bucket):
-            self._record_deleted_vms(self._records.update())
+        if isinstance(self.target, S3Store):
+            self._record_deleted_vms(self._records.update_vms(_named_vms(run.job)))
         elif deleted := vms.keys() - api(self.client).VM.get_all():
             listings = (self.target.listing(vms[ref]["uuid"]) for ref in deleted)
             self._record_deleted_vms(join_listings(listings))

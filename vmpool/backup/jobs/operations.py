@@ -1,6 +1,6 @@
 """Backup operations on several VMs, which the CLI and the job worker share."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 
@@ -17,6 +17,8 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Problem
 from vmpool.backup.store.locks import wait_for_lock
 from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.restic import Stalled
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
 from vmpool.backup.transfer.run import copy_vm
@@ -75,26 +77,70 @@ def has_backup_snapshots(client: PoolClient) -> bool:
 
 
 @contextmanager
-def backup_run(attempts: AlertingBatch, target: BackupTarget) -> Iterator[set[str]]:
+def backup_run(
+    attempts: AlertingBatch,
+    target: BackupTarget,
+    vms: Collection[str] = (),
+    *,
+    is_assistant: bool = False,
+) -> Iterator[set[str]]:
     """Yield a set, to which the caller adds the UUID of each VM that it backs up in the block.
 
-    On S3, these backups share one check of the repository and one listing, also in forked
+    `vms` has the UUIDs of the run's VMs, or is empty for a run that has listed the whole target.
+
+    On S3, these backups share one check and one listing of the shared repository, also in forked
     processes. Damage that the check finds raises an alert. After the block, a backup that has lost
-    an image or inherited damage is reported through `attempts`.
+    an image or inherited damage is reported through `attempts`. A run of the whole target then
+    checks the repositories of the VMs that it has not backed up, unless it `is_assistant`.
     """
     backed_up = set[str]()
-    if not isinstance(target, Bucket):
+    if not isinstance(target, S3Store):
         yield backed_up
         return
-    with target.shared_listing() as problem:
-        if problem:
-            attempts.progress.notify(problem, Notice.WARNING)
-            report_problems(attempts.client, [Problem(text=problem)])
+    shared = target.shared
+    with target.shared_listing(vms) as problem:
+        _report_check(attempts, problem)
         yield backed_up
-    for backup in (x.backup for vm in sorted(backed_up) for x in target.cached_items(vm)[-1:]):
-        if backup:
-            with attempts.item(backup.name or backup.vm, backup.vm), wrap_os_error(target.name):
-                target.confirm_new_backup(backup)
+    for vm in sorted(backed_up - shared.moved.keys()):
+        for backup in filter(None, (x.backup for x in shared.cached_items(vm)[-1:])):
+            with attempts.item(backup.name or vm, vm), wrap_os_error(target.name):
+                shared.confirm_new_backup(backup)
+    others = () if vms or is_assistant else shared.moved.keys() - backed_up
+    for vm, problem in target.map_own(
+        _check_structure, filter(target.own_repository, others)
+    ).items():
+        _report_check(attempts, problem, vm)
+
+
+def _check_structure(repository: Bucket) -> str:
+    try:
+        return repository.check_structure()
+    except Stalled:
+        raise  # Each other repository would take as long.
+    except OperationError as error:
+        return str(error)
+
+
+def _report_check(attempts: AlertingBatch, problem: str, vm: str = "") -> None:
+    if problem:
+        attempts.progress.notify(problem, Notice.WARNING)
+        report_problems(attempts.client, [Problem(text=problem, vm=vm)])
+
+
+@contextmanager
+def _own_repository_checked(
+    attempts: AlertingBatch, target: BackupTarget, vm: str
+) -> Iterator[None]:
+    """Check a VM's own repository on S3 before the block adds a backup, and that backup after it."""
+    own = target.own_repository(vm) if isinstance(target, S3Store) else None
+    if own is None:
+        yield
+        return
+    with own.shared_listing() as problem:
+        _report_check(attempts, problem, vm)
+        yield
+    for backup in filter(None, (x.backup for x in own.cached_items(vm)[-1:])):
+        own.confirm_new_backup(backup)
 
 
 def back_up_each(
@@ -132,6 +178,7 @@ def back_up_each(
             wrap_os_error(target.name),
             # A master that has left the run may still be pruning the VM.
             wait_for_lock(partial(target.read_lock, record["uuid"])),
+            _own_repository_checked(attempts, target, record["uuid"]),
         ):
             backup = back_up(
                 client,

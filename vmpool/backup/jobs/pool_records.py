@@ -9,12 +9,12 @@ A backup that disappears raises an alert, unless the pool has deleted it
 backup. Other jobs see that mark, and so does the next leader. A pin likewise stays in the record
 until the pool unpins the backup.
 
-On S3, each listing reads the whole repository. A run therefore only adds each new backup to its
-record, and updates all records at its end.
+On S3, a run lists the shared repository only at its start and its end, unless a record shows that it
+has changed. The run only adds each new backup to its record, and updates the records at its end.
 """
 
 import time
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -45,7 +45,7 @@ from vmpool.backup.store.listing import (
 )
 from vmpool.backup.store.ownership import TAKEOVER_ADVICE, Owner
 from vmpool.backup.store.records import fetch_backup_records
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.states import list_with_owners, restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
@@ -120,10 +120,14 @@ class PoolRecords:
         Raises:
             ClientError: The target is unreadable as a whole, or the pool is unreachable.
         """
+        return self._update([vm])
+
+    def _update(self, vms: Collection[str]) -> Listing:
         owner, listing = self.owner, Listing(())
         for _ in range(UPDATES_MAX):
-            known, listing = self.fetch(vm), self.target.listing(vm)
-            if vm == "*" and (foreign := foreign_items(listing.items, owner)):
+            known = {uuid: x for vm in vms for uuid, x in self.fetch(vm).items()}
+            listing = self._list(vms, known)
+            if "*" in vms and (foreign := foreign_items(listing.items, owner)):
                 self._report_foreign(len(foreign), known.values())
             groups, problems, is_changed = listing.by_vm(), list(listing.strays), False
             for uuid in sorted({*known, *groups}):
@@ -142,13 +146,22 @@ class PoolRecords:
         return listing
 
     def update_vms(self, vms: Collection[str]) -> Listing:
-        """Like `update`, for the VMs with these UUIDs. An empty collection selects all VMs.
+        """Like `update`, for the VMs with these UUIDs. An empty collection selects all VMs."""
+        if vms and not isinstance(self.target, S3Store):
+            return join_listings(map(self.update, vms))
+        return self._update(vms or ["*"])
 
-        On S3, all records are updated, because each listing reads the whole repository.
-        """
-        if not vms or isinstance(self.target, Bucket):
-            return self.update()
-        return join_listings(map(self.update, vms))
+    def _list(self, vms: Collection[str], known: Mapping[str, VmBackupRecord]) -> Listing:
+        """Return a listing of `vms` (UUIDs or "*") that is not older than their `known` records."""
+        if not isinstance(target := self.target, S3Store):
+            return join_listings(map(target.listing, vms))
+        uuids = [] if "*" in vms else vms
+        listing = target.listing_of(uuids)
+        records = ((vm, known.get(vm, _EMPTY_RECORD)) for vm in uuids or known)
+        if target.is_shared_cached and any(_has_shared_changed(target, *x) for x in records):
+            target.list_shared(uuids)
+            return target.listing_of(uuids)
+        return listing
 
     @contextmanager
     def deleting(self, items: Sequence[Item], vm: str = "*") -> Iterator[None]:
@@ -194,7 +207,7 @@ class PoolRecords:
 
         Other jobs record deletions and damage in the pool, so this also detects an outdated listing.
         """
-        if isinstance(self.target, Bucket):
+        if isinstance(self.target, S3Store):
             listed = restore_points(self.target.cached_items(vm), self.target.damage(vm))
             known = restore_points_of(self.fetch(vm).get(vm, _EMPTY_RECORD))
             if {x.made: x.damage for x in listed} == {x.made: x.damage for x in known}:
@@ -203,7 +216,7 @@ class PoolRecords:
 
     def add(self, backup: Backup) -> None:
         """Record a backup that this process has just completed. S3 is not listed for that."""
-        if not isinstance(self.target, Bucket):
+        if not isinstance(self.target, S3Store):
             self.update(backup.vm)
             return
         items = [x for x in self.target.cached_items(backup.vm) if x.made == backup.made]
@@ -307,6 +320,15 @@ class PoolRecords:
                 )
                 alerts.append(_Alert(text, vm))
         _report_daily(self.client, catalog.VM_BACKUP_DAMAGED, alerts)
+
+
+def _has_shared_changed(target: S3Store, vm: str, record: VmBackupRecord) -> bool:
+    """Return whether a VM's record differs from the cached listing of the shared repository."""
+    own, shared = target.own_repository(vm), target.shared
+    listed = restore_points(shared.cached_items(vm), shared.damage(vm))
+    known = (x for x in restore_points_of(record) if not (own and x.made in own.names_of(vm)))
+    expected = {(x.made, x.damage, x.pinned) for x in known if not x.deleting}
+    return expected != {(x.made, x.damage, x.pinned) for x in listed}
 
 
 def _content(record: VmBackupRecord) -> tuple[object, object]:

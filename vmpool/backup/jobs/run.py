@@ -32,7 +32,7 @@ from vmpool.backup.jobs.source_hosts import source_hosts
 from vmpool.backup.jobs.task_progress import StepProgress
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.space import is_out_of_space
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.alerts import AlertingBatch
 from vmpool.client.api_records import VmRecord
 from vmpool.client.errors import ClientError, Interrupted, Unreachable
@@ -82,13 +82,12 @@ class BackupRun:
         """
         if len(vms) > 1:
             preload_engine()
-        # Only this process knows which of a VM's backups are foreign.
-        foreign = self.pruner.foreign if self.pruner else {}
+        local = self.pruner.local_vms if self.pruner else set()
         with ExitStack() as stack:
             if isinstance(self.records.target, Store) and self.job.masters > 1:
                 stack.enter_context(self.records.target.announce_run(self.job.id))
             codes = self._coordinate(
-                vms, {x for x, vm in vms.items() if foreign.get(vm["uuid"])}, progress
+                vms, {x for x, vm in vms.items() if vm["uuid"] in local}, progress
             )
         if self.pruner:
             pruned = {vms[ref]["uuid"] for ref, code in codes.items() if code != EXIT_POSTPONED}
@@ -153,7 +152,7 @@ class BackupRun:
         attempts = replace(self.attempts, client=client, progress=progress, failed=[])
         if self.pruner:
             self.pruner.prune(records, record["uuid"])
-        if isinstance(records.target, Bucket):
+        if isinstance(records.target, S3Store):
             with suppress(ClientError):  # The backup reports a lasting error.
                 records.update_if_changed(record["uuid"])
         back_up_each(

@@ -1,8 +1,8 @@
 """Applies a schedule's retention to its store, for all VMs together or for one at a time."""
 
 from collections.abc import Callable, Collection, Mapping
-from contextlib import nullcontext
-from dataclasses import dataclass
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Final
 
@@ -13,7 +13,9 @@ from vmpool.backup.jobs.pool_records import PoolRecords, report_prune
 from vmpool.backup.store.directory import IncompletePrune, Store
 from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items
 from vmpool.backup.store.lock_files import PruneLock
+from vmpool.backup.store.locks import wait_for_lock
 from vmpool.backup.store.space import NoSpace, claim_directory
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.view import StoreView
 from vmpool.client.api import api
 from vmpool.client.errors import OperationError, wrap_os_error
@@ -27,6 +29,35 @@ def prune_store(records: PoolRecords, schedule: Mapping[str, str]) -> None:
     view = records.view()
     records.report_unreadable()
     _prune(records, view, retention_of(schedule), lambda x: view.target.remove(x, view.reader))
+
+
+def begin_s3_prune(
+    records: PoolRecords, view: StoreView, schedule: Mapping[str, str], locks: ExitStack
+) -> VmPruner:
+    """Prune the shared repository of a store on S3, and return the pruner for the VMs' own ones.
+
+    `view` has the run's listing of all VMs. The lock for adding backups is entered on `locks`.
+    """
+    store, retention = records.target, retention_of(schedule)
+    assert isinstance(store, S3Store)
+    if all(item.owner or not item.backup for item in view.listing.items):
+        view = replace(view, records=records.fetch().values())
+    else:
+        view = records.view()
+    owned = view.listing.owned_by(view.reader).by_vm()
+    pruned = {item.vm for item in view.deletable(view.expired(retention))}
+    unverified = {
+        vm for vm in pruned if store.own_repository(vm) and not store.last_verified(owned[vm])
+    }
+    _prune(
+        records,
+        view,
+        retention,
+        lambda items: store.remove_from({store.shared: items}, view.reader),
+        select=lambda item: store.repository_of(item) is store.shared,
+    )
+    locks.enter_context(wait_for_lock(store.backup_lock))
+    return VmPruner(store, schedule["target"], None, foreign_names(view), frozenset(unverified))
 
 
 def has_room_for_a_run(store: Store, view: StoreView) -> bool:
@@ -54,15 +85,23 @@ class VmPruner:
 
     Attributes:
         target: The schedule's target. If that changes, its retention no longer applies to `store`.
-        lock: The run's lock, which its forked processes share.
+        lock: The run's lock, which its forked processes share. S3 has none.
         foreign: The `foreign_names` of the whole store at the start of the run. The backups of one
             VM do not always show who owns them (see `foreign_items`).
+        read_back: The VMs on S3 whose prune may download a backup to verify it. The limit for that
+            applies to the whole run, so other VMs without a verified backup lose none.
     """
 
-    store: Store
+    store: Store | S3Store
     target: str
-    lock: PruneLock
+    lock: PruneLock | None
     foreign: dict[str, set[str]]
+    read_back: frozenset[str] = frozenset()
+
+    @property
+    def local_vms(self) -> set[str]:
+        """The UUIDs of the VMs that an assistant cannot prune, because it lacks these facts."""
+        return {vm for vm, names in self.foreign.items() if names} | self.read_back
 
     def prune(self, records: PoolRecords, vm: str) -> None:
         """Delete the expired backups of the VM with this UUID, of which no backup may be running."""
@@ -73,7 +112,8 @@ class VmPruner:
         """Prune the VMs that are not in `pruned`, and collect the garbage of the whole store."""
         for vm in sorted(self.foreign.keys() - pruned):
             self.prune(records, vm)
-        self._prune(records, StoreView(self.store, Listing(), records.owner), "*")
+        if isinstance(self.store, Store):
+            self._prune(records, StoreView(self.store, Listing(), records.owner), "*")
         records.report_unreadable()
 
     def _prune(self, records: PoolRecords, view: StoreView, vm: str) -> None:
@@ -83,11 +123,23 @@ class VmPruner:
         if not (schedule and schedule["time"] and schedule["target"] == self.target):
             return
         own = [x for x in view.listing.items if x.made not in self.foreign[x.vm]]
+        store, retention = self.store, retention_of(schedule)
 
         def remove(expired: list[Item]) -> None:
-            self.store.remove(expired, view.reader, vm=vm, lock=self.lock)
+            if isinstance(store, Store):
+                store.remove(expired, view.reader, vm=vm, lock=self.lock)
+            else:
+                store.remove(expired, view.reader, vm=vm)
 
-        _prune(records, view.restricted_to(own), retention_of(schedule), remove, vm=vm)
+        def select(item: Item) -> bool:
+            if isinstance(store, Store):
+                return True
+            is_safe = vm in self.read_back or store.last_verified(
+                view.listing.owned_by(view.reader).items
+            )
+            return bool(is_safe) and store.repository_of(item) is not store.shared
+
+        _prune(records, view.restricted_to(own), retention, remove, vm=vm, select=select)
 
 
 def _prune(
@@ -97,15 +149,16 @@ def _prune(
     remove: Callable[[list[Item]], None],
     *,
     vm: str = "*",
+    select: Callable[[Item], bool] = lambda _item: True,
 ) -> None:
-    """Pass the expired backups of a view to `remove`, and update the pool's records of `vm`.
+    """Pass the expired backups that `select` accepts to `remove`, and update the records of `vm`.
 
     Only the schedule's own backups are considered. Nothing is deleted while the pool has suspended
     retention after a clock jump. A failed deletion raises an alert, and does not stop the backups.
     If the target is busy, the deletion is postponed, with an alert only after PRUNE_DELAY_MAX.
     """
     client, name = records.client, view.target.name
-    expired = view.deletable(view.expired(retention))
+    expired = [*filter(select, view.deletable(view.expired(retention)))]
     if api(client).pool.get_retention_hold(api(client).pool.get_all()[0]):
         return
     problems: list[Problem] = []

@@ -1,5 +1,5 @@
 """The interface of a backup target, and its S3 implementation with restic.
 
-On S3, a disk is a chain of images (image_chains.py), which are streamed (image_streams.py) or
-mounted (remote_disk.py).
+A store on S3 (s3_store.py) has several repositories (bucket.py). A disk is a chain of images
+(image_chains.py), which are streamed (image_streams.py) or mounted (remote_disk.py).
 """

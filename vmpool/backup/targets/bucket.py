@@ -1,4 +1,4 @@
-"""The S3 backup target: incremental backups in a restic repository, usable from any machine.
+"""Incremental backups in one restic repository of a store on S3 (s3_store.py).
 
 The image of each disk is streamed into a restic snapshot of its own (image_streams.py), and may
 depend on earlier images (image_chains.py). The backup itself is one more restic snapshot, of a
@@ -31,7 +31,8 @@ import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cached_property, partial
+from itertools import product
 from pathlib import Path
 from threading import Lock, Timer
 from typing import TYPE_CHECKING, Final, TypeVar
@@ -39,8 +40,6 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import msgspec
 from msgspec import Struct, structs
 
-from shared.backup.resume_point import NO_RESUME_POINT, ResumePoint
-from shared.storage.disk_images import QCOW2
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.errors import BackupError, TargetBusy
 from vmpool.backup.store.damage import Damage, DamagedBackup, describe_damage, group_damage
@@ -52,9 +51,7 @@ from vmpool.backup.store.description import (
     is_safe_name,
 )
 from vmpool.backup.store.directory import (
-    NAME_RETRY_DELAY_S,
     README_FILE,
-    DirectoryWriter,
     IncompletePrune,
     Store,
 )
@@ -66,7 +63,6 @@ from vmpool.backup.store.ownership import (
     Takeover,
     current_owner,
     last_takeover,
-    next_takeover,
 )
 from vmpool.backup.store.space import claim_directory
 from vmpool.backup.targets.image_chains import (
@@ -106,6 +102,7 @@ from vmpool.backup.targets.tags import (
     DISK_PREFIX,
     IMAGE,
     KEY,
+    MOVED,
     OWNER_TAGS,
     PIN,
     TAKEOVER,
@@ -120,12 +117,8 @@ from vmpool.backup.targets.tags import (
     numeric_tag,
     snapshot_options,
 )
-from vmpool.backup.transfer.parallel import MonitorFactory
-from vmpool.backup.transfer.snapshots import Snapshot, SnapshotDisk
 from vmpool.client.errors import OperationError
-from vmpool.client.pool_client import PoolClient
-from vmpool.client.progress import Progress
-from vmpool.client.transfers import EXPORT_PATH, Sink, receive
+from vmpool.client.transfers import Sink
 
 # This module imports asyncio, which would slow down the start of other commands.
 if TYPE_CHECKING:
@@ -147,7 +140,7 @@ This is a VM backup that was created by vmpool. You can restore it without vmpoo
 
 backup.json contains the VM's settings. Each disk is a chain of qcow2 images, and each image is a
 restic snapshot of its own. To download the images and convert each disk to a raw image, set
-RESTIC_REPOSITORY and the credentials, and run these commands in an empty directory:
+RESTIC_REPOSITORY and the credentials as for this file, and run these commands in an empty directory:
 
 """
 # Matches restic's warning about a snapshot that it has omitted from its list.
@@ -161,7 +154,7 @@ class Base(Struct, frozen=True):
     is_extensible: bool
 
 
-class _Staging(Store):
+class Staging(Store):
     """The local directory of a repository, with its temporary files and lock files."""
 
     def snapshots_lock(self, kind: int = fcntl.LOCK_SH) -> AbstractContextManager[object]:
@@ -209,28 +202,35 @@ class _RemoteStore(Store):
 
 
 class Bucket:
-    """A backup target in a restic repository. Local temporary files are below `directory`."""
+    """The backups in a restic repository. Local temporary files are below `directory`."""
 
     def __init__(self, repository: str, directory: Path) -> None:
         self.name = repository
         self.identity = str(uuid.uuid5(uuid.NAMESPACE_URL, repository))
-        self._staging = _Staging(directory)
+        # `_local` has the locks and observations that concern only this repository.
+        self._staging = self._local = Staging(directory)
         self.directory = self._staging.directory
         self._snapshots: dict[tuple[str, str], ResticSnapshot] = {}
         # The names of the backups in `_snapshots`, by VM.
         self._names: dict[str, set[str]] = {}
         self._images: dict[str, Image] = {}
         self.takeover = NO_TAKEOVER
-        # The pools of the backups whose tags name none, by `_chain_key`.
-        self._pools = read_pools(self.directory)
+        # The names under which each VM is recorded as having its own repository, by its UUID.
+        self.moved: dict[str, set[str]] = {}
         # By VM, and by the name of a backup or the key of an image.
         self._annotations: dict[tuple[str, str], list[ResticSnapshot]] = {}
-        self._has_strays = self._shares_listing = False
+        self.strays: tuple[Problem, ...] = ()
+        self.shares_listing = False
         self._recording = Lock()
         # The backups that the last `check` has read and found intact.
         self._checked: set[tuple[str, str]] = set()
         # The result of the check at the start of the last run, and whether any damage was known then.
         self._objects, self._is_suspect = ObjectCheck(), False
+
+    @cached_property
+    def _pools(self) -> dict[str, str]:
+        """The pools of the backups whose tags name none, by `_chain_key`."""
+        return read_pools(self.directory)
 
     def assert_available(self) -> None:
         """Create the local staging directory. The repository is not contacted."""
@@ -253,50 +253,6 @@ class Bucket:
             except OperationError:
                 # Another process may have created the repository in the meantime.
                 probe()
-
-    def assert_usable(self, *, must_exist: bool, allow_read_only: bool) -> None:
-        """Open the repository, and create a missing one unless it `must_exist`.
-
-        The permission to write to an existing repository is not checked.
-
-        Raises:
-            BackupError: The repository is unreachable, or the credentials are wrong.
-        """
-        self.assert_available()
-        if must_exist:
-            run_restic(self.name, "cat", "config", "--no-lock")
-        else:
-            self.initialize()
-
-    @contextmanager
-    def backup_lock(self, vms: Collection[str] = ("*",)) -> Iterator[None]:
-        """Hold the staging directory's lock for adding backups. The repository is not locked.
-
-        The staging directory is created if necessary, and its helper VMs are stopped first.
-
-        Raises:
-            TargetBusy: Another process on this machine holds a conflicting lock.
-        """
-        self._staging.initialize()
-        # A helper VM may keep a local copy of its backup, and the new backup may need that space.
-        self._staging.stop_helper_vms()
-        with self._staging.backup_lock(vms):
-            yield
-
-    def boot_test_lock(self) -> AbstractContextManager[None]:
-        """Return the staging directory's lock for boot tests. The repository is not locked."""
-        self._staging.initialize()
-        return self._staging.boot_test_lock()
-
-    def read_lock(self, vm: str = "") -> AbstractContextManager[None]:
-        """Protect the local copies in the staging directory. The repository is not locked."""
-        self._staging.initialize()
-        return self._staging.read_lock(vm)
-
-    def browse_lock(self) -> AbstractContextManager[Callable[[], bool]]:
-        """Protect a helper VM's local copy, and yield a function that detects a waiting prune."""
-        self._staging.initialize()
-        return self._staging.browse_lock()
 
     def listing(self, vm: str = "*", *, waits: bool = True) -> Listing:
         """Return the backups of all VMs, or of one VM by UUID, and cache all restic snapshots.
@@ -322,8 +278,8 @@ class Bucket:
             )
             for short in sorted({*_UNREADABLE.findall("".join(warnings))})
         ]
-        self._snapshots, self._names, self._images, self._annotations = {}, {}, {}, {}
-        self.takeover, backups = NO_TAKEOVER, list[ResticSnapshot]()
+        self.clear_listing()
+        self.takeover, self.moved, backups = self._inherited_takeover(), {}, list[ResticSnapshot]()
         for each in msgspec.json.decode(listed, type=list[ResticSnapshot] | None) or []:
             try:
                 self._remember(each, backups.append)
@@ -332,12 +288,36 @@ class Bucket:
                 strays.append(Problem(text=f"{text}: discard it with `restic forget`"))
         notes = (x.tag_values for group in self._annotations.values() for x in group)
         aliases = {x.get("snapshot", ""): x["made"] for x in notes if ALIAS in x}
-        for key, snapshot in name_backups(backups, aliases).items():
+        for key, snapshot in name_backups(backups, aliases, self._reserved_names()).items():
             self._remember_backup(key, snapshot)
-        self._has_strays = bool(strays)
+        self.strays = tuple(strays)
         return build_listing(
             (self._item(*key) for key in self._snapshots if vm in {"*", key[0]}), strays
         )
+
+    def clear_listing(self) -> None:
+        """Forget the cached backups, images and annotations."""
+        self._snapshots, self._names, self._images, self._annotations = {}, {}, {}, {}
+
+    def _inherited_takeover(self) -> Takeover:
+        return NO_TAKEOVER
+
+    def _reserved_names(self) -> Collection[tuple[str, str]]:
+        return ()
+
+    @property
+    def vms(self) -> Collection[str]:
+        """The UUIDs of the VMs with backups in the last listing."""
+        return self._names.keys()
+
+    def names_of(self, vm: str) -> Collection[str]:
+        """Return the names of a VM's `cached_items`."""
+        return self._names.get(vm, ())
+
+    def has_backup_named(self, vm: str, name: str) -> bool:
+        """Return whether the VM with this UUID had this name in a backup of the last listing."""
+        (tag,) = encode_tags({"name": name})
+        return any(tag in (self._snapshots[vm, made].tags or ()) for made in self.names_of(vm))
 
     def cached_items(self, vm: str) -> Sequence[Item]:
         """Return a VM's backups in the last listing and those added since, the oldest first."""
@@ -354,17 +334,22 @@ class Bucket:
         quadratic. The repository is listed again after the block, and the caller must then call
         `confirm_new_backup` for each new backup.
         """
-        lock = partial(self._staging.snapshots_lock, fcntl.LOCK_EX)
+        problem = self.check_structure()
+        self.shares_listing = True
+        try:
+            yield problem
+        finally:
+            self.shares_listing = False
+        self.listing()
+
+    def check_structure(self) -> str:
+        """Check that all objects exist, list the repository, and record and describe the damage."""
+        lock = partial(self._local.snapshots_lock, fcntl.LOCK_EX)
         self._objects = check_objects(self.name, lock)
         items = self.listing().items
         self._record_lost_objects()
         self._is_suspect = bool(self._objects.problem) or any(map(self._is_damaged, items))
-        self._shares_listing = True
-        try:
-            yield self._objects.problem
-        finally:
-            self._shares_listing = False
-        self.listing()
+        return self._objects.problem
 
     def _record_lost_objects(self) -> None:
         """Record the damage of the listed images and backups that the run's check has named."""
@@ -379,14 +364,6 @@ class Bucket:
                 damage = Damage(backup=made, file=file, reason=LOST_OBJECT)
                 self._record_damage(Item(vm=vm, made=made), [damage])
 
-    def discard_cache(self, vm: str) -> None:
-        """Empty restic's cache, which all VMs share."""
-        discard_cache(self.name)
-
-    def earlier_items(self, vm: str) -> Sequence[Item]:
-        """Return the backups on which a VM's next backup may be based, the oldest first."""
-        return self.cached_items(vm) if self._shares_listing else self.listing(vm).items
-
     def _remember_backup(self, key: tuple[str, str], snapshot: ResticSnapshot) -> None:
         self._snapshots[key] = snapshot
         self._names.setdefault(key[0], set()).add(key[1])
@@ -400,6 +377,11 @@ class Bucket:
             KeyError, ValueError: Its tags are invalid.
         """
         tags = snapshot.tag_values
+        if MOVED in tags:
+            if not is_safe_name(tags[MOVED]):
+                raise ValueError("invalid name")
+            self.moved.setdefault(tags[MOVED], set()).add(tags.get("name", ""))
+            return
         if TAKEOVER in tags and (owner := decode_owner(tags)):
             takeover = Takeover(numeric_tag(tags, TAKEOVER), owner)
             self.takeover = last_takeover((self.takeover, takeover))
@@ -489,10 +471,10 @@ class Bucket:
         description cannot be read stays without an owner.
         """
         deadline, count = time.monotonic() + timeout_s, len(self._pools)
-        for (backup_vm, _), snapshot in self._snapshots.items():
+        for backup_vm, made in self._snapshots if vm == "*" else product([vm], self.names_of(vm)):
             if time.monotonic() > deadline:
                 break
-            if vm in {"*", backup_vm} and self._owner_of(snapshot) is None:
+            if self._owner_of(snapshot := self._snapshots[backup_vm, made]) is None:
                 path = f"/{backup_vm}/{snapshot.tag_values['made']}/{DESCRIPTION}"
                 with suppress(ResticFailed, ValueError, msgspec.DecodeError):
                     content = run_restic(self.name, "dump", "--no-lock", snapshot.id, path)
@@ -503,11 +485,9 @@ class Bucket:
             write_pools(self.directory, self._pools)
         return is_changed
 
-    def take_over(self, owner: Owner) -> None:
-        """Make `owner` the owner of all existing backups and images."""
-        generations = [backup.generation for backup in self.backups()]
-        takeover = next_takeover(owner, self.takeover, generations)
-        tags = encode_tags({TAKEOVER: str(takeover.number)} | encode_owner(owner))
+    def record_takeover(self, takeover: Takeover) -> None:
+        """Store a takeover, which changes the owner of all existing backups and images."""
+        tags = encode_tags({TAKEOVER: str(takeover.number)} | encode_owner(takeover.owner))
         with self.staging_store() as store:
             add_snapshot(self.name, store.directory, *snapshot_options(tags))
 
@@ -634,7 +614,7 @@ class Bucket:
         # A backup that is added during the check may not be read.
         listed = set[tuple[str, str]]()
         with self._scrub_lock(_ALL_VMS), ExitStack() as start:
-            start.enter_context(wait_for_lock(self._staging.snapshots_lock))
+            start.enter_context(wait_for_lock(self._local.snapshots_lock))
             with suppress(OperationError):
                 listed = {(item.vm, item.made) for item in self.listing().items}
             timer = Timer(CHECK_START_S, start.close)
@@ -650,8 +630,8 @@ class Bucket:
         return check_error
 
     def _scrub_lock(self, vm: str) -> AbstractContextManager[None]:
-        self._staging.initialize()
-        return wait_for_lock(partial(self._staging.scrub_lock, vm))
+        self._local.initialize()
+        return wait_for_lock(partial(self._local.scrub_lock, vm))
 
     def _run_check(self, *options: str) -> str:
         """Run `restic check` without a lock, and return its error message or "".
@@ -758,7 +738,7 @@ class Bucket:
         Raises:
             DamagedBackup: The new backup is damaged.
         """
-        if self._shares_listing and not self._follows_damage(backup):
+        if self.shares_listing and not self._follows_damage(backup):
             return
         self.listing(backup.vm)
         self._assert_undamaged(backup)
@@ -798,10 +778,6 @@ class Bucket:
         """Return the readable backups of all VMs, or of one, with each VM's oldest first."""
         return self.listing(vm).backups
 
-    def location_of(self, _backup: Backup) -> str:
-        """Return the repository name, which is the location of every backup."""
-        return self.name
-
     def bytes_used(self, backup: Backup) -> int:
         """Return the size of a backup's own images in bytes, before restic's deduplication.
 
@@ -809,10 +785,6 @@ class Bucket:
         """
         snapshot = self._snapshots.get((backup.vm, backup.made))
         return numeric_tag(snapshot.tag_values, "stored", 1 << 63) if snapshot else 0
-
-    def create_writer(self, client: PoolClient, progress: Progress) -> BucketWriter:
-        """Return a writer that adds one backup of one VM to this repository."""
-        return BucketWriter(client, progress, self)
 
     def find_bases(self, last: Item, disks: Sequence[Disk]) -> tuple[dict[str, Base], list[Damage]]:
         """Return the latest image of each of `disks` by UUID, and the damage that affects them.
@@ -919,7 +891,7 @@ class Bucket:
         """
         snapshot = self._snapshots[backup.vm, backup.made]
         chains = self.chains(backup)
-        with wait_for_lock(self._staging.snapshots_lock), self.staging_store() as staged:
+        with wait_for_lock(self._local.snapshots_lock), self.staging_store() as staged:
             record = partial(
                 self._report_image, index_files(self.name) if chains else set(), backup
             )
@@ -961,7 +933,11 @@ class Bucket:
         add_snapshot(self.name, store.directory, *snapshot_options(tags), excluded=("*.qcow2",))
 
     def remove(
-        self, backups: Sequence[Backup | Item], owner: Owner | None = None, *, vm: str = "*"
+        self,
+        backups: Sequence[Backup | Item],
+        owner: Owner | None = None,
+        *,
+        safe_vms: Collection[str] = (),
     ) -> None:
         """Delete backups, and run restic's garbage collection to free the data that they used.
 
@@ -971,23 +947,23 @@ class Bucket:
         backup of each VM may first be downloaded, to verify that it is intact. Stale restic locks are
         removed before the deletion. During a `check`, the data is left for a later call to free.
         With `owner`, the backups and images of other owners are neither deleted nor relied on.
+        `safe_vms` keep a verified backup in another repository, and need none here.
 
         Raises:
             TargetBusy: Another process has locked the repository, or reads it on this machine.
             IncompletePrune: The repository is damaged, or some backups are pinned, still needed or
                 being scrubbed. The other backups were deleted.
         """
-        self._staging.initialize()
-        with suppress(TargetBusy):
-            self._staging.remove((), vm=vm)
+        self._local.initialize()
+        self._clean_up_staging()
         if not backups and not self._unused_images(self._deletable_images(owner)):
             return
         names = {(backup.vm, backup.made) for backup in backups}
-        problems = self._verify_survivors(names, owner)
-        with self._staging.snapshots_lock(fcntl.LOCK_EX):
+        problems = self._verify_survivors({x for x in names if x[0] not in safe_vms}, owner)
+        with self._prune_lock():
             # A backup may have been pinned or taken over since the caller chose it.
             listed = self.listing(waits=False).owned_by(owner).items
-            for busy in filter(self._staging.is_being_scrubbed, sorted({x for x, _ in names})):
+            for busy in filter(self._local.is_being_scrubbed, sorted({x for x, _ in names})):
                 text = f"backups of {busy} in {self.name} are being scrubbed: delete them later"
                 problems.append(Problem(text=text, vm=busy, is_postponed=True))
             skipped = {problem.vm for problem in problems}
@@ -998,21 +974,32 @@ class Bucket:
         if problems:
             raise IncompletePrune(problems)
 
+    def _clean_up_staging(self) -> None:
+        with suppress(TargetBusy):
+            self._staging.remove(())
+
+    def _prune_lock(self) -> AbstractContextManager[object]:
+        return self._local.snapshots_lock(fcntl.LOCK_EX)
+
+    def stop_helper_vms(self) -> None:
+        """Stop the store's helper VMs on this machine."""
+        self._staging.stop_helper_vms()
+
     def _delete(self, backups: Sequence[tuple[str, str]], owner: Owner | None) -> None:
         """Delete the backups with these VM UUIDs and names, then the unused images and data."""
         deletable = self._deletable_images(owner)
         if not backups and not self._unused_images(deletable):
             return
         remove_stale_locks(self.name)
-        self._fix_aliases({vm for vm, _ in backups})
+        self.fix_aliases({vm for vm, _ in backups})
         self._forget([self._snapshots[key].id for key in backups], backups)
         self.listing(waits=False)
         images = self._unused_images(deletable)
         self._forget([image.id for image in images], [(image.vm, image.key) for image in images])
-        if not self._staging.is_being_scrubbed(_ALL_VMS):
+        if not self._local.is_being_scrubbed(_ALL_VMS):
             run_restic(self.name, "prune", "--cleanup-cache", waits=False)
 
-    def _fix_aliases(self, vms: set[str]) -> None:
+    def fix_aliases(self, vms: set[str]) -> None:
         """Record the aliases of these VMs' backups, which a deletion could otherwise change."""
         for (vm, made), snapshot in self._snapshots.items():
             is_alias = vm in vms and made != snapshot.tag_values["made"]
@@ -1044,7 +1031,7 @@ class Bucket:
         names no pool, and counts as the owner's if the owner has a backup of its VM.
         """
         unfinished = unfinished_images(self._images, self._image_users())
-        unfinished -= abandoned_images(self.directory, unfinished, datetime.now(UTC))
+        unfinished -= abandoned_images(self._local.directory, unfinished, datetime.now(UTC))
         keys = self._images.keys() - unfinished
         if owner is None:
             return keys
@@ -1059,7 +1046,7 @@ class Bucket:
 
     def _unused_images(self, deletable: set[str]) -> list[Image]:
         """Return the images that may be deleted. An unreadable snapshot may need any image."""
-        if self._has_strays:
+        if self.strays:
             return []
         return unused_images(self._images, self._image_users(), deletable=deletable)
 
@@ -1075,19 +1062,28 @@ class Bucket:
             to_delete: The backups to delete, as (VM UUID, backup name).
             owner: The owner whose backups count, or None for all backups.
 
-        Returns:
-            A problem for each VM that may lose its last intact backup, and one for a failed check.
         """
+        if not to_delete:
+            return []
         survivors = {}
         for vm, items in self.listing(waits=False).owned_by(owner).by_vm().items():
             remaining = [x for x in items if (vm, x.made) not in to_delete]
             if remaining and any(x not in remaining and not self._is_damaged(x) for x in items):
                 survivors[vm] = remaining
+        return self.verify_remaining(survivors)
+
+    def verify_remaining(self, survivors: Mapping[str, Sequence[Item]]) -> list[Problem]:
+        """Check that one of each VM's listed items is intact. `survivors` has them by VM.
+
+        Returns:
+            A problem for each VM that may have no intact backup, and one for a failed check.
+        """
         check_error = self._run_check() if survivors else ""
         problems = (
             [Problem(text=f"{check_error}. Run `vmpool backup scrub`")] if check_error else []
         )
-        unread = self.over_read_back_limit(survivors) if check_error else set()
+        sizes = {vm: self.read_back_bytes(x) for vm, x in survivors.items() if check_error}
+        unread = over_read_back_limit(sizes)
         for vm, remaining in survivors.items():
             try:
                 if vm in unread:
@@ -1099,23 +1095,16 @@ class Bucket:
                 problems.append(Problem(text=f"{text}: {error}", vm=vm))
         return problems
 
-    def over_read_back_limit(self, remaining: Mapping[str, Sequence[Item]]) -> set[str]:
-        """Return the VMs to omit, so that reading back the others stays in READ_BACK_BYTES_MAX.
+    def read_back_bytes(self, items: Sequence[Item]) -> int:
+        """Return the size of the download that verifies one of a VM's items."""
+        for backup in self.undamaged(items)[-1:]:
+            return sum(x.ref.length for x in self._layers(backup)) or self.bytes_used(backup)
+        return 0
 
-        `remaining` has the items that a prune would leave, by VM.
-        """
-        omitted, left = set(), READ_BACK_BYTES_MAX
-        for vm, items in remaining.items():
-            for backup in self._undamaged(items)[-1:]:
-                size = sum(x.ref.length for x in self._layers(backup)) or self.bytes_used(backup)
-                if size > left:
-                    omitted.add(vm)
-                else:
-                    left -= size
-        return omitted
-
-    def _undamaged(self, items: Sequence[Item]) -> list[Backup]:
-        return [x.backup for x in items if x.backup and not self._is_damaged(x)]
+    def undamaged(self, items: Sequence[Backup | Item]) -> list[Backup]:
+        """Return the descriptions of the items that are readable and have no recorded damage."""
+        backups = (x.backup if isinstance(x, Item) else x for x in items)
+        return [x for x in backups if x and not self._is_damaged(x)]
 
     def _read_back_newest(self, items: Sequence[Item]) -> None:
         """Download and verify the newest of one VM's items that has no recorded damage.
@@ -1125,7 +1114,7 @@ class Bucket:
         Raises:
             BackupError: There is no such backup, it is damaged, or it cannot be downloaded.
         """
-        candidates = self._undamaged(items)
+        candidates = self.undamaged(items)
         if not candidates or (candidates[-1].vm, candidates[-1].made) not in self._snapshots:
             raise BackupError("no intact backup would remain. Make a new backup first")
         if found := self._verify(candidates[-1]):
@@ -1135,75 +1124,22 @@ class Bucket:
     @contextmanager
     def staging_store(self) -> Iterator[Store]:
         """Yield an empty temporary store on this machine, and delete it afterwards."""
-        with self.read_lock(), self._staging.scratch_directory() as directory:
+        self._staging.initialize()
+        with self._staging.read_lock(), self._staging.scratch_directory() as directory:
             store = Store(directory)
             store.initialize(self.identity)
             yield store
 
 
-class BucketWriter(DirectoryWriter):
-    """Streams the disks of one VM into a repository, and then uploads the backup's description."""
-
-    def __init__(self, client: PoolClient, progress: Progress, bucket: Bucket) -> None:
-        super().__init__(client, progress, bucket.identity, bucket.staging_store())
-        self._bucket = bucket
-        self._earlier: Sequence[Item] = ()
-        # All by the UUID of the snapshot's disk.
-        self._disks: dict[str, Disk] = {}
-        self._previous: dict[str, Base] = {}
-        self._uploaded: dict[str, ImageRef] = {}
-
-    def begin(self, snapshot: Snapshot, cleanup: ExitStack) -> None:
-        """Describe the backup in a staging store, and find the base image for each disk.
-
-        If the previous backup is damaged, an alert is raised and the new backup is a full one.
-        """
-        self._earlier = self._bucket.earlier_items(snapshot.vm["uuid"])
-        names = {item.made for item in self._earlier}
-        while f"{datetime.now(UTC):{RESTORE_POINT_FORMAT}}" in names:
-            time.sleep(NAME_RETRY_DELAY_S)
-        super().begin(snapshot, cleanup)
-        disks, last = self._backup.disks, self._last_own(self._earlier)
-        bases, damage = self._bucket.find_bases(last, disks) if last else ({}, [])
-        self._disks = {disk.snapshot: disk for disk in disks}
-        self._previous = {disk.snapshot: bases[disk.vdi] for disk in disks if disk.vdi in bases}
-        self._report_damaged_base(damage)
-
-    def _last_takeover(self) -> Takeover:
-        return self._bucket.takeover
-
-    def _next_sequence_number(self, vm: str, earlier: Sequence[Item]) -> int:
-        return super()._next_sequence_number(vm, [*earlier, *self._earlier])
-
-    def resume_point(self, disk: SnapshotDisk) -> ResumePoint:
-        """Return a resume point at the disk's base image, or NO_RESUME_POINT for a full backup."""
-        base = self._previous.get(disk.uuid)
-        return (
-            ResumePoint(base=base.ref.snapshot) if base and base.is_extensible else NO_RESUME_POINT
-        )
-
-    def write(self, disk: SnapshotDisk, point: ResumePoint, new_monitor: MonitorFactory) -> None:
-        """Stream a disk, or its changes since the base, from its host into the repository."""
-        query = {"vdi": disk.uuid, "format": QCOW2, **point.export_parameters}
-        previous = self._previous.get(disk.uuid)
-        self._uploaded[disk.uuid] = self._bucket.add_image(
-            self._backup,
-            self._disks[disk.uuid],
-            send=lambda sink: receive(self._client, EXPORT_PATH, sink, new_monitor(), **query),
-            previous=previous.ref if previous else None,
-            is_incremental=bool(point.base),
-        )
-
-    def complete(self) -> Backup:
-        """Publish the backup in the repository, and return its description.
-
-        If the previous backup is damaged, the new backup is also read back and verified.
-        """
-        backup = super().complete()
-        images = {disk.vdi: self._uploaded[disk.snapshot] for disk in backup.disks}
-        self._bucket.upload(self._store, backup, images)
-        self._bucket.verify_new_backup(backup)
-        return backup
+def over_read_back_limit(sizes: Mapping[str, int]) -> set[str]:
+    """Return the VMs to omit, so that the sizes of the others stay within READ_BACK_BYTES_MAX."""
+    omitted, left = set(), READ_BACK_BYTES_MAX
+    for vm, size in sizes.items():
+        if size > left:
+            omitted.add(vm)
+        else:
+            left -= size
+    return omitted
 
 
 def _writer_tags(backup: Backup) -> dict[str, str]:

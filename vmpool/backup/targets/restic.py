@@ -1,6 +1,7 @@
 """Runs restic, which stores encrypted, deduplicated backups on S3 and other back ends.
 
-restic reads its password and access keys from the environment.
+restic reads its password and access keys from the environment. A repository in the directory
+VM_REPOSITORIES of another one gets its password from that one (vm_repository.py).
 
 restic can wait forever for a server that does not respond, and a healthy command can run for days.
 A thread therefore stops a restic process that reads almost nothing for STALL_TIMEOUT_S while this
@@ -17,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from tempfile import TemporaryFile
 from threading import Event, Thread
@@ -37,6 +38,9 @@ from vmpool.client.errors import wrap_os_error
 RESTIC: Final = "restic"
 # The environment variable that names the repository to which a store is copied after backups.
 COPY_REPOSITORY_VARIABLE: Final = "VMPOOL_BACKUP_COPY"
+# The dot distinguishes it from the directories of schedules.
+# Format of backups: do not reword.
+VM_REPOSITORIES: Final = "vm.backups"
 # restic's message for a missing repository. Since version 0.17, it also has its own exit code.
 NO_REPOSITORY: Final = "Is there a repository"
 NO_REPOSITORY_CODE: Final = 10
@@ -82,6 +86,8 @@ _REMOTE: Final = re.compile(r"(?!local:)\w+:")
 _PATH_VARIABLES: Final = ("RESTIC_PASSWORD_FILE", "RESTIC_CACERT", "AWS_SHARED_CREDENTIALS_FILE")
 # restic sends the requests for a region that it does not know to us-east-1.
 _WRONG_REGION: Final = re.compile("400 Bad Request|location constraint|region .* is wrong")
+_VM_REPOSITORY: Final = re.compile(rf"(?P<shared>.+)/{re.escape(VM_REPOSITORIES)}/(?P<vm>[\w-]+)")
+_ENCRYPTION_KEY: Final = re.compile(r'"encrypt": *"([^"]{44})"')
 _REPOSITORY_ID: Final = re.compile(r'"id": *"([0-9a-f]{64})"')
 _STATUS: Final = re.compile(r'^\{"message_type":"status"')
 
@@ -168,12 +174,31 @@ def discard_cache(repository: str) -> None:
     Raises:
         OperationError: The repository is unreadable, or a file cannot be deleted.
     """
+    # The cache directory of a VM's repository has no other cache.
+    name = "*" if _VM_REPOSITORY.fullmatch(repository) else _repository_id(repository)
+    with wrap_os_error(f"restic's cache of {repository} cannot be emptied"):
+        for file in _cache_directory(repository).glob(f"{name}/*/*/{'[0-9a-f]' * 64}"):
+            file.unlink(missing_ok=True)
+
+
+def _repository_id(repository: str) -> str:
     found = _REPOSITORY_ID.search(run_restic(repository, "cat", "config", "--no-lock"))
     if found is None:
         raise BackupError(f"the configuration of {repository} has no valid ID")
-    with wrap_os_error(f"restic's cache of {repository} cannot be emptied"):
-        for file in (_cache_directory() / found[1]).glob(f"*/*/{'[0-9a-f]' * 64}"):
-            file.unlink(missing_ok=True)
+    return found[1]
+
+
+@cache
+def vm_password(shared: str) -> str:
+    """Return the password of the VMs' repositories, which is the encryption key of `shared`.
+
+    Raises:
+        BackupError: That repository cannot be opened.
+    """
+    found = _ENCRYPTION_KEY.search(run_restic(shared, "cat", "masterkey", "--no-lock"))
+    if found is None:
+        raise BackupError(f"restic has not printed the master key of {shared}. Check its version")
+    return found[1]
 
 
 def index_files(repository: str) -> set[str]:
@@ -296,21 +321,23 @@ def _command_line(repository: str, command: str, *options: str) -> tuple[str, ..
         raise BackupError(
             f"{RESTIC} is not installed. Install it to store or copy backups off-site"
         )
-    cache = _cache_directory()
-    cache_option = f"--cache-dir={cache}" if _has_space_for_cache(cache) else "--no-cache"
+    cached = _cache_directory(repository)
+    cache_option = f"--cache-dir={cached}" if _has_space_for_cache(cached) else "--no-cache"
     if not _REMOTE.match(repository):  # A backup runs in another working directory.
         repository = str(Path(repository.removeprefix("local:")).absolute())
     return (RESTIC, command, "--repo", repository, "--json", cache_option, *options)
 
 
-def _cache_directory() -> Path:
+def _cache_directory(repository: str) -> Path:
     """Return restic's default cache directory, or SERVICE_CACHE if it has none.
 
-    Without a cache, each command downloads the whole index, and each listing all snapshots.
+    Without a cache, each command downloads the whole index, and each listing all snapshots. Each
+    VM's repository has a subdirectory, because restic examines all caches in the directory.
     """
     places = (("RESTIC_CACHE_DIR", ""), ("XDG_CACHE_HOME", "restic"), ("HOME", ".cache/restic"))
     found = (Path(os.environ[name], below) for name, below in places if os.environ.get(name))
-    return next(found, SERVICE_CACHE).absolute()
+    base, of_vm = next(found, SERVICE_CACHE).absolute(), _VM_REPOSITORY.fullmatch(repository)
+    return base / VM_REPOSITORIES / of_vm["vm"] if of_vm else base
 
 
 def _has_space_for_cache(cache: Path) -> bool:
@@ -482,8 +509,12 @@ def open_restic(
     `source` is a file for its input, and `environment` contains additional variables. For the other
     parameters, see `run_restic`.
     """
+    variables = {**os.environ, **(environment or {})}
+    if of_vm := _VM_REPOSITORY.fullmatch(repository):
+        variables = {name: x for name, x in variables.items() if name not in PASSWORD_VARIABLES}
+        variables[PASSWORD_VARIABLES[0]] = vm_password(of_vm["shared"])
     # A password command may depend on the real host name.
-    hostname = "" if os.environ.get("RESTIC_PASSWORD_COMMAND") else unique_hostname()
+    hostname = "" if variables.get("RESTIC_PASSWORD_COMMAND") else unique_hostname()
     with (
         TemporaryFile() as errors,
         subprocess.Popen(
@@ -492,7 +523,7 @@ def open_restic(
             stdin=subprocess.PIPE if writes else source or subprocess.DEVNULL,
             stdout=subprocess.DEVNULL if writes else subprocess.PIPE,
             stderr=errors,
-            env=_absolute_paths({**os.environ, **(environment or {})}),
+            env=_absolute_paths(variables),
             preexec_fn=partial(_prepare_child, hostname.encode()),  # noqa: PLW1509 - takes no lock
         ) as process,
     ):

@@ -17,7 +17,7 @@ from vmpool.backup.store.description import Backup, is_safe_name
 from vmpool.backup.store.directory import Store
 from vmpool.backup.store.layout import find_vms_named
 from vmpool.backup.store.listing import Item, Listing, join_listings
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.target import BackupTarget
 
 # Limits the downloads that identify the owners of older backups on S3 before a deletion.
@@ -80,8 +80,10 @@ def _with_disks(point: RestorePoint, backup: Backup) -> RestorePoint:
 def list_vms(target: BackupTarget, vms: Collection[str]) -> Listing:
     """Return a listing with all backups of each VM that has one of these UUIDs or names.
 
-    It covers the whole target if `vms` is empty, if one is not found, and on S3.
+    It covers the whole target if `vms` is empty, or if one is not found.
     """
+    if vms and isinstance(target, S3Store):
+        return target.listing_by_name(vms)
     if not vms or not isinstance(target, Store):
         return target.listing()
     listings: dict[str, Listing] = {}
@@ -98,6 +100,7 @@ def list_vms(target: BackupTarget, vms: Collection[str]) -> Listing:
 def list_with_owners(target: BackupTarget, vm: str = "*") -> Listing:
     """Return a target's listing for a deletion, after identifying the owners that it lacks."""
     listing = target.listing(vm)
-    if isinstance(target, Bucket) and target.identify_owners(vm, timeout_s=IDENTIFY_TIMEOUT_S):
+    shared = target.shared if isinstance(target, S3Store) else None
+    if shared and shared.identify_owners(vm, timeout_s=IDENTIFY_TIMEOUT_S):
         return target.listing(vm)
     return listing

@@ -53,6 +53,9 @@ VM_DELETED: Final = "vm-deleted"
 # The tag of an annotation that fixes the name under which a backup is listed (namesakes.py). Its
 # value is the VM's UUID.
 ALIAS: Final = "alias"
+# The tag of a snapshot in the shared repository which says that a VM has its own (vm_catalog.py).
+# Its value is the VM's UUID.
+MOVED: Final = "moved"
 OWNER_TAGS: Final = ("vm", IMAGE, BOOT_TESTED, PIN, DAMAGED, VERIFIED, VM_DELETED, ALIAS)
 
 

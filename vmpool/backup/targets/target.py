@@ -14,14 +14,14 @@ from vmpool.backup.store.description import Backup
 from vmpool.backup.store.directory import DirectoryWriter, Store
 from vmpool.backup.store.listing import Item, Listing
 from vmpool.backup.store.ownership import Owner, Takeover
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_requests import S3_SERVER
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.client.pool_client import PoolClient
 from vmpool.client.progress import Progress
 
 T = TypeVar("T")
 
 S3: Final = "s3://"
-S3_SERVER: Final = "s3.amazonaws.com"
 # The format of an S3 repository name in restic.
 REPOSITORY: Final = re.compile(r"s3:(https?://)?[^/]+/(?P<path>.+)")
 
@@ -172,7 +172,7 @@ def resolve_target(name: str) -> BackupTarget:
     if found is None or not {"", ".", ".."}.isdisjoint(found["path"].split("/")):
         raise InvalidSetting(f"{name} is not a valid S3 target. Use the form {S3}BUCKET/PATH")
     # Slashes are escaped, because a nested staging directory would be mistaken for backups.
-    return Bucket(name, staging_root() / quote(found["path"], safe=""))
+    return S3Store(name, staging_root() / quote(found["path"], safe=""))
 
 
 def staging_root() -> Path:

@@ -24,7 +24,7 @@ from shared.backup.selection import (
 from vmpool.backup.errors import BackupError, BackupNotFound
 from vmpool.backup.store.listing import Item, Listing, Problem, foreign_items, vm_name_of
 from vmpool.backup.store.ownership import NO_OWNER, Owner
-from vmpool.backup.targets.bucket import Bucket
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.states import restore_points
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.client.api_records import VmBackupRecord
@@ -198,7 +198,7 @@ class StoreView:
         release it at any time. A VM without a verified backup loses none until the prune can afford
         to read one back, or a scrub has verified one.
         """
-        if not isinstance(target := self.target, Bucket):
+        if not isinstance(target := self.target, S3Store):
             return list(expired)
         by_vm, names = self.listing.owned_by(self.reader).by_vm(), {(x.vm, x.made) for x in expired}
         retained = {vm: target.last_verified(items) for vm, items in by_vm.items()}

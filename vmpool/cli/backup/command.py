@@ -33,6 +33,7 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.store.listing import Listing, Problem, join_listings
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.targets.restic import COPY_REPOSITORY_VARIABLE, copy_store
+from vmpool.backup.targets.s3_store import S3Store
 from vmpool.backup.targets.target import BackupTarget
 from vmpool.backup.targets.view import StoreView
 from vmpool.cli.backup import maintenance
@@ -164,7 +165,7 @@ def run(
             view = StoreView(to, _list_for_run(to, uuids), Owner(backup_owner_id(client)))
             _report_skipped(client, terminal, view.listing.problems)
             record_deleted_vms(client, view)
-            with to.backup_lock(uuids), backup_run(batch, to) as backed_up:
+            with to.backup_lock(uuids), backup_run(batch, to, uuids if vm else ()) as backed_up:
                 back_up_each(batch, to, vms, lambda x: rows.append(maintenance.backup_row(to, x)))
                 backed_up.update(row["vm"] for row in rows)
                 if copy_to and isinstance(to, Store):
@@ -177,8 +178,10 @@ def run(
 
 
 def _list_for_run(target: BackupTarget, vms: list[str]) -> Listing:
-    """Return the backups of `vms` (UUIDs or "*"). On S3, one listing of all VMs is cheaper."""
-    return join_listings(map(target.listing, vms if isinstance(target, Store) else ["*"]))
+    """Return the backups of `vms`, which are UUIDs or "*"."""
+    if isinstance(target, S3Store) and "*" not in vms:
+        return target.listing_of(vms)
+    return join_listings(map(target.listing, vms))
 
 
 def _reject_copy(context: typer.Context, terminal: Terminal, target: BackupTarget) -> None:

@@ -20,7 +20,7 @@ def store_concurrency(pool: Pool, schedule: str) -> int:
     """Return the number of VMs that a schedule may back up concurrently.
 
     Unless a user has set PARALLEL_COPIES, a directory gets more than that setting's default. S3 does
-    not, because each restic process loads the repository's whole index.
+    not, because each restic process needs several threads and up to 200 MiB.
     """
     config, settings = pool.record.other_config, settings_of(pool.record, schedule)
     limit = PARALLEL_COPIES.value_in(config)
