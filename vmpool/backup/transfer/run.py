@@ -143,7 +143,8 @@ def copy_vm[T_co](
                 Notice.WARNING,
             )
         writer.begin(snapshot, cleanup)
-        send = partial(_send_disk, writer, managed_disks(client, vm))
+        earlier = (x for x in snapshot.vm["snapshots"] if x != ref)
+        send = partial(_send_disk, writer, managed_disks(client, earlier))
         jobs = [(disk.size, partial(send, disk)) for disk in snapshot.disks]
         progress_label = f"Copying {snapshot.vm['name_label']}"
         transfer_disks(client, progress, progress_label, jobs, rate_limit=writer.rate_limit)
@@ -257,11 +258,7 @@ def _delete_working_snapshots(
     unreachable SR raises no error; a later transfer deletes the snapshots on it. Unless the
     process `is_current`, it destroys only its `own` snapshot.
     """
-    old = [
-        ref
-        for ref in find_working_snapshots(client, vm, working, _incomplete(working))
-        if ref not in keep
-    ]
+    old = find_working_snapshots(client, vm, working, _incomplete(working), skipped=keep)
     if {*old} - {own} and not is_current():
         old = [ref for ref in old if ref == own]
     try:

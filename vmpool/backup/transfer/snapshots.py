@@ -1,7 +1,7 @@
 """Takes, finds and describes the working snapshots from which VMs are transferred."""
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -11,7 +11,7 @@ from shared.xenapi.enums import Quiescence, SnapshotState
 from vmpool.backup.errors import BackupError
 from vmpool.client.api import Fields, api, task_api
 from vmpool.client.api_records import NetworkRecord, VbdRecord, VdiRecord, VifRecord, VmRecord
-from vmpool.client.disks import snapshots_of
+from vmpool.client.disks import existing_vms
 from vmpool.client.errors import ApiError, ignore_deleted
 from vmpool.client.output.dates import to_iso_date
 from vmpool.client.pool_client import NULL, PoolClient
@@ -192,23 +192,28 @@ def working_snapshot_of(record: VmRecord) -> WorkingSnapshot | None:
     return decode_state(record["working_snapshot"], WorkingSnapshot)
 
 
-def managed_disks(client: PoolClient, vm: str) -> set[str]:
-    """Return the UUIDs of the disks in a VM's working snapshots and complete replicas.
+def managed_disks(client: PoolClient, snapshots: Iterable[str]) -> set[str]:
+    """Return the UUIDs of the disks of those snapshots that are working ones or complete replicas.
 
     The pool refuses writes to these disks (I51). Any other disk may have changed since its transfer.
     """
     uuids = set[str]()
-    for snapshot in snapshots_of(client, vm):
+    for snapshot in existing_vms(client, snapshots).values():
         if snapshot["working_snapshot"] or snapshot["held_replica"]:
             with ignore_deleted():
-                vbds = disks_by_device(client, snapshot["ref"]).values()
+                vbds = [*filter(_is_disk, map(api(client).VBD.get_record, snapshot["VBDs"]))]
                 uuids.update(api(client).VDI.get_uuid(vbd["VDI"]) for vbd in vbds)
     return uuids
 
 
-def find_working_snapshots(client: PoolClient, vm: str, *wanted: WorkingSnapshot) -> list[str]:
+def find_working_snapshots(
+    client: PoolClient, vm: str, *wanted: WorkingSnapshot, skipped: Container[str] = ()
+) -> list[str]:
     """Return the references of a VM's working snapshots that are in `wanted`, newest first."""
-    return [each["ref"] for each in snapshots_of(client, vm) if working_snapshot_of(each) in wanted]
+    refs = (ref for ref in reversed(api(client).VM.get_snapshots(vm)) if ref not in skipped)
+    return [
+        ref for ref, x in existing_vms(client, refs).items() if working_snapshot_of(x) in wanted
+    ]
 
 
 def disks_by_device(client: PoolClient, vm: str) -> dict[str, AttachedDisk]:
