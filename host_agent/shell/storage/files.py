@@ -3,7 +3,7 @@
 Problem: the agent can crash at any step of creating or cloning a disk. It must never leave a
 partial disk under a valid name, or a source disk without its data.
 
-Mechanism: qemu-img writes a hidden temporary file (the draft), which is renamed once it is complete
+Mechanism: an image is written as a hidden temporary file (the draft), and renamed once it is complete
 and flushed. A clone first hard-links its source's file under the name of the base image. It then
 replaces the source with an empty overlay, by another rename.
 
@@ -54,7 +54,8 @@ from shared.images.chains import (
     safe_backing_name,
     validate_image_name,
 )
-from shared.images.control import CommandControl
+from shared.images.control import CommandControl, sr_full_error
+from shared.images.formats.qcow2_overlay import OVERLAY_BYTES_MAX, empty_overlay
 from shared.images.image_map import discard_content
 from shared.images.options import ImageOptions
 from shared.images.qemu_img import ImageResolver, chain_options, run, source_options
@@ -72,7 +73,7 @@ from shared.limits.names import (
     is_image_name,
     validate,
 )
-from shared.process.files import fsync_path, rename_durably, write_atomically
+from shared.process.files import fsync_path, open_private, rename_durably, write_atomically
 from shared.process.threads import directories_of, in_sr_thread, on_sr_file
 from shared.protocol.storage import (
     SKIPPED_MAX,
@@ -82,7 +83,7 @@ from shared.protocol.storage import (
     StorageConfig,
     StorageObservation,
 )
-from shared.storage.disk_images import RAW, Qcow2Header
+from shared.storage.disk_images import QCOW2, RAW, Qcow2Header
 from shared.storage.disk_names import boot_image
 from shared.storage.space_reserve import Space
 from shared.xenapi.errors import (
@@ -697,18 +698,37 @@ async def _create_overlay(base: Path, path: Path, spec: DiskSpec, control: Comma
     An existing file is replaced. If `spec.is_live`, the cluster size is chosen from the guest's
     writes to `base`.
     """
-    # With -u, qemu-img opens neither the base image nor the files that its header refers to.
-    backing = ("-u", "-F", _validate_format(spec.source_format), "-b", base.name)
+    backing_format = _validate_format(spec.source_format)
+    if spec.format != QCOW2 or spec.size > OVERLAY_BYTES_MAX:
+        raise SrBackendFailure("", "", f"{path.name} cannot be an overlay of {spec.size} bytes")
     clusters = (
         await choose_cluster_bytes(base, spec.size, control)
         if spec.is_live
         else DEFAULT_CLUSTER_BYTES
     )
-    await _create_image(path, spec, control, "-o", f"cluster_size={clusters}", *backing)
+    control.check()
+    image = empty_overlay(
+        spec.size, base.name, backing_format=backing_format, cluster_bytes=clusters
+    )
+    await on_sr_file(_write_overlay, path, image)
 
 
-async def _create_image(path: Path, spec: DiskSpec, control: CommandControl, *options: str) -> None:
-    create = ("create", "-q", "-f", _validate_format(spec.format), *options)
+def _write_overlay(path: Path, image: bytes) -> None:
+    """Write an image to a draft, then flush the draft and rename it to `path`."""
+    draft, free = _draft_path(path), measure_space(path.parent).free
+    try:
+        draft.unlink(missing_ok=True)
+        with open(draft, "xb", opener=open_private) as file:
+            file.write(image)
+        rename_durably(draft, path)
+    except OSError as error:
+        if error.errno in {errno.ENOSPC, errno.EDQUOT}:
+            raise sr_full_error(len(image), free) from error
+        raise SrBackendFailure("", "", f"{path} cannot be written: {error.strerror}") from error
+
+
+async def _create_image(path: Path, spec: DiskSpec, control: CommandControl) -> None:
+    create = ("create", "-q", "-f", _validate_format(spec.format))
     await _write_image(path, spec, control, *create, "{}", str(spec.size))
 
 

@@ -123,10 +123,12 @@ class Qcow2Layout:
         extensions, name = b"", b""
         if self._own:
             identity = IDENTITY.pack(uuid.UUID(self._own).bytes, not self._parent)
-            extensions = _extension(IDENTITY_EXTENSION, identity)
+            extensions = header_extension(IDENTITY_EXTENSION, identity)
         if self._parent:
             name = f"{uuid.UUID(self._parent)}.{QCOW2}".encode()
-            extensions += _extension(QCOW2_BACKING_FORMAT, QCOW2.encode()) + _extension(0, b"")
+            extensions += header_extension(QCOW2_BACKING_FORMAT, QCOW2.encode()) + header_extension(
+                0, b""
+            )
         name_at = HEADER.size + len(extensions) if name else 0
         header = HEADER.pack(
             *(b"QFI\xfb", 3, name_at, len(name), 16, self._blocks.size, 0, self._table_count),
@@ -166,7 +168,8 @@ class Qcow2Layout:
         return entries.tobytes()
 
 
-def _extension(kind: int, data: bytes) -> bytes:
+def header_extension(kind: int, data: bytes) -> bytes:
+    """Return a header extension with its padding. The kind 0 ends the list."""
     return struct.pack(">II", kind, len(data)) + data + bytes(-len(data) % 8)
 
 
