@@ -19,10 +19,14 @@ from vmpool.client.output.dates import to_iso_date
 from vmpool.client.output.records import plain_record
 from vmpool.client.output.sizes import parse_size
 from vmpool.client.pool_client import NULL, PoolClient
+from vmpool.client.tables import Records, read_tables
 
 NOT_IN_DATABASE: Final = "<not in database>"
 # One object refers to fewer others, and must not cost as much as a list of the whole pool.
 SINGLE_READS_MAX: Final = 100
+# A long list needs only these fields of the objects that it refers to, whose records are expensive.
+_LABELS: Final = ("uuid", "name_label")
+_LARGE_CLASSES: Final = ("VM", "VDI")
 _BOOLS: Final = {
     **dict.fromkeys(("true", "t", "yes", "y", "1"), True),
     **dict.fromkeys(("false", "f", "no", "n", "0"), False),
@@ -151,6 +155,7 @@ class ValueFormatter:
         self.client = client
         self._records: dict[str, dict[str, Any]] = {}
         self._complete_classes: set[str] = set()
+        self._labels: dict[str, Records] = {}
 
     def show(self, value: Any, wire_type: WireType) -> str:  # noqa: PLR0911 - one arm per kind
         """Format a value as xe does.
@@ -178,7 +183,12 @@ class ValueFormatter:
 
     def lookup(self, ref: str, class_name: str, member: str) -> str:
         """Return a field of the referenced object as text, or "<not in database>"."""
-        return str(self.record(ref, class_name).get(member, NOT_IN_DATABASE))
+        is_many = len(self._records.get(class_name, ())) >= SINGLE_READS_MAX
+        if not (is_many and class_name in _LARGE_CLASSES and member in _LABELS):
+            return str(self.record(ref, class_name).get(member, NOT_IN_DATABASE))
+        if class_name not in self._labels:
+            self._labels |= read_tables(self.client, {class_name: _LABELS})
+        return str(self._labels[class_name].get(ref, _EMPTY_RECORD).get(member, NOT_IN_DATABASE))
 
     def record(self, ref: str, class_name: str) -> Mapping[str, Any]:
         """Return the record of the referenced object, or an empty record if it does not exist.

@@ -11,7 +11,7 @@ from tests.support.scopes import Teams, two_teams
 from vmpool.cli.xe.api_model import model_of
 from vmpool.cli.xe.arguments import parse_arguments
 from vmpool.cli.xe.params import matching_records
-from vmpool.cli.xe.values import ValueFormatter
+from vmpool.cli.xe.values import NOT_IN_DATABASE, ValueFormatter
 from vmpool.cli.xe.xe_classes import XE_CLASSES
 from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
@@ -80,3 +80,12 @@ def test_the_pool_sends_only_the_candidates(
     client = cast("PoolClient", counting := CountingClient(teams))
     records = matching_records(client, ValueFormatter(client), XE_CLASSES[name], arguments)
     assert (len(records), counting.listed) == (found, listed)
+
+
+def test_a_long_list_reads_only_the_names_of_its_vms(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("vmpool.cli.xe.values.SINGLE_READS_MAX", 0)
+    formatter = ValueFormatter(cast("PoolClient", counting := CountingClient(teams)))
+    names = [formatter.lookup(x, "VM", "name_label") for x in (teams.web, "OpaqueRef:gone")]
+    assert (names, counting.listed) == (["web", NOT_IN_DATABASE], 0)
