@@ -1,13 +1,17 @@
 """Measures the cost of one command or view, and prints the comparison of two pools."""
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from bench.scale.cluster import process_cpu_s
 
 IDLE_SAMPLE_S: Final = 1.0
 IDLE_SAMPLES: Final = 8
+QUIET_SAMPLE_S: Final = 0.2
+QUIET_SAMPLES_MAX: Final = 50
+# The share of a core above the idle one at which the leader still counts as quiet.
+QUIET_MARGIN: Final = 0.1
 
 
 class Cost(NamedTuple):
@@ -31,16 +35,34 @@ class LeaderMeter:
         # The lowest sample counts, because the leader is still busy after the start of a pool.
         self._idle_share = min(self._sample_share() for _ in range(IDLE_SAMPLES))
 
-    def _sample_share(self) -> float:
+    def _sample_share(self, duration_s: float = IDLE_SAMPLE_S) -> float:
         before_s = process_cpu_s(self._pid)
-        time.sleep(IDLE_SAMPLE_S)
-        return (process_cpu_s(self._pid) - before_s) / IDLE_SAMPLE_S
+        time.sleep(duration_s)
+        return (process_cpu_s(self._pid) - before_s) / duration_s
 
     def measure(self, run: Callable[[], Cost]) -> Cost:
+        """Run a case, once the leader has finished the work that the previous one has left."""
+        for _ in range(QUIET_SAMPLES_MAX):
+            if self._sample_share(QUIET_SAMPLE_S) <= self._idle_share + QUIET_MARGIN:
+                break
         began, before_s = time.monotonic(), process_cpu_s(self._pid)
         cost = run()
         idle_s = self._idle_share * (time.monotonic() - began)
         return cost._replace(leader_s=max(0.0, process_cpu_s(self._pid) - before_s - idle_s))
+
+
+def lowest_costs(rounds: Sequence[Mapping[str, Cost]]) -> dict[str, Cost]:
+    """Return each case's lowest value of each measure, and its error in any round."""
+    by_case = {name: [each[name] for each in rounds] for name in rounds[0]}
+    return {
+        name: Cost(
+            client_s=min(x.client_s for x in costs),
+            read_bytes=min(x.read_bytes for x in costs),
+            leader_s=min(x.leader_s for x in costs),
+            error=max(x.error for x in costs),
+        )
+        for name, costs in by_case.items()
+    }
 
 
 def print_comparison(
