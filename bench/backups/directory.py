@@ -52,9 +52,9 @@ def measure_directory_backups(data: Path) -> list[BenchmarkResult]:
         return []
     with real_hosts(data, "backups") as lab_pool:
         uri, directory = lab_pool.lab.hosts[0].migrate_uri, lab_pool.disks.with_name("backups")
-        _start_guests(lab_pool, uri)
+        start_guests(lab_pool, uri)
         rounds = [
-            (_time_vmpool(lab_pool, directory), _time_libvirt(uri, directory, n))
+            (time_vmpool(lab_pool, directory), _time_libvirt(uri, directory, n))
             for n in range(ROUNDS)
         ]
         costs = _checksum_costs(lab_pool, directory)
@@ -134,7 +134,7 @@ def _destroy_restored_vm(lab_pool: LabPool) -> None:
     lab_pool.api.VM.destroy(vm)
 
 
-def _start_guests(lab_pool: LabPool, uri: str) -> None:
+def start_guests(lab_pool: LabPool, uri: str) -> None:
     """Start a VM with DATA_MIB of random data on its disk, and its twin in plain libvirt."""
     from tests.e2e.sdk.devices import a_disk, plugged
 
@@ -158,7 +158,7 @@ def _start_guests(lab_pool: LabPool, uri: str) -> None:
     run("virsh", "-c", uri, "start", TWIN)
 
 
-def _time_vmpool(lab_pool: LabPool, directory: Path) -> tuple[float, float, float]:
+def time_vmpool(lab_pool: LabPool, directory: Path) -> tuple[float, float, float]:
     """Return the seconds for vmpool's full backup, incremental backup and restore."""
     backup = (Path(sys.executable).with_name("vmpool"), "--data", lab_pool.pool.data, "backup")
     os.sync()
