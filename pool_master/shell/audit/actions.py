@@ -22,10 +22,17 @@ from pool_master.core.log.network_events import VifCreated
 from pool_master.core.state.arguments import Clone, Outgoing
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.core.state.storage import StorageTask
+from pool_master.core.vm.installation.request import INSTALL
 from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
 from pool_master.shell.audit.categories import COPYING_METHODS, Category, Part, category_of
 from pool_master.shell.audit.headlines import MAIN_EVENTS
-from pool_master.shell.audit.phrases import Phrase, phrase_of, request_phrase
+from pool_master.shell.audit.phrases import (
+    Phrase,
+    is_inspection,
+    phrase_of,
+    plain_phrase,
+    request_phrase,
+)
 from pool_master.shell.audit.routine import is_routine
 from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
 from shared.xenapi.methods import APPLY_CHANGES
@@ -48,12 +55,17 @@ _READING_JOBS: Final = frozenset(BackupAction) - {
 
 
 class Action(Struct, frozen=True, array_like=True, gc=False):
-    """An action: the sequence number of the event that started it, and that event's actor."""
+    """An action: the sequence number of the event that started it, and that event's actor.
+
+    Attributes:
+        awaits_vm: an installation has begun with a disk. The creation of its VM is its result.
+    """
 
     start: int
     initiator: str
     address: str
     is_routine: bool = False
+    awaits_vm: bool = False
 
 
 class TaskEntry(Struct, frozen=True, array_like=True, gc=False):
@@ -166,21 +178,44 @@ def _shared_action(
 def _installation_action(
     command: Sequence[ev.RecordedEvent], main: ev.RecordedEvent, catalog: Catalog
 ) -> Action | None:
-    """Return the action of the command that has created the VM of an installation, if there is one.
+    """Return the action of the installation to which a command belongs, if there is one.
 
-    Each command of an installation updates its task.
+    Each command of an installation updates its task, or fills or inspects one of its new disks.
     """
-    is_clone = isinstance(getattr(main.event, "arguments", None), Clone)
-    creates_vm = is_clone or isinstance(main.event, ev.VmCreated | ev.MoveAccepted)
+    before = command[0].sequence - 1
     for event in (recorded.event for recorded in command):
         if isinstance(event, ev.TaskUpdated | ev.TaskSucceeded | ev.TaskFailed):
-            key = f"installation/{event.task}"
-            if action := catalog.get(key, command[0].sequence - 1, Action):
+            action = catalog.get(key := f"installation/{event.task}", before, Action)
+            if not isinstance(event, ev.TaskUpdated):
+                if action:
+                    catalog.put(key, main.sequence, None)
+                    return action
+            elif action or _creates_vm(main) or catalog.get(f"installs/{event.task}", before, bool):
+                if action is None:
+                    action = replace(_new_action(main), awaits_vm=not _creates_vm(main))
+                    catalog.put(key, main.sequence, action)
+                for ref in event.parameters or ():
+                    catalog.put(f"installation of/{ref}", main.sequence, event.task)
                 return action
-            if isinstance(event, ev.TaskUpdated) and creates_vm:
-                catalog.put(key, main.sequence, action := _new_action(main))
-                return action
-    return None
+    return _action_of_transfer(main, catalog)
+
+
+def _action_of_transfer(main: ev.RecordedEvent, catalog: Catalog) -> Action | None:
+    """Return the action of the unfinished installation whose disk this command writes or inspects."""
+    event, before = main.event, main.sequence - 1
+    if not isinstance(event, sev.StorageOperationAccepted):
+        return None
+    if event.kind not in {StorageTask.CREATE, StorageTask.IMPORT} and not is_inspection(main):
+        return None
+    vdi = event.new_disks[0].vdi if event.new_disks else event.vdi
+    task = catalog.get(f"installation of/{vdi}", before, str)
+    action = catalog.get(f"installation/{task}", before, Action) if task else None
+    return action if action and action.initiator == main.actor.label else None
+
+
+def _creates_vm(recorded: ev.RecordedEvent) -> bool:
+    is_clone = isinstance(getattr(recorded.event, "arguments", None), Clone)
+    return is_clone or isinstance(recorded.event, ev.VmCreated | ev.MoveAccepted)
 
 
 def _continued_action(main: ev.RecordedEvent, catalog: Catalog) -> Action | None:
@@ -263,6 +298,8 @@ def _classify_event(
         # A client's own calls fail visibly, even if they are steps. A job reports its own failure.
         is_own_failure = isinstance(event, ev.TaskFailed) and not task.is_job_step
         part = Part.RESULT if task.is_main or is_own_failure else Part.STEP
+    elif isinstance(event, ev.VmCreated) and action.awaits_vm and recorded.actor.is_client:
+        part = Part.RESULT
     elif isinstance(event, ev.MapKeySet) and continues:  # It replaces the key that was removed.
         part, previous = Part.RESULT, action.start - 1
     vms = catalog.vms_of(refs, sequence)
@@ -283,19 +320,22 @@ def _record_task(
     uuid = event.uuid if isinstance(event, ev.TaskCreated) else event.task_uuid
     known = ((catalog.find(ref, sequence), ref) for ref in reversed((*refs, *vms)))
     objects = {found.object_class: ref for found, ref in known if found}
-    phrase = request_phrase(recorded, objects) or phrase_of(recorded, refs, vms)
-    entry = TaskEntry(uuid, phrase, category, refs)
+    phrase = catalog.defects.attempt(
+        event, lambda: request_phrase(recorded, objects) or phrase_of(recorded, refs, vms)
+    )
+    entry = TaskEntry(uuid, phrase or plain_phrase(recorded, refs), category, refs)
     if isinstance(event, ev.TaskCreated):
         is_access = event.method in COPYING_METHODS
         entry = replace(entry, category=Category.DATA_ACCESS if is_access else Category.CHANGE)
+        if event.method and event.name_label.endswith(INSTALL):
+            catalog.put(f"installs/{event.task}", sequence, True)
     else:
         parent = task_entry(catalog, getattr(event, "subtask_of", NULL), sequence)
         action = parent.action if parent and parent.action else action
         is_own = action.initiator == recorded.actor.label and parent is None
         is_job_step = bool(recorded.actor.job) and action.start != sequence and not is_own
-        entry = replace(
-            entry, action=action, is_main=action.start == sequence, is_job_step=is_job_step
-        )
+        is_main = _creates_vm(recorded) if action.awaits_vm else action.start == sequence
+        entry = replace(entry, action=action, is_main=is_main, is_job_step=is_job_step)
         if isinstance(event, ev.BackupJobAccepted | ev.EjectionAccepted | ev.ValidationAccepted):
             catalog.put(f"job/{event.task_uuid}", sequence, action)
     catalog.put(f"task/{event.task}", sequence, entry)
@@ -308,7 +348,9 @@ def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
     match event:
         case sev.StorageOperationAccepted():
             is_copy = recorded.cause.removeprefix("Async.") in COPYING_METHODS
-            is_access = is_copy or event.kind is StorageTask.EXPORT
+            is_access = is_copy or (
+                event.kind is StorageTask.EXPORT and not is_inspection(recorded)
+            )
         case ev.MoveAccepted():
             is_access = recorded.cause.removeprefix("Async.") in COPYING_METHODS
         case ev.BackupJobAccepted():

@@ -24,6 +24,7 @@ from pool_master.core.log.schedule_events import VmssRescheduled
 from pool_master.core.schema.datamodel import REF_CLASSES
 from pool_master.core.state.alert import AlertRaised
 from pool_master.core.state.pool import TABLE_OF_CLASS, TABLE_TYPES
+from pool_master.shell.audit.defects import Defects
 from shared.xenapi.refs import NULL, REF_PREFIX
 
 # Longer names and values are stored truncated.
@@ -77,8 +78,9 @@ class KnownObject(Struct, frozen=True, array_like=True, gc=False):
 class Catalog:
     """Records what events say about objects, and answers lookups as of any event."""
 
-    def __init__(self, versions: Versions) -> None:
+    def __init__(self, versions: Versions, defects: Defects | None = None) -> None:
         self._versions = versions
+        self.defects = defects or Defects()
 
     def get(self, key: str, sequence: int, kind: type[T]) -> T | None:
         """Return the value of `key` as it was after the event `sequence`, or None."""

@@ -22,6 +22,7 @@ from pool_master.core.log.codec import refs_of, without_secrets
 from pool_master.shell.audit.actions import Classification, task_entry
 from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
 from pool_master.shell.audit.categories import Part, category_of, outcome_of
+from pool_master.shell.audit.defects import Defects
 from pool_master.shell.audit.headlines import INTRODUCTIONS
 from pool_master.shell.log.event_descriptions import NameResolver, actor_name, describe, truncate
 from shared.protocol.codec import datetime_from_us
@@ -53,7 +54,7 @@ class Annotation(NamedTuple):
     facts: dict[str, Any]
 
 
-def audit_entry(recorded: ev.RecordedEvent) -> dict[str, str]:
+def audit_entry(recorded: ev.RecordedEvent, defects: Defects | None = None) -> dict[str, str]:
     """Return an event as a string map, with secrets removed and without names."""
     actor = recorded.actor
     detail = msgspec.json.encode(without_secrets(recorded.event))
@@ -71,8 +72,20 @@ def audit_entry(recorded: ev.RecordedEvent) -> dict[str, str]:
         "command_id": recorded.command_id,
         "refs": " ".join(refs_of(recorded.event)),
         "detail": detail.decode(),
-        "text": describe(type(recorded.event).__name__, msgspec.json.decode(detail), str),
+        "text": _describe(recorded, detail, str, defects or Defects()),
     }
+
+
+def _describe(
+    recorded: ev.RecordedEvent, detail: bytes | str, name_of: NameResolver, defects: Defects
+) -> str:
+    step = partial(describe, type(recorded.event).__name__, msgspec.json.decode(detail), name_of)
+    return defects.attempt(recorded.event, step) or _plain_sentence(recorded)
+
+
+def _plain_sentence(recorded: ev.RecordedEvent, object_name: str = "") -> str:
+    subject = " of ".join(filter(None, (type(recorded.event).__name__, object_name)))
+    return f"{subject} (no description, because of an internal error)"
 
 
 def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog) -> Annotation:
@@ -108,7 +121,7 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
     for ref in found.vms[:1]:
         collect(ref)
     annotation = Annotation(found, main, objects, facts)
-    _sentence(recorded, annotation, collect)
+    catalog.defects.attempt(event, partial(_sentence, recorded, annotation, collect))
     return annotation
 
 
@@ -126,14 +139,16 @@ def full_entry(
     recorded: ev.RecordedEvent,
     annotation: Annotation | None,
     is_visible: Callable[[str], bool] = lambda _ref: True,
+    defects: Defects | None = None,
 ) -> dict[str, str]:
     """Return an event as the string map that NATS, `event.get_log` and exports deliver.
 
     Args:
         annotation: None if the event is not indexed yet. The entry then has no names.
         is_visible: tells whether the reader may learn the name and UUID of an object.
+        defects: receives any error of the description. The index reports it, so readers need not.
     """
-    entry = audit_entry(recorded)
+    entry = audit_entry(recorded, defects := defects or Defects())
     objects = annotation.objects if annotation else {}
     name_of = partial(_display_name, objects, is_visible)
     entry |= {
@@ -149,13 +164,14 @@ def full_entry(
         **dict.fromkeys(("vm_ref", "vm_uuid", "vm_name"), ""),
     }
     if annotation is None:
-        detail = msgspec.json.decode(entry["detail"])
-        entry["message"] = describe(entry["type"], detail, describe_reference)
+        entry["message"] = _describe(recorded, entry["detail"], describe_reference, defects)
     else:
         found = annotation.classification
+        text = defects.attempt(recorded.event, partial(_sentence, recorded, annotation, name_of))
+        text = text or _plain_sentence(recorded, name_of(annotation.main))
         entry |= {
             "category": found.category,
-            "message": _REPEATED_HOST.sub(r"\1", _sentence(recorded, annotation, name_of)),
+            "message": _REPEATED_HOST.sub(r"\1", text),
             "initiator": found.action.initiator,
             "initiator_address": found.action.address,
             "action": str(found.action.start),

@@ -30,6 +30,7 @@ from pool_master.core.log.hash_chain import hash_of
 from pool_master.shell.audit.actions import Classification, classify
 from pool_master.shell.audit.catalog import Catalog
 from pool_master.shell.audit.categories import Outcome, Part, outcome_of, search_categories
+from pool_master.shell.audit.defects import Defects
 from pool_master.shell.audit.entries import Annotation, annotate, full_entry
 from pool_master.shell.audit.routine import MINOR_TYPES
 from pool_master.shell.audit.words import searchable_words
@@ -38,7 +39,7 @@ from pool_master.shell.log.follower import decode_events
 
 # Raise this number whenever the same events would produce other rows. Otherwise `vmpool log verify`
 # reports the old rows as damage. tests/golden/replay.py detects such changes.
-INDEX_VERSION: Final = 5
+INDEX_VERSION: Final = 6
 SEQUENCE_MAX: Final = 2**62
 SEARCH_PAGE_EVENTS: Final = 2_000
 INDEX_FILE: Final = "audit.sqlite"
@@ -117,6 +118,7 @@ class AuditIndex:
 
     def __init__(self, path: Path | None, *, is_searchable: bool = True) -> None:
         self.path = path
+        self.defects = Defects()
         self._is_searchable = is_searchable
         self._connection: sqlite3.Connection | None = None
         self._image = b""
@@ -136,7 +138,7 @@ class AuditIndex:
         """
         with self._transaction() as connection:
             end, last_hash = _progress(connection)
-            catalog = Catalog(_StoredVersions(connection, is_writable=True))
+            catalog = Catalog(_StoredVersions(connection, is_writable=True), self.defects)
             for position, data in records:
                 if position > end + 1:
                     raise AuditIndexError(f"the audit index needs the missing log record {end + 1}")
@@ -177,7 +179,7 @@ class AuditIndex:
         """
         sequences = set(wanted)
         with self._transaction() as connection:
-            catalog = Catalog(_StoredVersions(connection, is_writable=False))
+            catalog = Catalog(_StoredVersions(connection, is_writable=False), self.defects)
             return [
                 annotate(recorded, found, catalog)
                 for command in _commands(events)
@@ -382,5 +384,5 @@ def _keys(recorded: RecordedEvent, found: Classification, catalog: Catalog) -> I
         yield NOTABLE_KEY
     elif found.part is Part.START and event_type not in MINOR_TYPES:
         yield ROUTINE_KEY
-    entry = full_entry(recorded, annotate(recorded, found, catalog))
+    entry = full_entry(recorded, annotate(recorded, found, catalog), defects=catalog.defects)
     yield from (f"word/{word}" for word in searchable_words(entry))

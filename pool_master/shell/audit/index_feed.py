@@ -11,6 +11,7 @@ from typing import Final, TypeVar
 from pool_master.shell.audit.index import SEQUENCE_MAX, AuditIndex, AuditIndexError
 from pool_master.shell.log.replica import AuditQuery, AuditRow, LogReplica, await_completion
 from shared.process.event_loop import loop_time
+from shared.process.internal_errors import InternalErrorHandler
 from shared.process.periodic_jobs import periodic
 from shared.protocol.codec import DecodeError
 
@@ -23,10 +24,14 @@ T = TypeVar("T")
 
 
 class IndexFeed:
-    """Serializes the use of one audit index. Methods raise OSError if a file cannot be used."""
+    """Serializes the use of one audit index. Methods raise OSError if a file cannot be used.
+
+    `internal_errors` receives the errors of descriptions. A leader sets one that raises alerts.
+    """
 
     def __init__(self, replica: LogReplica, index: AuditIndex) -> None:
         self.index = index
+        self.internal_errors = InternalErrorHandler()
         self._replica = replica
         self._lock = asyncio.Lock()
         # The end of the replica at the last complete `catch_up`.
@@ -46,13 +51,14 @@ class IndexFeed:
     async def run(self, function: Callable[[], T]) -> T:
         """Call a method of the index, in a thread if the index has a file of its own."""
         async with self._lock:
-            if self.index.path is None:  # A simulation has no threads, and closes no files.
-                try:
+            try:
+                if self.index.path is None:  # A simulation has no threads, and closes no files.
                     return function()
-                finally:
-                    if not self._stays_open:
-                        self.index.suspend()
-            return await await_completion(asyncio.ensure_future(asyncio.to_thread(function)))
+                return await await_completion(asyncio.ensure_future(asyncio.to_thread(function)))
+            finally:
+                if self.index.path is None and not self._stays_open:
+                    self.index.suspend()
+                self.index.defects.pass_to(self.internal_errors)
 
     async def read(self, function: Callable[[], T], position: int | None = None) -> T:
         """Call a method of the index that needs the records up to `position`.

@@ -5,8 +5,8 @@ A task's phrase is stored when its operation is accepted. The audit log uses it 
 A phrase contains references, which are replaced with names when it is shown.
 """
 
+import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from msgspec import Struct
@@ -17,6 +17,7 @@ from pool_master.core.log.schedule_events import SnapshotRunAccepted
 from pool_master.core.log.storage_events import StorageOperationAccepted
 from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.backup import BackupAction
+from pool_master.core.state.storage import StorageTask
 from pool_master.shell.audit.headlines import METHOD_PHRASES
 from pool_master.shell.log.event_descriptions import describe_load_move, truncate
 from shared.xenapi.refs import NULL
@@ -25,6 +26,7 @@ from shared.xenapi.wording import readable
 # A phrase lists at most this many VMs by name.
 VMS_LISTED_MAX: Final = 3
 PATH_CHARACTERS_MAX: Final = 300
+_PLACEHOLDER: Final = re.compile(r"\{(\w+)\}")
 
 # The infinitive and the past tense, for VM operations, storage methods and kinds of storage task.
 _VERBS: Final = {
@@ -100,10 +102,12 @@ def request_phrase(recorded: ev.RecordedEvent, objects: Mapping[str, str]) -> Ph
     method = getattr(event, "name_label", "").removeprefix("Async.")
     if isinstance(event, ev.TaskCreated) and not event.method:  # A client has chosen this name.
         return None
-    with suppress(KeyError):
-        verb, past, template = METHOD_PHRASES[method].split("|")
-        return Phrase(verb, past, template.format_map(objects))
-    return None
+    if method not in METHOD_PHRASES:
+        return None
+    verb, past, template = METHOD_PHRASES[method].split("|")
+    # A refused request may name no existing object, and a step may concern other objects.
+    has_objects = objects.keys() >= {*_PLACEHOLDER.findall(template)}
+    return Phrase(verb, past, template.format_map(objects)) if has_objects else None
 
 
 def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str]) -> Phrase:  # noqa: PLR0911 - one return per case
@@ -118,6 +122,8 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
         case ev.DeviceOperationAccepted():
             owner = "" if event.vm in {NULL, event.device} else f" of {event.vm}"
             return _phrase(event.operation, f"{event.device}{owner}")
+        case StorageOperationAccepted() if is_inspection(recorded):
+            return Phrase("inspect", "inspected", f"the disk {event.vdi}")
         case StorageOperationAccepted():
             return _storage_phrase(event, recorded.cause.removeprefix("Async."), vms)
         case ev.MoveAccepted():
@@ -134,8 +140,20 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
         case SnapshotRunAccepted():
             return Phrase("run", "ran", f"the snapshot schedule {event.vmss}")
         case _:
-            label = truncate(readable(getattr(event, "name_label", "").removeprefix("Async.")))
-            return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
+            return plain_phrase(recorded, refs)
+
+
+def is_inspection(recorded: ev.RecordedEvent) -> bool:
+    """Return whether the leader reads the start of a disk during an upload, for its own use."""
+    event = recorded.event
+    is_export = isinstance(event, StorageOperationAccepted) and event.kind is StorageTask.EXPORT
+    return is_export and recorded.cause.startswith("http/put_")
+
+
+def plain_phrase(recorded: ev.RecordedEvent, refs: Sequence[str]) -> Phrase:
+    """Return a phrase with only the name of the event's task, and its main object."""
+    label = truncate(readable(getattr(recorded.event, "name_label", "").removeprefix("Async.")))
+    return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
 
 
 def _phrase(operation: str, rest: str) -> Phrase:

@@ -10,11 +10,12 @@ compares the text that this user sees.
 
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import batched
 from typing import Final
+
+import structlog
 
 from pool_master.shell.audit import words
 from pool_master.shell.audit.categories import Part
@@ -31,6 +32,8 @@ from pool_master.shell.log.event_descriptions import truncate
 from pool_master.shell.log.replica import AUDIT_ROWS_MAX, AuditQuery
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.log_rows import Row
+
+log = structlog.get_logger(__name__)
 
 type Entry = dict[str, str]
 
@@ -77,11 +80,13 @@ async def search_log(
 
 async def log_users(audit: AuditLog) -> str:
     """Return the names of the users in the audit log, one per line; none without the index."""
-    with suppress(OperationNotAllowed, OSError):
+    try:
         await audit.vm_keys("")
         keys = await audit.feed.read(partial(audit.feed.index.keys_from, _BY_USER, USERS_MAX))
-        return "\n".join(key.removeprefix(_BY_USER) for key in keys)
-    return ""
+    except (OperationNotAllowed, OSError) as error:  # `search_log` tells the user the same reason.
+        log.info("audit.users_unavailable", why=str(error))
+        return ""
+    return "\n".join(key.removeprefix(_BY_USER) for key in keys)
 
 
 @dataclass(slots=True)

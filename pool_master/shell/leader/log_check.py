@@ -11,7 +11,6 @@ on a busy master.
 """
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Final
@@ -98,8 +97,10 @@ class LogCheck:
     async def check_on_request(self) -> None:
         """Verify the log whenever a user asks for it, until cancelled."""
         while await self._verification.requested.wait():
-            with contextlib.suppress(LogUnavailable, LogReplicaError):  # The user sees the error.
+            try:
                 await self.check()
+            except (LogUnavailable, LogReplicaError) as error:  # It is also the check's result.
+                log.warning("log_check.unreadable", why=str(error))
 
     async def _compare(self) -> str:
         """Publish and return the description of any damage."""
@@ -160,10 +161,12 @@ async def report_foreign_records(
     seconds until the next check after an alert, and otherwise None.
     """
     # The writer notices foreign messages only when it appends, so an idle one needs this read.
-    with contextlib.suppress(LogUnavailable):
+    try:
         for stored in await event_log.read(after=writer.tail.position, limit=FOREIGN_READ_BATCH):
             if is_foreign(stored.data):
                 foreign.observe(stored.sequence, stored.data, ())
+    except LogUnavailable as error:  # The next run reads the same messages.
+        log.info("log_check.stream_unavailable", why=str(error))
     if not (command_id := foreign.command_id):
         return None
     text = (

@@ -418,6 +418,7 @@ class Master:
             )
             masters = self._leadership_transfer().masters
             notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us, masters=masters)
+            parts.audit.feed.internal_errors = writer.internal_errors
             publisher = EventPublisher(parts.bus, parts.topics, parts.audit, writer)
             async with in_background(
                 link.run,

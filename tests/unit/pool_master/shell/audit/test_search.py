@@ -6,7 +6,7 @@ import pytest
 
 from pool_master.shell.audit import index, search
 from shared.xenapi.enums import Role
-from shared.xenapi.refs import NULL
+from shared.xenapi.refs import NULL, role_ref
 from tests.support.scopes import WEB, two_teams
 from vmpool.simulator.clients.client import Refused
 
@@ -137,3 +137,46 @@ def test_an_installation_is_one_action_with_its_settings_as_steps(has_disks):
         assert headlines(teams.pool, search="payroll") == [headline]
         bob.call("VM.install", teams.db, {"name_label": "plain"}, [], [], [], {}, {})
         assert len(headlines(teams.pool, user="bob", category="change")) == 2
+
+
+def test_the_disks_and_the_seed_of_an_installation_are_its_steps():
+    with two_teams() as teams:
+        bob, seed = teams.user("bob", Role.POOL_ADMIN), {"user_data": "I2Nsb3VkLWNvbmZpZw=="}
+        disks, options = [{"virtual_size": str(8 << 20)}], {"detect_OS": "true"}
+        record = {"name_label": "new", "memory_static_max": str(256 << 20)}
+        vm = bob.call("VM.install", NULL, record, disks, [], [], options, seed)
+        assert headlines(teams.pool, user="bob") == ["new was created", "logged in"]
+        steps = [x["message"] for x in rows(teams.pool, user="bob", show="steps")[0]]
+        assert {"imported data into the disk new cloud-init", "inspected the disk new disk"} < {
+            *steps
+        }
+        assert headlines(teams.pool, user="bob", category="data-access") == []
+        bob.call("VDI.resize", teams.disk_of(vm), 16 << 20)
+        assert headlines(teams.pool, user="bob")[0].startswith("resized the disk")
+
+
+@pytest.mark.parametrize(
+    ("broken", "expected"),
+    [
+        ("actions.phrase_of", "ran VM.start on web"),
+        ("entries.describe", "VmStarted of web (no description, because of an internal error)"),
+    ],
+)
+def test_a_description_that_raises_is_reported_and_its_entry_is_listed(
+    monkeypatch, broken, expected
+):
+    with two_teams() as teams:
+        monkeypatch.setattr(f"pool_master.shell.audit.{broken}", lambda *_: {}["missing"])
+        teams.pool.call("VM.start", teams.web, False, False)
+        found, end = rows(teams.pool, object="web", show="steps")
+        assert expected in [x["message"] for x in found]
+        assert not end["note"]
+        teams.pool.wait(1.0)
+        alerts = [x["body"] for x in teams.pool.records("message").values()]
+        assert any("in the audit log: failed because of an internal error" in x for x in alerts)
+
+
+def test_a_user_with_a_weak_password_is_neither_created_nor_deleted(teams):
+    with pytest.raises(Refused):
+        teams.pool.call("subject.create_user", "weakling", "password", role_ref(Role.READ_ONLY))
+    assert headlines(teams.pool, search="weakling") == []
