@@ -2,8 +2,8 @@
 
 Usage: python -m bench.audit_search DIRECTORY
 
-`python -m bench.long_log DIRECTORY --seconds N` generates the log. The first run builds its audit
-index, which resumes after an interruption. Each search is compared with `event.get_log` for the
+`python -m bench.long_log DIRECTORY` generates the log. The first run generates its audit index.
+Each search is compared with `event.get_log` for the
 same number of the newest events, which needs no search.
 """
 
@@ -17,6 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import Final
 
+from bench.generated_index import generate_index
 from bench.generated_log import ACTOR
 from bench.generated_replica import FIRST_US
 from pool_master.shell.audit.index import INDEX_FILE, SEQUENCE_MAX
@@ -62,6 +63,8 @@ async def measure(directory: Path) -> None:
     audit, tail = AuditLog(replica, index_path=directory / INDEX_FILE), await replica.tail()
     assert tail is not None, "generate the log first"
     began = time.process_time()
+    if not (directory / INDEX_FILE).exists():
+        await generate_index(directory, replica)
     await extend_index(audit.feed.index, replica, tail.position)
     size_mb = (directory / INDEX_FILE).stat().st_size / 1e6
     print(

@@ -160,7 +160,7 @@ def indexed_objects(events: list[ev.Event]) -> list[tuple[str, ...]]:
     return rows
 
 
-def _refs(number: int, cycle: int) -> dict[str, str]:
+def cycle_refs(number: int, cycle: int) -> dict[str, str]:
     """Return the references and UUIDs in the events of one VM life cycle, by role."""
     start, stop = (derive_ref(f"{number}/{cycle}", kind) for kind in ("start", "stop"))
     return {
@@ -210,7 +210,7 @@ def generate_replica(directory: Path, events: int, seconds: float) -> dict[str, 
         first: list[ev.Event] = [*initial_events(), *map(vm_created_event, range(VMS))]
         writer.add(templates(first, indexed_objects(first)), {}, {})
     gc.disable()
-    roles = {ref: role for role, ref in _refs(0, 1).items()}
+    roles = {ref: role for role, ref in cycle_refs(0, 1).items()}
     indexed = indexed_objects([*initial_events(), vm_created_event(0), *life_cycle(0, 1)])[
         -CYCLE_EVENTS:
     ]
@@ -219,10 +219,10 @@ def generate_replica(directory: Path, events: int, seconds: float) -> dict[str, 
     while writer.sequence < events and time.monotonic() < deadline:
         for _ in range(CHUNK_CYCLES):
             cycle += 1
-            placeholders = {role: encode(ref) for role, ref in _refs(0, cycle).items()}
+            placeholders = {role: encode(ref) for role, ref in cycle_refs(0, cycle).items()}
             cycle_templates = templates(life_cycle(0, cycle), about, placeholders.values())
             for number in range(VMS):
-                refs = _refs(number, cycle)
+                refs = cycle_refs(number, cycle)
                 writer.add(
                     cycle_templates, refs, {placeholders[role]: encode(refs[role]) for role in refs}
                 )

@@ -24,6 +24,7 @@ from tests.support.webdriver.drivers import CHROMIUM
 SCREENS: Final = (
     (390, 844, ("light", "dark")),
     (1024, 768, ("light",)),
+    (1280, 800, ("light",)),
     (1440, 900, ("light", "dark")),
     (2560, 1440, ("light",)),
 )
