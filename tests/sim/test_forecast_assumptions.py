@@ -181,3 +181,14 @@ def test_a_switch_outage_cuts_off_the_storage_and_the_fence_devices() -> None:
     vms, topics = forecast(installed(*devices), "switch-outage")
     assert [(vm.downtime_s or 0) >= 120 for vm in vms.values()] == [True] * 3
     assert Topic.SWITCH_OUTAGE in topics
+
+
+def test_masters_on_separate_machines_do_not_fail_with_a_host() -> None:
+    events = list(pool_events(("c", "b"), [DB], timeout_s=TIMEOUT_S))
+    elected = ev.MasterElected(term=1, master="m1", address="192.0.2.1", url="https://192.0.2.1")
+    incident = incident_of([*events, elected])
+    for number, host in enumerate([*incident.pool.hosts.values()], 10):
+        incident.pool.put(with_changes(host, address=f"192.0.2.{number}"))
+    assert [x.is_master for x in incident.machines] == [False, False, True, True, True]
+    vms, topics = forecast(incident)
+    assert (vms["db"].restarted_on, Topic.MASTERS in topics) == ("b", True)

@@ -173,7 +173,18 @@ def _failover_statement(pool: Pool, masters: Masters) -> tuple[int | None, str, 
         text += f" {quorum_loss(pool, masters, ComputeQuorumLoss(n=safe + 1))['warning']}"
     elif capacity < wanted:
         text += " The hosts lack the capacity to restart all protected VMs after more failures."
+    elif _has_predicted_loss(pool):
+        text = (
+            f"The hosts have the capacity for {_failures(count, 'host')} (configured: {wanted}), but"
+            " the last failover forecast has found protected VMs that would stay down."
+        )
+        return count, "warning", text
     return count, "warning" if count < wanted else "good", text
+
+
+def _has_predicted_loss(pool: Pool) -> bool:
+    outcomes = (vm for case in pool.record.forecast.summary.risks for vm in case.vms)
+    return any(vm.downtime_s is None and not vm.is_delayed for vm in outcomes)
 
 
 def _quorum_statement(pool: Pool, quorum: Quorum) -> str:

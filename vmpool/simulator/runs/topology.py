@@ -11,7 +11,7 @@ from pool_master.core.rules.masters import failed_masters
 from pool_master.core.rules.scheduling.dependency_graph import is_guest
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.pool_record import NATS_SERVERS_KEY
+from pool_master.core.state.pool_record import NATS_SERVERS_KEY, host_part_of
 from pool_master.core.state.protection.host_replication import (
     ActiveReplication,
 )
@@ -57,7 +57,8 @@ def machines_of(pool: Pool) -> tuple[MachineRoles, ...]:
     """Return the pool's hosts, followed by its machines that run no guests.
 
     If the log does not record which machines are masters, the result is that of a default
-    installation: the masters are the leader, the machines without guests and the oldest hosts.
+    installation: the masters are the leader, the machines without guests and the oldest hosts. If
+    the leader is known to run on none of these machines, all masters have machines of their own.
     """
     listed = pool.record.machines if pool.pools else {}
     machines = [MachineRoles(x.name_label, x.uuid, x.ref, 0) for x in pool.hosts.values()]
@@ -66,10 +67,24 @@ def machines_of(pool: Pool) -> tuple[MachineRoles, ...]:
         for uuid, entry in listed.items()
         if pool.host_of_uuid(uuid) is None
     ]
+    if not listed and _has_separate_leader(pool):
+        names = dict.fromkeys(
+            (pool.master, *(f"{pool.master}-standby{n}" for n in range(1, SERVERS)))
+        )
+        return (*machines, *(MachineRoles(name, name, None, 1) for name in names))
     servers = _recorded_servers(pool) or _assumed_servers(pool, machines)
     machines = [x._replace(nats_servers=servers.get(x.uuid, 0)) for x in machines]
     # A listed machine that is neither a host nor a master is still joining.
     return tuple(x for x in machines if x.host is not None or x.is_master)
+
+
+def _has_separate_leader(pool: Pool) -> bool:
+    """Return whether the addresses show that no host shares the leader's machine."""
+    leader, hosts = host_part_of(pool.master_address), pool.hosts.values()
+    names = {name for x in hosts for name in (x.address, x.hostname, x.name_label)}
+    return (
+        bool(leader) and all(x.address for x in hosts) and names.isdisjoint({leader, pool.master})
+    )
 
 
 def _recorded_servers(pool: Pool) -> dict[str, int]:

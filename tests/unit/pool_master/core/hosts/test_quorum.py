@@ -9,6 +9,7 @@ from pool_master.core.api.alerts.notifications import summary_text
 from pool_master.core.hosts.quorum import ComputeQuorumLoss, fault_tolerance, quorum_loss
 from pool_master.core.log import events as ev
 from pool_master.core.state.with_changes import with_changes
+from shared.forecast.summary import CaseSummary, ForecastSummary, VmPrediction
 from shared.protocol.codec import EPOCH
 from tests.support.facts import HOST, HOST_2, POOL, a_pool, host_ref, host_uuid
 from tests.support.spec import Example, given
@@ -169,3 +170,13 @@ def test_no_tolerance_is_claimed_while_the_state_of_the_masters_is_unknown() -> 
     found = fault_tolerance(example.pool, masters)
     assert "host_failures" not in found
     assert found["failover_level"] == found["quorum_level"] == "warning"
+
+
+def test_no_failure_is_called_tolerated_while_the_forecast_says_otherwise() -> None:
+    example = with_plan(capacity=1, wanted=1)
+    record, down = example.pool.record, CaseSummary("host-1", (VmPrediction("vm", None, None),))
+    forecast = with_changes(record.forecast, summary=ForecastSummary(risks=(down,)))
+    example.pool.put(with_changes(record, forecast=forecast))
+    found = fault_tolerance(example.pool, three_masters(example))
+    assert (found["failover_level"], "tolerates" in found["failover"]) == ("warning", False)
+    assert "would stay down" in found["failover"]
