@@ -53,6 +53,8 @@ FROZEN: Final = {
         "log mark",
         # The mark in a LUN's multipath configuration.
         "# vmpool-added-wwid",
+        # The list of what an export lacks, and its entry for a CD.
+        *("vmpool_omitted", "medium"),
         # The subdirectory of an SR with TPM state, and the target of state that leaves its SR.
         *("tpm", "host"),
     ),

@@ -52,7 +52,7 @@ from host_agent.shell.transfers.staging_files import StagingFiles
 from host_agent.shell.transfers.streamed_deltas import StreamedDelta
 from host_agent.shell.transfers.transfer import StreamProgress, Transfer
 from host_agent.shell.transfers.upload_registry import Report, UploadRegistry, discard_report
-from shared.images.control import CommandControl, sr_full_error
+from shared.images.control import Cancelled, CommandControl, sr_full_error
 from shared.images.formats.stored import StoredData
 from shared.images.image_map import QEMU_IMAGES, top_files
 from shared.images.nbd import retry_during_merges
@@ -84,7 +84,7 @@ from shared.protocol.requests.transfer import (
     is_zero,
 )
 from shared.protocol.storage import DiskSpec, ExportDisk, ImportDisk, StorageObservation
-from shared.storage.disk_images import QCOW2_DELTA, RAW
+from shared.storage.disk_images import QCOW2, QCOW2_DELTA, RAW, VHD
 from shared.xenapi.errors import ReportedError, SrBackendFailure, VdiIoError, XenApiError
 
 _POLL_INTERVAL_S: Final = 1.0
@@ -349,7 +349,14 @@ class DiskTransfers:
             transfer = Transfer(
                 content, content.size, control, check, stream, content.size, content.hole
             )
-            await self._supervise(name, transfer)
+            try:
+                await self._supervise(name, transfer)
+            except VdiIoError:
+                # Xen Orchestra closes these exports after their index, and reads the data over NBD.
+                is_closed = transfer.ended.is_set() and transfer.error is None
+                if is_closed and action.content in {VHD, QCOW2}:
+                    raise Cancelled from None
+                raise
 
     async def _open_export(
         self, stack: AsyncExitStack, action: ExportDisk, control: CommandControl

@@ -27,6 +27,7 @@ from pool_master.core.api.accounts.roles import HTTP_ROLES
 from pool_master.core.api.guards.scoped_access import assert_granted, authorize_http_request
 from pool_master.core.log.context import Context
 from pool_master.core.rules.allowed.vm_operations import assert_vm_operation_allowed
+from pool_master.core.rules.copying.derivation import import_alert
 from pool_master.core.rules.hardware.vtpms import vtpms_of
 from pool_master.core.rules.lookup import vdi_of, vm_of
 from pool_master.core.rules.storage.disks import disks_of
@@ -66,7 +67,12 @@ from pool_master.shell.transfers.redirects import (
     repeated_target,
 )
 from pool_master.shell.transfers.relay import content_length, relay_upload, stream_body
-from pool_master.shell.transfers.xva import VmExport, build_export, collect_records
+from pool_master.shell.transfers.xva import (
+    VmExport,
+    build_export,
+    collect_records,
+    describe_omissions,
+)
 from pool_master.shell.transfers.xva_index import VmImport, parse_index_async
 from shared.limits.quotas import ServerBusy
 from shared.xenapi.enums import ImportMode, PowerState, VmOperation
@@ -466,6 +472,10 @@ class _XvaImporter:
             await call("VTPM.set_contents", await call("VTPM.create", vm, False), vm_import.vtpm)
         if becomes_template:
             await call("VM.set_is_a_template", vm, True)
+        if notes := describe_omissions(vm_import.vm):
+            new = vm_of(self.caller.pool, VmRef(vm))
+            alert = partial(import_alert, new.uuid, new.config.name_label, notes)
+            await self.caller.submit(lambda _pool, context: [*alert(context.command_id)])
         return vm
 
     async def _fill_disks(self, upload: DirectUpload, disks: dict[str, str]) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from pool_master.core.api.classes import RECORD_BUILDERS
+from pool_master.core.rules.copying.derivation import REPORTED_PARTS, parts_omitted_from_export
 from pool_master.core.schema.datamodel import EMPTY_MAP
 from pool_master.core.schema.streaming import Steps
 from pool_master.core.state.pool import Pool
@@ -42,6 +43,11 @@ RecordsByRef = dict[str, tuple[str, Record]]
 # More records do not fit into the largest index that is imported (INDEX_BYTES_MAX).
 RECORDS_MAX: Final = 10_000
 
+# Key of stored data: do not reword.
+OMITTED: Final = "vmpool_omitted"
+# Key of stored data: do not reword.
+_MEDIUM: Final = "medium"
+
 
 def collect_records(
     pool: Pool, vms: Iterable[VmRef], vtpms: Mapping[VtpmRef, tuple[VmRef, str]] = EMPTY_MAP
@@ -49,7 +55,7 @@ def collect_records(
     """Compute the records of these VMs, their devices, and their disks, SRs and networks.
 
     ISO images in CD drives are omitted. A suspended VM is recorded as halted, with the key
-    WAS_SUSPENDED.
+    WAS_SUSPENDED. The key OMITTED lists what the export lacks, for `describe_omissions`.
 
     Args:
         vtpms: the owning VM and the state of each TPM to include.
@@ -74,16 +80,30 @@ def collect_records(
         if record["power_state"] == PowerState.SUSPENDED:
             # XenServer rejects a suspended VM without its memory image.
             records[vm] = "VM", {**record, "power_state": PowerState.HALTED, WAS_SUSPENDED: True}
+        omitted = parts_omitted_from_export(pool, pool.vms[vm])
         for vbd in record["VBDs"]:
             device = add("VBD", vbd)
+            omitted += [_MEDIUM] if device["type"] == "CD" and device["VDI"] != NULL else []
             if device["type"] == "Disk" and device["VDI"] != NULL:
                 add("SR", add("VDI", device["VDI"])["SR"])
         for vif in record["VIFs"]:
             add("network", add("VIF", vif)["network"])
+        if omitted:
+            records[vm] = "VM", {**records[vm][1], OMITTED: " ".join(omitted)}
         yield
     for vtpm, (owner, contents) in vtpms.items():
         records[vtpm] = "VTPM", _vtpm_record(pool.vtpms[vtpm], owner, contents)
     return records
+
+
+def describe_omissions(vm: Mapping[str, object]) -> list[str]:
+    """Return a sentence about the parts that the export of this VM record lacks, if there are any."""
+    listed, labels = (
+        str(vm.get(OMITTED, "")).split(),
+        {**REPORTED_PARTS, _MEDIUM: "CD in its drive"},
+    )
+    names = dict.fromkeys(label for part, label in labels.items() if part in listed)
+    return [f"The export does not contain the VM's {', '.join(names)}."] if names else []
 
 
 def build_export(records: RecordsByRef) -> VmExport:

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode, urlsplit
+from urllib.request import urlopen
 
 import pytest
 
@@ -453,3 +454,37 @@ def test_an_upload_to_a_host_is_cancelled_when_its_user_is_removed(
     # Do not check the task's status: an upload that is cancelled while the host opens the disk can
     # fail.
     assert xenapi.event.get_log({"ref": task, "type": "CancelRequested"})
+
+
+def test_an_export_that_its_reader_closes_after_the_index_is_cancelled(
+    pool: RunningPool, xenapi: Any
+) -> None:
+    disk, task = new_disk(xenapi, size=64 * MIB), xenapi.task.create("backup", "")
+    assert put(pool, b"data" * (16 * MIB), vdi=disk) == (200, b"")
+    query = f"session_id={pool.log_in()}&vdi={disk}&task_id={task}&format=vhd"
+    with urlopen(f"{pool.server}/export_raw_vdi?{query}") as response:
+        assert response.read(512).startswith(b"conectix")
+    until(partial(has_ended, xenapi, task), what="the task ends")
+    assert xenapi.task.get_status(task) == "cancelled"
+    xenapi.VDI.destroy(disk)
+
+
+def test_an_import_names_what_the_export_of_a_running_vm_lacks(
+    pool: RunningPool,
+    xenapi: Any,
+    make_vm: Any,
+    *,
+    local_iso: str,
+    hosts: dict[str, str],
+    tmp_path: Path,
+) -> None:
+    vm = make_vm("fussy", affinity=hosts["host1"], ha_restart_priority="best-effort")
+    drive = {"VM": vm, "VDI": local_iso, "userdevice": "3", "type": "CD", "mode": "RO"}
+    qos: dict[str, Any] = {"qos_algorithm_type": "", "qos_algorithm_params": {}, "other_config": {}}
+    vbd = xenapi.VBD.create({**drive, **qos, "bootable": False, "empty": False})
+    xenapi.VM.start(vm, False, False)
+    vmpool(pool, "vm", "export", "fussy", str(tmp_path / "fussy.xva"))
+    xenapi.VBD.eject(vbd)
+    result = vmpool(pool, "vm", "import", str(tmp_path / "fussy.xva"))
+    xenapi.VM.destroy(xenapi.VM.get_by_uuid(result.stdout.split()[-1]))
+    assert "HA protection, preferred host, CD in its drive" in " ".join(result.stderr.split())

@@ -279,6 +279,17 @@ def describe_changes(derivation: Derivation, old: VmConfig, new: VmConfig) -> li
     ]
 
 
+def parts_omitted_from_export(pool: Pool, vm: Vm) -> list[str]:
+    """Return the reported parts that an export of the VM lacks.
+
+    An export has no references to hosts. A running VM is exported from a snapshot, which lacks more.
+    """
+    origin, exported = pool.vms.get(vm.snapshot_of, vm), with_changes(vm.config, affinity=NULL_HOST)
+    return [
+        x for x in REPORTED_PARTS if _part_value(x, origin.config) and not _part_value(x, exported)
+    ]
+
+
 def import_alert(vm_uuid: str, name: str, sentences: list[str], identity: str) -> list[AlertRaised]:
     """Return the event for a VM_IMPORTED alert with these sentences; no event if there are none.
 
