@@ -40,9 +40,10 @@ from shared.process.backoff import backoff_delay_s
 from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.fields import struct_from
 from shared.settings.definitions import DISK_SCOPE
+from shared.storage.drivers.directory import LOCATION
 from shared.storage.luns import SCSI_ID
 from shared.xenapi.enums import VbdType
-from shared.xenapi.refs import NULL_SR, NULL_VDI, NULL_VM, SrRef, VbdRef, VdiRef, VmRef
+from shared.xenapi.refs import NULL_SR, NULL_VDI, NULL_VM, PbdRef, SrRef, VbdRef, VdiRef, VmRef
 
 PLUG_RETRY_DELAY_MIN_S: Final = 10.0
 # No event reports that the SAN is back, and the host's VMs cannot start until the next attempt.
@@ -74,9 +75,23 @@ def _(pool: Pool, event: ev.SrForgotten, _recorded: RecordedEvent) -> Touched:
     if event.sr not in pool.srs:
         return []
     forget_sr_access(pool, pool.srs[event.sr].uuid)
-    touched = _forget_as_default(pool, event.sr) + pool.drop("SR", event.sr)
+    touched = _forget_directories(pool, event.sr) + _forget_as_default(pool, event.sr)
+    touched += pool.drop("SR", event.sr)
     for vdi in pool.linked_refs("SR.VDIs", event.sr):
         touched += _drop_vdi(pool, VdiRef(vdi), is_lost=True)
+    return touched
+
+
+def _forget_directories(pool: Pool, gone: SrRef) -> Touched:
+    """Record that the hosts must not create an SR from their configuration again."""
+    touched: Touched = []
+    for pbd in (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", gone)):
+        host, location = pool.hosts.get(pbd.host), pbd.device_config.get(LOCATION, "")
+        if host and location in host.storage_directories:
+            kept = (
+                x for x in host.storage_directories if x in (location, *host.forgotten_directories)
+            )
+            touched += pool.put(with_changes(host, forgotten_directories=tuple(kept)))
     return touched
 
 

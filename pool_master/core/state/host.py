@@ -64,6 +64,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
         machine: the identity of the machine that gets the host's leases.
         free_interfaces: the MAC address of each NIC that is in no bridge or bond, by name.
         storage_directories: the `storage_directory` and `iso_directory` of the agent.
+        forgotten_directories: those of them whose SR a user has removed from the pool.
         lost_count: the host epoch, which counts how often the host was declared dead. Commands from
             an earlier epoch must not run. The count survives removing and rejoining the host.
         has_been_live: the host has been live at least once since it joined.
@@ -110,6 +111,7 @@ class Host(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
     machine: MachineIdentity = MachineIdentity()
     free_interfaces: StringMap = NO_ENTRIES
     storage_directories: tuple[str, ...] = ()
+    forgotten_directories: tuple[str, ...] = ()
     usb_devices: tuple[UsbDevice, ...] = ()
     is_disabled_until_boot: bool = False
     lost_count: int = 0

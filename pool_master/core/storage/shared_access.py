@@ -47,7 +47,15 @@ def set_device_config(
     if self.currently_attached and not _is_password_change(self.device_config, value):
         raise InvalidValue("currently_attached", "true")
     type_named(sr.type).parse(value).validate()
-    assert_same_location(pool, sr, value, except_pbd=self.ref)
+    try:
+        assert_same_location(pool, sr, value, except_pbd=self.ref)
+    except InvalidValue as error:
+        if not type_of(sr).has_files:
+            raise
+        config = type_of(sr).parse(value)
+        advice = "all hosts need the same location: change it with `vmpool sr relocate`"
+        given = config.share or config.location
+        raise InvalidValue(error.parameters[0], f"{given} ({advice})") from None
     pbds = (pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", sr.ref))
     return [
         ev.FieldSet(object_class="PBD", ref=pbd.ref, field="device_config", value=value)

@@ -1,7 +1,8 @@
 """Creates and plugs SRs when a host's agent starts or the host becomes reachable again.
 
 This covers the SRs in the host's configuration and, when the agent starts, the pool's other SRs. It
-happens only at those times, so an SR that an operator unplugs or removes stays that way until then.
+happens only at those times, so an SR that an operator unplugs stays that way until then. One that an
+operator has removed is not created again.
 The first configured SR for disks becomes the pool's default SR if there is none.
 """
 
@@ -44,6 +45,7 @@ def decide_configured_storage(
     does not allow a plug now.
     """
     events: list[ev.Event] = []
+    forgotten = pool.hosts[host].forgotten_directories if host in pool.hosts else ()
     for storage in storages:
         if not _is_valid(storage):
             continue  # It comes from a newer agent, or from a compromised host.
@@ -56,7 +58,7 @@ def decide_configured_storage(
             events += _ensure_plugged(
                 pool, host, sr, storage, replace(sr_context, label="PBD.plug")
             )
-        elif not _is_being_created(pool, host, storage):
+        elif not (storage.location in forgotten or _is_being_created(pool, host, storage)):
             events.append(_create_sr(host, storage, replace(sr_context, label="SR.create")))
     return events
 

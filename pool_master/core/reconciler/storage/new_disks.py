@@ -281,7 +281,7 @@ def _record_disk(
     if source is not None and needs_overlay(pool, new_disk):
         events += record_overlay(new_disk, source, disks)
     elif new_disk.base and source is not None and new_disk.base_ref not in pool.vdis:
-        events = _split_off_base(new_disk, source, disks.get(new_disk.base))
+        events = _split_off_base(new_disk, source, disks)
     sr_type = type_of(pool.srs.get(new_disk.config.SR))
     location, image_format = new_disk_location(pool, new_disk), new_disk_format(pool, new_disk)
     created = sev.VdiCreated(
@@ -334,11 +334,22 @@ def _record_content_ids(pool: Pool, created: sev.VdiCreated, source: Vdi | None)
     return [measured]
 
 
-def _split_off_base(new_disk: NewDisk, source: Vdi, disk: DiskObservation | None) -> list[ev.Event]:
+def _split_off_base(
+    new_disk: NewDisk, source: Vdi, disks: dict[str, DiskObservation]
+) -> list[ev.Event]:
     """Return the events that move the source's content into a new read-only parent disk."""
+    disk, overlay = disks.get(new_disk.base), disks.get(source.location.rpartition(".")[0])
     used_bytes = disk.physical_utilisation if disk else source.physical_utilisation
     base = record_base_image(new_disk, source, f"{new_disk.base}.{source.format}", used_bytes)
-    return [base, sev.VdiRebased(vdi=source.ref, parent=base.vdi)]
+    events: list[ev.Event] = [base, sev.VdiRebased(vdi=source.ref, parent=base.vdi)]
+    if (left := overlay.physical_utilisation if overlay else 0) != source.physical_utilisation:
+        size = source.config.virtual_size
+        events.append(
+            sev.VdiMeasured(
+                vdi=source.ref, virtual_size=size, physical_utilisation=left, missing=source.missing
+            )
+        )
+    return events
 
 
 def _complete_vm_operation(

@@ -162,13 +162,10 @@ def test_what_an_operator_unplugs_stays_so_until_the_agent_starts_again() -> Non
 
     example.when_host_reports(inventory(1, storages=(LOCAL,))).then_apply()
     assert not example.pool.in_flight(StorageOperationRecord)
-    example.when_called("SR.forget", next(iter(example.pool.srs))).then_apply()
-    example.when_host_reports(inventory(1, storages=(LOCAL,))).then_apply()
-    assert example.answer("pool.get_default_SR", POOL) == NULL
 
     comes_alive(example, 1, LOCAL)
     hosts_do_what_they_are_told(example)
-    assert len(example.pool.srs) == 1
+    assert example.pool.pbds[pbd].currently_attached
 
 
 @pytest.mark.parametrize(
@@ -183,4 +180,16 @@ def test_what_an_operator_unplugs_stays_so_until_the_agent_starts_again() -> Non
 def test_invalid_storage_in_a_host_report_is_ignored(storage: ConfiguredStorage) -> None:
     example = given(*a_pool(2))
     comes_alive(example, 1, storage)
+    assert not example.pool.in_flight(StorageOperationRecord)
+
+
+def test_a_host_that_returns_does_not_create_a_disconnected_sr_again() -> None:
+    example = comes_alive(comes_alive(given(*a_pool(2)), 1, SHARED), 2, SHARED)
+    hosts_do_what_they_are_told(example)
+    example.when_lost(host_ref(2)).then_apply()
+    example.when_called("SR.uninstall", *example.pool.srs, []).then_apply()
+    hosts_do_what_they_are_told(example)
+    comes_alive(example, 2, SHARED)
+    assert not example.pool.srs
+    assert example.answer("pool.get_default_SR", POOL) == NULL
     assert not example.pool.in_flight(StorageOperationRecord)

@@ -9,7 +9,15 @@ from shared.protocol.storage import DirectoryUsage
 from shared.xenapi.refs import NULL, VbdRef, VdiRef
 from tests.support.facts import GIB, OTHER_VM, VM, a_pool, running
 from tests.support.spec import Example, given
-from tests.support.storage import SR, VDI, a_disk, an_sr, vbd_created, vdi_created
+from tests.support.storage import (
+    SR,
+    VDI,
+    a_disk,
+    an_sr,
+    host_succeeded,
+    vbd_created,
+    vdi_created,
+)
 
 BASE: Final = VdiRef("OpaqueRef:base")
 OTHER: Final = VdiRef("OpaqueRef:other")
@@ -71,3 +79,11 @@ def test_what_a_running_guest_has_written_is_known_without_a_scan() -> None:
 def test_an_iso_is_of_no_vm_that_has_it_in_its_drive() -> None:
     example = given(*a_pool(1), *an_sr(1, type="iso"), vdi_created(), *running(), vbd_created())
     assert usage(example, own=5) == [(NULL, 5, 0)]
+
+
+def test_the_data_of_a_cloned_disk_counts_once() -> None:
+    example = a_disk(hosts=1)
+    assert usage(example, own=9) == [(VM, 9, 0)]
+    host_succeeded(example.when_called("VDI.clone", VDI, {}).then_apply(), 1).then_apply()
+    assert len(example.pool.vdis) == 3
+    assert sum(size for _, size, _ in usage(example)) == 9

@@ -46,5 +46,7 @@ def test_all_hosts_use_the_same_sr_location() -> None:
     example.skip_commands(10).when_called("PBD.unplug", pbd_ref(2)).then_apply()
     host_succeeded(example, 11, host=2).then_apply()
     example.when_called("PBD.set_device_config", pbd_ref(2), PLACE).then_refused(
-        "INVALID_VALUE", "device_config:location", "/disks"
+        "INVALID_VALUE",
+        "device_config:location",
+        "/disks (all hosts need the same location: change it with `vmpool sr relocate`)",
     )
