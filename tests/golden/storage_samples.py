@@ -153,6 +153,7 @@ STORAGE_SAMPLES: Final[tuple[ev.Event, ...]] = (
     sev.VbdEjected(vbd=VBD),
     sev.StorageOperationAccepted(
         is_transient=True,
+        subtask_of=task(2),
         task=task(1),
         task_uuid=task_uuid(1),
         name_label="VDI.clone",

@@ -96,7 +96,9 @@ _TRANSFERS: Final = (StorageTask.IMPORT, StorageTask.EXPORT)
 @applies
 def _(pool: Pool, event: ev.StorageOperationAccepted, recorded: RecordedEvent) -> Touched:
     is_cancellable = bool(event.new_disks) or event.kind in _TRANSFERS
-    touched = begin_task(pool, event, recorded, is_cancellable=is_cancellable)
+    touched = begin_task(
+        pool, event, recorded, is_cancellable=is_cancellable, subtask_of=event.subtask_of
+    )
     if event.kind is StorageTask.IMPORT and (vdi := pool.vdis.get(event.vdi)) is not None:
         pool.put(with_changes(vdi, missing=True, is_incomplete=True, is_pristine=False, content=""))
     if any(new_disk.is_temporary for new_disk in event.new_disks):

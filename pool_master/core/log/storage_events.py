@@ -9,6 +9,7 @@ from pool_master.core.state.storage import NewDisk, RestoreResult, StorageTask, 
 from shared.backup.managed_state import OwningJob
 from shared.xenapi.refs import (
     NULL_HOST,
+    NULL_TASK,
     NULL_VDI,
     NULL_VM,
     CrashdumpRef,
@@ -308,6 +309,7 @@ class StorageOperationAccepted(Event, frozen=True, kw_only=True):
     identity: str = ""
     new_disks: tuple[NewDisk, ...] = ()
     arguments: StorageArguments | None = None
+    subtask_of: TaskRef = NULL_TASK
 
 
 class StorageOperationAdvanced(Event, frozen=True, kw_only=True):

@@ -29,15 +29,18 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import StorageTask, Vdi, VdiConfig
 from pool_master.core.state.task import Operation
 from pool_master.core.state.vm import Vm
+from pool_master.core.state.with_changes import with_changes
 from pool_master.core.storage.operations import begin_storage
 from shared.protocol.messages import CommandFailed, CommandSucceeded
 from shared.xenapi.enums import PowerState, VdiType
 from shared.xenapi.refs import (
     NULL_HOST,
+    NULL_TASK,
     NULL_VM,
     HostRef,
     PbdRef,
     SrRef,
+    TaskRef,
     VdiRef,
     derive,
     derive_ref,
@@ -144,11 +147,12 @@ def delete_images(
 
     Args:
         identity: the task that ends with these events, or another unique ID of the caller. The IDs
-            of the deletions are derived from it.
+            of the deletions are derived from it, and they are subtasks of such a task.
         lost_host: a host to exclude, although the state still shows it as live.
         returned_host: a host to include, although the state does not show it as live yet.
     """
     events: list[ev.Event] = []
+    parent = TaskRef(identity) if identity in pool.tasks else NULL_TASK
     for ref in images:
         vdi = pool.vdis.get(ref)
         if vdi is None or any(task != identity for task in vdi.current_operations):
@@ -162,9 +166,8 @@ def delete_images(
         if hosts:
             deletion_id, kind = f"{identity}/discard/{ref}", StorageTask.DESTROY
             host = prefer_healthy(pool, hosts, storage_usage(pool, [sr]))[0]
-            events.append(
-                begin_storage(deletion_id, "VDI.destroy", kind, host=host, sr=sr, vdi=ref)
-            )
+            deletion = begin_storage(deletion_id, "VDI.destroy", kind, host=host, sr=sr, vdi=ref)
+            events.append(with_changes(deletion, subtask_of=parent))
     return events
 
 

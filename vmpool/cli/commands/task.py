@@ -61,7 +61,7 @@ def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
         text = readable(row.error_info[0] if row.error_info else row.description)
         message = Text(text, style="red" if row.error_info else "")
         listing.add_row(
-            Text(readable(row.name)),
+            Text(("  " if row.is_step else "") + readable(row.name)),
             Text(row.about),
             format_api_time(row.created),
             Text(row.status, style=_STYLES.get(row.status, "cyan")),

@@ -136,6 +136,7 @@ class TaskRow:
     about: str
     error_info: tuple[str, ...] = ()
     description: str = ""
+    is_step: bool = False
 
     @property
     def is_running(self) -> bool:
@@ -362,7 +363,10 @@ def _condition_texts(host: Mapping[str, Any], *, is_warning: bool) -> tuple[str,
 
 
 def task_rows(tasks: Records, vms: Records) -> tuple[TaskRow, ...]:
-    """Return a row for each task, oldest first, with the name of its VM if it has one."""
+    """Return a row for each task, oldest first, with the name of its VM if it has one.
+
+    The steps of a task follow it directly.
+    """
     about = {task: vm["name_label"] for vm in vms.values() for task in vm["current_operations"]}
     rows = [
         TaskRow(
@@ -375,10 +379,17 @@ def task_rows(tasks: Records, vms: Records) -> tuple[TaskRow, ...]:
             about=about.get(ref) or vms.get(task.get("VM", ""), {}).get("name_label", ""),
             error_info=tuple(task["error_info"]),
             description=describe_task(task),
+            is_step=task.get("subtask_of") in tasks,
         )
         for ref, task in tasks.items()
     ]
-    return tuple(sorted(rows, key=lambda row: (row.created, row.uuid)))
+    by_ref = {row.ref: row for row in rows}
+
+    def path(row: TaskRow) -> tuple[str, ...]:
+        parent = path(by_ref[tasks[row.ref]["subtask_of"]]) if row.is_step else ()
+        return (*parent, row.created, row.uuid)
+
+    return tuple(sorted(rows, key=path))
 
 
 def count_states(rows: tuple[VmRow, ...]) -> dict[str, int]:
