@@ -9,6 +9,7 @@ from typing import Any, Final
 import typer
 
 from shared.process.control_characters import sanitize_line
+from vmpool.client.errors import OperationError
 from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient
 
@@ -25,8 +26,14 @@ def fetch_losses(client: PoolClient, method: str, *arguments: Any) -> Preview:
     """Return what the pool would lose with this API call, for a caller that will confirm it.
 
     A leader that could not check the confirmation refuses this preview, before anything changes.
+
+    Raises:
+        OperationError: the pool would refuse one of the losses.
     """
-    return list(client.call(*_preview_call(method, arguments), []))
+    losses = list(client.call(*_preview_call(method, arguments), []))
+    if blocker := next((loss["blocker"] for loss in losses if "blocker" in loss), ""):
+        raise OperationError(blocker)
+    return losses
 
 
 def ids_of(losses: Preview) -> list[str]:

@@ -1,5 +1,6 @@
 """API methods that query the failover planner, the pending restarts and the last failover."""
 
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -24,6 +25,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.rules.allowed.vm_operations import restart_error
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.capacity.impairments import usage_of
+from pool_master.core.rules.capacity.obstacles import LISTED_HOSTS_MAX, boot_obstacles
 from pool_master.core.rules.hardware.pci import device_demand
 from pool_master.core.rules.host_conditions import blocking_condition, describe_condition
 from pool_master.core.rules.lookup import host_of, vm_of
@@ -102,7 +104,7 @@ def ha_compute_vm_failover_plan(
     restart would fail. Protected VMs are placed before all others. The error is OPERATION_BLOCKED
     if the VM's blocked_operations contain start. It is HA_OPERATION_WOULD_BREAK_FAILOVER_PLAN for a
     best-effort VM that would take the capacity reserved for further failures. The reason is empty
-    if only the free capacity has decided.
+    if only the free capacity has decided. For NO_HOSTS_AVAILABLE, it says what the hosts lack.
 
     Two keys are vmpool extensions. `awaits_hosts` means that so many hosts fail simultaneously that
     restarts would wait for their return. `awaits_confirmation` means that the restart would wait
@@ -161,8 +163,16 @@ def _failover_plan(
             plan[str(vm.ref)] = {"error_code": HaOperationWouldBreakFailoverPlan.code}
         else:
             plan[str(vm.ref)] = _refusal(vm, guest, guest.may_boot_on - hosts.keys(), filled)
+            if plan[str(vm.ref)]["error_code"] == NoHostsAvailable.code:
+                plan[str(vm.ref)]["reason"] = _why_no_host(after, vm, hosts)
         yield 1
     return plan
+
+
+def _why_no_host(pool: Pool, vm: Vm, failed: Container[HostRef]) -> str:
+    """Return why the first few of the remaining hosts cannot run the VM."""
+    remaining = [x for x in pool.hosts.values() if x.ref not in failed][:LISTED_HOSTS_MAX]
+    return "; ".join(boot_obstacles(pool, vm, remaining)) or "no remaining host can run it"
 
 
 def _place_protected(pool: Pool, layout: Layout) -> Work[HostAssignments]:

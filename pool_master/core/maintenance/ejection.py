@@ -95,7 +95,7 @@ def eject(
     is_emptying = events and moved_disks is MovedDisks.ALL and stored_objects(pool, host.ref)
     if is_emptying and (conflict := evacuation_error(pool, host)):
         raise conflict  # The removal would join that evacuation, which may move less.
-    if events and confirmed is not None:
+    if events:
         losses = preview_removal(pool, host, moved_disks)
         assert_confirmed(losses, confirmed, f"{host.name_label} was not removed")
     guests = guests_with_local_disks(pool, host.ref) if moved_disks is MovedDisks.RUNNING else ()

@@ -62,7 +62,7 @@ from pool_master.core.rules.storage.sr_types import (
     new_disk_format,
     new_disk_location,
 )
-from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation
+from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, operation, query, ref_to, set_of
 from pool_master.core.state import arguments as args
 from pool_master.core.state.move import HandOverStep, VtpmStep
 from pool_master.core.state.pool import Pool
@@ -85,7 +85,7 @@ from pool_master.core.storage.sr import guard_new_disk
 from pool_master.core.storage.vdi import created_vdi, guard_vdi, validate_disk_size
 from pool_master.core.vm.operations import accept
 from pool_master.core.vm.suspend import cpu_error
-from shared.protocol.codec import EPOCH
+from shared.protocol.codec import EPOCH, datetime_from_us
 from shared.protocol.vtpm import INCOMING_VTPM
 from shared.xenapi.enums import (
     PowerState,
@@ -98,10 +98,12 @@ from shared.xenapi.enums import (
 from shared.xenapi.errors import (
     InvalidValue,
     OperationNotAllowed,
+    OtherOperationInProgress,
     VdiInUse,
     VdiNotInMap,
     VmBadPowerState,
     VmRequiresSr,
+    XenApiError,
 )
 from shared.xenapi.refs import (
     NULL_HOST,
@@ -435,6 +437,28 @@ def pool_migrate(
     )
 
 
+@call(query, name="get_possible_SRs", returns=set_of(ref_to("SR")))
+def get_move_destinations(pool: Pool, self: Vdi) -> list[SrRef]:
+    """vmpool extension: return the SRs that VDI.pool_migrate accepts for this disk.
+
+    Neither the failover plan nor other operations in progress are checked.
+    """
+    actor, now = ev.Actor(ev.ActorKind.MASTER, pool.master), datetime_from_us(pool.time_us)
+    found: list[SrRef] = []
+    context = Context(command_id="trial", now=now, actor=actor, label="VDI.pool_migrate")
+    for sr in pool.srs.values():
+        try:
+            guard_new_disk(pool, sr)
+            pool_migrate(pool, context, self, sr)
+        except OtherOperationInProgress:  # The move would wait for it.
+            found += [sr.ref] if sr.ref != self.config.SR else []
+        except XenApiError:
+            continue
+        else:
+            found.append(sr.ref)
+    return found
+
+
 # --- Moves with several steps
 
 
@@ -466,8 +490,8 @@ def _move_disk_of_suspended_vm(
 
 def _other_host_error(vm: Vm) -> OperationNotAllowed:
     return OperationNotAllowed(
-        f"no host has access to both SRs, and {vm.config.name_label} needs the disk; move the whole "
-        "VM with `vmpool vm migrate`"
+        f"no host could run {vm.config.name_label} with the disk in that SR; move the whole VM with "
+        "`vmpool vm migrate`"
     )
 
 

@@ -20,8 +20,9 @@ from pool_master.core.protection.backup.schedules import BACKUP_AGE_MAX, backup_
 from pool_master.core.protection.host_replication.configuration import (
     format_timestamp,
     next_replica_due,
-    replica_host_names,
+    replica_location,
 )
+from pool_master.core.protection.snapshot_schedules.methods import recurrence_of
 from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.internal_errors import contain_errors, step_of_vm
@@ -65,6 +66,8 @@ class CopyStatus(NamedTuple):
         size: the size in bytes, or 0 if unknown.
         quiescence: whether the newest usable copy was quiesced. For a replica in another pool, only
             that pool knows.
+        schedule: the name of the backup schedule, or None for a replica.
+        is_unscheduled: the schedule has backups of the VM, but does not cover it.
     """
 
     location: str
@@ -75,7 +78,13 @@ class CopyStatus(NamedTuple):
     error: str = ""
     quiescence: Quiescence = Quiescence.UNKNOWN
     is_current: bool = False
-    is_backup: bool = False
+    schedule: str | None = None
+    is_unscheduled: bool = False
+
+    @property
+    def is_backup(self) -> bool:
+        """Whether the copies are backups, and not replicas."""
+        return self.schedule is not None
 
 
 @call(query, returns=set_of(map_of(STRING, STRING)), has_steps=True)
@@ -87,6 +96,9 @@ def get_all_protection_statuses(pool: Pool) -> Steps[list[dict[str, str]]]:
     `location`, `snapshot_time`, `next`, `is_overdue`, `size` and `error`. Keys without a value are
     omitted. `is_current` is set if the newest copy is not overdue. A backup is current for at most
     48 hours, or for eight days if its schedule repeats it only on some weekdays.
+
+    The entry of a schedule has `is_backup`, and its name in `schedule`. If the schedule has backups
+    of the VM but does not cover it, the entry has `is_unscheduled` and no `next`.
     """
     found: list[dict[str, str]] = []
     with pool.view() as view:
@@ -112,6 +124,21 @@ def get_protections(pool: Pool, vms: tuple[VmRef, ...] = ()) -> Steps[dict[str, 
                     found[vm.ref] = kinds
             yield
     return found
+
+
+@call(query, of="pool")
+def get_next_runs(pool: Pool) -> dict[str, str]:
+    """vmpool extension: return the time (ISO 8601) of the next run of each schedule.
+
+    The key is the name of a backup schedule, or the reference of a snapshot schedule. Schedules that
+    are disabled or run only on demand are omitted.
+    """
+    now, backups = datetime_from_us(pool.time_us), pool.record.schedules.items()
+    times = {name: next_due(x.settings, now) for name, x in backups if x.settings.time}
+    for ref, vmss in pool.snapshot_schedules.items():
+        if vmss.config.enabled:
+            times[ref] = recurrence_of(vmss.config).next(now)
+    return {key: format_timestamp(time) for key, time in times.items()}
 
 
 def _protections_of(pool: Pool, vm: Vm) -> list[str]:
@@ -142,6 +169,9 @@ def _as_map(copy: CopyStatus) -> dict[str, str]:
         "next": format_timestamp(copy.next_at),
         "is_overdue": str(copy.is_overdue).lower(),
         "is_current": "true" if copy.is_current else "",
+        "is_backup": "true" if copy.is_backup else "",
+        "schedule": copy.schedule or "",
+        "is_unscheduled": "true" if copy.is_unscheduled else "",
         "size": str(copy.size or ""),
         "error": readable(copy.error),
         "quiescence": "" if copy.quiescence is Quiescence.UNKNOWN else copy.quiescence.value,
@@ -184,12 +214,13 @@ def copy_statuses(pool: Pool, vm: Vm) -> Iterator[CopyStatus]:
             yield CopyStatus(
                 backup_schedule_label(name),
                 usable.moment.astimezone(UTC) if usable else EPOCH,
-                due,
+                due if is_selected else EPOCH,
                 late,
                 error=problem,
                 quiescence=usable.quiescence if usable else Quiescence.UNKNOWN,
                 is_current=usable is not None and not late and now - usable.moment < age_max,
-                is_backup=True,
+                schedule=name,
+                is_unscheduled=not is_selected,
             )
 
 
@@ -219,7 +250,7 @@ def active_replications(vm: Vm) -> list[AnyReplication]:
 def describe_location(pool: Pool, replication: AnyReplication) -> str:
     """Return a phrase for the location of the replicas, such as "on host2" or "in pool b"."""
     if isinstance(replication, ActiveReplication):
-        return f"on {replica_host_names(pool, replication) or 'another host'}"
+        return replica_location(pool, replication)
     return f"in pool {replication.pool}"
 
 

@@ -34,8 +34,12 @@ def unconfirmed(losses: Iterable[StringMap], confirmed: Iterable[str]) -> tuple[
 def assert_confirmed(losses: Iterable[StringMap], confirmed: Confirmed, refused: str) -> None:
     """Raise OperationNotAllowed for an unconfirmed loss. A loss without an ID needs no confirmation.
 
-    `refused` starts the error's text, such as "host1 was not removed".
+    A loss with a `blocker` cannot be confirmed. `refused` starts the error's text, such as "host1
+    was not removed".
     """
+    losses = tuple(losses)
+    if blocker := next((loss["blocker"] for loss in losses if "blocker" in loss), ""):
+        raise OperationNotAllowed(f"{refused}, because {blocker}")
     further = () if confirmed is None else unconfirmed(losses, ("", *confirmed))
     if further:
         names = join_truncated([loss["text"] for loss in further], LOSSES_NAMED_MAX)

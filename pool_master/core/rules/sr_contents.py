@@ -13,6 +13,7 @@ from pool_master.core.rules.access.replicator import source_of
 from pool_master.core.rules.confirmed_losses import loss_id
 from pool_master.core.rules.hardware.vtpms import has_shared_vtpm_state, shares_vtpms
 from pool_master.core.rules.replica_queries import has_replication
+from pool_master.core.rules.storage.deletion_protection import vm_protection_error
 from pool_master.core.rules.storage.disks import srs_of_vm, vbds_of_vdi
 from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import StringMap
@@ -49,6 +50,9 @@ def local_srs_of(pool: Pool, host: HostRef) -> list[SrRef]:
     """Return the SRs to which no other host has a PBD."""
     srs = (pool.pbds[PbdRef(ref)].SR for ref in pool.linked_refs("host.PBDs", host))
     return [sr for sr in srs if len(pool.linked_refs("SR.PBDs", sr)) == 1]
+
+
+_PROTECTABLE = frozenset({ContentKind.VM, ContentKind.TEMPLATE, ContentKind.SNAPSHOT})
 
 
 def losses_of_host(
@@ -140,9 +144,18 @@ def is_working_snapshot(pool: Pool, vm: Vm) -> bool:
 
 
 def describe_content(pool: Pool, content: Content) -> dict[str, str]:
-    """Return the object's `kind` and `ref`, a `text` for users, and the `id` of its loss."""
+    """Return the object's `kind` and `ref`, a `text` for users, and the `id` of its loss.
+
+    If deletion protection forbids the loss, `blocker` has the reason and the remedy.
+    """
     kind, ref = content.kind.value, content.ref
-    return {"kind": kind, "ref": ref, "text": _text_of(pool, content), "id": _id_of(pool, content)}
+    loss = {"kind": kind, "ref": ref, "text": _text_of(pool, content), "id": _id_of(pool, content)}
+    if content.kind in _PROTECTABLE and vm_protection_error(vm := pool.vms[VmRef(ref)]):
+        loss["blocker"] = (
+            f"{describe_vm(pool, vm)} has deletion protection, and would lose disks: move them, or "
+            "turn the protection off"
+        )
+    return loss
 
 
 def _id_of(pool: Pool, content: Content) -> str:

@@ -183,9 +183,14 @@ def preview_forget(pool: Pool, sr: Sr, confirmed: tuple[str, ...] = ()) -> tuple
 
     Each entry has a `kind` (vm, template, snapshot, tpm, memory, disk, replica, working_snapshot or
     iso), the `ref` of the VM or VDI, a `text` that names the object, and an `id` that confirms its
-    loss. Entries whose IDs are in `confirmed` are omitted.
+    loss. Entries whose IDs are in `confirmed` are omitted. If deletion protection forbids a loss,
+    `blocker` says so. The pool's default SR has a last entry of the kind `default`, with an empty ID.
     """
-    return unconfirmed((describe_content(pool, x) for x in contents_of(pool, [sr.ref])), confirmed)
+    losses = [describe_content(pool, x) for x in contents_of(pool, [sr.ref])]
+    if sr.ref == pool.record.default_SR:
+        text = "its default SR, so new disks need an explicit SR until you choose another default"
+        losses.append({"kind": "default", "ref": sr.ref, "text": text, "id": ""})
+    return unconfirmed(losses, confirmed)
 
 
 def assert_losses_confirmed(pool: Pool, sr: Sr, confirmed: tuple[str, ...]) -> None:

@@ -15,7 +15,9 @@ from pool_master.core.rules.capacity.placement import (
     possible_hosts,
 )
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
+from pool_master.core.rules.storage.disks import hosts_with_access, srs_of_vm
 from pool_master.core.rules.storage.own_disks import own_disks
+from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,
@@ -32,7 +34,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, platform_has
 from pool_master.core.state.with_changes import with_changes
 from shared.xenapi.enums import Role, VmOperation
-from shared.xenapi.refs import HostRef, VdiRef
+from shared.xenapi.refs import HostRef, SrRef, VdiRef
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, EFI_VARIABLES
 
 
@@ -95,6 +97,21 @@ def get_possible_hosts(pool: Pool, vm: Vm) -> list[HostRef]:
     VM.assert_can_boot_here. The list may be empty.
     """
     return possible_hosts(pool, vm)
+
+
+@call(query, returns=set_of(ref_to("SR")))
+def get_possible_SRs(pool: Pool, vm: Vm) -> list[SrRef]:
+    """vmpool extension: return the SRs in which this VM can use a new disk.
+
+    The VM's host must have access to the SR. For a VM without a host, any host that can access its
+    other disks suffices.
+    """
+    own, found = srs_of_vm(pool, vm.ref, with_media=False), []
+    for sr in pool.srs.values():
+        hosts = hosts_with_access(pool, [*own, sr.ref])
+        is_usable = vm.resident_on in hosts if vm.resident_on in pool.hosts else bool(hosts)
+        found += [sr.ref] if is_usable and not type_of(sr).has_isos else []
+    return found
 
 
 @call(query, role=Role.READ_ONLY)

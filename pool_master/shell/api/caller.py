@@ -53,6 +53,10 @@ class Alerts(Protocol):
         """Update the secrets of the notification channels. An event records the change."""
         ...
 
+    def describe_channels(self) -> dict[str, dict[str, str]]:
+        """Return the result of pool.get_alert_channels."""
+        ...
+
     async def test(self) -> dict[str, str]:
         """Send a test alert, and return the error text by channel ("" for success)."""
         ...

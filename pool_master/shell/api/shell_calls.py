@@ -21,7 +21,7 @@ from pool_master.core.api.accounts.session import (
     actor_of,
 )
 from pool_master.core.api.accounts.subject import CreateConsumer
-from pool_master.core.api.alerts.channels import SendTestAlert, SetAlertSecrets
+from pool_master.core.api.alerts.channels import GetAlertChannels, SendTestAlert, SetAlertSecrets
 from pool_master.core.api.change_sets import ApplyChanges
 from pool_master.core.api.event_from import (
     parse_subscription,
@@ -348,6 +348,8 @@ class ShellCalls:
             case GetLastFailover():
                 await self._audit.wait_for_replica(services.writer.tail.position)
                 return await self._audit.last_failover.read(services.writer.pool.time_us)
+            case GetAlertChannels():
+                return services.alerts.describe_channels()
             case SendTestAlert():
                 return await services.alerts.test()
             case _:

@@ -46,6 +46,7 @@ SECRET_NAMES: Final = (PASSWORD, WEBHOOK_URL, WEBHOOK_SECRET)
 # Stored with the secrets: the server and transport security for which the password was set.
 _PASSWORD_BINDING: Final = "mail-password-for"  # noqa: S105
 
+_NO_SERVER: Final = "No SMTP server is set, so mail arrives only if each master runs a mail server."
 SECRET_CHARACTERS_MAX: Final = 2_000
 # The timeout of one request for a key. A call makes up to three, and the web UI waits for a minute.
 KEY_TIMEOUT_S: Final = 15.0
@@ -142,6 +143,18 @@ class AlertSettings:
             found["mail"] = self._mail(config)
         if WEBHOOK_URL in self._secrets:
             found["webhook"] = self._webhook(self._secrets)
+        return found
+
+    def describe(self, pool: Pool) -> dict[str, dict[str, str]]:
+        """Return the kind, the source and any missing setting of each channel, by name."""
+        found, has_server = {}, MAIL_SERVER.value_in(pool.record.other_config)
+        for name, channel in self.channels(pool).items():
+            is_mail, is_in_file = isinstance(channel, Mail), channel is self.file_channels.get(name)
+            found[name] = {
+                "kind": "mail" if is_mail else "webhook",
+                "source": "file" if is_in_file else "pool",
+                "problem": _NO_SERVER if is_mail and not (is_in_file or has_server) else "",
+            }
         return found
 
     async def send(self, channel: Channel, notice: Notification, now_s: int) -> None:

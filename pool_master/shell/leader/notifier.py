@@ -176,6 +176,10 @@ class Notifier:
         )
         await self._writer.submit(Proposal(lambda _: [event], actor, command_id, "alert secrets"))
 
+    def describe_channels(self) -> dict[str, dict[str, str]]:
+        """Return the result of pool.get_alert_channels."""
+        return self._settings.describe(self._writer.pool)
+
     async def test(self) -> dict[str, str]:
         """Send a test notification to all channels concurrently, and update their alerts.
 

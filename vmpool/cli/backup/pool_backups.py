@@ -3,7 +3,7 @@
 import io
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -76,8 +76,14 @@ def run_in_pool(
     for name in vms:
         with batch.item(name):
             refs.append(find(client, "VM", name))
-    if refs or not vms:  # An empty list selects all VMs of the schedule.
-        run_command_task(client, terminal, "VM_backup.run", refs, schedule_name, label="Backing up")
+    # An empty list selects all VMs of the schedule.
+    runs = {schedule_name: refs} if refs or not vms else {}
+    if refs and not schedule_name:
+        runs = client.call("VM_backup.get_destinations", refs)
+    for name, group in runs.items():
+        label = f"Backing up to the schedule {name}" if name else "Backing up"
+        with batch.item(name or "default schedule") if len(runs) > 1 else nullcontext():
+            run_command_task(client, terminal, "VM_backup.run", group, name, label=label)
     batch.finish()
     terminal.print_json({"VMs": refs, "schedule": schedule_name, "failed": []})
 

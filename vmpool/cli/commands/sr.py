@@ -234,7 +234,8 @@ def forget(
         if count:
             _refuse_to_forget(client, ref, f"{sr} has {count} disks")
         if losses := fetch_losses(client, "SR.forget", ref):
-            confirm(list_losses(losses), is_confirmed=yes or is_library)
+            has_data = any(loss["kind"] != "default" for loss in losses)
+            confirm(list_losses(losses), is_confirmed=yes or is_library or not has_data)
         call = ("SR.uninstall", ref, ids_of(losses))
         run_command_task(client, terminal, *call, label=f"Disconnecting {sr}")
     terminal.print_json({"ref": ref})
@@ -242,7 +243,7 @@ def forget(
 
 
 def _refuse_to_forget(client: PoolClient, sr: str, reason: str) -> NoReturn:
-    if contents := client.call("SR.preview_forget", sr):
+    if contents := [x for x in client.call("SR.preview_forget", sr) if x["kind"] != "default"]:
         print_list("The SR holds:", (each["text"] for each in contents))
     raise UsageError(
         f"{reason}: delete them, or move them with `vmpool vm migrate VM --to HOST --sr SR` "

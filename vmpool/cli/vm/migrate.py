@@ -97,7 +97,7 @@ def migrate(
         host = find(client, "host", to)
         options |= {"network": find(client, "network", network)} if network else {}
         options |= {"sr": find(client, "SR", storage)} if storage else {"move_disks": "true"}
-        plan = client.call("VM.get_migration_plan", ref, host, options)
+        plan = _fetch_plan(client, terminal, ref, host, options)
         if check:
             _print_plan(terminal, plan)
             return
@@ -106,6 +106,19 @@ def migrate(
         label = f"Migrating {name_of(client, ref)} to {name}"
         request = ("VM.pool_migrate", ref, host, options)
         run_vm_task(client, request, label, is_waiting=not no_wait, as_json=as_json)
+
+
+def _fetch_plan(
+    client: PoolClient, terminal: Terminal, vm: str, host: str, options: dict[str, str]
+) -> list[dict[str, str]]:
+    """Return the migration's plan, and tell the user if there is nothing to move."""
+    plan: list[dict[str, str]] = client.call("VM.get_migration_plan", vm, host, options)
+    if not plan and client.call("VM.get_resident_on", vm) == NULL:
+        terminal.print_note(
+            f"Nothing to move: the host can already access the disks of {name_of(client, vm)}. The "
+            "pool chooses a host when the VM starts."
+        )
+    return plan
 
 
 def _print_plan(terminal: Terminal, plan: list[dict[str, str]]) -> None:

@@ -103,10 +103,14 @@ def list_restore_points(context: typer.Context, *, as_json: JsonFlag = False) ->
             _format_age(copy["snapshot_time"]) if "snapshot_time" in copy else "",
             format_size(int(copy["size"])) if "size" in copy else "",
             quiescence_cell(copy.get("quiescence", "")),
-            _format_due(copy["next"]) if "next" in copy else "",
+            _format_due(copy["next"]) if "next" in copy else _no_next_run(copy),
             Text(": ".join(filter(None, [state, copy.get("error", "")])), style="red"),
         )
     terminal.out.print(status_table)
+
+
+def _no_next_run(copy: dict[str, str]) -> str:
+    return "not scheduled" if "is_unscheduled" in copy else ""
 
 
 def _format_due(timestamp: str) -> str:
@@ -115,9 +119,9 @@ def _format_due(timestamp: str) -> str:
 
 
 def _format_location(status: dict[str, str]) -> str:
-    return (
-        f"in pool {status['pool']}" if "pool" in status else f"on {status.get('host', 'no host')}"
-    )
+    if "pool" in status:
+        return f"in pool {status['pool']}"
+    return status.get("location") or f"on {status.get('host', 'no host')}"
 
 
 def _format_replica_size(status: dict[str, str]) -> str:

@@ -225,6 +225,7 @@ emergency_transition_to_master shell async VOID
 recover_slaves shell async SET/REF/host
 set_alert_secrets shell - VOID value:MAP/STRING/STRING changes:SET/STRING=() expected:SET/STRING=()
 send_test_alert shell async MAP/STRING/STRING
+get_alert_channels shell async MAP/STRING/MAP/STRING/STRING
 set_http_proxy shell - VOID self:REF/pool value:MAP/STRING/STRING
 get_proxy_credentials shell - MAP/STRING/STRING
 validate command - REF/task hosts:SET/REF/host=() srs:SET/REF/SR=() networks:SET/REF/network=()
@@ -265,6 +266,7 @@ confirm_machine_shutdown command async VOID uuid:STRING
 get_restore_report query async SET/MAP/STRING/STRING
 declare_rewound command async VOID
 get_free_memory query async MAP/REF/host/INT
+get_next_runs query async MAP/STRING/STRING
 get_record query - RECORD/pool self:REF/pool
 get_by_uuid query - REF/pool uuid:STRING
 get_by_name_label query - SET/REF/pool label:STRING
@@ -987,6 +989,7 @@ resume operation async VOID vm:REF/VM start_paused:BOOL force:BOOL
 resume_on operation async VOID vm:REF/VM host:REF/host start_paused:BOOL force:BOOL
 assert_operation_valid query async VOID self:REF/VM op:ENUM/vm_operations
 get_possible_hosts query async SET/REF/host vm:REF/VM
+get_possible_SRs query async SET/REF/SR vm:REF/VM
 assert_can_boot_here query async VOID self:REF/VM host:REF/host
 assert_agile query async VOID self:REF/VM
 get_secureboot_readiness query async STRING self:REF/VM
@@ -1407,6 +1410,8 @@ scrub_due DATETIME RUNTIME
 VM_destroyed BOOL RUNTIME
 """, r"""
 run operation async VOID VMs:SET/REF/VM schedule:STRING=''
+get_destinations query async MAP/STRING/SET/REF/VM VMs:SET/REF/VM
+get_restore_tasks query async SET/REF/task VM_uuid:STRING
 restore operation async REF/VM self:REF/VM_backup restore_point:STRING='' new_name:STRING='' sr:REF/SR='OpaqueRef:NULL' network:REF/network='OpaqueRef:NULL' force:BOOL=False disconnected:BOOL=False
 verify operation async VOID self:REF/VM_backup restore_point:STRING=''
 get_by_VM_uuid query async SET/REF/VM_backup VM_uuid:STRING
@@ -2131,6 +2136,7 @@ get_nbd_info shell - SET/RECORD/vdi_nbd_server_info self:REF/VDI
 introduce operation async REF/VDI uuid:STRING name_label:STRING name_description:STRING SR:REF/SR type:ENUM/vdi_type sharable:BOOL read_only:BOOL other_config:MAP/STRING/STRING location:STRING xenstore_data:MAP/STRING/STRING sm_config:MAP/STRING/STRING managed:BOOL=True virtual_size:INT=0 physical_utilisation:INT=0 metadata_of_pool:REF/pool='OpaqueRef:NULL' is_a_snapshot:BOOL=False snapshot_time:DATETIME='19700101T00:00:00Z' snapshot_of:REF/VDI='OpaqueRef:NULL'
 choose_image command async VOID self:REF/VDI image:REF/VDI
 pool_migrate operation async,combinable REF/VDI vdi:REF/VDI sr:REF/SR options:MAP/STRING/STRING={}
+get_possible_SRs query async SET/REF/SR self:REF/VDI
 get_record query - RECORD/VDI self:REF/VDI
 get_by_uuid query - REF/VDI uuid:STRING
 get_by_name_label query - SET/REF/VDI label:STRING

@@ -332,7 +332,9 @@ ADVICE: Final[dict[str, str]] = {
     ),
     "VM_MIGRATE_FAILED": "{1} was not migrated: {4}.",
     "VM_REQUIRES_NETWORK": (
-        "{1} needs the network {2}, whose bridge the host does not have: choose another host."
+        "{1} needs the network {2}, which the host cannot provide: choose another host, or connect"
+        " the host to it. VMs in a host-internal network must stay together: shut them down, or"
+        " move their NICs to another network."
     ),
     "BRIDGE_NAME_EXISTS": "another network already uses the bridge {1}.",
     "DEVICE_ALREADY_DETACHED": "{1} is not attached to the guest.",

@@ -44,3 +44,18 @@ class SendTestAlert:
 
     Returns each channel's error, or "" for success.
     """
+
+
+@call(
+    shell_call,
+    name="get_alert_channels",
+    returns=map_of(STRING, map_of(STRING, STRING)),
+    role=Role.READ_ONLY,
+)
+@dataclass(frozen=True, slots=True, kw_only=True)
+class GetAlertChannels:
+    """vmpool extension: return the leader's alert channels by name, without their addresses.
+
+    Each has a `kind` (mail or webhook) and a `source`: `pool` for the pool's settings, or `file` for
+    the master's channels.toml. `problem` is empty unless the settings are incomplete.
+    """

@@ -40,7 +40,7 @@ _SCOPED_METHODS: Final = {
         disable_totp""",
     "event": "from get_tables get_log search_log inject register unregister next get_current_id",
     "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
-        get_guest_secureboot_readiness get_free_memory apply_changes""",
+        get_guest_secureboot_readiness get_free_memory apply_changes get_next_runs""",
     "host": """compute_free_memory compute_memory_overhead get_management_interface
         get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
@@ -53,7 +53,7 @@ _SCOPED_METHODS: Final = {
         clone_live create_working_snapshot import_VIF install uninstall get_uninstalled_objects
         start start_on clean_reboot hard_reboot pause unpause clean_shutdown hard_shutdown shutdown suspend resume resume_on
         pool_migrate get_migration_plan get_images download_image get_protections get_latest_hardware_version
-        get_boot_record maximise_memory assert_operation_valid get_possible_hosts assert_can_boot_here
+        get_boot_record maximise_memory assert_operation_valid get_possible_hosts get_possible_SRs assert_can_boot_here
         assert_agile get_secureboot_readiness compute_memory_overhead get_data_sources query_data_source
         get_own_disks get_allowed_VIF_devices get_allowed_VBD_devices set_is_a_template set_actions_after_crash
         get_console_log set_VCPUs_max set_VCPUs_at_startup set_VCPUs_number_live add_to_VCPUs_params_live
@@ -63,7 +63,7 @@ _SCOPED_METHODS: Final = {
         set_memory_dynamic_min_live set_NVRAM add_to_NVRAM remove_from_NVRAM set_uefi_mode set_bios_strings
         copy_bios_strings set_HVM_boot_policy set_domain_type set_has_vendor_device set_HVM_shadow_multiplier
         update_secureboot_certificates_on_boot""",
-    "VDI": """create destroy resize resize_online update clone snapshot copy pool_migrate set_name_label
+    "VDI": """get_possible_SRs create destroy resize resize_online update clone snapshot copy pool_migrate set_name_label
         set_name_description set_read_only set_sharable set_on_boot enable_cbt disable_cbt
         list_changed_blocks data_destroy""",
     "VBD": """create destroy set_mode set_type set_userdevice set_bootable plug unplug unplug_force insert eject

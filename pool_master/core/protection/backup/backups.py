@@ -15,7 +15,11 @@ from pool_master.core.apply.backup import settings_of, vm_backup_ref
 from pool_master.core.log import backup_events as bev
 from pool_master.core.log import events as ev
 from pool_master.core.log.context import Context
-from pool_master.core.protection.backup.coverage import covers_any_vm, describe_empty_schedule
+from pool_master.core.protection.backup.coverage import (
+    covering_schedules,
+    covers_any_vm,
+    describe_empty_schedule,
+)
 from pool_master.core.protection.backup.schedules import (
     last_due,
     resolve_target,
@@ -23,9 +27,24 @@ from pool_master.core.protection.backup.schedules import (
 )
 from pool_master.core.rules.calls import call
 from pool_master.core.rules.lookup import network_of, sr_of, vm_of
-from pool_master.core.schema.datamodel import EMPTY_MAP, StringMap, command, operation, query
+from pool_master.core.schema.datamodel import (
+    EMPTY_MAP,
+    STRING,
+    StringMap,
+    command,
+    map_of,
+    operation,
+    query,
+    ref_to,
+    set_of,
+)
 from pool_master.core.state.pool import Pool
-from pool_master.core.state.protection.backup import BackupAction, BackupSchedule, VmBackup
+from pool_master.core.state.protection.backup import (
+    BackupAction,
+    BackupJobRecord,
+    BackupSchedule,
+    VmBackup,
+)
 from pool_master.core.state.with_changes import with_changes
 from pool_master.core.vm.creation import vm_of_task
 from pool_master.core.vm.working_snapshots import is_backing_up, is_in_backup_schedule
@@ -35,7 +54,16 @@ from shared.backup.selection import AmbiguousRestorePoint, select_restore_point
 from shared.limits.names import is_uuid, validate
 from shared.xenapi.enums import BackupState, Role
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed, ValueNotSupported
-from shared.xenapi.refs import NULL_NETWORK, NULL_SR, NetworkRef, SrRef, VmBackupRef, VmRef, is_null
+from shared.xenapi.refs import (
+    NULL_NETWORK,
+    NULL_SR,
+    NetworkRef,
+    SrRef,
+    TaskRef,
+    VmBackupRef,
+    VmRef,
+    is_null,
+)
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT, backup_schedule_label
 
 # PATH_MAX on Linux.
@@ -49,17 +77,46 @@ _SELECTION_KEYS: Final = ("tags", "VMs", "excluded_VMs")
 def run(pool: Pool, context: Context, VMs: tuple[VmRef, ...], schedule: str = "") -> list[ev.Event]:
     """Back up these VMs to the schedule's target now, or all its VMs if the list is empty.
 
-    The default schedule is the unnamed one, or else the first. If a VM cannot be backed up, the
-    other VMs are still processed, and the task fails at the end. An empty list is refused if the
-    schedule covers no VM.
+    Without `schedule`, the VMs go to the schedule that VM_backup.get_destinations returns, and the
+    call is refused if there are several. An empty list then runs the default schedule, which is the
+    unnamed one, or else the first. If a VM cannot be backed up, the other VMs are still processed,
+    and the task fails at the end. An empty list is refused if the schedule covers no VM.
     """
-    name, vms = schedule or _default_schedule(pool), (vm_of(pool, ref).uuid for ref in VMs)
+    name, *others = (
+        [schedule] if schedule else get_destinations(pool, VMs) or [_default_schedule(pool)]
+    )
+    if others:
+        names = ", ".join(x or "the default schedule" for x in (name, *others))
+        raise OperationNotAllowed(
+            f"different schedules cover these VMs ({names}): name one, or back them up separately"
+        )
+    vms = (vm_of(pool, ref).uuid for ref in VMs)
     events = _accept_job(pool, context, BackupAction.RUN, name, vms)
     settings = pool.record.schedules[name].settings
     if events and not VMs and not covers_any_vm(pool, settings):
         reason = describe_empty_schedule(settings)
         raise OperationNotAllowed(f"{backup_schedule_label(name)}: {reason}")
     return events
+
+
+@call(query, returns=map_of(STRING, set_of(ref_to("VM"))))
+def get_destinations(pool: Pool, VMs: tuple[VmRef, ...]) -> dict[str, list[VmRef]]:
+    """Group VMs by the name of the schedule whose store receives their backups on demand.
+
+    That is the first schedule that covers the VM, or else the default schedule.
+    """
+    found: dict[str, list[VmRef]] = {}
+    for ref in VMs:
+        name = next(iter(covering_schedules(pool, vm_of(pool, ref))), _default_schedule(pool))
+        found.setdefault(name, []).append(ref)
+    return found
+
+
+@call(query, returns=set_of(ref_to("task")))
+def get_restore_tasks(pool: Pool, VM_uuid: str) -> list[TaskRef]:
+    """Return the unfinished tasks that restore a backup of this VM as a new VM."""
+    jobs = pool.in_flight(BackupJobRecord).values()
+    return [x.task for x in jobs if x.action is BackupAction.RESTORE and VM_uuid in x.vms]
 
 
 def _default_schedule(pool: Pool) -> str:

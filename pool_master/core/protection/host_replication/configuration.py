@@ -91,6 +91,7 @@ def replicate(
     - `snapshot_time`, `next`: the times of the last and the next replica, in UTC.
     - `size`: the space that the replica takes, in bytes.
     - `is_copying`: whether a replica is being created.
+    - `location`: a phrase for the place of the replica, such as "on host2" or "in Shared storage".
     - `is_config_applied`: whether the last replica was started after the last call of this method.
     - `task`, `error`: the replication's task, and its error.
     - `ends`: on the last replica of a destroyed VM, the time at which it will be deleted.
@@ -192,6 +193,7 @@ def replication_status(pool: Pool, vm: Vm) -> dict[str, str]:
     sr = pool.srs.get(replication.sr)
     status = {
         "host": replica_host_names(pool, replication),
+        "location": replica_location(pool, replication),
         "sr": "" if sr is None else sr.uuid,
         "is_copying": str(isinstance(replication, CopyingReplication)).lower(),
         "task": replication.task,
@@ -254,6 +256,13 @@ def replica_host_names(pool: Pool, replication: Replication) -> str:
     """Return the comma-separated names of the hosts that have the replica's SR."""
     pbds = [pool.pbds[PbdRef(ref)] for ref in pool.linked_refs("SR.PBDs", replication.sr)]
     return ", ".join(pool.hosts[pbd.host].name_label for pbd in pbds)
+
+
+def replica_location(pool: Pool, replication: Replication) -> str:
+    """Return a phrase for the place of the replicas: their host, or their SR if it is shared."""
+    if (sr := pool.srs.get(replication.sr)) and sr.shared:
+        return f"in {sr.name_label}"
+    return f"on {replica_host_names(pool, replication) or 'another host'}"
 
 
 def next_replica_due(replication: AnyReplication) -> datetime:

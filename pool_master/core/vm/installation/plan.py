@@ -58,6 +58,7 @@ from shared.xenapi.refs import (
     derive_ref,
     is_null,
 )
+from shared.xenapi.wording import format_size
 
 # The field of the seed disk, and the field of the call that creates the VM.
 SEED: Final = "cloud_init"
@@ -367,6 +368,16 @@ def _overridden(
     return attributes
 
 
+def _size_of(pool: Pool, field: str, entry: DiskEntry) -> int:
+    """Return the requested size of a new disk, or 0. A copy cannot be smaller than its source."""
+    size, source = entry.virtual_size or 0, pool.vdis.get(VdiRef(entry.source))
+    if source and 0 < size < source.config.virtual_size:
+        needed = format_size(source.config.virtual_size)
+        reason = f"the image {source.config.name_label} needs a disk of at least {needed}"
+        raise ValueNotSupported(f"{field}.virtual_size", format_size(size), reason)
+    return size
+
+
 def _plan_new_disks(
     pool: Pool, entries: Mapping[str, DiskEntry], vm_name: str, sr: SrRef
 ) -> tuple[NewDisk, ...]:
@@ -375,7 +386,7 @@ def _plan_new_disks(
             field=field,
             name=entry.name_label or f"{vm_name} disk{f' {number}' if len(entries) > 1 else ''}",
             sr=_choose_sr(pool, field, entry.SR, sr),
-            size=entry.virtual_size or 0,
+            size=_size_of(pool, field, entry),
             source=entry.source,
             userdevice=entry.userdevice,
             is_bootable=entry.bootable is not False,

@@ -82,7 +82,7 @@ class InstallVm:
       disk of the VM has gets a number too.
     - `userdevice`, `bootable`: as in VBD.create. By default, the next free number and true.
     - `source`: a VDI to clone or copy, `upload` or `import_file`. A smaller copy or file grows to
-      `virtual_size`. Without a source, the disk is empty.
+      `virtual_size`, and a larger VDI is refused. Without a source, the disk is empty.
     - `template_disk`: changes the template's disk with this index instead of adding one. The disks
       in `other_config:disks` count first, and a `source` replaces them. An existing disk can only
       grow or be renamed.

@@ -164,7 +164,7 @@ def test_an_overdue_replica_is_explained_by_its_error() -> None:
     ordered = ev.VmReplicationConfigured(vm=VM, replication=late)
     found = told(VM, *a_pool(), *an_sr(1, 2), vm_created(), ordered)[1]
     advice = "The last attempt failed, and will be retried: SR_FULL."
-    assert found == ("The replica of vm on host-1, host-2 is overdue", advice)
+    assert found == ("The replica of vm in disks is overdue", advice)
 
 
 def test_failing_replication_to_another_pool_is_explained() -> None:

@@ -299,3 +299,15 @@ def test_a_plan_does_not_try_each_object_on_each_host(
     else:
         assert len(example.answer("host.preview_evacuation", HOST, "all")) == 4
     assert (len(tried), len(ranked)) == (4, 2)
+
+
+def test_a_host_is_not_removed_with_the_disks_of_a_protected_vm() -> None:
+    example = local_pool(*local_vm("old", is_running=False))
+    example.when_called("pool.set_machines", POOL, MACHINES).then_apply()
+    example.when_called("VM.add_to_blocked_operations", vm_ref("old"), "destroy", "x").then_apply()
+    (loss,) = example.answer("host.preview_removal", HOST, "none")
+    assert "the VM old has deletion protection" in loss["blocker"]
+    assert not example.answer("host.preview_removal", HOST, "all")
+    assert loss["blocker"] in str(example.when_called("pool.eject", HOST, "none").refusal)
+    example.when_lost().then_apply()
+    assert loss["blocker"] in str(example.when_called("host.destroy", HOST, [loss["id"]]).refusal)

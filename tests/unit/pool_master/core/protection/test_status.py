@@ -34,6 +34,7 @@ def test_one_list_has_all_replicas_and_backups_and_the_vms_without_any() -> None
     next_copy = {"next": f"{now:%Y-%m-%dT%H}:01:00Z", "size": "4096"}
     assert in_attic == {**about, **next_copy, "location": "in pool attic", "is_overdue": "true"}
     next_backup = f"{now:%Y-%m}-{now.day + 1:02}T13:00:00Z"
+    assert backups.pop("is_backup") == "true"
     assert backups == {**about, "next": next_backup, "location": "Backups", "is_overdue": "true"}
     assert nothing == {"name_label": "web", "uuid": derive(OTHER_VM, "VM")}
     assert example.answer("VM.get_protections") == {}, "overdue copies are no protection"

@@ -133,3 +133,12 @@ def test_an_existing_invalid_setting_does_not_block_other_changes() -> None:
     example.when_called("pool.set_other_config", POOL, {"mail-sender": "b c@d"}).then_refused(
         InvalidValue.code, "other_config:mail-sender", "b c@d (it takes a mail address)"
     )
+
+
+def test_channels_are_listed_with_their_source_and_a_missing_server() -> None:
+    in_file = AlertSettings().channels(pool_with({"mail-destination": "a@example.org"}))["mail"]
+    settings = AlertSettings({"ops": in_file})
+    found = settings.describe(pool_with(config := {"mail-destination": "b@example.org"}))
+    assert found["ops"] == {"kind": "mail", "source": "file", "problem": ""}
+    assert (found["mail"]["source"], found["mail"]["problem"][:14]) == ("pool", "No SMTP server")
+    assert not settings.describe(pool_with(config | {"ssmtp-mailhub": "smtp"}))["mail"]["problem"]
