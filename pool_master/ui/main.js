@@ -1,1 +1,1 @@
-import"./chunk-WW3SHZSC.js";
+import"./chunk-GHR36JAK.js";

@@ -1,6 +1,10 @@
 """The web UI shows what the pool has, and keeps what the user has typed."""
 
-from tests.support.browser import needs_browser, open_view
+import json
+
+from tests.e2e.sdk.transfers import attach, new_disk
+from tests.support.browser import needs_browser, needs_playwright, open_view
+from tests.support.cli import vmpool
 from tests.support.pool import until
 
 pytestmark = needs_browser
@@ -51,3 +55,81 @@ def test_a_vm_that_was_shut_down_has_no_load(page, xenapi, make_vm):
     load.wait_for()
     xenapi.VM.hard_shutdown(vm)
     load.wait_for(state="detached")
+
+
+def test_the_name_of_a_vm_does_not_match_the_disks_of_its_clones(page, xenapi, make_vm):
+    make_vm("ledger")
+    attach(xenapi, make_vm("copy"), new_disk(xenapi, name="ledger scratch"))
+    names = open_view(page, "VMs").locator("tbody th a")
+    for word, expected, other in (("scratch", "copy", "ledger"), ("ledger", "ledger", "copy")):
+        page.get_by_role("searchbox").fill(word)
+        names.get_by_text(other).wait_for(state="detached")
+        names.get_by_text(expected).wait_for()
+        assert names.all_inner_texts() == [expected]
+
+
+def test_the_previous_event_of_a_deletion_shows_the_vm_again(page, xenapi, make_vm):
+    attach(xenapi, vm := make_vm("doomed"), new_disk(xenapi))
+    xenapi.VM.destroy(vm)
+    deletion = xenapi.event.get_log({"type": "VmDestroyed", "vm": vm})[-1]["sequence"]
+    page.evaluate("moment => { location.hash = `view=vms&moment=${moment}` }", deletion)
+    page.locator(".moment-summary").wait_for()
+    page.get_by_role("button", name="Previous event").click()
+    page.get_by_role("link", name="doomed", exact=True).wait_for(timeout=20_000)
+
+
+def test_the_steps_of_a_move_are_listed_beneath_it(page, pool, xenapi, hosts, *, homes, make_vm):
+    attach(xenapi, vm := make_vm("mover"), new_disk(xenapi, sr=homes["host1"]))
+    xenapi.VM.start(vm, False, False)
+    task = xenapi.Async.host.evacuate(hosts["host1"], "OpaqueRef:NULL", 0, False, "running")
+    until(lambda: xenapi.task.get_status(task) != "pending", what="the evacuation ends")
+    xenapi.host.enable(hosts["host1"])
+    try:
+        rows = open_view(page, "Tasks").locator("tbody tr")
+        rows.get_by_text("Evacuate host1").first.wait_for()
+        assert rows.first.inner_text().strip().startswith("Evacuate host1")
+        assert rows.nth(1).locator(".task-step").count() == 1
+        listed = json.loads(vmpool(pool, "task", "list", "--json").stdout)
+        assert [x["ref"] for x in listed if not x["is_step"]][-1] == task
+    finally:
+        xenapi.VM.hard_shutdown(vm)
+        for vbd in xenapi.VM.get_VBDs(vm):
+            xenapi.VDI.destroy(xenapi.VBD.get_VDI(vbd))
+
+
+def test_the_cli_says_that_a_halted_vm_has_nothing_to_move(pool, make_vm):
+    make_vm("idle")
+    assert "Nothing to move" in vmpool(pool, "vm", "migrate", "idle", "--to", "host3").stderr
+
+
+@needs_playwright
+def test_a_call_waits_for_the_login_however_long_that_takes(page, pool, xenapi, make_vm):
+    vm = make_vm("patient")
+    page.clock.install()
+    page.reload()  # The password is then forgotten.
+    start = open_view(page, "VMs").get_by_role("button", name="Start patient")
+    start.wait_for()
+    page.route(
+        "**/jsonrpc",
+        lambda route: route.fulfill(json={"error": {"message": "SESSION_INVALID", "data": []}}),
+    )
+    start.dispatch_event("click")
+    page.get_by_text("Your session has expired").wait_for()
+    page.unroute("**/jsonrpc")
+    page.clock.fast_forward("02:00")
+    page.get_by_label("User").fill(pool.user)
+    page.get_by_label("Password").fill(pool.password)
+    page.get_by_role("button", name="Log in").click()
+    until(lambda: xenapi.VM.get_power_state(vm) == "Running", what="the pending start is sent")
+
+
+def test_a_start_offers_only_the_host_that_has_the_vms_disk(page, xenapi, homes, make_vm):
+    attach(xenapi, make_vm("homely"), disk := new_disk(xenapi, sr=homes["host2"]))
+    open_view(page, "VMs").get_by_role("link", name="homely").click()
+    page.get_by_role("complementary", name="homely").get_by_role("button", name="More").click()
+    page.get_by_role("button", name="Start on host").click()
+    offered = page.get_by_label("Destination host").locator("option:not([disabled])")
+    offered.first.wait_for(state="attached")
+    names = [text.split()[0] for text in offered.all_text_contents()]
+    xenapi.VDI.destroy(disk)
+    assert names == ["host2"]

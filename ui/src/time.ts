@@ -74,16 +74,3 @@ export const zoneOf = (text: string): string => ZONE_SUFFIX.exec(text)?.[1] ?? "
 /** Return a time setting such as "07:00" with its time zone appended ("07:00 UTC"). An empty setting stays empty. */
 export const withExplicitZone = (text = ""): string =>
   text && `${text.replace(ZONE_SUFFIX, "").trimEnd()} ${zoneOf(text)}`;
-
-/** Return a time zone's UTC offset at the Unix time `moment`, both in milliseconds; 0 if the zone is unknown. */
-export function zoneOffset(timeZone: string, moment: number): number {
-  try {
-    const text = new Intl.DateTimeFormat("en", { timeZone, timeZoneName: "longOffset" }).format(
-      moment,
-    );
-    const [, sign = "+", hours = 0, minutes = 0] = /GMT([+-])(\d+):(\d+)/.exec(text) ?? [];
-    return (sign === "-" ? -60_000 : 60_000) * (60 * Number(hours) + Number(minutes));
-  } catch {
-    return 0;
-  }
-}

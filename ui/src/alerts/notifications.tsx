@@ -9,6 +9,7 @@ import { Field, Form, Select, type FormValues } from "../form";
 import { PropertyList } from "../panel";
 import { MAIL_SETTINGS, SettingField, settingChanges, type Config } from "../pool/general-settings";
 import { pool } from "../model/view";
+import { useAlertChannels } from "./channels";
 import { Card } from "../card";
 import { lookUp } from "../untrusted";
 
@@ -137,6 +138,9 @@ function NotificationsForm({ close, cancel }: FormControls) {
 export function Notifications() {
   const config = pool.value?.other_config ?? {};
   const [priority, hasWebhook] = [priorityIn(config), secretNames().includes("webhook-url")];
+  const channels = useAlertChannels();
+  const inFile = channels?.filter(({ source }) => source === "file") ?? [];
+  const problem = channels?.find((channel) => channel.problem)?.problem;
   const edit = (
     <FormDialog label="Edit notifications" method="pool.set_alert_secrets" isWide>
       {(close, cancel) => <NotificationsForm close={close} cancel={cancel} />}
@@ -148,13 +152,15 @@ export function Notifications() {
         Alerts are sent by email or webhook. Alerts that occur together are combined into one
         notification.
       </p>
-      {!config["mail-destination"] && !hasWebhook && <p>No notifications are configured.</p>}
+      {channels?.length === 0 && <p>No notifications are configured.</p>}
+      {problem && <p class="attention">{problem}</p>}
       <PropertyList
         properties={{
           "Email recipients": config["mail-destination"],
           "SMTP server": config["mail-destination"] && (config["ssmtp-mailhub"] || "not set"),
           Severity: config["mail-destination"] && lookUp(SEVERITIES, priority),
           Webhook: hasWebhook && "configured",
+          "In channels.toml": inFile.map(({ name, kind }) => `${name} (${kind})`).join(", "),
         }}
       />
     </Card>

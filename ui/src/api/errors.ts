@@ -83,7 +83,9 @@ const ERROR_MESSAGES: Record<string, string> = {
     "{0} is protected by high availability. Edit the VM and disable its protection first.",
   VM_LACKS_FEATURE: "The guest does not support this operation. Use Power off or Reset.",
   VM_MIGRATE_FAILED: "The migration of {0} failed: {3}.",
-  VM_REQUIRES_NETWORK: "The host is not connected to network {1}, which {0} requires.",
+  VM_REQUIRES_NETWORK:
+    "{0} needs the network {1}, which the host cannot provide. Choose another host, or connect the host to it in " +
+    "the Networks view. VMs in a host-internal network must stay together: shut them down, or move their NICs.",
   VM_REQUIRES_SR: "The host cannot access storage {1}, where {0} has a disk.",
   VM_WOULD_NOT_START: "{0} could not start on any host after this change: {1}.",
   VM_SHUTDOWN_TIMEOUT: "{0} did not shut down within {1} seconds. Use Power off.",

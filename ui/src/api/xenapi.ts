@@ -205,9 +205,7 @@ export async function call<M extends Callable>(
   ...parameters: ParametersOf<M>
 ): Promise<ResultOf<M>> {
   await assertQueryPermitted(method);
-  const deadline: Deadline = Object.assign(AbortSignal.timeout(REQUEST_TIMEOUT_MS), {
-    key: newKey(),
-  });
+  const deadline: Deadline = Object.assign(timeoutWhileLoggedIn(), { key: newKey() });
   for (;;) {
     while (connection.peek() === "lost" && !deadline.aborted) await sleep(RETRY_DELAY_MS);
     try {
@@ -218,6 +216,17 @@ export async function call<M extends Callable>(
       await findLeader();
     }
   }
+}
+
+/** Return a signal that aborts after REQUEST_TIMEOUT_MS in one session. The time starts again after a login. */
+function timeoutWhileLoggedIn(): AbortSignal {
+  const controller = new AbortController();
+  void (async () => {
+    for (let ref = ""; !ref || ref !== session.peek(); await sleep(REQUEST_TIMEOUT_MS))
+      ref = await currentSession();
+    controller.abort();
+  })();
+  return controller.signal;
 }
 
 /** A call's deadline, with the idempotency key that makes the pool run a task only once despite retries. */
@@ -310,6 +319,7 @@ async function renewSession(oldSession: string): Promise<void> {
       credentials = null;
     }
   }
+  if (connection.peek() === "lost") connection.value = "live"; // a leader has responded
   storeSession("");
   broadcast({ lacks: oldSession });
 }

@@ -77,6 +77,7 @@ export function ScheduleForm({
   const { value: isFirst } = useSignal(
     Object.keys(pool.value?.backup_schedules ?? {}).length === 0,
   );
+  const lacksDefault = !lookUp(pool.value?.backup_schedules, "");
   const target = useSignal(saved.target ?? "");
   const isChecking = useSignal(false);
   const interval = useSignal(saved.every_hours ?? "24");
@@ -193,11 +194,18 @@ export function ScheduleForm({
             <input
               name="called"
               {...spelled("name")}
-              required
+              required={!lacksDefault}
               pattern="[A-Za-z][\w\-]{0,29}"
               placeholder="databases"
             />
           </label>
+        )}
+        {name === NEW && !isFirst && (
+          <p class="detail full">
+            A named schedule stores its backups in a subdirectory of the target, with its name.
+            {lacksDefault &&
+              " Leave the name empty to use the target itself, with the backups of a removed default schedule."}
+          </p>
         )}
         <label class="wide">
           Target

@@ -5,23 +5,22 @@ import { useLayoutEffect } from "preact/hooks";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Vm } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure, runAndReport, runTask } from "../api/tasks";
+import { isInProgress, reportFailure, runAndReport, runTask } from "../api/tasks";
 import { call, NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { optionsOf, Select } from "../form";
 import { diskSrs, srOptions } from "../storage/sr-options";
-import { useScheduledVms } from "./coverage";
+import { useBackupStatuses } from "./coverage";
 import { ExplainLink } from "../history/explanation";
 import { shownTime } from "../history/moment";
 import { Menu } from "../menu";
 import { ActionButton, offered, type ObjectAction } from "../object-actions";
 import { Badge } from "../severity";
 import { Table, type BulkAction, type Column } from "../table";
-import { formatMoment, zoneOffset } from "../time";
+import { formatMoment } from "../time";
 import { chooseCandidate } from "./candidates";
 import { BackupFiles } from "./backup-files";
-import { nextBackup, runsOn, type BackupSchedule as Schedule } from "./next-run";
 import { restoreInPlace } from "./restore-in-place";
 import {
   backupsByVm,
@@ -31,15 +30,7 @@ import {
   restorePointsOf,
   type RestorePoint,
 } from "./restore-points";
-import {
-  byName,
-  formatBytes,
-  linkTo,
-  navigate,
-  pool,
-  protectableGuests,
-  route,
-} from "../model/view";
+import { byName, formatBytes, linkTo, navigate, protectableGuests, route } from "../model/view";
 import { lookUp } from "../untrusted";
 
 const TIMELINE_DAYS = 30;
@@ -70,9 +61,7 @@ interface Row {
   day: string;
 }
 
-type Coverage = ReturnType<typeof useScheduledVms>;
-
-const schedules = (): [string, Schedule][] => Object.entries(pool.value?.backup_schedules ?? {});
+type Statuses = ReturnType<typeof useBackupStatuses>;
 
 /**
  * All guests but test VMs, and deleted VMs that still have backups, ordered by the date of the last
@@ -99,52 +88,16 @@ const formatBackupTime = (made: string): string => formatMoment(backupTime(made)
 const HOUR_MS = 3_600_000;
 
 /**
- * If a VM's backup is overdue, return the object whose explanation gives the reason; otherwise
- * undefined. The object is the record of the schedule's last intact backup, or the VM if it has
- * none. Nothing is overdue for a deleted VM, for an on-demand schedule, or while the history is
- * shown. Only schedules that include the VM count, and the first overdue one is used. Backups dated
- * more than an hour in the future are ignored, as are those of other owners.
+ * If the pool reports a VM's backup as overdue, return the object whose explanation gives the reason: the record of
+ * that schedule's backups, or the VM if it has none.
  */
-function overdueBackupRef(
-  vm: Vm | undefined,
-  retained: RestorePoint[],
-  covered: Coverage,
-): Ref | undefined {
-  if (!vm || pastRecords.value) return undefined;
-  for (const [name, schedule] of schedules()) {
-    const horizon = new Date(Date.now() + HOUR_MS).toISOString().replaceAll(":", "-");
-    const last = retained.find(
-      ({ record, damage, isForeign, made }) =>
-        record.schedule === name && !damage && !isForeign && made < horizon,
-    );
-    if (
-      schedule.time &&
-      covered?.get(name)?.has(vm.ref) &&
-      (last?.made ?? "") < lastDueTime(schedule)
-    )
-      return last?.record.ref ?? vm.ref;
-  }
-  return undefined;
-}
-
-/**
- * Return the latest due time whose backups must have finished by now. The result is in UTC and
- * compares with backup names as a string (2026-12-24T02-00-00, without the Z). The grace period is
- * a quarter of the interval, but at least one hour.
- */
-function lastDueTime(schedule: Schedule): string {
-  const { time, time_zone = "UTC", every_hours } = schedule;
-  const period = Number(every_hours) * HOUR_MS;
-  // Around a daylight saving time change, choose the offsets so that no backup is reported as overdue too early.
-  const offsets = [Date.now() - 48 * HOUR_MS, Date.now()].map((moment) =>
-    zoneOffset(time_zone, moment),
-  );
-  const now = Date.now() - Math.max(HOUR_MS, period / 4) + Math.min(...offsets);
-  const [hours, minutes] = time!.split(":").map(Number);
-  const first = new Date(now - 24 * HOUR_MS).setUTCHours(hours!, minutes!, 0, 0) - 24 * HOUR_MS;
-  let due = now - ((now - first) % period);
-  while (!runsOn(schedule, due) && due > now - 8 * 24 * HOUR_MS) due -= period;
-  return new Date(due - Math.max(...offsets)).toISOString().slice(0, 19).replaceAll(":", "-");
+function overdueBackupRef({ uuid, vm }: Row, statuses: Statuses): Ref | undefined {
+  const late = statuses?.get(uuid)?.find(({ is_overdue }) => is_overdue === "true");
+  if (!late) return undefined;
+  const record = backupsByVm.value
+    .get(uuid)
+    ?.find(({ schedule }) => schedule === (late.schedule ?? ""));
+  return (late.snapshot_time && record?.ref) || vm?.ref;
 }
 
 const nameOf = ({ name_label, uuid }: Row) => name_label || uuid;
@@ -180,8 +133,8 @@ const stateOf = ({ damage, record, made }: RestorePoint) =>
 const verificationOf = (point?: RestorePoint) => (point ? stateOf(point).label : "");
 const formatSize = (point?: RestorePoint) => (point?.stored ? formatBytes(point.stored) : "");
 
-function Name({ row, covered }: { row: Row; covered: Coverage }) {
-  const overdue = overdueBackupRef(row.vm, restorePointsOf(row.uuid), covered);
+function Name({ row, statuses }: { row: Row; statuses: Statuses }) {
+  const overdue = overdueBackupRef(row, statuses);
   return (
     <>
       {row.vm ? (
@@ -279,20 +232,11 @@ function Verification({ point }: { point?: RestorePoint }) {
   );
 }
 
-/** Return the next run of each schedule in Unix milliseconds; Infinity if it runs only on demand. */
-const nextRuns = () =>
-  schedules().map(([name, schedule]) => ({
-    name,
-    time: nextBackup(schedule)?.getTime() ?? Infinity,
-  }));
-
-function columnsFor(runs: ReturnType<typeof nextRuns>, covered: Coverage): Column<Row>[] {
-  const nextRun = ({ vm }: Row) =>
-    Math.min(
-      ...runs.filter(({ name }) => vm && covered?.get(name)?.has(vm.ref)).map(({ time }) => time),
-    );
+function columnsFor(statuses: Statuses): Column<Row>[] {
+  const nextRun = ({ uuid }: Row) =>
+    Math.min(...(statuses?.get(uuid) ?? []).flatMap(({ next }) => (next ? Date.parse(next) : [])));
   return [
-    { label: "VM", value: nameOf, cell: (row) => <Name row={row} covered={covered} /> },
+    { label: "VM", value: nameOf, cell: (row) => <Name row={row} statuses={statuses} /> },
     {
       label: `Last ${TIMELINE_DAYS} days`,
       needs: "wide",
@@ -322,17 +266,19 @@ function columnsFor(runs: ReturnType<typeof nextRuns>, covered: Coverage): Colum
       isEssential: true,
       value: (row) => Math.min(nextRun(row), Number.MAX_SAFE_INTEGER),
       cell: (row) => (
-        <span class="detail">
-          {formatMoment(new Date(nextRun(row))) || (covered && "not scheduled")}
-        </span>
+        <div class="detail next-run">
+          {formatMoment(new Date(nextRun(row))) || (statuses && "not scheduled")}
+        </div>
       ),
     },
   ];
 }
 
+/** Back each VM up to the store of the schedule that the pool names for it. */
 async function backUp(rows: Row[]): Promise<void> {
   const vms = rows.flatMap(({ vm }) => vm?.ref ?? []);
-  if (vms.length > 0) await runTask("VM_backup.run", vms); // an empty list would back up all VMs
+  const destinations = Object.entries(await call("VM_backup.get_destinations", vms));
+  await Promise.all(destinations.map(([name, group]) => runTask("VM_backup.run", group, name)));
 }
 
 const BULK_ACTIONS: BulkAction<Row>[] = [
@@ -365,13 +311,13 @@ const closeFiles = () => {
 export function BackupTable() {
   useLayoutEffect(() => closeFiles, []);
   const files = browsed.value;
-  const covered = useScheduledVms();
+  const statuses = useBackupStatuses();
   return (
     <>
       <Table
         label="Backups"
         rows={backupRows.value}
-        columns={columnsFor(nextRuns(), covered)}
+        columns={columnsFor(statuses)}
         keyOf={(row) => row.uuid}
         nameOf={nameOf}
         searchText={nameOf}
@@ -512,7 +458,30 @@ async function setPinned(name: string, { made, record, isPinned }: RestorePoint)
 /** The input of each restore that has not succeeded, by VM UUID. The next attempt starts with it. */
 const lastInputs = new Map<string, { text: string; choice: boolean; sr: Ref; network: Ref }>();
 
+function RestoreProgress({ task }: { task: Ref }) {
+  const record = records.task.value.get(task);
+  return (
+    <p role="status">
+      {record && !isInProgress(record) ? (
+        "The restore has ended. The Tasks view has its result."
+      ) : (
+        <>
+          <progress aria-label="Restore progress" value={record?.progress ?? 0} /> A restore of this
+          VM is in progress.
+        </>
+      )}
+    </p>
+  );
+}
+
 async function restore(row: Row, point: RestorePoint): Promise<void> {
+  const [task] = await call("VM_backup.get_restore_tasks", row.uuid);
+  if (!task) return askAndRestore(row, point);
+  const [title, detail] = [`Restoring ${nameOf(row)}`, <RestoreProgress key={task} task={task} />];
+  await showDialog({ title, detail, confirmLabel: "Close", isNotice: true });
+}
+
+async function askAndRestore(row: Row, point: RestorePoint): Promise<void> {
   const { made, record } = point;
   const excluded = excludedDisks(point);
   const [name, last] = [nameOf(row), lastInputs.get(row.uuid)];

@@ -14,7 +14,7 @@ import { groupAlerts, textOf } from "../alerts/alert-rows";
 import { TextWithCode } from "../text-with-code";
 import { NEW, ScheduleForm } from "./backup-schedule-form";
 import { BackupTable, TimelineLegend } from "./backup-table";
-import { nextBackup, type BackupSchedule as Schedule } from "./next-run";
+import { useNextRuns, type BackupSchedule as Schedule } from "./next-run";
 import { pool, parseTime, pluralize } from "../model/view";
 import { lookUp } from "../untrusted";
 
@@ -23,6 +23,7 @@ const ALERTS_SHOWN_MAX = 3;
 export function Backups() {
   useEffect(watchDetails, []);
   const saved = Object.entries(pool.value?.backup_schedules ?? {});
+  const nextRuns = useNextRuns();
   const add = (
     <FormDialog
       label="Add schedule"
@@ -40,7 +41,7 @@ export function Backups() {
         <BackupAlerts />
         <ul class="devices">
           {saved.map(([name, schedule]) => (
-            <ScheduleSummary key={name} name={name} schedule={schedule} />
+            <ScheduleSummary key={name} name={name} schedule={schedule} next={nextRuns.get(name)} />
           ))}
         </ul>
         {saved.length === 0 ? (
@@ -79,9 +80,16 @@ function BackupAlerts() {
   );
 }
 
-function ScheduleSummary({ name, schedule }: { name: string; schedule: Schedule }) {
+function ScheduleSummary({
+  name,
+  schedule,
+  next,
+}: {
+  name: string;
+  schedule: Schedule;
+  next?: Date;
+}) {
   const scheduleName = name ? ` ${name}` : "";
-  const next = !pastRecords.value && nextBackup(schedule);
   return (
     <li>
       <div>

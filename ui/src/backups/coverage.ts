@@ -1,28 +1,62 @@
 // The VMs that backup schedules cover. The pool computes them, so that the rule exists only once.
 
 import { computed } from "@preact/signals";
+import { activeAlerts } from "../alerts/alert-lists";
+import { VM_BACKUP_OVERDUE } from "../alerts/catalog";
 import { pastRecords } from "../api/live";
 import type { Ref } from "../api/records";
-import { isPermitted } from "../api/role";
 import { call, connection } from "../api/xenapi";
 import { guests, pool } from "../model/view";
 import { useQuery } from "../use-query";
 
 const METHOD = "VM_backup.get_scheduled_VMs";
+const POLL_INTERVAL_MS = 30_000;
 
 /** A text that changes whenever a change of the VMs may change the result. */
 const selectable = computed(() => guests.value.map((vm) => `${vm.ref}${vm.tags.join()}`).join());
 
-/** Return the VMs of each schedule, by its name. Undefined until loaded, in the history and without permission. */
-export function useScheduledVms(): Map<string, Set<Ref>> | undefined {
-  const schedules = pool.value?.backup_schedules ?? {};
-  const isKnown = !pastRecords.value && isPermitted(METHOD);
-  const fetchVms = async (name: string) => [name, new Set(await call(METHOD, name))] as const;
-  return useQuery(
-    async () =>
-      isKnown ? new Map(await Promise.all(Object.keys(schedules).map(fetchVms))) : undefined,
-    [isKnown, JSON.stringify(schedules), selectable.value, connection.value],
+/** A text that changes when a VM's backup becomes overdue, or stops being so. */
+const overdueAlerts = computed(() =>
+  activeAlerts.value.flatMap(({ name, ref }) => (name === VM_BACKUP_OVERDUE ? ref : [])).join(),
+);
+
+/** An entry of VM.get_all_protection_statuses. Without `location`, the VM has no replicas or backups. */
+export type ProtectionEntry = Record<"name_label" | "uuid", string> &
+  Partial<
+    Record<
+      | "location"
+      | "snapshot_time"
+      | "next"
+      | "is_overdue"
+      | "is_current"
+      | "is_backup"
+      | "is_unscheduled"
+      | "schedule"
+      | "size"
+      | "error",
+      string
+    >
+  >;
+
+/** Return each VM's status in the backup schedules, by its UUID. Undefined until loaded, and in the history. */
+export function useBackupStatuses(): Map<string, ProtectionEntry[]> | undefined {
+  const found = useQuery(
+    async () => {
+      const all = (await call("VM.get_all_protection_statuses")) as ProtectionEntry[];
+      return Map.groupBy(
+        all.filter((entry) => entry.is_backup),
+        (entry) => entry.uuid,
+      );
+    },
+    [
+      JSON.stringify(pool.value?.backup_schedules),
+      selectable.value,
+      overdueAlerts.value,
+      connection.value,
+    ],
+    POLL_INTERVAL_MS,
   );
+  return pastRecords.value ? undefined : found;
 }
 
 export type Selection = Record<"tags" | "VMs" | "excluded_VMs", string>;

@@ -7,7 +7,7 @@ import { Card, EmptyState } from "../card";
 import { Icon } from "../icon";
 import { HostTable } from "../host/host-table";
 import { hasVmLoads, loadOf, loadOfVm } from "../model/load";
-import { nextBackup, nextSnapshot } from "../backups/next-run";
+import { useNextRuns } from "../backups/next-run";
 import { TaskRow } from "../tasks/running-tasks";
 import {
   formatBytes,
@@ -115,19 +115,19 @@ function BusiestVms() {
 }
 
 /** Return the next runs of backup schedules, snapshot schedules and replications, earliest first. */
-function scheduledJobs(): { name: string; time: Date }[] {
+function scheduledJobs(nextRuns: Map<string, Date>): { name: string; time: Date }[] {
   const replications = guests.value.flatMap((vm) => {
     const next = (isReplicatedToHost(vm) && vm.replication.next) || vm.site_replication.next;
     return next ? [{ name: `Replication of ${vm.name_label}`, time: new Date(next) }] : [];
   });
   const jobs = [
-    ...Object.entries(pool.value?.backup_schedules ?? {}).map(([name, schedule]) => ({
+    ...Object.keys(pool.value?.backup_schedules ?? {}).map((name) => ({
       name: name ? `Backups: ${name}` : "Backups",
-      time: nextBackup(schedule),
+      time: nextRuns.get(name),
     })),
     ...[...records.vmss.value.values()].map((vmss) => ({
       name: `Snapshots: ${vmss.name_label}`,
-      time: nextSnapshot(vmss),
+      time: nextRuns.get(vmss.ref),
     })),
     ...replications,
   ];
@@ -138,9 +138,10 @@ function scheduledJobs(): { name: string; time: Date }[] {
 
 function Tasks() {
   const running = [...records.task.value.values()].filter(isInProgress);
+  const nextRuns = useNextRuns();
   const scheduled = pastRecords.value
     ? []
-    : scheduledJobs().slice(0, Math.max(1, ROWS_MAX - 1 - running.length));
+    : scheduledJobs(nextRuns).slice(0, Math.max(1, ROWS_MAX - 1 - running.length));
   return (
     <Card
       title="Tasks and next jobs"

@@ -2,6 +2,7 @@
 
 import type { Permission } from "../api/methods";
 import { signal } from "@preact/signals";
+import { useAlertChannels } from "../alerts/channels";
 import { hasDetails, pastRecords, records } from "../api/live";
 import { isPermitted } from "../api/role";
 import { reportFailure } from "../api/tasks";
@@ -23,9 +24,8 @@ type Step = {
   action?: { method: Permission; run: () => unknown };
 };
 
-function steps(): Step[] {
+function steps(isNotifying: boolean): Step[] {
   const {
-    other_config: config = {},
     backup_schedules = {},
     state_backups = {},
     ha_enabled = false,
@@ -33,8 +33,6 @@ function steps(): Step[] {
   } = pool.value ?? {};
   const hasStorage = [...records.sr.value.values()].some((sr) => sr.content_type !== "iso");
   const hasNetwork = [...records.network.value.values()].some((network) => network.PIFs.length > 0);
-  const isNotifying =
-    !!config["mail-destination"] || (config["alert-secrets"] ?? "").includes("webhook-url");
   return [
     {
       title: "Add hosts",
@@ -116,8 +114,9 @@ function hide(): void {
 /** With `isCompact`, only the open steps are listed, and only for users who can do them. */
 export function Checklist({ isCompact = false }: { isCompact?: boolean }) {
   const isRelevant = hasDetails.value && !pastRecords.value && isPermitted("pool.enable_ha");
+  const channels = useAlertChannels();
   if (isCompact && (!isRelevant || hiddenFor.value === pool.value?.uuid)) return null;
-  const all = steps();
+  const all = steps(!!channels?.some(({ problem }) => !problem));
   const doneCount = all.filter(({ isDone }) => isDone).length;
   const next = all.find(({ isDone }) => !isDone);
   if (!next) return null;

@@ -136,14 +136,20 @@ export const significantEvents = (events: LogEvent[]): LogEvent[] =>
 /** The numbers of events to search for a significant one. An idle pool logs long runs of hidden events. */
 const SEARCH_LIMITS = [20, 500];
 
-/** Return the nearest significant event before or after `sequence`, if there is one within the last of SEARCH_LIMITS. */
+/**
+ * Return the nearest significant event before or after `sequence`, if there is one within the last of SEARCH_LIMITS.
+ * Events with the time `exceptAt` are skipped.
+ */
 export async function findSignificantEvent(
   sequence: string,
   isAfter = false,
+  exceptAt = "",
 ): Promise<LogEvent | undefined> {
   for (const limit of SEARCH_LIMITS) {
     const events = await (isAfter ? fetchEventsAfter : fetchEventsBefore)(sequence, limit);
-    const found = significantEvents(events).at(isAfter ? 0 : -1);
+    const found = significantEvents(events)
+      .filter(({ time }) => time !== exceptAt)
+      .at(isAfter ? 0 : -1);
     if (found || events.length < limit) return found;
   }
   return undefined;

@@ -54,8 +54,9 @@ export function Timeline() {
   }
 
   async function step(isForward: boolean) {
-    const at = lastEvent.peek()?.sequence ?? LATEST_SEQUENCE;
-    const next = await findSignificantEvent(at, isForward);
+    // The events of one log record share their time, and the pool has no state between them.
+    const { sequence = LATEST_SEQUENCE, time = "" } = lastEvent.peek() ?? {};
+    const next = await findSignificantEvent(sequence, isForward, time);
     if (next && isTimelineOpen.value) showMoment(next.sequence); // unless the user has returned to the present meanwhile
   }
 

@@ -10,7 +10,7 @@ import { RequirePermission } from "../require-permission";
 import { confirmDeclareDead, retryUntilLeaseExpires } from "./plan";
 import { navigate, pool, type HostView } from "../model/view";
 import { lookUp } from "../untrusted";
-import { Losses } from "../storage/losses";
+import { blockerOf, Losses } from "../storage/losses";
 import { idsOf, plan, type LocalDisks, type Loss, type Plan } from "./shown-plan";
 
 /**
@@ -32,6 +32,7 @@ export function Removal({
   const { name_label: name, live } = host;
   const blocker =
     impact?.needed ||
+    blockerOf(disks.losses) ||
     (live && unplaced.length > 0 ? "some VMs cannot be migrated" : "") ||
     (disks.obstacle && "some disks cannot be moved");
   return (

@@ -16,6 +16,8 @@ export interface RemovalImpact {
 export type Loss = {
   id: string;
   text: string;
+  /** Why the pool refuses this loss, if it does. */
+  blocker?: string;
 };
 
 /** Return the parameter `confirmed` of the call whose losses the user has seen. */

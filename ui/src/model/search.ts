@@ -47,7 +47,8 @@ const matchingVms = computed(() => {
 /**
  * Return a predicate that tests whether `word`, given in lower case, occurs in a VM's name,
  * description, UUID, power state, tags, host name, disk names or UUIDs, network names, or MAC or IP
- * addresses. Only a word with a dot or a colon matches an address.
+ * addresses. Only a word with a dot or a colon matches an address. A clone's disks are named after its
+ * source, so disk names count only if no VM has the word in its own name.
  */
 function predicateFor(word: string): (vm: Vm) => boolean {
   const has = (text: string) => contains(text, word);
@@ -58,11 +59,12 @@ function predicateFor(word: string): (vm: Vm) => boolean {
     refsOf(records.host.value.values()),
     refsOf(records.network.value.values()),
   ];
+  const isVmName = guests.value.some((vm) => has(vm.name_label));
   const vdis = records.vdi.value;
   const deviceMatches = new Set<Ref>();
   for (const { VM, VDI } of records.vbd.value.values()) {
     const disk = vdis.get(VDI);
-    if (disk && (has(disk.name_label) || has(disk.uuid))) deviceMatches.add(VM);
+    if (disk && ((!isVmName && has(disk.name_label)) || has(disk.uuid))) deviceMatches.add(VM);
   }
   for (const { VM, MAC, network } of records.vif.value.values())
     if ((isAddress && has(MAC)) || networks.has(network)) deviceMatches.add(VM);

@@ -5,12 +5,14 @@ import { changesOf } from "../api/changes";
 import { pastRecords, records } from "../api/live";
 import type { Ref, Vdi } from "../api/records";
 import { permissionError } from "../api/role";
-import { reportFailure, runAndReport, runTask } from "../api/tasks";
+import { reportFailure, runAndReport, runTask, showNotice } from "../api/tasks";
+import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { ActionList, Select } from "../form";
 import { formatBytes, nameOf } from "../model/view";
 import { offered, type ObjectAction } from "../object-actions";
-import { diskSrs, srOptions } from "./sr-options";
+import { useQuery } from "../use-query";
+import { diskSrs, diskSrsAmong, srOptions } from "./sr-options";
 
 const GIB = 2 ** 30;
 
@@ -30,7 +32,8 @@ const whyNotResizable = (vdi: Vdi) =>
     : "The disk cannot be resized now.";
 
 const targetSrs = computed(diskSrs);
-const destinationsOf = (vdi: Vdi) => targetSrs.value.filter((sr) => sr.ref !== vdi.SR);
+const fetchDestinations = async (vdi: Vdi) =>
+  diskSrsAmong(await call("VDI.get_possible_SRs", vdi.ref));
 
 /** Return the actions of a disk for the command palette. */
 export const diskActions = (vdi: Vdi): ObjectAction[] =>
@@ -46,7 +49,7 @@ export const diskActions = (vdi: Vdi): ObjectAction[] =>
         label: "Move to other storage",
         icon: "storage",
         blocker: permissionError("VDI.pool_migrate"),
-        run: () => chooseDestination(vdi),
+        run: () => reportFailure(`Move ${diskName(vdi)}`, chooseDestination(vdi)),
       },
     {
       label: "Delete",
@@ -59,7 +62,9 @@ export const diskActions = (vdi: Vdi): ObjectAction[] =>
   ]);
 
 async function chooseDestination(vdi: Vdi): Promise<void> {
-  const options = srOptions(destinationsOf(vdi));
+  const options = srOptions(await fetchDestinations(vdi));
+  if (options.length === 0)
+    return showNotice(`Move ${diskName(vdi)}`, "No other storage can take this disk now.");
   let sr = options[0]![0];
   const detail = (
     <Select label="Destination storage" options={options} onPick={(ref) => (sr = ref)} />
@@ -76,7 +81,15 @@ const move = (vdi: Vdi, name: string, sr: Ref) =>
 
 export function DiskActions({ vdi }: { vdi: Vdi }) {
   const name = vdi.name_label || "disk";
-  const others = destinationsOf(vdi);
+  const hostsOfVms = attachedVms(vdi).map((vm) => records.vm.value.get(vm)?.resident_on);
+  const inputs = [
+    vdi.ref,
+    vdi.SR,
+    vdi.allowed_operations.join(),
+    hostsOfVms.join(),
+    records.pbd.value,
+  ];
+  const others = useQuery(() => fetchDestinations(vdi), inputs) ?? [];
   const blocker = whyNotResizable(vdi);
   return (
     <>

@@ -25,10 +25,15 @@ export function ObjectList({ texts }: { texts: string[] }) {
   );
 }
 
+/** Return the reason why the pool would refuse one of these losses, or "". */
+export const blockerOf = (losses: Loss[]): string =>
+  losses.find(({ blocker }) => blocker)?.blocker ?? "";
+
 export const Losses = ({ losses }: { losses: Loss[] }) =>
   losses.length > 0 ? (
     <div class="problem">
       <p>The pool will lose:</p>
       <ObjectList texts={losses.map(({ text }) => text)} />
+      {blockerOf(losses) && <p>The pool refuses this, because {blockerOf(losses)}.</p>}
     </div>
   ) : null;

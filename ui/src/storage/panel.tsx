@@ -21,12 +21,11 @@ import {
   srName,
 } from "../model/view";
 import { rename } from "../rename";
-import { hasDeletionProtection } from "../vm/protection";
 import { attachedVms } from "./disk";
 import { isIsoLibrary, pbdsOf } from "./sr-options";
 import { canRelocate, relocate } from "./relocate";
 import { acceptRollback } from "./rollback";
-import { Losses } from "./losses";
+import { blockerOf, Losses } from "./losses";
 import { idsOf, type Loss } from "../host/shown-plan";
 import { DiskTable } from "./disk-table";
 import { Badge, Bar, Meter } from "../severity";
@@ -161,12 +160,12 @@ async function forget(sr: Sr): Promise<void> {
     .flatMap(attachedVms);
   const vms = [...new Set(refs)].flatMap((ref) => records.vm.value.get(ref) ?? []).sort(byName);
   const users = vms.filter((vm) => vm.power_state !== "Halted");
-  const kept = vms.filter(hasDeletionProtection);
-  if (users.length > 0 || kept.length > 0) {
-    const detail =
-      kept.length > 0
-        ? `Turn off the deletion protection of these VMs first: ${formatNames(kept, LISTED_NAMES_MAX)}.`
-        : `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
+  const losses = (await call("SR.preview_forget", sr.ref)) as Loss[];
+  const blocker = blockerOf(losses);
+  if (users.length > 0 || blocker) {
+    const detail = blocker
+      ? `The pool refuses this, because ${blocker}.`
+      : `Shut down the VMs that use this storage first: ${formatNames(users, LISTED_NAMES_MAX)}.`;
     return void (await showDialog({
       title: `Cannot disconnect ${srName(sr)}`,
       detail,
@@ -174,7 +173,6 @@ async function forget(sr: Sr): Promise<void> {
       isNotice: true,
     }));
   }
-  const losses = (await call("SR.preview_forget", sr.ref)) as Loss[];
   if (
     !(await showDialog({
       title: `Disconnect ${srName(sr)}`,

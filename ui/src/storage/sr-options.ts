@@ -17,6 +17,9 @@ export function diskSrs(): Sr[] {
     .sort((a, b) => rank(a) - rank(b));
 }
 
+/** Return the SRs that the pool has listed as possible, in the order of `diskSrs`. */
+export const diskSrsAmong = (refs: Ref[]): Sr[] => diskSrs().filter((sr) => refs.includes(sr.ref));
+
 export const pbdsOf = (sr: Ref): Pbd[] =>
   [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr);
 

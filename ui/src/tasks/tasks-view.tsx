@@ -1,8 +1,8 @@
 // The Tasks view: running and recent tasks, and the job queue of the leader's machine.
 
-import { useMemo } from "preact/hooks";
+import { useEffect, useMemo } from "preact/hooks";
 import { errorMessageForCode, readable } from "../api/errors";
-import { pastRecords, records } from "../api/live";
+import { pastRecords, records, watchDetails } from "../api/live";
 import type { Task } from "../api/records";
 import { isPermitted, permissionError } from "../api/role";
 import { callAndReport, isInProgress, reportFailure } from "../api/tasks";
@@ -23,8 +23,10 @@ import { formatDuration, parseTime } from "../model/view";
 
 const SECTIONS = { "": "Recent tasks", jobs: "Job queue" };
 const POLL_INTERVAL_MS = 2_000;
+const STEP_DEPTH_MAX = 4;
 
 export function TasksView() {
+  useEffect(watchDetails, []); // errors name SRs, disks and networks
   return (
     <>
       <div class="toolbar">
@@ -52,7 +54,7 @@ const durationOf = (task: Task) =>
 const canCancel = (task: Task) => task.allowed_operations.includes("cancel");
 
 /** A task, with its description and user from the audit log. The task's own record names neither its object nor its user. */
-type TaskRow = Task & { title: string; user: string };
+type TaskRow = Task & { title: string; user: string; isStep: boolean };
 
 /** Return the description of a task from its latest request: an accepted operation, or else the creation of the task. */
 function titleOf(task: Task, request?: LogEvent): string {
@@ -71,12 +73,12 @@ const TASK_COLUMNS: Column<TaskRow>[] = [
     label: "Task",
     value: (task) => task.title,
     cell: (task) => (
-      <>
+      <div class={task.isStep ? "task-step" : undefined}>
         {task.title}
         <div class="detail">
           <TextWithCode text={messageOf(task)} />
         </div>
-      </>
+      </div>
     ),
   },
   {
@@ -136,10 +138,25 @@ function useTasks(): TaskRow[] {
       ),
     [events.length],
   );
-  return tasks.map((task) => {
+  return withStepsBeneath(tasks).map((task) => {
     const request = requests.get(task.ref);
-    return { ...task, title: titleOf(task, request), user: request ? actorName(request) : "" };
+    const user = request ? actorName(request) : "";
+    return { ...task, title: titleOf(task, request), user, isStep: rootOf(task) !== task };
   });
+}
+
+/** Return the task that a user has started, of which `task` may be a step. */
+function rootOf(task: Task, depth = 0): Task {
+  const parent = records.task.value.get(task.subtask_of);
+  return parent && depth < STEP_DEPTH_MAX ? rootOf(parent, depth + 1) : task;
+}
+
+/** Move each task's steps directly beneath it, oldest first. */
+function withStepsBeneath(tasks: Task[]): Task[] {
+  const families = Map.groupBy(tasks.toReversed(), (task) => rootOf(task));
+  return tasks.flatMap((task) =>
+    families.has(task) ? [task, ...families.get(task)!.filter((step) => step !== task)] : [],
+  );
 }
 
 function TaskTable() {

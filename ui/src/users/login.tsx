@@ -99,7 +99,9 @@ export function LoginDialog() {
             <Logo />
             vmpool
           </h1>
-          {connection.value !== "" && <p>Your session has expired. Log in again to continue.</p>}
+          {connection.value !== "" && (
+            <p>Your session has expired, or the pool has a new leader. Log in again to continue.</p>
+          )}
           <Field
             label="User"
             name="user"

@@ -19,7 +19,7 @@ import { EmptyState } from "../card";
 import { IconButton } from "../icon";
 import { Table, type Column } from "../table";
 import { formatMoment } from "../time";
-import { nextSnapshot } from "../backups/next-run";
+import { useNextRuns } from "../backups/next-run";
 import { lookUp } from "../untrusted";
 import { spelled } from "../spellings";
 
@@ -48,7 +48,7 @@ export function describeSchedule(vmss: Vmss): string {
 
 const membersOf = (vmss: Vmss) => guests.value.filter((vm) => vm.snapshot_schedule === vmss.ref);
 
-const COLUMNS: Column<Vmss>[] = [
+const columnsFor = (nextRuns: Map<string, Date>): Column<Vmss>[] => [
   { label: "Name", value: (vmss) => vmss.name_label },
   { label: "Runs", value: describeSchedule },
   {
@@ -64,16 +64,17 @@ const COLUMNS: Column<Vmss>[] = [
     label: "Next run",
     kind: "numeric",
     needs: "wide",
-    cell: (vmss) => formatMoment(nextSnapshot(vmss) ?? new Date(NaN)),
+    cell: (vmss) => formatMoment(nextRuns.get(vmss.ref) ?? new Date(NaN)),
   },
 ];
 
 export function Schedules() {
+  const nextRuns = useNextRuns();
   return (
     <Table
       label="Schedules"
       rows={[...records.vmss.value.values()].sort(byName)}
-      columns={COLUMNS}
+      columns={columnsFor(nextRuns)}
       keyOf={(vmss) => vmss.ref}
       nameOf={(vmss) => vmss.name_label}
       actions={(vmss) => <Actions vmss={vmss} />}

@@ -69,9 +69,11 @@ export function CreateVm() {
   const isDiskImage = !image && images().some((vdi) => vdi.ref === source.value);
   const isCloned = !getsNewDisk(template);
   const memoryGib = round(template ? memoryOf(template) / GIB : image ? IMAGE_MEMORY_GIB : 1);
-  const diskGib =
+  const defaultGib =
     round((isCloned ? firstDiskSize(template) : templateDiskSize(template)) / GIB) ||
     (image ? IMAGE_DISK_GIB : 0);
+  const sourceBytes = isDiskImage ? (records.vdi.value.get(source.value)?.virtual_size ?? 0) : 0;
+  const diskGib = isCloned ? defaultGib : Math.max(defaultGib, Math.ceil(sourceBytes / GIB));
 
   // Closing the dialog cancels the current task. The pool then removes the incomplete VM.
   const isCancelled = useRef(false);

@@ -23,7 +23,8 @@ import { ExplainLink } from "../history/explanation";
 import { NumberField } from "../number-field";
 import { formatBytes, formatCount, nameOf } from "../model/view";
 import { DiskActions } from "../storage/disk";
-import { diskSrs, srOptions } from "../storage/sr-options";
+import { useQuery } from "../use-query";
+import { diskSrsAmong, srOptions } from "../storage/sr-options";
 import { addDevice, addDisk, addNetwork, attachDisk, cdDriveRecord } from "./changes";
 import { images, isos } from "./create";
 import { Drive } from "./drive";
@@ -246,6 +247,11 @@ function Disk({ vbd }: { vbd: Vbd }) {
 
 function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
   const { runAction, isBusy, errorAlert } = useFormAction();
+  const possible = useQuery(
+    () => call("VM.get_possible_SRs", vm.ref),
+    [vm.resident_on, records.pbd.value],
+  );
+  if (!possible) return <p class="detail">Loading…</p>;
   return (
     <Form
       kind="add-disk"
@@ -255,7 +261,7 @@ function NewDisk({ vm, close, cancel }: { vm: Vm } & FormControls) {
       }
     >
       <NumberField label="Size (GiB)" name="size" value={DEFAULT_DISK_GIB} min={0.1} />
-      <Select label="Storage" name="sr" options={srOptions(diskSrs())} />
+      <Select label="Storage" name="sr" required options={srOptions(diskSrsAmong(possible))} />
       <div class="buttons">
         {errorAlert}
         {cancel}

@@ -1,8 +1,8 @@
 // The VM panel: status, actions and tabs.
 
 import type { Permission } from "../api/methods";
-import { signal, useSignal } from "@preact/signals";
-import { useLayoutEffect } from "preact/hooks";
+import { signal } from "@preact/signals";
+import { useLayoutEffect, useMemo } from "preact/hooks";
 import { hasDetails, pastRecords } from "../api/live";
 import type { Vm } from "../api/records";
 import { permissionError } from "../api/role";
@@ -240,8 +240,8 @@ async function confirmAndRemove(vm: Vm): Promise<void> {
 }
 
 /**
- * The dialog that starts or resumes the VM on a chosen host. It closes without waiting for the task. A degraded host
- * can be chosen only if the pool would accept it for this VM.
+ * The dialog that starts or resumes the VM on a chosen host. It closes without waiting for the task. Only the hosts that
+ * the pool would accept for this VM can be chosen.
  */
 function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () => void }) {
   const accepted = useQuery(
@@ -250,8 +250,8 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
     POLL_INTERVAL_MS,
   );
   const isPossible = (host: HostView) =>
-    !!moveActionFor(vm, host) && (!host.isDegraded || !!accepted?.includes(host.ref));
-  const { value: proposed } = useSignal(proposeHost(isPossible));
+    !!moveActionFor(vm, host) && !!accepted?.includes(host.ref);
+  const proposed = useMemo(() => proposeHost(isPossible), [!accepted]);
 
   async function start(values: FormValues) {
     const host = hosts.value.find(({ ref }) => ref === values.text("host"));
@@ -270,7 +270,8 @@ function HostDialog({ vm, verb, onClose }: { vm: Vm; verb: string; onClose: () =
         save={start}
         onDone={onClose}
       >
-        <HostSelect vm={vm} isPossible={isPossible} initial={proposed} />
+        <HostSelect key={!accepted} vm={vm} isPossible={isPossible} initial={proposed} />
+        {accepted?.length === 0 && <p class="problem">No host can run this VM now.</p>}
       </EditForm>
     </Modal>
   );

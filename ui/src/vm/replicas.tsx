@@ -6,6 +6,7 @@ import { pastRecords, records } from "../api/live";
 import type { Vm } from "../api/records";
 import { reportFailure, runTask } from "../api/tasks";
 import { callAt, ApiError, call, NULL_REF } from "../api/xenapi";
+import type { ProtectionEntry } from "../backups/coverage";
 import { Card } from "../card";
 import { Notice } from "../severity";
 import { showDialog } from "../dialog";
@@ -30,6 +31,8 @@ export interface ReplicaStatus {
   /** Which disks are raw and therefore copied in full on each run: the VM's ("own") or the replica's ("replica"). */
   fullCopySide?: string;
   isLate: boolean;
+  /** The schedule has backups of the VM, but does not cover it. */
+  isUnscheduled?: boolean;
 }
 
 const CLOCK_INTERVAL_MS = 5_000;
@@ -50,7 +53,7 @@ export const replicaStatuses = (vm: Vm): ReplicaStatus[] =>
 
 function parseStatus({
   pool,
-  host,
+  location: place,
   state,
   full_copy_side,
   progress,
@@ -63,7 +66,7 @@ function parseStatus({
   const size = Number(policy.size)
     ? `${formatBytes(Number(policy.size))}${pool ? " sent" : ""}`
     : "";
-  const location = pool ? `in pool ${pool}` : `on ${host}`;
+  const location = pool ? `in pool ${pool}` : (place ?? "");
   return {
     location,
     isRemote: !!pool,
@@ -84,7 +87,9 @@ function parseStatus({
  */
 export async function confirmFailover(vm: Vm): Promise<void> {
   const name = vm.name_label;
-  const detail = `The VM starts on ${vm.replication.host}. Data written since the last replication is kept as a snapshot.`;
+  const detail =
+    `The VM starts from its replica ${vm.replication.location}. ` +
+    "Data written since the last replication is kept as a snapshot.";
   if (
     await showDialog({
       title: `Fail over ${name} to its replica`,
@@ -185,6 +190,7 @@ const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
         }
       >
         {describeStatus(status)}
+        {status.isUnscheduled && ", not scheduled"}
         {status.isLate && ", overdue"}
         {status.error && `. ${status.error}`}
         {status.fullCopySide &&
@@ -197,19 +203,15 @@ const StatusList = ({ replicas }: { replicas: ReplicaStatus[] }) => (
 const ROWS_MAX = 5;
 const POLL_INTERVAL_MS = 30_000;
 
-/**
- * One entry of VM.get_all_protection_statuses: a location that holds replicas or backups of a VM.
- * Without `location`, the VM has none.
- */
-type ProtectionEntry = Record<"name_label" | "uuid", string> &
-  Partial<
-    Record<
-      "location" | "snapshot_time" | "next" | "is_overdue" | "is_current" | "size" | "error",
-      string
-    >
-  >;
+const needsAttention = ({ is_current, is_unscheduled, is_overdue, error }: ProtectionEntry) =>
+  is_unscheduled ? is_overdue === "true" : !is_current || !!error;
 
-const needsAttention = ({ is_current, error }: ProtectionEntry) => !is_current || !!error;
+const groupOf = (entries: ProtectionEntry[]) =>
+  entries.some(needsAttention)
+    ? "unhealthy"
+    : entries.every((entry) => entry.is_unscheduled)
+      ? "unscheduled"
+      : "healthy";
 
 const toStatus = ({ location = "", error = "", ...entries }: ProtectionEntry): ReplicaStatus => ({
   location,
@@ -218,6 +220,7 @@ const toStatus = ({ location = "", error = "", ...entries }: ProtectionEntry): R
   next: dateOf(entries.next),
   size: entries.size && formatBytes(Number(entries.size)),
   isLate: entries.is_overdue === "true",
+  isUnscheduled: !!entries.is_unscheduled,
 });
 
 /**
@@ -242,9 +245,7 @@ export function DataProtectionSummary() {
       (status) => status.uuid,
     ).values(),
   ];
-  const [unhealthy, healthy] = [true, false].map((isUnhealthy) =>
-    entries.filter((replicas) => replicas.some(needsAttention) === isUnhealthy),
-  ) as [ProtectionEntry[][], ProtectionEntry[][]];
+  const { unhealthy = [], unscheduled = [], healthy = [] } = Object.groupBy(entries, groupOf);
   const unprotectedCount = all.value.filter((status) => !status.location).length;
   if (entries.length === 0) return null;
   return (
@@ -259,6 +260,12 @@ export function DataProtectionSummary() {
         <details>
           <summary>{pluralize(healthy.length, "VM")} up to date</summary>
           <VmList of={healthy} />
+        </details>
+      )}
+      {unscheduled.length > 0 && (
+        <details>
+          <summary>{pluralize(unscheduled.length, "VM")} with backups, but in no schedule</summary>
+          <VmList of={unscheduled} />
         </details>
       )}
       {unprotectedCount > 0 && (

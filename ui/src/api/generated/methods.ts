@@ -79,6 +79,7 @@ export interface Methods {
   "pool.set_alert_secrets": [[value: Record<string, string>, changes?: ReadonlyArray<string>,
     expected?: ReadonlyArray<string>], void, false];
   "pool.send_test_alert": [[], Record<string, string>, true];
+  "pool.get_alert_channels": [[], Record<string, Record<string, string>>, true];
   "pool.set_http_proxy": [[self: Ref, value: Record<string, string>], void, false];
   "pool.get_proxy_credentials": [[], Record<string, string>, false];
   "pool.validate": [[hosts?: ReadonlyArray<Ref>, srs?: ReadonlyArray<Ref>, networks?:
@@ -127,6 +128,7 @@ export interface Methods {
   "pool.get_restore_report": [[], Record<string, string>[], true];
   "pool.declare_rewound": [[], void, true];
   "pool.get_free_memory": [[], Record<string, number>, true];
+  "pool.get_next_runs": [[], Record<string, string>, true];
   "pool.get_record": [[self: Ref], Records["pool"], false];
   "pool.get_by_uuid": [[uuid: string], Ref, false];
   "pool.get_by_name_label": [[label: string], Ref[], false];
@@ -589,6 +591,7 @@ export interface Methods {
   "VM.resume_on": [[vm: Ref, host: Ref, start_paused: boolean, force: boolean], void, true];
   "VM.assert_operation_valid": [[self: Ref, op: Enums["vm_operations"]], void, true];
   "VM.get_possible_hosts": [[vm: Ref], Ref[], true];
+  "VM.get_possible_SRs": [[vm: Ref], Ref[], true];
   "VM.assert_can_boot_here": [[self: Ref, host: Ref], void, true];
   "VM.assert_agile": [[self: Ref], void, true];
   "VM.get_secureboot_readiness": [[self: Ref], string, true];
@@ -952,6 +955,8 @@ export interface Methods {
   "VMSS.get_time_zone": [[self: Ref], string, false];
   "VMSS.get_VMs": [[self: Ref], Ref[], false];
   "VM_backup.run": [[VMs: ReadonlyArray<Ref>, schedule?: string], void, true];
+  "VM_backup.get_destinations": [[VMs: ReadonlyArray<Ref>], Record<string, Ref[]>, true];
+  "VM_backup.get_restore_tasks": [[VM_uuid: string], Ref[], true];
   "VM_backup.restore": [[self: Ref, restore_point?: string, new_name?: string, sr?: Ref, network?:
     Ref, force?: boolean, disconnected?: boolean], Ref, true];
   "VM_backup.verify": [[self: Ref, restore_point?: string], void, true];
@@ -1454,6 +1459,7 @@ export interface Methods {
     is_a_snapshot?: boolean, snapshot_time?: string, snapshot_of?: Ref], Ref, true];
   "VDI.choose_image": [[self: Ref, image: Ref], void, true];
   "VDI.pool_migrate": [[vdi: Ref, sr: Ref, options?: Record<string, string>], Ref, true];
+  "VDI.get_possible_SRs": [[self: Ref], Ref[], true];
   "VDI.get_record": [[self: Ref], Records["VDI"], false];
   "VDI.get_by_uuid": [[uuid: string], Ref, false];
   "VDI.get_by_name_label": [[label: string], Ref[], false];

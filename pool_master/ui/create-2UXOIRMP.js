@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-HWFUUDGO.js";import"./chunk-NUD6HHU4.js";import"./chunk-KW5LYBGS.js";import"./chunk-CTX2P3H4.js";import"./chunk-S3VI7WWN.js";import"./chunk-5AKTUIB2.js";import"./chunk-KTZOJKHE.js";import"./chunk-WW3SHZSC.js";export{o as CreateVm,m as images,r as isos};

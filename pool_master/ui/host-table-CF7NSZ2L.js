@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-ULRVTP3Q.js";import"./chunk-UANMU47I.js";import"./chunk-OVZLL5PI.js";import"./chunk-5YAPRM5A.js";import"./chunk-LHWXWF4C.js";import"./chunk-HGGETEO3.js";import"./chunk-WW3SHZSC.js";export{o as HostTable};

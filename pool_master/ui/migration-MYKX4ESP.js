@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-4ACDAIDR.js";import"./chunk-2J2IBBLV.js";import"./chunk-2INBQ4BI.js";import"./chunk-S3VI7WWN.js";import"./chunk-5AKTUIB2.js";import"./chunk-WW3SHZSC.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
