@@ -12,6 +12,7 @@ from host_agent.config import AgentConfig
 from host_agent.core.domains.topology_features import QemuHost
 from host_agent.core.domains.xml import NAME_PREFIX
 from host_agent.core.networks.filter_state import Tap
+from host_agent.shell.disks.probes import DiskProbes
 from host_agent.shell.drift.watch import DriftWatch
 from host_agent.shell.incoming_migration.proxy import SYSTEM_URI
 from host_agent.shell.lease.watchdog_pipe import Targets
@@ -65,6 +66,7 @@ from shared.hardware.host_facts import Virtualization
 from shared.process.config import ConfigError
 from shared.process.extras import LIBVIRT_PYTHON
 from shared.protocol.fencing_exemptions import ALL_VMS, UnboundGuests
+from shared.protocol.messages import HostDependencies
 from shared.protocol.requests.metrics import PortProbeResult, ProbePort
 from shared.protocol.requests.migration_checks import MigrationCheckRequest, MigrationCheckResponse
 from shared.protocol.requests.probes import ProbeStorage, StorageProbeResult
@@ -115,6 +117,7 @@ class Backends:
     coordinator: PoolCoordinator | None = None
     ceph_tool: CephTool | None = None
     machine_probes: Sequence[Probe] = ()
+    disk_probes: Callable[[HostDependencies], Sequence[Probe]] = lambda _dependencies: ()
     # Loops that call their argument when the inventory has changed.
     watches: tuple[Callable[[Callable[[], None]], Coroutine[Any, Any, None]], ...] = ()
 
@@ -161,6 +164,7 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         coordinator=coordinator,
         luns=luns,
         machine_probes=_machine_probes(config),
+        disk_probes=DiskProbes(),
         watches=(hypervisor.memory.watch,),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,

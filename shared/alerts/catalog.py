@@ -172,6 +172,15 @@ HOST_DEGRADED: Final = _HOSTS.condition(
     until="the host no longer reports the condition, or is declared dead",
     link=Link.HOST_SYSTEM,
 )
+HOST_DISK_FAILING: Final = _HOSTS.condition(
+    "HOST_DISK_FAILING",
+    CRITICAL,
+    "A host's RAID array or ZFS pool is degraded, or SMART reports one of its disks as failing or "
+    "worn out. The text names the serial numbers and the SRs. `about` is the device.",
+    remedy="[Replace the disk](../how-to/runbook/host-degraded.md#replace-a-disk).",
+    until="the device is healthy or has been removed",
+    link=Link.HOST_SYSTEM,
+)
 HOST_RESOURCE_LOW: Final = _HOSTS.condition(
     "HOST_RESOURCE_LOW",
     WARNING,

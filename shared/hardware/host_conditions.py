@@ -5,6 +5,7 @@ the command journal. The leader records only the changes. Decisions read the enu
 and never the detail.
 """
 
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final
 
@@ -32,6 +33,9 @@ class Dependency(StrEnum):
     PROCESSES = "processes"
     # The rules that keep guests from claiming the addresses of hosts and servers.
     FRAME_FILTER = "frame_filter"
+    # A disk, RAID array or ZFS pool of the machine, whose condition affects no work. Messages carry
+    # these in a field of their own, because 0.3.0 could not decode a lease with this value.
+    DISK = "disk"
 
 
 class Failure(StrEnum):
@@ -40,7 +44,7 @@ class Failure(StrEnum):
     HANGS = "hangs"
     FAILS = "fails"
     FULL = "full"
-    # A warning: the dependency still works, but will soon be full.
+    # A warning: the dependency still works, but will soon be full. A disk is worn out.
     LOW = "low"
     # The pool has revoked the host's key for a shared LUN. Only the leader observes this.
     FENCED = "fenced"
@@ -63,3 +67,13 @@ class HostCondition(Struct, frozen=True, kw_only=True, omit_defaults=True):
     def key(self) -> tuple[Dependency, str]:
         """The dependency that this condition is about."""
         return self.dependency, self.subject
+
+
+def of_disks(conditions: Iterable[HostCondition]) -> tuple[HostCondition, ...]:
+    """Return the conditions of Dependency.DISK."""
+    return tuple(x for x in conditions if x.dependency is Dependency.DISK)
+
+
+def without_disks(conditions: Iterable[HostCondition]) -> tuple[HostCondition, ...]:
+    """Return the conditions that every version can decode."""
+    return tuple(x for x in conditions if x.dependency is not Dependency.DISK)

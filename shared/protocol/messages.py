@@ -640,6 +640,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
         time_us: The host's wall clock (UTC, microseconds), or 0. It does not affect the lease.
         protocol: The agent's PROTOCOL_VERSION.
         conditions: All current conditions of the host, or None if the agent does not know them yet.
+        disk_conditions: Those of Dependency.DISK, which `conditions` omits.
         wants_dependencies: The grant should contain `dependencies`.
         is_report_only: The agent cannot reach its hypervisor yet, and only reports `conditions`.
             The request is refused, and is no heartbeat.
@@ -676,6 +677,7 @@ class LeaseRequest(Struct, frozen=True, kw_only=True, omit_defaults=True):
     log_mark_age_s: float = 0.0
     waiting_peers: tuple[str, ...] = ()
     may_have_guests: bool = False
+    disk_conditions: tuple[HostCondition, ...] = ()
 
 
 class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -688,6 +690,7 @@ class HostDependencies(Struct, frozen=True, kw_only=True, omit_defaults=True):
     heartbeat_sr: str = ""
     networks: tuple[HostNetwork, ...] = ()
     conditions: tuple[HostCondition, ...] = ()
+    disk_conditions: tuple[HostCondition, ...] = ()
 
 
 class LeaseGranted(Struct, frozen=True, kw_only=True, omit_defaults=True, tag=True):

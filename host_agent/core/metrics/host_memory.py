@@ -2,8 +2,8 @@
 
 This overhead has two parts. The host reserve is a constant. Half of it covers the idle kernel and
 the pool's services, and the other half is headroom for their peaks. Unmanaged memory is whatever
-else is in use outside the pool's guests: other programs, the ZFS ARC, huge pages, and domains that
-the pool does not manage.
+else is in use outside the pool's guests: other programs, the minimum of the ZFS ARC, huge pages,
+and domains that the pool does not manage.
 
 Every change of the overhead is an event, and changes the failover plan. The measured usage is
 therefore rounded up to a coarse step, and counts only after it has lasted.

@@ -52,7 +52,7 @@ from host_agent.shell.ports.journal import Journal
 from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.notifier import Notifier
 from host_agent.shell.ports.watchdog import FencingOptions, Watchdog
-from shared.hardware.host_conditions import HostCondition
+from shared.hardware.host_conditions import HostCondition, of_disks, without_disks
 from shared.hardware.host_facts import KernelWatchdog
 from shared.messaging.bus import Bus, BusUnavailable
 from shared.protocol.codec import DecodeError, decode, encode
@@ -417,7 +417,7 @@ class LeaseKeeper:
             machine=self._machine,
             time_us=self._wall_clock_us(),
             protocol=PROTOCOL_VERSION,
-            conditions=conditions,
+            conditions=without_disks(conditions),
             is_report_only=True,
             log_mark=self._lease_journal.log_mark,
             log_mark_age_s=math.inf,
@@ -496,7 +496,8 @@ class LeaseKeeper:
             and not self._lease_journal.has_rebooted,
             time_us=self._wall_clock_us(),
             protocol=PROTOCOL_VERSION,
-            conditions=self._conditions(),
+            conditions=(conditions := self._conditions()) and without_disks(conditions),
+            disk_conditions=of_disks(conditions or ()),
             wants_dependencies=self._wants_dependencies(),
             log_mark=self._lease_journal.log_mark,
             log_mark_age_s=self._clock() - self._marked_at,

@@ -15,7 +15,8 @@ class Probe:
         check: Returns the conditions that it finds, if any. An OSError or a XenApiError means that
             the dependency fails, or with ENOSPC that it is full. A call that outlasts its round
             means that it hangs. The call must not block the event loop, and is not repeated before
-            it has returned.
+            it has returned. For Dependency.DISK, an error, a hang and the result None leave the
+            condition as it is.
         subjects: The instances of the dependency that are impaired if `check` fails or hangs.
         interval_rounds: The number of rounds for which the result of an expensive check counts.
         inherit: Receives the failure that was reported before this probe existed. A check whose

@@ -35,6 +35,8 @@ _RECORDS_MAX: Final = 1_000_000
 _OOM_KILL: Final = re.compile(rb"^[0-7],\d+,(\d+),[^;]*;.*: Killed process (\d+) \(", re.MULTILINE)
 # The clock of the kernel log drifts from the monotonic clock, because NTP does not adjust it.
 _CLOCK_DRIFT_MAX: Final = 0.001
+ARC_STATISTICS: Final = Path("/proc/spl/kstat/zfs/arcstats")
+_ARC_FIELD: Final = re.compile(r"^(size|c_min) +\d+ +(\d+)$", re.MULTILINE)
 _KIB_FIELD: Final = re.compile(r"^(\w+):\s+(\d+) kB$", re.MULTILINE)
 _RESIDENT_FIELDS: Final = ("RssAnon", "RssShmem", "VmPTE", "HugetlbPages")
 # The size is in KiB, but libvirt 9.0 gives a plain number of MiB for a domain without DIMM slots.
@@ -123,7 +125,16 @@ def read_memory(uri: str) -> MemoryReading:
 def read_available_memory() -> tuple[int, int]:
     """Return the machine's total memory, and the part that is available without swapping (bytes)."""
     sizes = _read_sizes("/proc/meminfo")
-    return sizes["MemTotal"], sizes["MemAvailable"]
+    return sizes["MemTotal"], min(sizes["MemTotal"], sizes["MemAvailable"] + _shrinkable_arc())
+
+
+def _shrinkable_arc() -> int:
+    """Return the bytes of ZFS's cache that it frees on demand, which MemAvailable omits."""
+    try:
+        sizes = dict(_ARC_FIELD.findall(ARC_STATISTICS.read_text()))
+    except FileNotFoundError:
+        return 0
+    return max(0, int(sizes["size"]) - int(sizes["c_min"]))
 
 
 def _read_sizes(path: str) -> dict[str, int]:

@@ -76,7 +76,7 @@ class ConditionWatch:
         self.add_source(lambda _dependencies: probes)
 
     def add_source(self, source: Callable[[HostDependencies], Iterable[Probe]]) -> None:
-        """Add a function that returns the probes for the host's current SRs or networks."""
+        """Add a function that returns the probes for the host's current SRs, networks or disks."""
         self._sources.append(source)
         self._probes += source(self._dependencies)
 
@@ -101,11 +101,11 @@ class ConditionWatch:
         """Probe these SRs and networks from now on. The first call also inherits the conditions."""
         self._refreshed_at = loop_time()
         informed = set() if self.conditions is None else {x.inherit for x in self._probes}
-        if dependencies != self._dependencies:
-            self._dependencies = dependencies
-            self._probes = [probe for source in self._sources for probe in source(dependencies)]
+        self._dependencies = dependencies
+        self._probes = [probe for source in self._sources for probe in source(dependencies)]
         if self.conditions is None:
-            self._histories = {**self._histories, **inherit(dependencies.conditions)}
+            known = (*dependencies.conditions, *dependencies.disk_conditions)
+            self._histories = {**self._histories, **inherit(known)}
             self.conditions = current_conditions(self._histories)
         for probe in self._probes:
             if probe.inherit is not None and probe.inherit not in informed:
@@ -122,7 +122,9 @@ class ConditionWatch:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 for probe in self._probes:
-                    if probe.name not in self._runs:
+                    # The result for a disk lasts long, and needs its inherited condition.
+                    is_early = probe.dependency is Dependency.DISK and self.conditions is None
+                    if probe.name not in self._runs and not is_early:
                         run = self._runs[probe.name] = _Run()
                         tasks.create_task(self._check(probe, run))
                 await asyncio.sleep(ROUND_INTERVAL_S)
@@ -132,11 +134,17 @@ class ConditionWatch:
         findings: Sequence[HostCondition] = ()
         with self._internal_errors.isolate(f"the probe of {probe.name}"):
             try:
-                findings = await probe.check() or ()
+                found = await probe.check()
+                findings = self._unchanged(probe) if found is None else found
             # Python raises a RuntimeError if it cannot start a thread.
             except (OSError, XenApiError, RuntimeError) as error:
                 findings = self._findings_after(error, probe)
         run.findings = findings
+
+    def _unchanged(self, probe: Probe) -> list[HostCondition]:
+        """Return the findings of a probe without a result: a disk keeps its condition."""
+        own = (x for x in self.own_conditions() if x.subject in probe.subjects)
+        return [x for x in own if x.dependency is probe.dependency is Dependency.DISK]
 
     def _findings_after(self, error: Exception, probe: Probe) -> list[HostCondition]:
         """Return the findings of a probe that has raised an error.
@@ -151,6 +159,8 @@ class ConditionWatch:
                 dependency=Dependency.PROCESSES, failure=Failure.FULL, detail=detail
             )
             return [full, *self._conditions_of(probe)]
+        if probe.dependency is Dependency.DISK:
+            return self._unchanged(probe)
         return probe.findings(Failure.FULL if number in _NO_SPACE else Failure.FAILS, detail)
 
     def _finish_round(self) -> None:
@@ -161,7 +171,9 @@ class ConditionWatch:
             if (run := self._runs.get(probe.name)) is None:
                 continue
             run.rounds += 1
-            if run.findings is None:
+            if run.findings is None and probe.dependency is Dependency.DISK:
+                findings += self._unchanged(probe)
+            elif run.findings is None:
                 run.is_slow = True
                 findings += _hang_of(probe)
             elif run.findings:

@@ -274,6 +274,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.FENCE_DEVICE_FAILED: _HAS_WORKING_FENCE_DEVICE,
     catalog.FENCE_DEVICE_MISWIRED: _HAS_WORKING_FENCE_DEVICE,
     catalog.HOST_DEGRADED: _is_condition_over,
+    catalog.HOST_DISK_FAILING: _is_condition_over,
     catalog.HOST_RESOURCE_LOW: _is_condition_over,
     catalog.SR_INACCESSIBLE: _is_condition_over,
     catalog.SR_SPACE_LOW: _is_condition_over,

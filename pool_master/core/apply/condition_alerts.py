@@ -59,6 +59,8 @@ def _alert_key(pool: Pool, host: Host, condition: HostCondition) -> AlertKey:
         return AlertKey(alert_type, MessageClass.SR, subject, "")
     if dependency is Dependency.NETWORK:
         return AlertKey(catalog.NETWORK_DEGRADED, MessageClass.POOL, pool.record.uuid, subject)
+    if dependency is Dependency.DISK:
+        return AlertKey(catalog.HOST_DISK_FAILING, MessageClass.HOST, host.uuid, subject)
     is_low = condition.failure is Failure.LOW
     alert_type = catalog.HOST_RESOURCE_LOW if is_low else catalog.HOST_DEGRADED
     return AlertKey(alert_type, MessageClass.HOST, host.uuid, dependency.value)

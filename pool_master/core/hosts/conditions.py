@@ -14,7 +14,13 @@ from pool_master.core.rules.networks.vifs import guest_networks
 from pool_master.core.state.network import Network, Pif
 from pool_master.core.state.pool import Pool
 from pool_master.core.storage.disk_configs import storage_config
-from shared.hardware.host_conditions import CONDITIONS_MAX, Dependency, HostCondition
+from shared.hardware.host_conditions import (
+    CONDITIONS_MAX,
+    Dependency,
+    HostCondition,
+    of_disks,
+    without_disks,
+)
 from shared.process.control_characters import sanitize_line
 from shared.protocol.fields import struct_from
 from shared.protocol.guest_limits import printable
@@ -65,15 +71,15 @@ def dependencies_of(pool: Pool, host: HostRef) -> HostDependencies:
     networks |= {x for x in pifs if pifs[x].has_vanished and pool.linked_refs("network.VIFs", x)}
     networks |= guest_networks(pool, host)
     heartbeat_sr = pool.srs.get(pool.record.heartbeat_SR)
+    recorded = [struct_from(HostCondition, x) for x in pool.hosts[host].reported_conditions]
     return HostDependencies(
         heartbeat_sr=heartbeat_sr.uuid if heartbeat_sr else "",
         srs=tuple(filter(None, srs)),
         networks=tuple(
             _expected_link(pool, pool.networks[x], pifs.get(x)) for x in sorted(networks)
         ),
-        conditions=tuple(
-            struct_from(HostCondition, x) for x in pool.hosts[host].reported_conditions
-        ),
+        conditions=without_disks(recorded),
+        disk_conditions=of_disks(recorded),
     )
 
 

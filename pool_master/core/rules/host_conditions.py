@@ -10,6 +10,7 @@ changes no choice. capacity/impairments.py has the rules for VMs.
 See docs/design/host-health.md#conditions.
 """
 
+import re
 from collections.abc import Collection, Container, Iterable, Iterator
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -42,7 +43,8 @@ class Effect(IntEnum):
 class Usage(NamedTuple):
     """The SRs (by UUID) and the bridges that a VM or a storage operation uses.
 
-    Work with a bridge also uses the frame filter. All work uses the other dependencies of its host.
+    Work with a bridge also uses the frame filter. All work uses the other dependencies of its host,
+    except for its disks: an SR that no longer works has its own condition.
     """
 
     srs: Collection[str] = ()
@@ -50,6 +52,8 @@ class Usage(NamedTuple):
 
     def includes(self, condition: HostCondition) -> bool:
         """Return whether the condition is about a dependency that this work uses."""
+        if condition.dependency is Dependency.DISK:
+            return False
         if condition.dependency is Dependency.STORAGE:
             return condition.subject in self.srs
         if condition.dependency is Dependency.FRAME_FILTER:
@@ -72,7 +76,7 @@ class Impairment(NamedTuple):
 
 def effect_of(condition: HostCondition) -> Effect:
     """Return the effect of a condition on the work that uses its dependency."""
-    if condition.failure is Failure.LOW:
+    if condition.failure is Failure.LOW or condition.dependency is Dependency.DISK:
         return Effect.WARNING
     if condition.failure is Failure.FENCED or condition.dependency is Dependency.HEARTBEAT:
         return Effect.DELAYED
@@ -220,6 +224,7 @@ def _is_current_boot(pool: Pool, access: SrAccess) -> bool:
 
 # --- texts
 
+_UUID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _SUBJECTS: Final = {
     Dependency.HEARTBEAT: "the agent",
     Dependency.PROCESSES: "the capacity for processes and open files",
@@ -241,6 +246,8 @@ _EFFECTS: Final = {
 
 def describe_effect(condition: HostCondition) -> str:
     """Return a sentence about the consequence of a condition for new VMs."""
+    if condition.dependency is Dependency.DISK:
+        return "No VM is moved or refused because of this."
     is_specific = not Usage().includes(condition)
     return _EFFECTS[effect_of(condition)].format(" that use it" if is_specific else "")
 
@@ -257,10 +264,23 @@ def describe_condition(pool: Pool, condition: HostCondition, *, with_detail: boo
         network = pool.networks.get(network_of(pool, condition))
         subject = f"the network {network.config.name_label if network else name}"
         predicate = "is down" if condition.failure is Failure.FAILS else predicate
+    elif dependency is Dependency.DISK:
+        subject, predicate = (
+            f"the {name}",
+            "is failing" if name.startswith("disk") else "is degraded",
+        )
+        predicate = "is worn out" if condition.failure is Failure.LOW else predicate
     else:
         subject = _SUBJECTS.get(dependency, f"the {dependency.replace('_', ' ')}")
         subject += f" ({name})" if name else ""
         if dependency is Dependency.PROCESSES:
             predicate = "is low" if condition.failure is Failure.LOW else "is exhausted"
     detail = condition.detail.rstrip(". ") if with_detail else ""
+    if dependency is Dependency.DISK:
+        detail = _UUID.sub(lambda found: _sr_name(pool, found[0]), detail)
     return f"{subject} {predicate}" + (f" ({detail})" if detail else "")
+
+
+def _sr_name(pool: Pool, uuid: str) -> str:
+    sr = pool.srs.get(SrRef(pool.uuids.get(("SR", uuid), "")))
+    return sr.name_label if sr else uuid

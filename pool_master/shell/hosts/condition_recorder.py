@@ -65,7 +65,9 @@ class ConditionRecorder:
             is_same_boot = current.machine.is_same_boot(machine.boot_id)
             if not is_same_boot or current.lost_count != host.lost_count:
                 return []
-            changes = decide_conditions(pool, host.ref, request.conditions or ())
+            changes = decide_conditions(
+                pool, host.ref, (*(request.conditions or ()), *request.disk_conditions)
+            )
             if request.is_report_only:
                 return [x for x in changes if isinstance(x, HostConditionBegan)]
             return changes

@@ -149,6 +149,7 @@ class Stage:
         boot_id: str = "",
         is_lease_expired: bool = False,
         conditions: tuple[HostCondition, ...] | None = None,
+        disk_conditions: tuple[HostCondition, ...] = (),
         time_us: int = 0,
     ) -> LeaseReply:
         known = peers_digest(map(host_uuid, knows))
@@ -166,6 +167,7 @@ class Stage:
             machine=MachineIdentity(boot_id),
             is_lease_expired=is_lease_expired,
             conditions=conditions,
+            disk_conditions=disk_conditions,
             time_us=time_us,
             protocol=PROTOCOL_VERSION,
         )
@@ -712,6 +714,17 @@ async def is_hung_after(
     assert isinstance(await pool.asks(1, conditions=conditions, time_us=time_us), LeaseGranted)
     await asyncio.sleep(0.5)
     return bool(pool.writer.pool.hosts[host_ref(1)].reported_conditions)
+
+
+@virtual
+async def test_the_condition_of_a_disk_is_recorded_from_its_own_field() -> None:
+    disk = HostCondition(dependency=Dependency.DISK, failure=Failure.FAILS, subject="disk sda")
+    async with stage(*a_pool(1)) as pool:
+        await pool.asks(1, conditions=(), disk_conditions=(disk,))
+        await asyncio.sleep(0.5)
+        assert [x.key for x in pool.writer.pool.hosts[host_ref(1)].reported_conditions] == [
+            disk.key
+        ]
 
 
 @virtual

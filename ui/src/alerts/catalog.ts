@@ -24,6 +24,7 @@ export const FENCE_DEVICE_MISWIRED = "FENCE_DEVICE_MISWIRED";
 export const HOST_OVERLOAD_ENDED = "HOST_OVERLOAD_ENDED";
 export const HOST_OVERLOADED = "HOST_OVERLOADED";
 export const HOST_DEGRADED = "HOST_DEGRADED";
+export const HOST_DISK_FAILING = "HOST_DISK_FAILING";
 export const HOST_RESOURCE_LOW = "HOST_RESOURCE_LOW";
 export const HOST_WITHOUT_KVM = "HOST_WITHOUT_KVM";
 export const HOST_OUTDATED = "HOST_OUTDATED";
@@ -172,6 +173,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   HA_PAUSED: "resume-ha",
   HA_PAUSE_EXPIRING: "extend-pause",
   HOST_DEGRADED: "host-system",
+  HOST_DISK_FAILING: "host-system",
   HOST_RESOURCE_LOW: "host-system",
   HOST_WITHOUT_KVM: "host-system",
   HOST_OUTDATED: "host-system",

@@ -68,11 +68,12 @@ interface Problem {
   alert?: string;
 }
 
-/** Yield the conditions of all hosts. Equal conditions share a row. Almost full SRs have their own rows. */
+/** Yield the conditions of all hosts. Equal conditions share a row. Almost full SRs and failing disks have their own rows. */
 function* conditionProblems(): Iterable<Problem> {
   const all = hosts.value
     .flatMap((host) => host.problems.map((condition) => ({ ...host, ...condition })))
-    .filter(({ dependency, effect }) => dependency !== "storage" || effect !== "warning");
+    .filter(({ dependency, effect }) => dependency !== "storage" || effect !== "warning")
+    .filter(({ dependency }) => dependency !== "disk");
   for (const [text, affected] of Map.groupBy(all, ({ text }) => text)) {
     const { effect, uuid } = affected[0]!;
     yield {

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from host_agent.shell.disks.smart import Health, read_health
 from vmpool.machine.doctor.findings import Finding
 
 BLOCK_DEVICES: Final = Path("/sys/block")
@@ -15,7 +16,7 @@ _PATH_FAILURES: Final = {"blocked", "transport-offline"}
 
 
 def check_disks(directory: Path = BLOCK_DEVICES) -> Iterator[Finding]:
-    """Report each disk's size and model, and any failed disk or degraded RAID array.
+    """Report each disk's size, model and SMART health, and any failed disk or degraded RAID array.
 
     Virtual devices, optical drives and drives without a medium are skipped. `directory` is
     /sys/block.
@@ -40,7 +41,15 @@ def check_disks(directory: Path = BLOCK_DEVICES) -> Iterator[Finding]:
             continue
         kind = "hard disk" if _read(device / "queue/rotational") == "1" else "SSD"
         details = (f"{size >> 30} GiB", _read(device / "device/model"), kind)
-        yield Finding("ok", f"disk {device.name}: {', '.join(filter(None, details))}")
+        text, (health, reason) = (
+            f"disk {device.name}: {', '.join(filter(None, details))}",
+            read_health(device),
+        )
+        text += f". It {health.value}{reason and f': {reason}'}"
+        if health in {Health.GOOD, Health.UNKNOWN}:
+            yield Finding("ok", text)
+        else:
+            yield Finding("error", text, "see docs/how-to/runbook/host-degraded.md#replace-a-disk")
 
 
 def _check_raid(device: Path) -> Iterator[Finding]:

@@ -95,10 +95,10 @@ def check_mac_addresses(
 
 
 def check_conditions(hosts: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
-    """Report each condition that degrades or blocks the VMs of one of these hosts."""
+    """Report each condition of these hosts that degrades or blocks VMs, or is about a disk."""
     for host in hosts.values():
         for condition in host["conditions"].values():
-            if condition["effect"] in {"degraded", "blocked"}:
+            if condition["effect"] in {"degraded", "blocked"} or condition["dependency"] == "disk":
                 text = f"on {host['name_label']}, {condition['text']}"
                 yield Finding("error", text, "see docs/how-to/runbook/host-degraded.md")
 

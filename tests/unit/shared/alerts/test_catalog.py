@@ -280,6 +280,7 @@ SCENARIOS.extend(
     for alert_type, dependency, failure, subject in (
         (catalog.HOST_DEGRADED, Dependency.HYPERVISOR, Failure.HANGS, ""),
         (catalog.HOST_RESOURCE_LOW, Dependency.MEMORY, Failure.LOW, ""),
+        (catalog.HOST_DISK_FAILING, Dependency.DISK, Failure.FAILS, "disk sda"),
         (catalog.SR_INACCESSIBLE, Dependency.STORAGE, Failure.FAILS, SR_UUID),
         (catalog.SR_SPACE_LOW, Dependency.STORAGE, Failure.LOW, SR_UUID),
         (catalog.SR_SPACE_EXHAUSTED, Dependency.STORAGE, Failure.FULL, SR_UUID),

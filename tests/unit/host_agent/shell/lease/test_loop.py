@@ -25,6 +25,7 @@ from host_agent.shell.ports.metrics import Metrics
 from host_agent.shell.ports.watchdog import FencingOptions
 from host_agent.shell.simulated.fabric import SimulatedFabric
 from host_agent.shell.simulated.hypervisor import SimulatedHypervisor
+from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.messaging.bus import BusUnavailable
 from shared.process.event_loop import loop_time
 from shared.protocol.codec import decode, encode
@@ -73,6 +74,7 @@ class Host:
         self.options, self.is_enabled, self.is_broken = FencingOptions(), True, False
         self.disk, self.fabric = MemoryJournalDisk("journal"), SimulatedFabric()
         self.has_acknowledged = True
+        self.conditions: tuple[HostCondition, ...] = ()
         self.hypervisor, self.metrics = SimulatedHypervisor(self.fabric, "a"), Metrics()
 
     @asynccontextmanager
@@ -93,7 +95,7 @@ class Host:
                 self.hypervisor, responding_storage=lambda _: {}, heartbeat_directory=""
             ),
             on_reply=self.replies.append,
-            conditions=lambda: (),
+            conditions=lambda: self.conditions,
             wants_dependencies=lambda: True,
             **ports,
         )
@@ -183,6 +185,17 @@ async def test_a_request_describes_the_host_and_only_its_durable_knowledge() -> 
         assert (third.answers_heard, len(host.replies)) == (2, 2)
         await keeper.report_conditions(())
         assert host.requests[-1] == replace(known, is_report_only=True)
+
+
+@virtual
+async def test_the_conditions_of_disks_stay_out_of_the_field_that_an_older_leader_decodes() -> None:
+    kinds = (Dependency.DISK, Dependency.MEMORY)
+    disk, memory = (HostCondition(dependency=x, failure=Failure.LOW) for x in kinds)
+    (host := Host()).conditions = disk, memory
+    async with host.agent() as keeper:
+        await keeper.report_conditions(host.conditions)
+        assert [x.conditions for x in host.requests] == [(memory,)] * 2
+        assert host.requests[0].disk_conditions == (disk,)
 
 
 @virtual

@@ -5,6 +5,8 @@ import errno
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from itertools import product
+from typing import Any, cast
 
 import anyio
 
@@ -62,6 +64,22 @@ async def test_a_hanging_probe_runs_once_and_delays_no_other() -> None:
         assert failures(watch) == expected
         await asyncio.sleep(600.0)
         assert hanging.calls == 1
+
+
+@virtual
+async def test_a_disk_keeps_its_condition_while_it_sleeps_hangs_or_fails_and_gets_none_for_that() -> (
+    None
+):
+    failing = HostCondition(dependency=Dependency.DISK, failure=Failure.FAILS, subject="sda")
+    sleeping, hanging, erring = Subject(), Subject(delay_s=3_600.0), Subject(error=OSError("I/O"))
+    for subject, known in product((sleeping, hanging, erring), ((), (failing,))):
+        async with watching(known=False) as watch:
+            disk = {"dependency": Dependency.DISK, "subjects": ("sda",), "interval_rounds": 99}
+            watch.add(Probe(name="sda", check=subject.check, **cast("Any", disk)))
+            await asyncio.sleep(DETECTION_S)
+            watch.set_dependencies(HostDependencies(disk_conditions=known))
+            await asyncio.sleep(3 * DETECTION_S)
+            assert watch.conditions == known
 
 
 @virtual

@@ -20,7 +20,7 @@ from pool_master.core.maintenance.evacuation_plan import plan_evacuation
 from pool_master.core.reconciler.storage.scans import reassign_scans
 from pool_master.core.recovery.restarts import decide_restarts
 from pool_master.core.rules.capacity.placement import possible_hosts
-from pool_master.core.rules.host_conditions import conditions_of
+from pool_master.core.rules.host_conditions import Usage, conditions_of, prefer_healthy
 from pool_master.core.rules.networks.pifs import pif_ids
 from pool_master.core.rules.networks.vifs import new_vif
 from pool_master.core.rules.replica_queries import choose_replica_sr
@@ -171,6 +171,19 @@ def test_a_faulty_agent_cannot_store_arbitrary_conditions() -> None:
     assert detail.isprintable()
     assert len(detail) <= DETAIL_LENGTH_MAX
     assert alert_names(example) == ["HOST_RESOURCE_LOW"]
+
+
+def test_a_failing_disk_raises_an_alert_with_its_srs_and_affects_no_vm() -> None:
+    example = a_vm()
+    kind = Dependency.DISK, Failure.FAILS, "disk sda with the serial number S1"
+    reported(example, kind, detail=f"SRs on it: {SR_UUID}.")
+    (alert,) = active_alerts(example)
+    name = example.pool.srs[SR].name_label
+    assert alert.name == "HOST_DISK_FAILING"
+    assert f"the disk sda with the serial number S1 is failing (SRs on it: {name})" in alert.body
+    assert prefer_healthy(example.pool, [*ALL_HOSTS], Usage([SR_UUID])) == [*ALL_HOSTS]
+    known = dependencies_of(example.pool, HOST)
+    assert (known.conditions, len(known.disk_conditions)) == ((), 1)
 
 
 @pytest.mark.parametrize(

@@ -197,6 +197,7 @@ def test_a_failed_disk_is_reported_and_all_others_are_listed(tmp_path: Path) -> 
         "sda/device/model": "Samsung SSD 870 ",
         "sda/device/state": "running",
         "sda/queue/rotational": 0,
+        "sda/device/power/runtime_status": "suspended",
         "sdb/size": 937_703_088,
         "sdb/device/state": "offline",
         "sr0/size": 2_048,
@@ -211,7 +212,7 @@ def test_a_failed_disk_is_reported_and_all_others_are_listed(tmp_path: Path) -> 
         (tmp_path / name).write_text(f"{content}\n")
     assert [(each.level, each.text) for each in check_disks(tmp_path)] == [
         ("error", "the RAID array md0 is missing 1 of 2 disks"),
-        ("ok", "disk sda: 447 GiB, Samsung SSD 870, SSD"),
+        ("ok", "disk sda: 447 GiB, Samsung SSD 870, SSD. It has an unknown health: it is asleep"),
         ("error", "the disk sdb is offline"),
     ]
 
