@@ -20,6 +20,7 @@ EXEMPT: Final = {
         f"{AGENT}storage/label_files.py",
         "shared/process/files.py",
         "vmpool/backup/store/checksums.py",
+        "vmpool/backup/store/directory.py",
         "vmpool/backup/store/prune.py",
         "vmpool/machine/log_store/system_disk.py",
         "vmpool/machine/system/install.py",

@@ -1,7 +1,7 @@
 """Assigns the VMs of a backup run to the job workers on the masters' machines.
 
-The *coordinator*, on the leader's machine, locks the store and posts the run's `Plan`. An
-*assistant* is a worker on another master. Each worker sends a `Report` twice a second, and its
+The *coordinator*, on the leader's machine, locks the store and posts the run's `RunPlan`. An
+*assistant* is a worker on another master. Each worker sends a `WorkerReport` twice a second, and its
 `Orders` name all VMs that it should have in progress, so a lost message does no harm.
 
 The leader keeps the board in memory. After a change of leader, the assistants' reports restore
@@ -33,7 +33,7 @@ PRESENCE_TIMEOUT_S: Final = 3.0
 EXIT_POSTPONED: Final = 5
 
 
-class Plan(Struct, frozen=True, kw_only=True):
+class RunPlan(Struct, frozen=True, kw_only=True):
     """The VMs that a run has yet to back up.
 
     Attributes:
@@ -58,7 +58,7 @@ class VmReport(Struct, frozen=True, kw_only=True, omit_defaults=True):
     exit_code: int | None = None
 
 
-class Report(Struct, frozen=True, kw_only=True):
+class WorkerReport(Struct, frozen=True, kw_only=True):
     """A worker's running backups, and those that have ended since its last answered report.
 
     Attributes:
@@ -71,7 +71,7 @@ class Report(Struct, frozen=True, kw_only=True):
     worker: str
     vms: dict[str, VmReport]
     store: str = ""
-    plan: Plan | None = None
+    plan: RunPlan | None = None
     limits: Limits | None = None
 
 
@@ -102,7 +102,7 @@ class RunBoard:
     """The state of one run. All times are seconds on one monotonic clock."""
 
     def __init__(self) -> None:
-        self._plan, self._queue, self._limits = Plan(hosts={}), VmQueue({}), Limits(1, 1)
+        self._plan, self._queue, self._limits = RunPlan(hosts={}), VmQueue({}), Limits(1, 1)
         self._coordinator, self._posted_at = "", 0.0
         self._workers: dict[str, _Worker] = {}
         self._ended: dict[str, VmReport] = {}
@@ -120,7 +120,7 @@ class RunBoard:
         """The number of workers with a VM in progress."""
         return sum(bool(worker.vms) for worker in self._workers.values())
 
-    def exchange(self, report: Report, now: float) -> Orders:
+    def exchange(self, report: WorkerReport, now: float) -> Orders:
         """Record a report, and return the orders for its sender."""
         worker = self._worker(report.worker, now)
         worker.seen_at, worker.store, self._limits = (
@@ -157,7 +157,7 @@ class RunBoard:
     def _is_coordinator(self, worker: _Worker) -> bool:
         return worker is self._workers.get(self._coordinator)
 
-    def _post(self, plan: Plan, coordinator: str, now: float) -> None:
+    def _post(self, plan: RunPlan, coordinator: str, now: float) -> None:
         """Begin a plan. Its VMs that have failed or were postponed are repeated."""
         if self._coordinator != coordinator:
             self._workers.pop(self._coordinator, None)
@@ -194,7 +194,9 @@ class RunBoard:
         return has_store and now - worker.seen_at <= PRESENCE_TIMEOUT_S
 
     def _next_vm(self, worker: _Worker, now: float) -> str | None:
-        running = self._running()
+        running, limit = self._running(), self._limits.machine
+        if limit and (worker.load >= limit or len(worker.vms) >= 2 * limit):
+            return None
         return self._queue.pop(
             self._limits,
             {vm: state.is_stalled for vm, state in running.items()},
@@ -211,7 +213,7 @@ class RunBoard:
             return not (assistants or is_early)
         if not (self._is_coordinator(worker) or self._is_present(worker, now)):
             return False
-        store, host = self._limits
+        store, host, _ = self._limits
         places = min(store, len(plan.hosts), host * self._queue.host_count)
         if is_early and worker.load * (plan.masters - plan.is_tiebreaker) >= places:
             return False

@@ -10,10 +10,11 @@ STALLED_MAX: Final = 4
 
 
 class Limits(NamedTuple):
-    """The numbers of VMs that may be backed up concurrently."""
+    """The numbers of VMs that may be backed up concurrently. A `machine` of 0 is no limit."""
 
     store: int
     host: int
+    machine: int = 0
 
 
 class VmQueue:
@@ -63,7 +64,7 @@ class VmQueue:
 
         `running` says for each VM in progress whether it is stalled.
         """
-        store, host = limits
+        store, host, _ = limits
         if len(running) - min(sum(running.values()), store, STALLED_MAX) >= store:
             return None
         loads = Counter(self._key(vm)[0] for vm in running)

@@ -390,7 +390,7 @@ PARALLEL_COPIES: Final = Setting(
     ),
     default=2,
     doc="the number of VMs that are concurrently replicated to other pools, or backed up by each "
-    "schedule; unless it is set, up to 8 are backed up to a directory",
+    "schedule; unless it is set, up to 8 are backed up, and to S3 2 by each master",
 )
 SITE_REPLICA_RETENTION: Final = Setting(
     key="site-replica-keep-hours",

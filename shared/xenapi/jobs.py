@@ -89,6 +89,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
         vms: Comma-separated VM UUIDs.
         concurrency: The number of VMs that may be backed up concurrently.
         host_concurrency: The same for the VMs of one host, or 0 for no separate limit.
+        machine_concurrency: The same for the VMs that one master copies.
         masters: The number of masters whose machines may share the VMs of a run.
         needs_assistants: The run has waiting VMs that the other masters' machines may take.
         restore_point: Selects a restore point by its timestamp.
@@ -107,6 +108,7 @@ class BackupTargetJob(QueuedJob, frozen=True, kw_only=True, tag="backups"):
     vms: str = ""
     concurrency: int = 1
     host_concurrency: int = 0
+    machine_concurrency: int = 0
     masters: int = 1
     needs_assistants: bool = False
     restore_point: str = ""

@@ -26,7 +26,11 @@ from pool_master.core.log.backup_events import BackupTargetScanned
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.ejection import fail_ejection
 from pool_master.core.maintenance.rolling_update import end_update
-from pool_master.core.protection.backup.concurrency import host_concurrency, store_concurrency
+from pool_master.core.protection.backup.concurrency import (
+    host_concurrency,
+    machine_concurrency,
+    store_concurrency,
+)
 from pool_master.core.protection.host_replication.configuration import format_timestamp
 from pool_master.core.protection.site_replication.primary_site import (
     end_failover_request,
@@ -377,6 +381,7 @@ def _backup_jobs(pool: Pool) -> QueueEntries:
             vms=",".join(request.vms),
             concurrency=store_concurrency(pool, name),
             host_concurrency=host_concurrency(pool),
+            machine_concurrency=machine_concurrency(pool, name),
             restore_point=request.restore_point,
             new_name=request.new_name,
             force=request.force,

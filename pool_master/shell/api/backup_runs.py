@@ -8,7 +8,7 @@ from pool_master.core.jobs.job_queue import ClaimJobVm, ExchangeJobReport
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.protection.backup import BackupAction, BackupJobRecord
 from pool_master.core.state.with_changes import with_changes
-from shared.backup.run_board import Orders, Report, RunBoard
+from shared.backup.run_board import Orders, RunBoard, WorkerReport
 from shared.process.event_loop import loop_time
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.jobs import AnyJob, BackupTargetJob
@@ -36,7 +36,7 @@ class BackupRuns:
         if isinstance(request, ClaimJobVm):
             return board is not None and board.claim(request.worker, request.vm, loop_time())
         try:
-            report = msgspec.json.decode(request.report, type=Report)
+            report = msgspec.json.decode(request.report, type=WorkerReport)
         except msgspec.DecodeError as error:
             raise InvalidValue("report", str(error)) from error
         orders = Orders(exit_codes={})

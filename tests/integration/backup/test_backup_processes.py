@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shared.backup.run_board import Orders, Plan, Report, RunBoard, VmReport
+from shared.backup.run_board import Orders, RunBoard, RunPlan, VmReport, WorkerReport
 from shared.backup.vm_queue import Limits
 from tests.support.backup_store import BackedUpVm
 from tests.support.pool import WAIT_TIMEOUT_S, until
@@ -27,11 +27,11 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning
 
 
 def board_of(vms: Iterable[str], limit: int, on_progress: OnProgress = lambda *_: None) -> Exchange:
-    board, plans = RunBoard(), [Plan(hosts=dict.fromkeys(vms, "host"))]
+    board, plans = RunBoard(), [RunPlan(hosts=dict.fromkeys(vms, "host"))]
 
     def exchange(states: dict[str, VmReport]) -> Orders:
         plan, limits = plans.pop() if plans else None, Limits(store=limit, host=limit)
-        orders = board.exchange(Report(worker="w", vms=states, plan=plan, limits=limits), 0.0)
+        orders = board.exchange(WorkerReport(worker="w", vms=states, plan=plan, limits=limits), 0.0)
         on_progress(orders.fraction, orders.done_bytes)
         return orders
 

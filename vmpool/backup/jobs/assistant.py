@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from shared.backup.run_board import Orders, Report, VmReport
+from shared.backup.run_board import Orders, VmReport, WorkerReport
 from shared.xenapi.jobs import BackupTargetJob
 from vmpool.backup.errors import BackupError
 from vmpool.backup.jobs.backup import BackupWorker, open_worker
@@ -57,7 +57,9 @@ def assist(pool: Target, job: BackupTargetJob) -> None:
             for code in (x.exit_code for x in states.values() if x.exit_code is not None):
                 count = count + 1 if code or count >= CONSECUTIVE_FAILURES_MAX else 0
             is_usable = count < CONSECUTIVE_FAILURES_MAX and _sees_coordinator(worker, job)
-            report = Report(worker=link.worker, vms=states, store=identity if is_usable else "")
+            report = WorkerReport(
+                worker=link.worker, vms=states, store=identity if is_usable else ""
+            )
             if orders := link.exchange_within_lease(report):
                 failures = count
             return orders

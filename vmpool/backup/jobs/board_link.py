@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from shared.backup.run_board import LEASE_S, Orders, Report, RunBoard
+from shared.backup.run_board import LEASE_S, Orders, RunBoard, WorkerReport
 from shared.xenapi.jobs import BackupTargetJob
 from vmpool.client.api import api
 from vmpool.client.errors import ClientError, is_leader_unavailable
@@ -30,7 +30,7 @@ class BoardLink:
         self._own = RunBoard() if job.masters == 1 else None
         self._answered_at = time.monotonic()
 
-    def exchange(self, report: Report) -> Orders:
+    def exchange(self, report: WorkerReport) -> Orders:
         """Send a report, and return the orders."""
         if self._own:
             return self._own.exchange(report, time.monotonic())
@@ -39,7 +39,7 @@ class BoardLink:
         self._answered_at = time.monotonic()
         return msgspec.json.decode(answer, type=Orders)
 
-    def exchange_within_lease(self, report: Report) -> Orders | None:
+    def exchange_within_lease(self, report: WorkerReport) -> Orders | None:
         """Like `exchange`, but return None while there is no leader, for up to LEASE_S."""
         try:
             return self.exchange(report)

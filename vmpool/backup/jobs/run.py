@@ -14,7 +14,7 @@ from functools import partial
 from importlib import import_module
 from typing import Final
 
-from shared.backup.run_board import EXIT_POSTPONED, Orders, Plan, Report, VmReport
+from shared.backup.run_board import EXIT_POSTPONED, Orders, RunPlan, VmReport, WorkerReport
 from shared.backup.vm_queue import Limits
 from shared.xenapi.jobs import TIEBREAKER_VARIABLE, BackupTargetJob
 from vmpool.backup.errors import BackupError
@@ -109,7 +109,7 @@ class BackupRun:
         client, job = self.records.client, self.job
         refresh_at = time.monotonic() + LIMITS_REFRESH_INTERVAL_S
         store = self.records.target.identity if job.masters > 1 else ""
-        plan: Plan | None = Plan(
+        plan: RunPlan | None = RunPlan(
             hosts=source_hosts(client, vms),
             local=frozenset(local),
             masters=job.masters,
@@ -121,8 +121,12 @@ class BackupRun:
             if time.monotonic() >= refresh_at:
                 refresh_at = time.monotonic() + LIMITS_REFRESH_INTERVAL_S
                 job = found if isinstance(found := find_job(client, job.id), type(job)) else job
-            limits = Limits(store=job.concurrency, host=job.host_concurrency or job.concurrency)
-            report = Report(
+            limits = Limits(
+                store=job.concurrency,
+                host=job.host_concurrency or job.concurrency,
+                machine=job.machine_concurrency,
+            )
+            report = WorkerReport(
                 worker=self.link.worker, vms=states, store=store, plan=plan, limits=limits
             )
             orders, plan = self.link.exchange(report), None

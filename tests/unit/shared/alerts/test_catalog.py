@@ -1388,7 +1388,9 @@ def back_up_under(example: Example, schedule: str, *, fails: bool = False) -> Ex
             raise OperationError("it failed")
         return SimpleNamespace(name="vm", vm=VM_UUID, excluded_names="", lost_names="")
 
-    target: Any = SimpleNamespace(name="share", bytes_used=lambda _: 1, location_of=lambda _: "")
+    target: Any = SimpleNamespace(
+        name="share", bytes_used=lambda _: 1, location_of=lambda _: "", read_lock=nullcontext
+    )
     vms: Any = {VM: {"name_label": "vm", "uuid": VM_UUID}}
     client, progress = client_of(example), BackgroundProgress()
     batch = AlertingBatch(client, progress, catalog.VM_BACKUP_FAILED, about=schedule)

@@ -11,10 +11,10 @@ from shared.backup.run_board import (
     EXIT_POSTPONED,
     JOIN_TIMEOUT_S,
     Orders,
-    Plan,
-    Report,
     RunBoard,
+    RunPlan,
     VmReport,
+    WorkerReport,
 )
 from shared.backup.vm_queue import STALLED_MAX, Limits
 
@@ -29,11 +29,11 @@ class Run:
     def __init__(self, store: int = 6, host: int = 2, **plan: Any) -> None:
         self.board, self.now, self.limits = RunBoard(), 0.0, Limits(store, host)
         self.vms: dict[str, dict[str, VmReport]] = {worker: {} for worker in WORKERS}
-        self.report(LEADER, plan=Plan(**{"hosts": HOSTS, **plan}))
+        self.report(LEADER, plan=RunPlan(**{"hosts": HOSTS, **plan}))
 
-    def report(self, worker: str, store: str = "store", plan: Plan | None = None) -> Orders:
+    def report(self, worker: str, store: str = "store", plan: RunPlan | None = None) -> Orders:
         limits, states = self.limits if worker == LEADER else None, self.vms[worker]
-        report = Report(worker=worker, vms=states, store=store, plan=plan, limits=limits)
+        report = WorkerReport(worker=worker, vms=states, store=store, plan=plan, limits=limits)
         orders = self.board.exchange(report, self.now)
         self.vms[worker] = {vm: states.get(vm, VmReport()) for vm in orders.vms}
         return orders
@@ -92,6 +92,12 @@ def test_the_masters_get_equal_shares_of_the_first_vms_and_of_later_ones() -> No
     assert run.loads() == [3, 3, 3]
 
 
+def test_no_master_exceeds_its_own_limit() -> None:
+    run = Run(1, masters=3)
+    run.now, run.limits = JOIN_TIMEOUT_S, Limits(store=8, host=2, machine=2)
+    assert run.loads() == [2, 2, 2]
+
+
 def test_the_coordinator_takes_all_places_if_no_master_with_its_store_joins() -> None:
     run = Run(masters=3)
     assert not run.report(SECOND, store="another").vms
@@ -134,7 +140,7 @@ def test_a_failure_on_an_assistant_is_postponed_and_repeated_by_the_next_plan() 
     run.report(SECOND)
     run.end(SECOND, 1)
     assert run.end(LEADER, 4).exit_codes == {"a": 4, "b": EXIT_POSTPONED}
-    assert run.report(LEADER, plan=Plan(hosts={"b": "b"}, local=frozenset("b"))).vms == ("b",)
+    assert run.report(LEADER, plan=RunPlan(hosts={"b": "b"}, local=frozenset("b"))).vms == ("b",)
 
 
 def test_assistants_keep_their_vms_through_a_change_of_leader() -> None:
@@ -143,7 +149,9 @@ def test_assistants_keep_their_vms_through_a_change_of_leader() -> None:
     run.board, run.vms[LEADER] = RunBoard(), {}
     assert run.report(SECOND).vms == ("b",)
     run.end(THIRD)
-    assert run.report(LEADER, plan=Plan(hosts=dict(zip("abc", "abc", strict=True)))).vms == ("a",)
+    assert run.report(LEADER, plan=RunPlan(hosts=dict(zip("abc", "abc", strict=True)))).vms == (
+        "a",
+    )
     assert not run.end(LEADER).vms
     assert not run.board.needs_assistants
 

@@ -162,7 +162,7 @@ def test_concurrent_replications_follow_the_pool_limit(limit: str, running: int)
     ("settings", "targets", "expected"),
     [
         ({}, ["/srv/a"], (8, 2)),
-        ({}, ["s3:https://s3.example.com/bucket/a"], (2, 2)),
+        ({}, ["s3:https://s3.example.com/bucket/a"], (8, 2)),
         ({}, ["/srv/a", "/srv/b"], (4, 2)),
         ({"parallel-disks": "16"}, ["/srv/a"], (2, 2)),
         ({"parallel-copies": "1"}, ["/srv/a"], (1, 2)),
@@ -180,6 +180,7 @@ def test_backup_runs_share_half_of_the_transfers_unless_a_user_has_set_their_lim
         example.when_called("VM_backup.run", [], name).then_apply()
     runs = [x for x in queued_jobs(example, BackupTargetJob) if x.action == "run"]
     assert [(x.concurrency, x.host_concurrency) for x in runs] == [expected] * len(targets)
+    assert [x.machine_concurrency for x in runs] == [2 * x.startswith("s3:") for x in targets]
 
 
 def test_no_limit_stops_all_copies() -> None:

@@ -5,7 +5,7 @@ import pytest
 
 from pool_master.core.jobs.job_queue import ClaimJobVm, ExchangeJobReport
 from pool_master.shell.api.backup_runs import BackupRuns
-from shared.backup.run_board import Orders, Plan, Report
+from shared.backup.run_board import Orders, RunPlan, WorkerReport
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.jobs import BackupTargetJob
 from tests.support.facts import POOL, a_pool, vm_created
@@ -21,7 +21,7 @@ def a_run() -> tuple[Example, BackupTargetJob]:
 
 
 def post(runs: BackupRuns, example: Example, job: str) -> Orders:
-    report = Report(worker="leader", vms={}, plan=Plan(hosts={"a": "a", "b": "b"}))
+    report = WorkerReport(worker="leader", vms={}, plan=RunPlan(hosts={"a": "a", "b": "b"}))
     request = ExchangeJobReport(job=job, report=msgspec.json.encode(report).decode())
     return msgspec.json.decode(str(runs.execute(request, example.pool)), type=Orders)
 

@@ -7,7 +7,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.vmpool.machine.jobs.test_dispatcher import TARGET, Pool, a_work
+from tests.unit.vmpool.machine.jobs.queues import TARGET, Pool, a_work
 from vmpool.machine.jobs import assistants
 from vmpool.machine.jobs.assistants import Assistants
 
