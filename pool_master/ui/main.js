@@ -1,1 +1,1 @@
-import"./chunk-GHR36JAK.js";
+import"./chunk-MLLRBSW5.js";

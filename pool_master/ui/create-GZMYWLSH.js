@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-P4U24XIH.js";import"./chunk-247CWGDY.js";import"./chunk-NHWDQTXV.js";import"./chunk-TSCJWSBU.js";import"./chunk-KW4DO25N.js";import"./chunk-RUTG6KV6.js";import"./chunk-KHAJX6NB.js";import"./chunk-GHR36JAK.js";export{o as CreateVm,m as images,r as isos};

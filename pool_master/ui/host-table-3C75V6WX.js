@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-JFKL7OR7.js";import"./chunk-QUNXLTJ7.js";import"./chunk-GXBU254Q.js";import"./chunk-FRYZSRXB.js";import"./chunk-EAXW67UR.js";import"./chunk-HGGETEO3.js";import"./chunk-GHR36JAK.js";export{o as HostTable};

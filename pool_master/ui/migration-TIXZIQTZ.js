@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-OOXATYZO.js";import"./chunk-AWUJEIGK.js";import"./chunk-QWKRO377.js";import"./chunk-KW4DO25N.js";import"./chunk-RUTG6KV6.js";import"./chunk-GHR36JAK.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
