@@ -262,8 +262,7 @@ async def assemble_agent(config: AgentConfig) -> AsyncIterator[tuple[Agent, list
             foreign=_foreign_authorities(config),
         )
         peers.others = lambda: agent.lease.guard.others
-        agent.conditions.add(*backends.machine_probes)
-        agent.conditions.add_source(backends.disk_probes)
+        agent.conditions.add_source(backends.machine_probes)
         more = _prepare_heartbeats(agent, heartbeats) + await _prepare_frame_filter(backends, agent)
         loops = await stack.enter_async_context(_serve_requests(config, bus, backends, agent))
         yield (

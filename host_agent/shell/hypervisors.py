@@ -116,8 +116,7 @@ class Backends:
     luns: Luns | None = None
     coordinator: PoolCoordinator | None = None
     ceph_tool: CephTool | None = None
-    machine_probes: Sequence[Probe] = ()
-    disk_probes: Callable[[HostDependencies], Sequence[Probe]] = lambda _dependencies: ()
+    machine_probes: Callable[[HostDependencies], Sequence[Probe]] = lambda _dependencies: ()
     # Loops that call their argument when the inventory has changed.
     watches: tuple[Callable[[Callable[[], None]], Coroutine[Any, Any, None]], ...] = ()
 
@@ -164,7 +163,6 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
         coordinator=coordinator,
         luns=luns,
         machine_probes=_machine_probes(config),
-        disk_probes=DiskProbes(),
         watches=(hypervisor.memory.watch,),
         consoles=LocalConsoles(),
         console_logs=hypervisor.console_logs,
@@ -193,10 +191,11 @@ def _libvirt_backends(config: AgentConfig) -> Backends:
     )
 
 
-def _machine_probes(config: AgentConfig) -> list[Probe]:
+def _machine_probes(config: AgentConfig) -> Callable[[HostDependencies], list[Probe]]:
     directory, uses_libvirtd = Path(config.data_dir), config.hypervisor_uri == SYSTEM_URI
     resources = (memory_probe(), system_disk_probe(SystemDisks(state_directories(directory))))
-    return [*machine_probes(directory, uses_libvirtd=uses_libvirtd), *resources]
+    fixed = [*machine_probes(directory, uses_libvirtd=uses_libvirtd), *resources]
+    return lambda dependencies: [*fixed, *DiskProbes()(dependencies)]
 
 
 def daemon_of(config: AgentConfig, *, is_installed: bool) -> HypervisorDaemon | None:

@@ -66,8 +66,8 @@ class DiskProbes:
         detail = f"{missing} of {total} disks are missing. {self._members(failed, working)}"
         return [_condition(subject, Failure.FAILS, detail, srs_on(device.name, srs))]
 
-    def _check_pool(self, subject: str, file: Path, srs: Sequence[StorageConfig]) -> Findings:
-        name, state = file.parent.name, file.read_text().strip()
+    def _check_pool(self, subject: str, device: Path, srs: Sequence[StorageConfig]) -> Findings:
+        name, state = device.parent.name, device.read_text().strip()
         if state == "ONLINE":
             return []
         status = program_output(("zpool", "status", "-LP", name), timeout_s=TIMEOUT_S)

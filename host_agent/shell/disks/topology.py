@@ -13,7 +13,6 @@ from msgspec import Struct
 
 from shared.process.programs import program_output
 from shared.protocol.storage import StorageConfig
-from shared.storage.drivers.lvm import LvmConfig
 
 TIMEOUT_S: Final = 20.0
 _LSBLK: Final = ("lsblk", "--json", "--output=NAME,PATH,FSTYPE,LABEL,UUID")
@@ -53,8 +52,8 @@ def srs_on(name: str, srs: Iterable[StorageConfig], *, is_zfs_pool: bool = False
     sources = {Path(x.target): x.source or "" for x in _read(_FINDMNT).filesystems}
 
     def is_affected(sr: StorageConfig) -> bool:
-        if isinstance(config := sr.parsed, LvmConfig):
-            prefix = f"{config.volume_group.replace('-', '--')}-"
+        if sr.location.startswith("/dev/"):  # The directory of a volume group.
+            prefix = f"{Path(sr.location).name.replace('-', '--')}-"
             return any(x.name.startswith(prefix) and x.name[len(prefix)] != "-" for x in above)
         directory = Path(os.path.realpath(sr.location))
         source = next((sources[x] for x in (directory, *directory.parents) if x in sources), "")

@@ -68,7 +68,7 @@ interface Problem {
   alert?: string;
 }
 
-/** Yield the conditions of all hosts. Equal conditions share a row. Almost full SRs and failing disks have their own rows. */
+/** Yield the conditions of all hosts. Equal ones share a row. Full SRs and disks have their own rows. */
 function* conditionProblems(): Iterable<Problem> {
   const all = hosts.value
     .flatMap((host) => host.problems.map((condition) => ({ ...host, ...condition })))
