@@ -4,7 +4,7 @@ Disk contents are transferred by `transfers.py`, which is slow to import.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from pool_master.core.schema.default_records import disk_record
@@ -134,11 +134,14 @@ def restore_tpm(client: PoolClient, vm: str, contents: str) -> bool:
     return True
 
 
-def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
+def destroy_with_disks(
+    client: PoolClient, vms: list[str], *, cancels_exports: bool = False
+) -> None:
     """Destroy halted VMs or snapshots together with their disks.
 
     The disks are destroyed first, because they could not be found again without their VM. Shared
-    disks, ISOs and disks that users have attached to a snapshot or to a job's VM remain.
+    disks, ISOs and disks that users have attached to a snapshot or to a job's VM remain. A disk's
+    deletion waits for its exports, unless the call `cancels_exports`.
 
     Raises:
         ApiError: The first failure, for example for a disk on a failed host. The remaining VMs are
@@ -147,18 +150,27 @@ def destroy_with_disks(client: PoolClient, vms: list[str]) -> None:
     refusals = []
     for vm in vms:
         try:
-            _destroy_with_disks(client, vm)
+            _destroy_with_disks(client, vm, cancels_exports=cancels_exports)
         except ApiError as refusal:
             refusals.append(refusal)
     if refusals:
         raise refusals[0]
 
 
-def _destroy_with_disks(client: PoolClient, vm: str) -> None:
+def _destroy_with_disks(client: PoolClient, vm: str, *, cancels_exports: bool) -> None:
     with ignore_deleted(vm):
         for vdi in client.call("VM.get_own_disks", vm):
+            if cancels_exports:
+                _cancel_exports(client, vdi)
             ensure_destroyed(client.call, "VDI", vdi)
         client.call("VM.destroy", vm)
+
+
+def _cancel_exports(client: PoolClient, vdi: str) -> None:
+    with suppress(ApiError):  # The disk or the task is gone, or the deletion waits after all.
+        for task, operation in client.call("VDI.get_current_operations", vdi).items():
+            if operation == "copy":
+                client.call("task.cancel", task)
 
 
 def ensure_destroyed(call: Callable[[str, str], object], class_name: str, ref: str) -> None:

@@ -262,7 +262,8 @@ def _delete_working_snapshots(
     if {*old} - {own} and not is_current():
         old = [ref for ref in old if ref == own]
     try:
-        destroy_with_disks(client, old)
+        # A frozen worker, whose VM was taken over, would keep its exports open.
+        destroy_with_disks(client, old, cancels_exports=True)
     except ApiError as api_error:
         if api_error.code != SR_UNREACHABLE:
             raise
