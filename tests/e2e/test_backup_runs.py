@@ -3,7 +3,7 @@
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +20,7 @@ from vmpool.backup.jobs.backup import BackupWorker
 from vmpool.backup.store.directory import DirectoryWriter, Store
 from vmpool.backup.store.ownership import Owner
 from vmpool.backup.store.space import NoSpace
+from vmpool.client.errors import OperationError
 from vmpool.client.lookup import backup_owner_id
 from vmpool.client.pool_client import open_client
 
@@ -108,6 +109,20 @@ def test_a_backup_that_finds_the_store_full_is_repeated_after_all_prunes_without
     assert night.counts() == (2, 1)
     new = (x for ref, x in night.xenapi.message.get_all_records().items() if ref not in alerts)
     assert "VM_BACKUP_FAILED" not in [x["name"] for x in new]
+
+
+def test_an_image_that_is_smaller_than_its_disk_is_no_backup(
+    night: Night, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = DirectoryWriter.write
+
+    def expect_more(writer: DirectoryWriter, disk: Any, *others: Any) -> None:
+        write(writer, replace(disk, size=disk.size + 512), *others)
+
+    monkeypatch.setattr(DirectoryWriter, "write", expect_more)
+    with pytest.raises(OperationError, match="not backed up: live"):
+        night.run()
+    assert night.counts() == (1, 1)
 
 
 def test_a_nearly_full_store_is_pruned_before_the_first_backup(

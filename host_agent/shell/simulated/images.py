@@ -46,7 +46,7 @@ class SimulatedImages:
         if content.startswith(IMAGE_PREFIX):
             path = self._directory / content.removeprefix(IMAGE_PREFIX)
         else:
-            path = self._directory / f"text-{sha256(content.encode()).hexdigest()}"
+            path = self._directory / f"text-{sha256(content.encode()).hexdigest()}-{size}"
             self._directory.mkdir(parents=True, exist_ok=True)
             path.write_text(content)
         with path.open("r+b") as file:

@@ -746,6 +746,11 @@ class DirectoryWriter:
             record_checksums(image, base, self._checksums, self.compression) as sink,
         ):
             receive(self._client, EXPORT_PATH, sink, on_transfer, **query)
+        if (size := self._checksums[image.name].size) < disk.size:
+            name = disk.vdi["name_label"]
+            raise BackupError(
+                f"the host has sent {size} of the {disk.size} bytes of the disk {name}"
+            )
         if base:
             set_backing_image(image, base.image)
 
