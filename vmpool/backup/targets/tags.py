@@ -8,6 +8,7 @@ from urllib.parse import quote, unquote
 from msgspec import Struct
 
 from shared.backup.restore_points import EXCLUDED_CHARACTERS_MAX, SEQUENCE_MAX, UNKNOWN_DEVICE
+from shared.xenapi.enums import Quiescence
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from vmpool.backup.store.description import (
     DAY_S,
@@ -45,6 +46,7 @@ TAKEOVER: Final = "takeover"
 EXCLUDED: Final = "excluded"
 # The tag with the comma-separated device numbers of a backup's disks.
 DEVICES: Final = "devices"
+QUIESCENCE: Final = "quiescence"
 # A backup has a tag with this prefix and the device number of each lost disk, which has its name.
 LOST_PREFIX: Final = "lost-"
 # The tag of an annotation that records whether the VM was deleted after a backup. Its value is the
@@ -116,11 +118,11 @@ def snapshot_options(tags: tuple[str, ...]) -> list[str]:
 
 
 def disk_tags(backup: Backup) -> dict[str, str]:
-    """Return the tag values that say which disks a backup contains, and which it lacks."""
+    """Return the tag values that say which disks a backup contains, which it lacks, and their state."""
     lost = backup.lost_disks().items()
     values = {f"{LOST_PREFIX}{device}": name[:EXCLUDED_CHARACTERS_MAX] for device, name in lost}
     values |= {EXCLUDED: backup.excluded_names} if backup.excluded_names else {}
-    return values | {DEVICES: ",".join(backup.devices)}
+    return values | {DEVICES: ",".join(backup.devices), QUIESCENCE: backup.quiescence}
 
 
 def _devices(tags: dict[str, str]) -> list[str]:
@@ -167,6 +169,7 @@ def backup_from_tags(
         pool=tags.get("pool", ""),
         schedule=tags.get("schedule"),
         generation=numeric_tag(tags, "generation"),
+        quiescence=next((x for x in Quiescence if x == tags.get(QUIESCENCE)), Quiescence.UNKNOWN),
         format=numeric_tag(tags, "format") or FORMAT,
         record=record_of_excluded(excluded) | ({LOST_KEY: lost} if lost else {}),
         disks=tuple(
