@@ -1,1 +1,1 @@
-import"./chunk-MLLRBSW5.js";
+import"./chunk-XMEY7SFW.js";

@@ -118,6 +118,7 @@ def test_all_data_is_restored_and_a_revert_undoes_it(pool: RunningPool, guest: G
     assert call("VM.get_awaits_manual_start", guest.ref)
     assert call("VM.get_generation_id", guest.ref) != generation
     assert not staged_objects(guest.client)
+    assert "staged restore) was deleted" not in vmpool(pool, "audit").stdout
 
     seed = disk_vbds(guest.client, guest.ref)[-1]
     call("VM.revert", call("VM.get_by_uuid", result["snapshot"]), [])
@@ -151,6 +152,21 @@ def test_one_disk_of_a_running_vm_is_restored_from_a_store(
     guest.client.call("VDI.set_name_label", disks_of(guest.client, guest.ref)[1], "data")
     assert "has run since you confirmed" in vmpool(pool, *RESTORE, *options, "data").stderr
     assert guest.state() == (["new", "old"], "new", "new")
+    assert "swapped their contents" not in vmpool(pool, "audit").stdout
+
+
+@pytest.mark.nightly
+def test_a_staging_vm_is_neither_started_nor_copied(pool: RunningPool, guest: Guest) -> None:
+    call = guest.client.call
+    ((ref, record),) = call("VM_backup.get_all_records").items()
+    staging = call("VM_backup.restore_in_place", ref, max(record["backups"]), ["0"])
+    for words in (("start",), ("clone", "copy"), ("snapshot", "copy")):
+        name = call("VM.get_uuid", staging)
+        error = vmpool(pool, "vm", words[0], name, *words[1:], code=1).stderr
+        assert "OPERATION_BLOCKED" in error
+        assert "deletion" not in error
+    call("VM.complete_restore", staging)
+    assert "moved was restored to its backup" in vmpool(pool, "audit").stdout
 
 
 @pytest.mark.nightly

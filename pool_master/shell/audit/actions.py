@@ -140,6 +140,8 @@ def _rank(recorded: ev.RecordedEvent) -> int:
     """Return how well an event describes its whole command. The lowest rank is the best."""
     if type(recorded.event).__name__ == MAIN_EVENTS.get(recorded.cause.removeprefix("Async.")):
         return -2
+    if isinstance(recorded.event, ev.VmRestoredInPlace):
+        return -2
     if isinstance(recorded.event, AcceptanceEvent):
         # The requested operation outranks one that prepares it, such as the power-off of a revert.
         label = getattr(recorded.event, "name_label", "").removeprefix("Async.")
@@ -169,7 +171,8 @@ def _shared_action(
         # Each changed setting gets its own line, so that no value is hidden.
         is_edit = isinstance(main.event, SettingEvent) or main.cause.endswith(_COMBINING_METHODS)
         return None if is_edit else _new_action(main)
-    if main.cause.startswith("Command"):  # A host reports on a command for a task.
+    # A host reports on a command for a task, or the leader completes a restore after its shutdown.
+    if main.cause.startswith("Command") or isinstance(main.event, ev.VmRestoredInPlace):
         tasks = (task_entry(catalog, getattr(x.event, "task", NULL), before) for x in command)
         return next((task.action for task in tasks if task and task.action), None)
     return None

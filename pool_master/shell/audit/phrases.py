@@ -153,6 +153,9 @@ def is_inspection(recorded: ev.RecordedEvent) -> bool:
 def plain_phrase(recorded: ev.RecordedEvent, refs: Sequence[str]) -> Phrase:
     """Return a phrase with only the name of the event's task, and its main object."""
     label = truncate(readable(getattr(recorded.event, "name_label", "").removeprefix("Async.")))
+    is_method = getattr(recorded.event, "method", "") and label.startswith("VM.")
+    if is_method and refs and (verbs := _VERBS.get(label.removeprefix("VM."))):
+        return Phrase(*verbs, refs[0])
     return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
 
 

@@ -26,6 +26,7 @@ MINOR_TYPES: Final = frozenset(
         *("VmGuestInfoReported", "HostPropertiesChanged", "HostLoadChanged", "VmBackupsReported"),
         *("BackupTargetScanned", "SrMeasured", "SrGenerationsAdvanced", "VdiMeasured"),
         *("VdiChainMeasured", "VdiRebased", "AlertsResolved", "RecordsArchived"),
+        "VmBackupNeedsChanged",
     }
 )
 

@@ -102,7 +102,7 @@ async function complete(ref: Ref, staging: Ref, seen: string[] = []): Promise<vo
         <p>
           {hasRun && `${name} has run since you confirmed, and may have written data. `}
           {KEPT}
-          {!isHalted && " The VM is now shut down."}
+          {!isHalted && " The VM will be shut down."}
         </p>
         <Entries entries={entries} />
       </div>

@@ -250,7 +250,7 @@ def _set_pin(
                 _unpin_in_pool(client_or_none, terminal, view, item)
         chosen = item.made
     terminal.print_json({"restore_point": chosen, "pinned": verb == "pin"})
-    state = "pinned" if verb == "pin" else "no longer pinned"
+    state = "pinned" if verb == "pin" else "not pinned"
     terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
 
 

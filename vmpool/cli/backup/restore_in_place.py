@@ -154,7 +154,7 @@ class InPlaceRestore:
         sentences += [_describe(entries), "The current state is kept as a snapshot."]
         if record["power_state"] != "Halted":
             sentences.append(
-                f"{name} is now {'powered off' if self.is_hard_shutdown else 'shut down'}."
+                f"{name} will be {'powered off' if self.is_hard_shutdown else 'shut down'}."
             )
         confirm(" ".join(sentences), is_confirmed=self.is_confirmed)
 

@@ -113,7 +113,10 @@ def _fetch_plan(
 ) -> list[dict[str, str]]:
     """Return the migration's plan, and tell the user if there is nothing to move."""
     plan: list[dict[str, str]] = client.call("VM.get_migration_plan", vm, host, options)
-    if not plan and client.call("VM.get_resident_on", vm) == NULL:
+    resident_on = client.call("VM.get_resident_on", vm)
+    if not plan and resident_on == host:
+        terminal.print_note(f"Nothing to move: {name_of(client, vm)} already runs on that host.")
+    elif not plan and resident_on == NULL:
         terminal.print_note(
             f"Nothing to move: the host can already access the disks of {name_of(client, vm)}. The "
             "pool chooses a host when the VM starts."

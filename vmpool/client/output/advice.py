@@ -13,6 +13,7 @@ from shared.xenapi.totp import (
     LoginRefusal,
     decode_login_refusal,
 )
+from shared.xenapi.vm_keys import STAGING_BLOCK
 from shared.xenapi.wording import describe_field, readable
 from vmpool.client.errors import ApiError
 from vmpool.client.output.pci import describe_obstacle
@@ -466,6 +467,8 @@ def explain(refusal: ApiError) -> str:
         words[3:] = [_ErrorParameter(text) for text in refusal.description[3:]]
     elif refusal.code == "VM_BAD_POWER_STATE" and len(words) == 4 and "halted" in words[2]:
         template = ADVICE[refusal.code] + HALTING_ADVICE.get(words[3], "")
+    elif refusal.code == "OPERATION_BLOCKED" and words[-1].startswith(STAGING_BLOCK):
+        template = ADVICE[refusal.code].partition(" To allow a deletion")[0]
     elif _has_surplus_parameters(refusal):
         template = ADVICE["MESSAGE_METHOD_UNKNOWN"].replace("{1}", "this form of {1}")
     elif words[3:] == ["unknown schedule setting"]:

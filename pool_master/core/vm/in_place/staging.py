@@ -43,9 +43,14 @@ from shared.backup.managed_state import OwningJob, StagedRestore, is_staging
 from shared.xenapi.enums import JobPurpose, Role, VmOperation
 from shared.xenapi.errors import InvalidValue
 from shared.xenapi.refs import NULL_VDI, TaskRef, VdiRef, VmRef, is_null
+from shared.xenapi.vm_keys import STAGING_BLOCK
 
 # A staging VM that is complete on a Friday night can still be swapped in on Monday.
 STAGING_LIFETIME: Final = timedelta(days=3)
+_BLOCKED: Final = (
+    *(VmOperation.START, VmOperation.START_ON),
+    *(VmOperation.SNAPSHOT, VmOperation.CLONE, VmOperation.COPY),
+)
 _VMS: Final = Index[Vm]("vms", lambda vm: vm.staged_restore is not None)
 _DISKS: Final = Index[Vdi]("vdis", lambda vdi: is_staging(vdi.job) and not vdi.is_temporary)
 
@@ -112,9 +117,7 @@ def stage_restore(
         name_label=f"{name} (staged restore)",
         name_description=f"The backup {restore_point[:40]}, until it replaces the disks of {name}",
         NVRAM=NVRAM,
-        blocked_operations=dict.fromkeys(
-            (VmOperation.START, VmOperation.START_ON), f"it only holds restored data for {name}"
-        ),
+        blocked_operations=dict.fromkeys(_BLOCKED, f"{STAGING_BLOCK} {name}"),
     )
     draft, created = Draft(pool, context), new_vm(context.command_id, config)
     draft.add(with_changes(created, job=job))

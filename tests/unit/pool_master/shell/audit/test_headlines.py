@@ -57,6 +57,11 @@ def test_a_change_of_a_running_guest_is_named_after_the_request(teams):
     assert headlines(teams, "VM.resize", teams.web, 0, 2) == ["resized web"]
 
 
+def test_a_refused_operation_has_its_verb(teams):
+    (headline,) = headlines(teams, "Async.VM.unpause", teams.web)
+    assert headline.startswith("failed to unpause web: ")
+
+
 def test_a_network_is_named_instead_of_one_hosts_interface(teams):
     pif = teams.pool.call("PIF.get_all")[0]
     created = headlines(teams, "network.create_with_VLAN", {"name_label": "v10"}, pif, 10)

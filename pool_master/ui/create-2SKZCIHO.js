@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-D54YH5HD.js";import"./chunk-ZIXLVASH.js";import"./chunk-Q3GFDX72.js";import"./chunk-K6O46VFI.js";import"./chunk-PHBS2FD7.js";import"./chunk-BW5UMFGS.js";import"./chunk-LL5CLWEZ.js";import"./chunk-MLLRBSW5.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-54ZZ3YTD.js";import"./chunk-JLGFE5YC.js";import"./chunk-EE3ZIE63.js";import"./chunk-7IJA57JC.js";import"./chunk-GEJ7ZXKC.js";import"./chunk-HGGETEO3.js";import"./chunk-MLLRBSW5.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-GDMGU6GX.js";import"./chunk-SKYTIPPR.js";import"./chunk-KNVYSRNH.js";import"./chunk-PHBS2FD7.js";import"./chunk-BW5UMFGS.js";import"./chunk-MLLRBSW5.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
