@@ -403,8 +403,8 @@ def pool_migrate(
     """Move the disk to another SR, and return the new VDI that replaces it.
 
     A disk without a VM can also move to an SR of another host. It then keeps its reference, as does
-    the disk of a suspended VM. The disk may be attached to a running guest. One guest may write to
-    the disk during the move. Its host then mirrors all writes.
+    a snapshot, or the disk of a suspended VM. The disk may be attached to a running guest. One guest
+    may write to the disk during the move. Its host then mirrors all writes.
     """
     result_ref = created_vdi(context)
     if sr.ref == vdi.config.SR:
@@ -415,8 +415,11 @@ def pool_migrate(
         guard_new_disk(pool, sr)
         validate_disk_size(sr, vdi.config.virtual_size)
         owners = [vbd.config.VM for vbd in vbds_of_vdi(pool, vdi.ref)]
-        if not hosts_with_access(pool, [vdi.config.SR, sr.ref]):
-            return [_accept_disk_move(pool, context, vdi, sr.ref, owners)]
+        is_on_one_host = hosts_with_access(pool, [vdi.config.SR, sr.ref])
+        if owners and not is_on_one_host:
+            raise _other_host_error(pool.vms[owners[0]])
+        if vdi.is_a_snapshot or not is_on_one_host:  # A new VDI would be no snapshot.
+            return [_accept_disk_move(pool, context, vdi, sr.ref)]
         vm = owners[0] if owners else NULL_VM
         return _accept_offline_move(pool, [(vdi, sr.ref)], context, vm=vm, result_ref=result_ref)
     vm_ref = users[0].config.VM
@@ -462,12 +465,8 @@ def get_move_destinations(pool: Pool, self: Vdi) -> list[SrRef]:
 # --- Moves with several steps
 
 
-def _accept_disk_move(
-    pool: Pool, context: Context, vdi: Vdi, sr: SrRef, owners: list[VmRef]
-) -> ev.Event:
-    """Return the event that accepts the move of one disk to an SR of another host."""
-    if owners:
-        raise _other_host_error(pool.vms[owners[0]])
+def _accept_disk_move(pool: Pool, context: Context, vdi: Vdi, sr: SrRef) -> ev.Event:
+    """Return the event that accepts the move of one unused disk, which keeps its reference."""
     plan = MovePlan(pool, context)
     plan.add_version(vdi, sr)
     host = choose_storage_host(pool, sr, context)

@@ -153,6 +153,20 @@ def test_snapshots_move_as_changes_and_share_their_data_again() -> None:
     assert {x.ref for x in example.pool.vdis.values() if x.managed} == {x.ref for x in disks}
 
 
+def test_the_moved_disk_of_a_snapshot_still_replaces_the_disk_of_the_vm() -> None:
+    near = SrRef(derive_ref("near", "SR"))
+    example = halted_vm(*an_sr(1, sr=near, device_config={"location": "/srv/near"}), snapshots=1)
+    (snapshot,), (saved, own) = example.pool.linked_refs("VM.snapshots", VM), family_disks(example)
+    example.when_called("VDI.pool_migrate", saved.ref, near, {}).then_apply()
+    assert example.when_called("VM.revert", snapshot).refusal
+    run_steps(example)
+    moved, _ = family_disks(example)
+    assert (moved.config.SR, moved.snapshot_of) == (near, own.ref)
+    run_steps(example.when_called("VM.revert", snapshot).then_apply())
+    assert own.ref not in example.pool.vdis
+    assert not family_disks(example)[-1].config.read_only
+
+
 @pytest.mark.parametrize("is_running", [False, True])
 @pytest.mark.parametrize("steps_done", range(6))
 @pytest.mark.parametrize("is_cancelled", [False, True])
