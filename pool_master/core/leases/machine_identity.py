@@ -21,7 +21,12 @@ from shared.xenapi.refs import HostRef
 
 
 def identity_refusal(
-    known: MachineIdentity, request: LeaseRequest, *, is_active: bool, is_dead: bool
+    known: MachineIdentity,
+    request: LeaseRequest,
+    *,
+    is_active: bool,
+    is_dead: bool,
+    is_restored: bool = False,
 ) -> str:
     """Return the `LeaseRefused` reason if the requester may not act as the host, or "" if it may.
 
@@ -34,13 +39,15 @@ def identity_refusal(
         request: the lease request, which identifies the requesting machine.
         is_active: the known machine still sends heartbeats, or may be running protected guests.
         is_dead: the guests of the known machine have certainly stopped.
+        is_restored: the host is unconfirmed, so the log may lack its last reboot. Its lease then
+            forbids a thaw, and REPLACED would only kill the guests that still run.
     """
     requester = request.machine
     if request.is_copy:
         return OTHER_MACHINE
     if known.is_same_boot(requester.boot_id):
         return ""
-    if request.has_frozen_guests:
+    if request.has_frozen_guests and not is_restored:
         # The pool may have restarted them after the other boot reported that it had no guests.
         return REPLACED
     if known.hardware.is_same(requester.hardware):

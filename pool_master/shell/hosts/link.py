@@ -533,6 +533,7 @@ class HostLink:
             is_active=not machine.is_same_boot(request.machine.boot_id)
             and self._is_active(host, now),
             is_dead=leases.is_surely_dead(uuid, now),
+            is_restored=host.ref in self._pool.unconfirmed_hosts,
         )
         alerted = self._alerted_clones.setdefault(uuid, set())
         needs_alert = request.peer_address not in alerted and len(alerted) < CLONE_ALERTS_MAX

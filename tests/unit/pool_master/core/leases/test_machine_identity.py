@@ -81,6 +81,11 @@ def test_a_machine_with_frozen_guests_is_not_accepted_after_its_clone_has_acted_
     )
 
 
+def test_a_reboot_that_a_restored_log_lacks_does_not_make_the_host_kill_its_guests() -> None:
+    rebooted = LeaseRequest(host="h", machine=MachineIdentity("2", BOARD), has_frozen_guests=True)
+    assert identity_refusal(KNOWN, rebooted, is_active=False, is_dead=False, is_restored=True) == ""
+
+
 def test_only_a_new_boot_of_a_known_host_is_recorded() -> None:
     pool = given(*a_pool(), HostBootAccepted(host=HOST, machine=KNOWN)).pool
     assert decide_boot_accepted(pool, HOST, COPY) == [HostBootAccepted(host=HOST, machine=COPY)]
