@@ -37,6 +37,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import RestoreResult, Sr, Vdi
 from pool_master.core.storage.departures import departed_vms
 from shared.alerts import catalog
+from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import PbdRef
 from shared.xenapi.restore_report import ENTRIES_MAX, EntryKind
 
@@ -165,7 +166,10 @@ def describe_decision(pool: Pool, disk: Vdi, *, is_held: bool) -> str:
             "If it has moved to an SR that is newer than the backup, reattach that SR."
         )
     if is_gone and not is_held:
-        sentences.append(f"If it was deleted, run `vmpool vdi destroy {disk.uuid}`.")
+        owners = (vm for vm in owners_of(pool, disk) if not vm.is_a_snapshot)
+        users = (vm for vm in owners if vm.power_state is not PowerState.HALTED)
+        stops = "".join(f"`vmpool vm poweroff {vm.uuid}` and " for vm in users)
+        sentences.append(f"If it was deleted, run {stops}`vmpool vdi destroy {disk.uuid}`.")
     if candidates:
         texts = [_describe_candidate(pool, disk, x) for x in candidates[:CANDIDATES_LISTED_MAX]]
         others = ["and other found disks"] if len(candidates) > len(texts) else []

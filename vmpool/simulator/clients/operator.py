@@ -22,6 +22,7 @@ from pool_master.core.state.pool import Pool
 from pool_master.core.state.storage import Vdi
 from shared.alerts import catalog
 from shared.settings.ha_timeout import TIMEOUT_KEY
+from shared.xenapi.enums import PowerState
 from shared.xenapi.refs import NULL, VdiRef
 from vmpool.simulator.checks.invariants import Checks
 from vmpool.simulator.clients.client import Refused, Session
@@ -122,8 +123,9 @@ class Operator:
                     image = _select_image(pool, disk, is_current, decided - {disk.ref})
                     try:
                         if image is None:
-                            for vm in (x for x in owners_of(pool, disk) if x.incarnation):
-                                await session.call("VM.hard_shutdown", vm.ref)
+                            for vm in owners_of(pool, disk):
+                                if vm.power_state is not PowerState.HALTED:
+                                    await session.call("VM.hard_shutdown", vm.ref)
                             await session.call("VDI.destroy", disk.ref)
                         else:
                             await session.call("VDI.choose_image", disk.ref, image)

@@ -272,6 +272,17 @@ def test_a_vm_that_was_deleted_after_the_backup_can_be_deleted_again() -> None:
     assert not decisions(pool.destroy(VM))
 
 
+def test_the_advice_for_the_deleted_disk_of_a_suspended_vm_works() -> None:
+    pool = RewoundPool().start().call("VM.suspend", VM).back_up()
+    pool.images[SR] = [an_image(pool.example.pool.vdis[pool.example.vm().suspend_VDI].location)]
+    pool.call("VM.hard_shutdown", VM).destroy(VM).restore()
+    vm, disk = pool.example.vm(), pool.disk()
+    assert (
+        f"`vmpool vm poweroff {vm.uuid}` and `vmpool vdi destroy {disk.uuid}`" in decisions(pool)[0]
+    )
+    assert not decisions(pool.call("VM.hard_shutdown", VM).call("VDI.destroy", VDI))
+
+
 def test_the_disks_on_a_host_that_returns_later_wait_for_it() -> None:
     pool = RewoundPool(sr=LOCAL_SR).start(host=2).back_up()
     pool.snapshot()
