@@ -93,6 +93,7 @@ from shared.messaging.topics import Topics
 from shared.process.background import in_background, shield
 from shared.process.backoff import Backoff
 from shared.process.event_loop import loop_time
+from shared.process.internal_errors import InternalErrorHandler
 from shared.process.periodic_jobs import PeriodicJobs
 from shared.protocol.certificate import HostCa
 from shared.xenapi.errors import XenApiError
@@ -418,7 +419,6 @@ class Master:
             )
             masters = self._leadership_transfer().masters
             notifier = Notifier(writer, changes, parts.alerts, parts.wall_clock_us, masters=masters)
-            parts.audit.feed.internal_errors = writer.internal_errors
             publisher = EventPublisher(parts.bus, parts.topics, parts.audit, writer)
             async with in_background(
                 link.run,
@@ -431,10 +431,12 @@ class Master:
                 internal_errors=writer.internal_errors,
             ):
                 try:
+                    parts.audit.feed.internal_errors = writer.internal_errors
                     await self._serve(
                         self._leader_services(writer, changes, link, notifier), essential_tasks
                     )
                 finally:
+                    parts.audit.feed.internal_errors = InternalErrorHandler()
                     # Stopping the services can hang on a stalled disk, while no leases are granted.
                     renewing.cancel()
 
