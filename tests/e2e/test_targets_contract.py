@@ -295,6 +295,10 @@ def test_a_partial_copy_does_not_count_and_the_next_one_removes_it(
     assert (target.last(), len(target.bases()) <= 1) == (second, True)
 
 
+class InterruptedTransfer(Exception):
+    pass
+
+
 @with_writers
 def test_disks_are_sent_concurrently_and_resent_if_a_host_interrupts_the_transfer(
     source: Source, target: Written
@@ -308,11 +312,15 @@ def test_disks_are_sent_concurrently_and_resent_if_a_host_interrupts_the_transfe
             def moved(_got: int, _size: int) -> None:
                 broken.add(disk.uuid)
                 together.wait()
-                raise ApiError(["VDI_IO_ERROR", "the transfer broke off"])
+                raise InterruptedTransfer
 
             return moved
 
-        write(disk, held, watch if disk.uuid in broken else breaking)
+        try:
+            write(disk, held, watch if disk.uuid in broken else breaking)
+        except InterruptedTransfer:
+            # The host takes the closed connection for a cancellation, so its error is not used.
+            raise ApiError(["VDI_IO_ERROR", "the transfer broke off"]) from None
 
     held = source.write(0)
     target.copy(break_once)
