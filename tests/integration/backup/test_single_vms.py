@@ -26,7 +26,7 @@ from vmpool.backup.store.directory import Store
 from vmpool.backup.store.ownership import Owner
 from vmpool.cli.backup.command import app
 from vmpool.cli.backup.store_access import read_store
-from vmpool.client.errors import ApiError, NotFound
+from vmpool.client.errors import NotFound
 
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 DB, WEB = derive("db", "VM"), derive("web", "VM")
@@ -95,22 +95,6 @@ def test_a_run_that_has_waited_for_the_worker_of_a_former_leader_still_prunes_ea
         clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _seconds: former.close())
         monkeypatch.setattr(retry, "time", clock)
         assert worker._begin_prune(records.view(), {"target": store.name} | RETENTION, locks)
-
-
-def test_the_records_of_a_vm_are_also_found_in_a_pool_with_0_3_0(
-    store: Store, records: PoolRecords, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for uuid in (DB, WEB):
-        records.add(back_up(store, uuid, records.owner, 1).history[0][0])
-    current, call = records.fetch(DB), records.client.call
-
-    def call_old_leader(method: str, *arguments: Any) -> Any:
-        if method == "VM_backup.get_by_VM_uuid":
-            raise ApiError(["MESSAGE_METHOD_UNKNOWN", method])
-        return call(method, *arguments)
-
-    monkeypatch.setattr(records.client, "call", call_old_leader)
-    assert ([*current], records.fetch(DB)) == ([DB], current)
 
 
 def test_a_name_is_ambiguous_if_another_vm_has_ever_had_it(store: Store) -> None:

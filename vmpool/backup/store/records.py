@@ -4,7 +4,7 @@ import uuid
 
 from vmpool.client.api import api
 from vmpool.client.api_records import VmBackupRecord
-from vmpool.client.errors import ApiError, ignore_deleted
+from vmpool.client.errors import ApiError
 from vmpool.client.pool_client import PoolClient
 
 
@@ -21,14 +21,4 @@ def is_leader_updated(client: PoolClient) -> bool:
 
 def fetch_backup_records(client: PoolClient, vm: str) -> dict[str, VmBackupRecord]:
     """Return the records, by reference, of the VM with this UUID in all schedules."""
-    backups, records = api(client).VM_backup, {}
-    try:
-        refs = backups.get_by_VM_uuid(vm)
-    except ApiError as error:
-        if error.code != "MESSAGE_METHOD_UNKNOWN":  # The leader runs 0.3.0.
-            raise
-        return backups.get_all_records_where(f'field "VM_uuid" = "{vm}"')
-    for ref in refs:
-        with ignore_deleted(ref):
-            records[ref] = backups.get_record(ref)
-    return records
+    return api(client).VM_backup.get_all_records_where(f'field "VM_uuid" = "{vm}"')
