@@ -228,6 +228,8 @@ class DiskChecks:
 
     def _check_not_merging(self, domain: SimulatedDomain) -> None:
         """Report a violation if a guest starts with a disk that is being merged offline."""
+        if self._checks.is_rewind_unnoticed:  # The log lacks the end of its merges.
+            return
         pool = self._checks.pool
         names = {disk.source.rpartition("/")[2] for disk in domain.config.disks}
         for disk in pool.vdis.values():
