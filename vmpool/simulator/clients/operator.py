@@ -123,15 +123,27 @@ class Operator:
                     image = _select_image(pool, disk, is_current, decided - {disk.ref})
                     try:
                         if image is None:
-                            for vm in owners_of(pool, disk):
-                                if vm.power_state is not PowerState.HALTED:
-                                    await session.call("VM.hard_shutdown", vm.ref)
+                            await self._halt_owners(session, disk)
                             await session.call("VDI.destroy", disk.ref)
                         else:
-                            await session.call("VDI.choose_image", disk.ref, image)
+                            await self._choose_image(session, disk, image)
                             decided.add(disk.ref)
                     except (Refused, ConnectionDropped) as error:
                         self._checks.log(f"operator: {error!r}")
+
+    async def _choose_image(self, session: Session, disk: Vdi, image: VdiRef) -> None:
+        """Choose an image. If the guest still runs, halt it for the next attempt, as the alert says."""
+        try:
+            await session.call("VDI.choose_image", disk.ref, image)
+        except Refused as error:
+            if error.description[:2] == ["VDI_IN_USE", disk.ref]:
+                await self._halt_owners(session, disk)
+            raise
+
+    async def _halt_owners(self, session: Session, disk: Vdi) -> None:
+        for vm in owners_of(self._checks.pool, disk):
+            if vm.power_state is not PowerState.HALTED:
+                await session.call("VM.hard_shutdown", vm.ref)
 
     async def change_protection(self, action: Protection) -> None:
         """Randomly toggle HA and change VMs' restart priorities for `action.lasts` seconds."""
