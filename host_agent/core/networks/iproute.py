@@ -59,7 +59,9 @@ def connection_change(connection: Connection) -> Change:
         begin=(
             (*ADD, "name", bridge, "type", "bridge", "forward_delay", "0"),
             *(_bond_commands(connection) if connection.members else _vlan_commands(connection)),
-            (*SET, bridge, "mtu", mtu, "addrgenmode", "none", "up"),
+            # In one command, the kernel would apply "up" first, and generate an IPv6 address.
+            (*SET, bridge, "mtu", mtu, "addrgenmode", "none"),
+            (*SET, bridge, "up"),
             (*SET, port, "mtu", mtu, "master", bridge, "up"),
         ),
         undo=((*DELETE, port), (*DELETE, bridge)),

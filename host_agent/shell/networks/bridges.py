@@ -125,8 +125,9 @@ def create_internal_bridges(nics: Iterable[NicConfig]) -> None:
         if (INTERFACES / bridge).exists():
             continue
         create = ("link", "add", "name", bridge, "group", GROUP, "type", "bridge")
-        bring_up = ("link", "set", "dev", bridge, "mtu", str(nic.mtu), "addrgenmode", "none")
-        for arguments in (create, (*bring_up, "up")):
+        # In one command, the kernel would apply "up" first, and generate an IPv6 address.
+        prepare = ("link", "set", "dev", bridge, "mtu", str(nic.mtu), "addrgenmode", "none")
+        for arguments in (create, prepare, ("link", "set", "dev", bridge, "up")):
             why = run_for_error(("ip", *arguments), timeout_s=_COMMAND_TIMEOUT_S)
             # The start of another VM may have created the bridge concurrently.
             if why and not (INTERFACES / nic.bridge).exists():

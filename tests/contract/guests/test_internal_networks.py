@@ -1,6 +1,7 @@
 """Real bridges for internal networks, which connect only guests. Requires root."""
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -38,6 +39,7 @@ def test_an_internal_bridge_is_created_once_and_is_not_reported_as_a_host_networ
         create_internal_bridges((nic(bridge), outside))
 
     assert (INTERFACES / bridge / "mtu").read_text().strip() == "1400"
+    assert bridge not in Path("/proc/net/if_inet6").read_text().split()
     assert bridge not in [seen.bridge for seen in host_bridges()]
     assert not (INTERFACES / outside.bridge).exists()
 
