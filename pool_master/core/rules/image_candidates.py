@@ -36,6 +36,7 @@ UNVERIFIED_DISKS: Final = Index[Vdi]("vdis", lambda vdi: vdi.is_unverified)
 UNCOMPARED_SRS: Final = Index[Sr]("srs", lambda sr: sr.comparison is not None)
 DISKS_BY_RESULT: Final = Index[Vdi]("vdis", lambda vdi: vdi.restore_result)
 DISKS_BY_LINEAGE: Final = Index[Vdi]("vdis", lambda vdi: vdi.managed and lineage_of(vdi))
+_WITH_LEFTOVERS: Final = Index[Vm]("vms", lambda vm: bool(vm.replication and vm.replication.unused))
 _BY_LOCATION: Final = Index[Vdi]("vdis", lambda vdi: vdi.location)
 _BY_BOOT_IMAGE: Final = Index[Vdi](
     "vdis", lambda vdi: vdi.is_unverified and vdi.managed and boot_image(vdi.location)
@@ -153,12 +154,19 @@ def is_auxiliary(pool: Pool, vdi: Vdi) -> bool:
     """Return whether the VDI is not a disk that guests write to, so that it needs no decision.
 
     That holds for base images, found disks, memory images, and the disks of snapshots and replicas.
+    It also holds for a disk that a replication will delete, which must get no other disk's image.
     """
     is_memory = vdi.image_of != NULL_VM or vdi.config.type in {VdiType.SUSPEND, VdiType.CRASHDUMP}
     if not vdi.managed or vdi.is_a_snapshot or is_found(vdi) or is_memory:
         return True
     owners = owners_of(pool, vdi)
-    return bool(owners) and all(vm.is_a_snapshot for vm in owners)
+    return all(vm.is_a_snapshot for vm in owners) if owners else vdi.ref in _leftovers(pool)
+
+
+@cached
+def _leftovers(pool: Pool) -> frozenset[str]:
+    replications = filter(None, (vm.replication for vm in _WITH_LEFTOVERS.find(pool)))
+    return frozenset(ref for replication in replications for ref in replication.unused)
 
 
 def successors_of(pool: Pool, disk: Vdi) -> list[Vdi]:

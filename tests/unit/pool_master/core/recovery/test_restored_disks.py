@@ -492,6 +492,18 @@ def replicated(sr: SrRef = LOCAL_SR) -> tuple[RewoundPool, VmRef]:
     return pool, replica.ref
 
 
+def test_a_disk_that_a_replication_will_delete_cannot_get_the_current_image_of_the_vm() -> None:
+    pool, leftover = RewoundPool(vdi_created(OTHER_VDI)), OTHER_VDI
+    replication = IdleReplication(sr=LOCAL_SR, unused=(leftover,))
+    pool.example.and_given(ev.VmReplicationConfigured(vm=VM, replication=replication))
+    pool.back_up().call("VDI.destroy", leftover).snapshot()
+    pool.restore()
+    assert len(decisions(pool)) == 1
+    image = pool.example.answer("VDI.get_by_uuid", candidates(pool)[-1])
+    chosen = pool.example.when_called("VDI.choose_image", leftover, image)
+    assert "needs no choice" in str(chosen.refusal)
+
+
 def test_a_replica_in_an_accepted_copy_may_be_incomplete_and_is_not_used() -> None:
     pool, replica = replicated()
     pool.example.and_given(SrRollbackDetected(sr=LOCAL_SR, rollback=SrRollback(host=HOST_2)))
