@@ -52,7 +52,7 @@ def srs_on(name: str, srs: Iterable[StorageConfig], *, is_zfs_pool: bool = False
     sources = {Path(x.target): x.source or "" for x in _read(_FINDMNT).filesystems}
 
     def is_affected(sr: StorageConfig) -> bool:
-        if sr.location.startswith("/dev/"):  # The directory of a volume group.
+        if sr.kind.has_block_devices:  # Its location is the directory of a volume group.
             prefix = f"{Path(sr.location).name.replace('-', '--')}-"
             return any(x.name.startswith(prefix) and x.name[len(prefix)] != "-" for x in above)
         directory = Path(os.path.realpath(sr.location))
