@@ -198,6 +198,7 @@ COMMANDS: Final[dict[str, Place | str]] = {
     "pool show": Place("Pool > General", "pool/settings.tsx"),
     "pool set": Place("Pool > Edit settings", "pool/general-settings.tsx"),
     "pool proxy": Place("Pool > Edit HTTP proxy", "pool/http-proxy.tsx"),
+    "pool patch": Place("Pool > Software > Patch machines", "pool/patching.tsx"),
     "pool update": Place("Pool > Software > Update all machines", "pool/software.tsx"),
     "pool init, pool join, pool find, pool rejoin, pool storage, pool recovery-key": ON_A_MACHINE,
     "pool restore, pool recover, pool confirm-time": RECOVERY,

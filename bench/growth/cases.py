@@ -178,7 +178,8 @@ NOT_RUN: Final = {
     ),
     "doctor, support-bundle, network bridge, consumer list, consumer create, consumer revoke, "
     "host remove, host revoke, host accept-change, pool init, pool token, pool join, pool find, "
-    "pool rejoin, pool run, pool storage, pool update, pool backup, pool recovery-key, "
+    "pool rejoin, pool run, pool storage, pool update, pool patch, pool backup, "
+    "pool recovery-key, "
     "pool restore, pool recover, log restore, log export, log savepoint, log keys, log verify, "
     "ha report": (
         "It needs an installed machine. bench.long_log measures the commands that read the log."

@@ -206,6 +206,14 @@ HOST_OUTDATED: Final = _HOSTS.condition(
     until="the host is updated",
     link=Link.HOST_SYSTEM,
 )
+HOST_NEEDS_PATCHING: Final = _HOSTS.condition(
+    "HOST_NEEDS_PATCHING",
+    WARNING,
+    "A machine has had pending security updates for a week, or needs a reboot. `about` is its UUID.",
+    remedy="Run [`vmpool pool patch`](../how-to/patch-hosts.md).",
+    until="the updates are installed and the machine has rebooted",
+    link=Link.HOSTS,
+)
 HOST_CLONE_DETECTED: Final = _HOSTS.notice(
     "HOST_CLONE_DETECTED",
     CRITICAL,
@@ -428,6 +436,15 @@ UPDATE_AVAILABLE: Final = _SYSTEM.condition(
     "lists the changes.",
     remedy="Run `vmpool pool update` on a master.",
     until="all hosts run that version or a newer one",
+)
+POOL_PATCH_STOPPED: Final = _SYSTEM.condition(
+    "POOL_PATCH_STOPPED",
+    WARNING,
+    "A patch run has stopped, for example because a package has failed or a machine has not "
+    "returned. The remaining machines are unchanged.",
+    remedy="Fix the cause, and [resume the run](../how-to/patch-hosts.md#if-a-run-stops).",
+    until="the run is resumed or ended",
+    link=Link.HOSTS,
 )
 INTERNAL_ERROR: Final = _SYSTEM.notice(
     "INTERNAL_ERROR",

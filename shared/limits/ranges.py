@@ -81,6 +81,7 @@ STORAGE_LOSS_DELAY_RANGE: Final = Range(60, 24 * 3600, "seconds")
 MIGRATION_STALL_RANGE: Final = Range(5, 24 * 3600, "seconds")
 LOCK_RELEASE_RANGE: Final = Range(0, 600, "seconds")
 MAX_LOSS_RANGE: Final = Range(0, 365 * 24 * 3600, "seconds")
+REBOOT_TIMEOUT_RANGE: Final = Range(30, 24 * 3600, "seconds")
 # Times for which an operator can put off automatic restarts or migrations.
 POSTPONEMENT_RANGE: Final = Range(0, 7 * 24 * 3600, "seconds")
 HOST_FAILURES_RANGE: Final = Range(0, 1000, "hosts")

@@ -48,17 +48,19 @@ async def in_background(
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def run_program_async(argv: Sequence[str], *, timeout_s: float) -> CompletedProcess[str]:
+async def run_program_async(
+    argv: Sequence[str], *, timeout_s: float, **options: Any
+) -> CompletedProcess[str]:
     """Run a program without blocking the event loop, and return its exit code and output.
 
     As in `programs.run_program`, a failure to start or a timeout gives exit code 1, with the reason
-    in `stderr`. A timeout or a cancellation kills the process.
+    in `stderr`. A timeout or a cancellation kills the process. `options` are passed to `spawn`.
     """
     with _memory_file() as stdout, _memory_file() as stderr:
         process = None
         try:
             async with asyncio.timeout(timeout_s):
-                start = partial(spawn, argv, stdin=DEVNULL, stdout=stdout, stderr=stderr)
+                start = partial(spawn, argv, stdin=DEVNULL, stdout=stdout, stderr=stderr, **options)
                 process = await start_process(start)
                 code = await wait_for_exit(process)
             return CompletedProcess(argv, code, _read_text(stdout), _read_text(stderr))

@@ -528,6 +528,11 @@ INSTALLATION: Final = _internal_key(
     "pool",
     doc="the number, version and machines of an update's installation request that may be running",
 )
+PAUSED_FOR_PATCH: Final = _internal_key(
+    "paused-for-patch",
+    "pool",
+    doc="the Unix times at which a user's pause of HA and that of a patch run end",
+)
 DISK_SCOPE: Final = _internal_key(
     "scope",
     "VDI",
@@ -590,6 +595,7 @@ SETTINGS: Final[tuple[Setting[object], ...]] = (
     RESTARTS_UNTIL,
     EVACUATED_FOR_UPDATE,
     INSTALLATION,
+    PAUSED_FOR_PATCH,
     DISK_SCOPE,
 )
 

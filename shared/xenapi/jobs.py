@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from shared.xenapi.enums import BackupCompression
+from shared.xenapi.patching import PatchGuests
 from shared.xenapi.refs import NULL_NETWORK, NULL_SR
 
 # The actions that can be requested for a replica of another pool's VM.
@@ -177,6 +178,29 @@ class UpdateJob(QueuedJob, frozen=True, kw_only=True, tag="update"):
     parallel: int = 1
 
 
+class PatchJob(QueuedJob, frozen=True, kw_only=True, tag="patch"):
+    """A patch run as requested by pool.patch, or with `is_check` by pool.check_packages.
+
+    Attributes:
+        run: The ID with which the machines respond. A resumed run has a new one.
+        machines: The space-separated UUIDs of the selected machines.
+        ignores_plan: The run does not wait for the failover plan, which did not hold at its start.
+        machine: The UUID of the machine that must be finished first, or "".
+        boot_id: The boot of that machine which the run's reboot ends, or "" before the reboot.
+    """
+
+    run: str
+    is_check: bool
+    machines: str
+    is_security_only: bool
+    guests: PatchGuests
+    allow_overcommit: bool
+    ignores_plan: bool
+    reboot_timeout_s: int
+    machine: str
+    boot_id: str
+
+
 class RemovalJob(QueuedJob, frozen=True, kw_only=True, tag="removal"):
     """The removal of a machine from the pool.
 
@@ -225,6 +249,7 @@ AnyJob = (
     | SiteReplicationJob
     | FailoverJob
     | UpdateJob
+    | PatchJob
     | RemovalJob
     | ForecastJob
     | ValidationJob

@@ -117,6 +117,7 @@ CASES: Final = {
     ),
     "ha": Case(_POOL, ("Enable…",), ("select", "-1"), {"timeout": "30", "select": "0"}),
     "update": Case(_POOL, ("Update all machines",), ("packages", "not a package")),
+    "patch": Case(_POOL, ("Patch machines",), ("guests", "nonsense")),
     "add-user": Case(
         _USERS,
         ("Add user",),

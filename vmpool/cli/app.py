@@ -158,6 +158,7 @@ SUBCOMMANDS: Final = {
         "run": "pool.membership:run",
         "storage": "pool.storage:storage",
         "update": "pool.update:update",
+        "patch": "pool.patch:patch",
         "backup": "pool.backup:backup",
         "recovery-key": "pool.recovery_key:recovery_key",
         "restore": "pool.backup:restore",

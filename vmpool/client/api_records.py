@@ -28,6 +28,7 @@ OnBoot = Literal['reset', 'persist']
 OnCrashBehaviour = Literal['destroy', 'coredump_and_destroy', 'restart', 'coredump_and_restart', 'preserve', 'rename_restart']
 OnNormalExit = Literal['destroy', 'restart']
 OnSoftrebootBehavior = Literal['soft_reboot', 'destroy', 'restart', 'preserve']
+PatchGuests = Literal['default', 'migrate', 'move', 'suspend', 'shutdown']
 PciDom0Access = Literal['enabled', 'disabled', 'disable_on_reboot', 'enable_on_reboot']
 PersistenceBackend = Literal['xapi']
 PlacementPolicy = Literal['anti_affinity', 'normal', 'affinity', 'strict_anti_affinity', 'strict_affinity']
@@ -188,6 +189,7 @@ HostRecord = TypedDict('HostRecord', {
     'guest_VCPUs_params': dict[str, str],
     'multipathing': bool,
     'supported_bootloaders': list[str],
+    'patch_status': dict[str, str],
     'PCIs': list[str],
     'PUSBs': list[str],
     'resident_VMs': list[str],

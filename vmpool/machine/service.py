@@ -1,7 +1,7 @@
 """The machine service (`vmpool pool run`), which maintains this machine's membership.
 
 On every machine, it polls the masters for the plan, renews certificates, installs requested
-updates, keeps the services' configuration up to date, and holds the system disk's ballast.
+updates and patches, keeps the services' configuration up to date, and holds the system disk's ballast.
 
 On a master, it also serves the membership protocol, updates nats-server's configuration, repairs a
 damaged log store, adds new machines as hosts, and runs queued jobs. The first master replicates the
@@ -89,6 +89,7 @@ from vmpool.machine.jobs.installation import (
 )
 from vmpool.machine.jobs.new_versions import check_for_new_versions
 from vmpool.machine.jobs.pool_backups import PoolBackupTimer
+from vmpool.machine.jobs.pool_patch import check_packages_daily
 from vmpool.machine.jobs.relocated_storage import follow_storage_periodically
 from vmpool.machine.jobs.shutdown import (
     TiebreakerShutdown,
@@ -110,6 +111,7 @@ from vmpool.machine.log_store.local_store import MachineAlerts, monitor_local_st
 from vmpool.machine.log_store.recovery import Recovery, read_request
 from vmpool.machine.log_store.replication import remove_replaced_voters, replaced_masters, replicate
 from vmpool.machine.log_store.system_disk import Ballast, MasterDiskAlert
+from vmpool.machine.patching.responder import PatchResponder
 from vmpool.machine.system.addresses import AddressTracker
 from vmpool.machine.system.install import install_master, replace_files
 from vmpool.machine.system.services import (
@@ -180,10 +182,8 @@ async def _run() -> None:
         internal_errors = InternalErrorHandler()
         master_tasks: asyncio.Task[None] | None = None
         group.create_task(jobs.runner(jobs.write_states, ROOT / LOCAL)(), name="job state file")
-        ballast = jobs.runner(Ballast(ROOT / LOCAL).maintain)
-        group.create_task(internal_errors.run_with_restarts("ballast", ballast), name="ballast")
-        redirecting = partial(_redirect_clients, store, member.machine(plan).uuid)
-        group.create_task(internal_errors.run_with_restarts("clients", redirecting), name="clients")
+        for name, function in _member_tasks(store, member, plan, jobs).items():
+            group.create_task(internal_errors.run_with_restarts(name, function), name=name)
         while True:
             if await asyncio.to_thread(read_request) is not None:
                 await _cancel(master_tasks)
@@ -220,6 +220,17 @@ async def _cancel(master_tasks: asyncio.Task[None] | None) -> None:
         await asyncio.wait({master_tasks}, timeout=CANCELLATION_TIMEOUT_S)
 
 
+def _member_tasks(
+    store: PlanStore, member: Member, plan: Plan, jobs: PeriodicJobs
+) -> dict[str, Callable[[], Awaitable[None]]]:
+    """Return the long-running tasks of every machine, by name."""
+    return {
+        "ballast": jobs.runner(Ballast(ROOT / LOCAL).maintain),
+        "clients": partial(_redirect_clients, store, member.machine(plan).uuid),
+        "package report": jobs.runner(member.patches.poll),
+    }
+
+
 def _master_tasks(
     store: PlanStore, member: Member, plan: Plan, services: ServiceManager, jobs: PeriodicJobs
 ) -> dict[str, Callable[[], Awaitable[None]]]:
@@ -246,6 +257,7 @@ def _master_tasks(
         "notices to replaced masters": jobs.runner(revocations.notify),
         "event log replication": jobs.runner(member.replicate_log),
         "check for new versions": jobs.runner(check_for_new_versions, local_api),
+        "check for package updates": jobs.runner(check_packages_daily, local_api),
         "machines and consumers": jobs.runner(report_machines_periodically, leader, store),
         "relocated storage": jobs.runner(follow_storage_periodically, storage_client, store),
         "pool backups": jobs.runner(PoolBackupTimer(backup_client, ROOT / ETC).poll),
@@ -311,6 +323,7 @@ class Member:
         self._address = AddressTracker()
         self._connections = ConnectionCache()
         self.keys = KeyRenewal(store, ROOT)
+        self.patches = PatchResponder(store, identity, ROOT)
         self._needs_nats_reload = True  # An earlier process may have exited before the reload.
         self._written: tuple[Plan, ServiceKeys] | None = None
         self._next_write_at = 0.0
@@ -470,8 +483,10 @@ class Member:
 
         This process attempts each request only once. A failure is reported in later polls of the
         masters, and a master also stores it in its plan. A request that is no longer active counts
-        as failed. While an installation is running, the request is left to a later call.
+        as failed. While an installation is running, the request is left to a later call. The steps
+        of a patch run have their own responses.
         """
+        await self.patches.respond(plan, self.machine(plan))
         request = pending_installation(plan, self.machine(plan))
         if request is None or request.number in self._handled_requests:
             return

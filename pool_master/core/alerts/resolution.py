@@ -289,6 +289,7 @@ HAS_ENDED: Final[dict[AlertType, HasEnded]] = {
     catalog.MASTER_DISK_LOW: _has_machine_left,
     catalog.HOST_CLOCK_SKEW: _is_clock_unlisted,
     catalog.UPDATE_AVAILABLE: _is_installed,
+    catalog.POOL_PATCH_STOPPED: _of_pool(lambda pool: "error" not in pool.record.software_update),
     catalog.MULTIPATH_PERIODIC_ALERT: _of_host(_is_lun_disconnected),
     catalog.PBD_PLUG_FAILED_ON_SERVER_START: lambda pool, alert, now: (
         _of_host(_is_sr_plugged)(pool, alert, now) or _of_sr(_is_heartbeat_back)(pool, alert, now)

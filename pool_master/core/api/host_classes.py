@@ -21,6 +21,7 @@ from pool_master.core.hosts import (
 from pool_master.core.hosts import membership as host_methods
 from pool_master.core.maintenance import evacuation as evacuation_methods
 from pool_master.core.maintenance import reboot as maintenance_methods
+from pool_master.core.maintenance.package_reports import patch_status
 from pool_master.core.networks import intended_changes, uplinks
 from pool_master.core.networks import pifs as pif_methods
 from pool_master.core.reconciler import host_death
@@ -173,6 +174,14 @@ HOST_FIELDS: Final[tuple[Field, ...]] = (
         tuple[str, ...],
         "the values of VM.PV_bootloader that the host supports: pygrub if it has grub-pc-bin",
         lambda _pool, host: (PYGRUB,) if PYGRUB in host.capabilities else (),
+    ),
+    derived(
+        "patch_status",
+        dict[str, str],
+        "vmpool extension: the numbers of pending `updates` and `security_updates`, the time "
+        "`security_since`, the `reboot_reasons`, why patching is `disabled`, and the `problem` of the "
+        "last check or patch; other keys are internal; empty until the machine has reported",
+        lambda pool, host: patch_status(pool, host.uuid),
     ),
     derived("PCIs", tuple[PciRef, ...], "the host's PCI functions", back_reference("host.PCIs")),
     derived("PUSBs", tuple[PusbRef, ...], "the host's USB devices", back_reference("host.PUSBs")),

@@ -183,7 +183,7 @@ def _pending_update_reasons(pool: Pool, host: Host) -> Iterator[Reason]:
     Nothing is yielded if the host's version is unknown.
     """
     update, installed = pool.record.software_update, host.software_version.get("vmpool", "")
-    if not update or installed in {"", update["version"]}:
+    if "version" not in update or installed in {"", update["version"]}:
         return
     advice = (
         "Machines are updated one at a time. Each waits until the VMs of the previous one "

@@ -143,7 +143,7 @@ def _needs_local_storage(pool: Pool, vm: Vm) -> bool:
 def _update_status(record: PoolRecord) -> Iterator[Reason]:
     """Yield the status of the rolling update, if one is requested."""
     update = record.software_update
-    if not update:
+    if not update or record.is_checking_packages:
         return
     advice = (
         "Machines are updated one at a time. Each waits until the VMs of the previous one "
@@ -154,7 +154,7 @@ def _update_status(record: PoolRecord) -> Iterator[Reason]:
             f"The update has stopped: {problem.rstrip('.')}. Fix the cause, and then resume "
             "the update."
         )
-    request = EventSelector("FieldSet", record.ref, "set_software_update")
-    yield Reason(
-        f"The pool is being updated to {update['version']}", advice, (request,), topic=Topic.UPDATE
-    )
+    method, text = "patch", "The pool's machines are being patched"
+    if version := update.get("version"):
+        method, text = "set_software_update", f"The pool is being updated to {version}"
+    yield Reason(text, advice, (EventSelector("FieldSet", record.ref, method),), topic=Topic.UPDATE)

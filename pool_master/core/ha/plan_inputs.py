@@ -53,7 +53,7 @@ _IGNORED_FIELDS: Final = frozenset(
         *("is_psr_pending", "live_patching_disabled", "migration_compression", "hostname"),
         *("policy_no_vendor_device", "guest_VCPUs_params", "crash_dump_sr", "suspend_image_sr"),
         *("frame_filter_allowed", "frame_filter_exempt", "default_locking_mode", "PV_legacy_args"),
-        "has_vendor_device",
+        *("has_vendor_device", "packages"),
     }
 )
 _IGNORED_OPERATIONS: Final = frozenset(

@@ -15,6 +15,9 @@ from shared.xenapi.errors import OperationNotAllowed
 
 LEADER_STATE: Final = "leader"
 UNREACHABLE: Final = "unreachable"
+# With no more hosts than this, no failover plan holds while one reboots. With no more masters, a
+# reboot can cost the quorum.
+SMALL_POOL: Final = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

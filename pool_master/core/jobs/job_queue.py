@@ -25,6 +25,7 @@ from pool_master.core.log import events as ev
 from pool_master.core.log.backup_events import BackupTargetScanned
 from pool_master.core.log.context import Context
 from pool_master.core.maintenance.ejection import fail_ejection
+from pool_master.core.maintenance.patch_run import end_patch, patch_job
 from pool_master.core.maintenance.rolling_update import end_update
 from pool_master.core.protection.backup.concurrency import (
     host_concurrency,
@@ -57,6 +58,7 @@ from shared.xenapi.jobs import (
     FailoverJob,
     ForecastJob,
     JobStatus,
+    PatchJob,
     RemovalJob,
     SiteReplicationJob,
     UpdateJob,
@@ -110,8 +112,8 @@ class GetJobs:
     and those that have recently read or written data in `busy`. Both are ignored for other users.
 
     The leader's machine runs these jobs outside the master process (docs/design/api.md#jobs). Each
-    job also has a `note`. The `kind` is `backups`, `replica`, `failover`, `update`, `removal` or
-    `forecast`. The `status` is `running`, `waiting` (for other jobs in the same `lane`),
+    job also has a `note`. The `kind` is `backups`, `replica`, `failover`, `update`, `patch`,
+    `removal` or `forecast`. The `status` is `running`, `waiting` (for other jobs in the same `lane`),
     `scheduled` (for a later time) or `cancelling`. The machine completes each job with
     task.end_job.
     """
@@ -232,6 +234,8 @@ def _record_result(  # noqa: PLR0911 - one return per kind of job
             return fail_ejection(pool, TaskRef(ended.task), failure)
         case UpdateJob():
             return [end_update(pool.record, error)]
+        case PatchJob():
+            return end_patch(pool, context, ended, error)
         case ForecastJob():
             return end_forecast(pool, context, error=error, result=result)
         case ValidationJob():
@@ -285,7 +289,9 @@ def _removal_jobs(pool: Pool) -> QueueEntries:
 
 
 def _update_jobs(pool: Pool) -> QueueEntries:
-    if pool.record.is_updating:
+    if patch := patch_job(pool.record):
+        yield patch, 1
+    elif pool.record.is_updating:
         update = pool.record.software_update
         job = UpdateJob(
             id=derive(update["packages"], _UPDATE_PURPOSE.format(update["version"])),

@@ -34,11 +34,16 @@ _REQUIRED_KEYS: Final = {"version", "packages"}
 def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> list[ev.Event]:
     """vmpool extension: update all machines to a version, by default one at a time.
 
-    An empty map stops the update without rolling it back. `version` and `packages` are required.
+    An empty map stops the update or patch run without rolling it back. Otherwise `version` and
+    `packages` are required.
+
     `packages` is a space-separated list with the digest of the package for each release and
     architecture, such as debian12_amd64=SHA256. PUT /update uploads the files and makes this call.
 
-    With `in_place`, VMs are not migrated. With `allow_overcommit`, hosts are evacuated even if that
+    With `in_place`, VMs are not migrated. The update also chooses that mode itself if a guest has a
+    local disk, or if a pool of one or two hosts cannot evacuate one.
+
+    With `allow_overcommit`, hosts are evacuated even if that
     breaks the failover plan. `parallel` (1 to 8) is the number of hosts without a master that are
     updated concurrently, as far as the free memory and the failover plan allow.
     """
@@ -53,13 +58,23 @@ def set_software_update(pool: Pool, self: PoolRecord, value: dict[str, str]) -> 
         raise ValueNotSupported(
             "software_update", value, "the keys version and packages are required"
         )
-    if value and pool.in_flight(Ejection):
+    if value and "patch" in self.software_update and not self.is_checking_packages:
+        raise OperationNotAllowed(
+            "a patch run has not ended; wait for it, or end it with `vmpool pool patch --end`"
+        )
+    if value:
+        assert_can_update(pool)
+    return [set_update_field(self, value)]
+
+
+def assert_can_update(pool: Pool) -> None:
+    """Raise OperationNotAllowed if other work on the machines excludes an update or a patch run."""
+    if pool.in_flight(Ejection):
         raise OperationNotAllowed("a machine is being removed; start the update after the removal")
-    if value and pool.in_flight(Validation):
+    if pool.in_flight(Validation):
         raise OperationNotAllowed(
             "the pool is being validated; cancel that task, or start the update afterwards"
         )
-    return [_set_update_field(self, value)]
 
 
 @call(command, role=Role.POOL_ADMIN, of="pool")
@@ -71,7 +86,7 @@ def report_software_update(self: PoolRecord, packages: str, step: str) -> list[e
     """
     if self.software_update.get("packages") != packages:
         raise OperationNotAllowed("this update is no longer in progress")
-    return [_set_update_field(self, {**self.software_update, "step": step})]
+    return [set_update_field(self, {**self.software_update, "step": step})]
 
 
 def end_update(record: PoolRecord, problem: str) -> ev.Event:
@@ -80,10 +95,9 @@ def end_update(record: PoolRecord, problem: str) -> ev.Event:
     If `problem` is empty, the update is cleared. Otherwise the problem is recorded, and the update
     is paused until it is set again.
     """
-    return _set_update_field(
-        record, {**record.software_update, "error": problem} if problem else {}
-    )
+    return set_update_field(record, {**record.software_update, "error": problem} if problem else {})
 
 
-def _set_update_field(record: PoolRecord, value: dict[str, str]) -> ev.FieldSet:
+def set_update_field(record: PoolRecord, value: dict[str, str]) -> ev.Event:
+    """Return the event that replaces the pool's `software_update`."""
     return ev.FieldSet(object_class="pool", ref=record.ref, field="software_update", value=value)

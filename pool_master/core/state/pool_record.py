@@ -17,6 +17,7 @@ from pool_master.core.schema.datamodel import (
 from pool_master.core.state.clock import ClockStatus
 from pool_master.core.state.directory import DirectoryConfig
 from pool_master.core.state.ha.forecast import NO_FORECAST, ForecastState
+from pool_master.core.state.packages import MachinePackages
 from pool_master.core.state.protection.backup import BackupScheduleState
 from pool_master.core.state.validation import NO_VALIDATION, ValidationState
 from shared.limits.ranges import HOST_FAILURES_RANGE
@@ -37,6 +38,8 @@ from shared.xenapi.refs import (
 # The key of an entry of `PoolRecord.machines` that gives the machine's number of nats-servers: 0
 # for a host alone, 1 for a master, and 2 for a master with the arbiter.
 NATS_SERVERS_KEY: Final = "nats_servers"
+# The value of the key `patch` in `PoolRecord.software_update` during a check for package updates.
+PATCH_CHECK: Final = "check"
 
 
 class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
@@ -162,7 +165,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     software_update: Annotated[
         StringMap,
         runtime(
-            "vmpool extension: the target version, packages and progress of the current update; "
+            "vmpool extension: the target version, packages and progress of the current update, or "
+            "with the key `patch`, the options and progress of pool.patch or pool.check_packages; "
             "empty if there is none"
         ),
     ] = field(default_factory=dict)
@@ -214,6 +218,8 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
     restore_term: int = 0
     # The secret key of core/log/authentication.py.
     log_key: str = ""
+    # The packages of each machine that has reported them, by its UUID.
+    packages: dict[str, MachinePackages] = field(default_factory=dict)
 
     @property
     def migration_defaults(self) -> StringMap:
@@ -222,8 +228,14 @@ class PoolRecord(Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False
 
     @property
     def is_updating(self) -> bool:
-        """Whether a software update is in progress, and not stalled on a problem for an operator."""
-        return bool(self.software_update) and not self.software_update.get("error")
+        """Whether an update or a patch run is in progress, and not stalled on a problem."""
+        is_running = bool(self.software_update) and not self.software_update.get("error")
+        return is_running and not self.is_checking_packages
+
+    @property
+    def is_checking_packages(self) -> bool:
+        """Whether the machines are looking for package updates, which excludes no other work."""
+        return self.software_update.get("patch") == PATCH_CHECK
 
     @property
     def is_ha_active(self) -> bool:

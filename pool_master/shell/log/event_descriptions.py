@@ -158,6 +158,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "HostBootAccepted": "{host} booted",
     "HaTimeoutSet": "the HA timeout was set to {timeout_s} s",
     "HaPaused": "high availability {pause}",
+    "MachinePackagesChanged": "the package status of {name} has changed",
     "HaRestartsSuspended": "automatic restarts are temporarily suspended",
     "FailoverPlanned": "the failover plan covers {failures}{shortage}",
     "FailoverForecastRequested": "a failover forecast was requested",

@@ -18,23 +18,18 @@ from shared.network.http_proxy import HttpProxy
 from shared.untrusted.package_signature import assert_signed
 from shared.xenapi.errors import OperationNotAllowed
 from shared.xenapi.product import PRODUCT
-from tests.support.service_keys import signed_keys
+from tests.integration.machine.masters import LOOPBACK, a_master
 from tests.support.small_package import new_key, small_package
 from vmpool.client.errors import Unreachable
 from vmpool.machine.config.machine_files import (
-    CERTIFICATE,
-    KEY,
     MASTER_SEED,
     Identity,
-    machine_files,
 )
 from vmpool.machine.config.plan import (
     DeployError,
     Installation,
     Machine,
-    Plan,
     admit,
-    new_plan,
     revoke,
     with_installation,
 )
@@ -47,28 +42,7 @@ from vmpool.machine.joining.messages import JoinToken
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.server import make_app
 
-LOOPBACK = "127.0.0.1"
 PROXY = HttpProxy(url="http://proxy:3128", user="pool", password="hush")
-
-
-def a_master(root: Path) -> tuple[Identity, Machine, Plan, ssl.SSLContext]:
-    """The only machine of a pool, with its files below `root`, and what its server needs for TLS."""
-    identity = Identity.new()
-    master = Machine(
-        name="n1",
-        address=LOOPBACK,
-        host_key=identity.host.public,
-        master_key=identity.master.public,
-    )
-    plan = admit(new_plan("lab", 1), master)
-    for path, content in machine_files(
-        plan, master, identity, signed_keys(plan, master, identity)
-    ).items():
-        (root / path).parent.mkdir(parents=True, exist_ok=True)
-        (root / path).write_bytes(content)
-    tls = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    tls.load_cert_chain(root / CERTIFICATE, root / KEY)
-    return identity, master, plan, tls
 
 
 async def test_a_connection_is_used_again_until_the_master_closes_it(
@@ -135,6 +109,7 @@ async def test_a_machine_installs_only_what_is_signed_and_has_the_digest_that_it
     monkeypatch.setattr(installation, "PROXY_FILE", tmp_path / "cache/proxy")
     monkeypatch.setattr(installation, "CACHE", tmp_path / "cache")
     script = f'grep -q https_proxy=http://pool:hush@ {tmp_path}/cache/proxy && cp "$0" {installed}'
+    monkeypatch.setattr(installation, "SYSTEMD_RUN", ("sh", "-c", 'shift; exec "$@"', "sh"))
     monkeypatch.setattr(installation, "INSTALL_COMMAND", ("sh", "-c", script))
     monkeypatch.setattr(
         installation, "assert_signed", partial(assert_signed, keys_directory=tmp_path)

@@ -28,6 +28,7 @@ export const HOST_DISK_FAILING = "HOST_DISK_FAILING";
 export const HOST_RESOURCE_LOW = "HOST_RESOURCE_LOW";
 export const HOST_WITHOUT_KVM = "HOST_WITHOUT_KVM";
 export const HOST_OUTDATED = "HOST_OUTDATED";
+export const HOST_NEEDS_PATCHING = "HOST_NEEDS_PATCHING";
 export const HOST_CLONE_DETECTED = "HOST_CLONE_DETECTED";
 export const STALE_DOMAIN_REMOVAL_FAILED = "STALE_DOMAIN_REMOVAL_FAILED";
 export const POOL_MASTER_TRANSITION = "POOL_MASTER_TRANSITION";
@@ -57,6 +58,7 @@ export const HOST_CLOCK_SKEW = "HOST_CLOCK_SKEW";
 export const POOL_CA_CERTIFICATE_EXPIRING = "POOL_CA_CERTIFICATE_EXPIRING";
 export const HOST_SERVER_CERTIFICATE_EXPIRING = "HOST_SERVER_CERTIFICATE_EXPIRING";
 export const UPDATE_AVAILABLE = "UPDATE_AVAILABLE";
+export const POOL_PATCH_STOPPED = "POOL_PATCH_STOPPED";
 export const INTERNAL_ERROR = "INTERNAL_ERROR";
 export const SR_INACCESSIBLE = "SR_INACCESSIBLE";
 export const SR_SPACE_LOW = "SR_SPACE_LOW";
@@ -177,6 +179,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   HOST_RESOURCE_LOW: "host-system",
   HOST_WITHOUT_KVM: "host-system",
   HOST_OUTDATED: "host-system",
+  HOST_NEEDS_PATCHING: "hosts",
   STALE_DOMAIN_REMOVAL_FAILED: "host-console",
   MASTER_DEGRADED: "host-system",
   POOL_BACKUP_MISSING: "backups",
@@ -184,6 +187,7 @@ export const LINKS: Partial<Record<string, Link>> = {
   LOG_DAMAGED: "host-console",
   LOG_STORE_DAMAGED: "host-console",
   LOG_FOREIGN_RECORD: "host-console",
+  POOL_PATCH_STOPPED: "hosts",
   INTERNAL_ERROR: "host-console",
   NETWORK_DEGRADED: "networks",
   PBD_PLUG_FAILED_ON_SERVER_START: "storage",

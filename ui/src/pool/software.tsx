@@ -24,6 +24,7 @@ import { Checkbox, EditForm, type FormValues } from "../form";
 import { FormDialog } from "../form-dialog";
 import { FileField } from "../pickers";
 import { Card } from "../card";
+import { PatchButton, PatchProgress } from "./patching";
 
 /** The key that is set in a host's other_config while the host is evacuated for an update. */
 const EVACUATED_KEY = "moved-for-update";
@@ -115,6 +116,7 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
           <progress aria-label="Updated machines" value={1 - remaining.length / machines.length} />
         </p>
       )}
+      <PatchProgress />
       {update.version && <UpdateProgress update={update} />}
       {update.version && (
         <ExplainLink of={pool.value!.ref} about="Rolling update" topics={["update"]} />
@@ -156,6 +158,7 @@ export function Software({ masters }: { masters: Record<string, Master> }) {
         >
           Preview migrations
         </button>
+        <PatchButton order={machines.map(({ name }) => name)} />
         {!update.version && (
           <FormDialog label="Update all machines" method="pool.set_software_update">
             {(close) => (
@@ -290,8 +293,8 @@ function MigrationPreview({ host, placements }: { host: HostView; placements?: P
       ))}
       {stuck.length > 0 && (
         <p>
-          The update would stop at this host. Select "Update in place" to keep the VMs running while
-          the services restart.
+          With local disks, or with one or two hosts, the update runs in place: the VMs keep running
+          while the services restart. Otherwise it stops here unless you select "Update in place".
         </p>
       )}
       {[...destinations].map(([destination, vms]) => (

@@ -161,8 +161,20 @@ def list_hosts(context: typer.Context, *, as_json: JsonFlag = False) -> None:
             Text(format_uuid(row.uuid, terminal.out), style="dim"),
         )
     terminal.out.print(listing)
-    for line in condition_lines(rows):
+    for line in (*condition_lines(rows), *patch_lines(rows)):
         terminal.err.print(line)
+
+
+def patch_lines(rows: Sequence[view.HostRow]) -> list[Text]:
+    """Return a line with the hosts that have security updates, and one with those to reboot."""
+    pending = [f"{row.name} ({row.security_updates})" for row in rows if row.security_updates]
+    waiting = [row.name for row in rows if row.needs_reboot]
+    lines = {"Security updates are pending on": pending, "A reboot is outstanding on": waiting}
+    return [
+        Text(f"{text} {', '.join(names)}: run `vmpool pool patch`.", style="yellow")
+        for text, names in lines.items()
+        if names
+    ]
 
 
 @app.command()

@@ -49,7 +49,9 @@ def update(
     in_place: Annotated[
         bool,
         typer.Option(
-            "--in-place", help="Do not migrate VMs. They keep running while the services restart."
+            "--in-place",
+            help="Do not migrate VMs. They keep running while the services restart. This is "
+            "automatic with local disks, and if one or two hosts cannot be evacuated.",
         ),
     ] = False,
     allow_overcommit: OvercommitFlag = False,
@@ -189,7 +191,9 @@ def _poll_update(meter: Meter, client: PoolClient) -> dict[str, str]:
     Until then, the share of updated machines and the current step are reported to `meter`.
     """
     (pool,) = client.call("pool.get_all_records").values()
-    if update := dict(pool["software_update"]):
-        done = [machine.is_at_version(update["version"]) for machine in fetch_machines(client)]
-        meter(sum(done) / len(done), update.get("step", ""))
+    update = dict(pool["software_update"])
+    if "version" not in update:  # A check for package updates may have followed.
+        return {}
+    done = [machine.is_at_version(update["version"]) for machine in fetch_machines(client)]
+    meter(sum(done) / len(done), update.get("step", ""))
     return update

@@ -27,6 +27,7 @@ ENUMS: dict[str, tuple[str, ...]] = {
     'on_crash_behaviour': ('destroy', 'coredump_and_destroy', 'restart', 'coredump_and_restart', 'preserve', 'rename_restart'),
     'on_normal_exit': ('destroy', 'restart'),
     'on_softreboot_behavior': ('soft_reboot', 'destroy', 'restart', 'preserve'),
+    'patch_guests': ('default', 'migrate', 'move', 'suspend', 'shutdown'),
     'pci_dom0_access': ('enabled', 'disabled', 'disable_on_reboot', 'enable_on_reboot'),
     'persistence_backend': ('xapi',),
     'placement_policy': ('anti_affinity', 'normal', 'affinity', 'strict_anti_affinity', 'strict_affinity'),
@@ -244,6 +245,12 @@ get_findings shell - MAP/REF/host/SET/MAP/STRING/STRING
 set_backup_schedule command async,combinable VOID self:REF/pool value:MAP/STRING/STRING name:STRING=''
 set_software_update command async,combinable VOID self:REF/pool value:MAP/STRING/STRING
 report_software_update command async VOID self:REF/pool packages:STRING step:STRING
+report_packages command async VOID machine:STRING report:STRING
+get_patch_status query async MAP/STRING/MAP/STRING/STRING
+preview_patch query async RECORD/patch_preview machine:STRING security_only:BOOL=False guests:ENUM/patch_guests='default' allow_overcommit:BOOL=False
+check_packages command async VOID machines:SET/STRING=()
+patch command async VOID machines:SET/STRING=() security_only:BOOL=False guests:ENUM/patch_guests='default' allow_overcommit:BOOL=False reboot_timeout:INT=1200
+report_patch_machine command async VOID self:REF/pool run:STRING machine:STRING boot_id:STRING
 set_backup_secrets shell - VOID name:STRING value:MAP/STRING/STRING changes:SET/STRING=() expected:SET/STRING=()
 get_backup_secrets shell - MAP/STRING/STRING name:STRING target:STRING=''
 set_site_account shell - VOID name:STRING value:MAP/STRING/STRING
@@ -402,6 +409,7 @@ tags SET/STRING RW
 guest_VCPUs_params MAP/STRING/STRING RW
 multipathing BOOL RUNTIME
 supported_bootloaders SET/STRING RUNTIME
+patch_status MAP/STRING/STRING RUNTIME
 PCIs SET/REF/PCI RUNTIME
 PUSBs SET/REF/PUSB RUNTIME
 resident_VMs SET/REF/VM RUNTIME
@@ -550,6 +558,7 @@ add_to_guest_VCPUs_params command accessor,combinable VOID self:REF/host key:STR
 remove_from_guest_VCPUs_params command combinable VOID self:REF/host key:STRING
 get_multipathing query - BOOL self:REF/host
 get_supported_bootloaders query - SET/STRING self:REF/host
+get_patch_status query - MAP/STRING/STRING self:REF/host
 get_PCIs query - SET/REF/PCI self:REF/host
 get_PUSBs query - SET/REF/PUSB self:REF/host
 get_resident_VMs query - SET/REF/VM self:REF/host

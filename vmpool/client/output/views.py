@@ -101,6 +101,9 @@ class HostRow:
     # The texts of the host's conditions, apart from missed heartbeats: its faults, and its warnings.
     faults: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
+    # The number of pending security updates, and whether a reboot is outstanding.
+    security_updates: int = 0
+    needs_reboot: bool = False
 
     @property
     def state(self) -> str:
@@ -351,6 +354,9 @@ def host_rows(
             unresponsive=HostState.UNRESPONSIVE.value if host["is_unresponsive"] else "",
             faults=_condition_texts(host, is_warning=False),
             warnings=_condition_texts(host, is_warning=True),
+            # A leader of 0.3.0 lacks the field.
+            security_updates=int(host.get("patch_status", {}).get("security_updates", 0)),
+            needs_reboot=bool(host.get("patch_status", {}).get("reboot_reasons")),
         )
         for ref, host in hosts.items()
     ]

@@ -153,8 +153,9 @@ class Installation(Struct, frozen=True, kw_only=True):
     Attributes:
         number: a sequence number. The request with the highest number is the current one.
         machines: the UUIDs of the machines; empty if no installation is requested.
-        version: the version to install.
-        packages: space-separated SYSTEM=DIGEST pairs, of which each machine selects its own.
+        version: the version to install, or a `PatchStep`.
+        packages: space-separated SYSTEM=DIGEST pairs, of which each machine selects its own, or the
+            ID of a patch run.
         until_s: the Unix time after which no machine begins the installation; 0 if the request was
             withdrawn. An installation that has begun continues.
         errors: the reason why the installation has failed or has not begun, by the UUID of the

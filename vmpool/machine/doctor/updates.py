@@ -18,7 +18,7 @@ from shared.protocol.requests.diagnostics import PackageStatus, PendingUpdate
 
 APT_TIMEOUT_S: Final = 25.0
 # Unlike a simulated upgrade, this also lists held packages, and works while dpkg is interrupted.
-_LIST_UPGRADABLE: Final = (
+LIST_UPGRADABLE: Final = (
     *("apt", "list", "--upgradable", "-o", "Apt::Cmd::Disable-Script-Warning=true"),
     *("-o", "Dir::Cache::pkgcache=", "-o", "Dir::Cache::srcpkgcache="),
 )
@@ -35,13 +35,10 @@ def package_status(root: Path = Path("/")) -> PackageStatus:
     if shutil.which("apt") is None:
         return PackageStatus(reboot_reasons=reasons, error="the machine does not use apt")
     environment = {**os.environ, "LC_ALL": "C"}
-    done = run_program(_LIST_UPGRADABLE, timeout_s=APT_TIMEOUT_S, env=environment)
+    done = run_program(LIST_UPGRADABLE, timeout_s=APT_TIMEOUT_S, env=environment)
     if done.returncode:
         return PackageStatus(reboot_reasons=reasons, error=f"apt failed: {done.stderr.strip()}")
-    updates = (
-        PendingUpdate(package=name, installed=old, available=new, is_security="-security" in suites)
-        for name, suites, new, old in _UPGRADABLE.findall(done.stdout)
-    )
+    updates = parse_upgradable(done.stdout)
     return PackageStatus(
         updates=tuple(sorted(updates, key=lambda update: not update.is_security)),
         # apt sets a list's modification time to that on the mirror.
@@ -50,11 +47,19 @@ def package_status(root: Path = Path("/")) -> PackageStatus:
     )
 
 
+def parse_upgradable(listing: str) -> list[PendingUpdate]:
+    """Return the updates in the output of LIST_UPGRADABLE."""
+    return [
+        PendingUpdate(package=name, installed=old, available=new, is_security="-security" in suites)
+        for name, suites, new, old in _UPGRADABLE.findall(listing)
+    ]
+
+
 def reboot_reasons(root: Path, running: str, booted_s: int) -> Iterator[str]:
     """Yield why a machine needs a reboot, which has run the kernel `running` since `booted_s`.
 
     Debian's kernels create /run/reboot-required only if unattended-upgrades is installed, so they
-    are also compared with the running one.
+    are also compared with the running one. dpkg rewrites a package's list of files at each update.
     """
     images = {x.name.removeprefix("vmlinuz-"): x for x in root.glob("boot/vmlinuz-*")}
     similar = (release for release in images if _flavor_of(release) == _flavor_of(running))
@@ -63,6 +68,9 @@ def reboot_reasons(root: Path, running: str, booted_s: int) -> Iterator[str]:
         yield f"Linux {newest} is installed, but {running} is running"
     elif running in images and 0 < booted_s < _changed_s(images[running]):
         yield f"Linux {running} was updated after the last boot"
+    for files in sorted(root.glob("var/lib/dpkg/info/*-microcode.list")):
+        if 0 < booted_s < _changed_s(files):
+            yield f"{files.stem} was updated after the last boot"
     if (root / "run/reboot-required").exists():
         packages = []
         with suppress(OSError):

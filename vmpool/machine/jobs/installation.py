@@ -17,6 +17,7 @@ import asyncio
 import hashlib
 import ssl
 import subprocess
+from collections.abc import Mapping, Sequence
 from contextlib import closing
 from http.client import HTTPException
 from pathlib import Path
@@ -29,6 +30,7 @@ from shared.network.http_proxy import HttpProxy
 from shared.process.supervision import exits_within
 from shared.tls.revocation_check import reject_revoked
 from shared.untrusted.package_signature import SignatureError, assert_signed
+from shared.xenapi.patching import PatchStep
 from shared.xenapi.product import PRODUCT
 from vmpool.machine.config.machine_files import CA_FILE, ROOT, Identity, write_private
 from vmpool.machine.config.plan import DeployError, Installation, Machine, Plan
@@ -42,10 +44,14 @@ UNIT: Final = "vmpool-update"
 UNIT_FILE: Final = ROOT / f"run/systemd/transient/{UNIT}.service"
 # The proxy's password must not be on a command line or in a unit's properties, which are public.
 PROXY_FILE: Final = ROOT / f"run/{UNIT}.env"
-INSTALL_COMMAND: Final = (
+SYSTEMD_RUN: Final = (
     *("systemd-run", "--wait", "--collect", "--quiet", f"--unit={UNIT}"),
-    "--setenv=DEBIAN_FRONTEND=noninteractive",
     f"--property=EnvironmentFile=-{PROXY_FILE}",
+    # A shutdown waits for dpkg instead of terminating it, and so does the OOM kill of a script.
+    *("--property=KillSignal=SIGCONT", "--property=TimeoutStopSec=1500"),
+    "--property=OOMPolicy=continue",
+)
+INSTALL_COMMAND: Final = (
     # Unattended upgrades may be running. apt-get waits for their dpkg lock, but would fail while
     # they download into the default cache directory.
     *("apt-get", "install", "-o", "DPkg::Lock::Timeout=600", "-o", f"Dir::Cache::Archives={CACHE}"),
@@ -64,11 +70,13 @@ log = structlog.get_logger(__name__)
 def pending_installation(plan: Plan, machine: Machine) -> Installation | None:
     """Return the plan's installation request if this machine must respond to it, else None.
 
-    A request that has failed here or names the running version is ignored.
+    A request that has failed here or names the running version is ignored, and so is the step of a
+    patch run.
     """
     request = plan.installation
     is_requested = machine.uuid in request.machines and machine.uuid not in request.errors
-    return request if is_requested and request.version != PRODUCT["vmpool"] else None
+    is_new = request.version != PRODUCT["vmpool"] and request.version not in PatchStep
+    return request if is_requested and is_new else None
 
 
 def is_installer_running() -> bool:
@@ -111,26 +119,54 @@ async def install(plan: Plan, request: Installation, *, proxy: HttpProxy | None 
     try:
         await asyncio.to_thread(_fetch, plan, digest, file)
         await asyncio.to_thread(assert_signed, file)
-        await asyncio.to_thread(_write_proxy_file, proxy)
-        process = await asyncio.create_subprocess_exec(*INSTALL_COMMAND, str(file))
-        if not await exits_within(process, INSTALL_TIMEOUT_S):
-            log.warning("machine.installation_slow", version=request.version)
-            return ""
-        code = process.returncode
-        return f"apt-get failed: {await asyncio.to_thread(_installer_log_tail)}" if code else ""
+        return await run_installer(
+            (*INSTALL_COMMAND, str(file)),
+            variables={"DEBIAN_FRONTEND": "noninteractive"},
+            proxy=proxy,
+            timeout_s=INSTALL_TIMEOUT_S,
+        )
     except SignatureError as error:
         return f"the package {error}"
     except (DeployError, OSError) as error:
         return str(error) or type(error).__name__
     finally:
         file.unlink(missing_ok=True)
+
+
+async def run_installer(
+    command: Sequence[str],
+    *,
+    variables: Mapping[str, str],
+    proxy: HttpProxy | None,
+    timeout_s: float | None,
+) -> str:
+    """Run apt-get in its own systemd unit, which is never killed, with these environment variables.
+
+    Returns:
+        The reason for a failure, or "" on success. It is also "" if apt-get is still running after
+        `timeout_s`.
+    """
+    settings = (f"--setenv={name}={value}" for name, value in variables.items())
+    try:
+        await asyncio.to_thread(_write_proxy_file, proxy)
+        process = await asyncio.create_subprocess_exec(*SYSTEMD_RUN, *settings, *command)
+        if timeout_s is not None and not await exits_within(process, timeout_s):
+            log.warning("machine.installation_slow")
+            return ""
+        code = await process.wait()
+        return f"apt-get failed: {await asyncio.to_thread(_installer_log_tail)}" if code else ""
+    finally:
         PROXY_FILE.unlink(missing_ok=True)
+
+
+def proxy_variables(proxy: HttpProxy | None) -> dict[str, str]:
+    """Return the environment variables with which apt uses `proxy` for this machine's sources."""
+    return apt_variables(proxy, [SOURCES.parent.with_suffix(""), *SOURCES.parent.glob("*")])
 
 
 def _write_proxy_file(proxy: HttpProxy | None) -> None:
     PROXY_FILE.unlink(missing_ok=True)
-    sources = [SOURCES.parent.with_suffix(""), *SOURCES.parent.glob("*")]
-    if variables := apt_variables(proxy, sources):
+    if variables := proxy_variables(proxy):
         lines = (f"{name}={value}\n" for name, value in variables.items())
         write_private(PROXY_FILE, "".join(lines).encode())
 

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from pool_master.core.hosts.update_order import Machine
 from shared.settings.definitions import INSTALLATION
 from shared.xenapi.jobs import UpdateJob
+from shared.xenapi.patching import HARMLESS_STEPS, INSTALL_STEPS, PatchStep
 from vmpool.client.errors import ClientError, Interrupted, OperationError
 from vmpool.client.pool_client import PoolClient, open_client
 from vmpool.client.progress import BackgroundProgress, Notice
@@ -39,6 +40,7 @@ from vmpool.machine.jobs.rolling_update import (
     RollingUpdate,
     fetch_machines,
     names_of,
+    needs_in_place,
 )
 from vmpool.machine.joining.plan_store import PlanStore
 
@@ -55,14 +57,18 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
     Raises:
         ClientError: the update has stopped before all machines were updated.
     """
-    report = _UpdateProgress(target, job.packages)
-    installer = _Installer(store, target, report, job.version)
+    report = UpdateProgress(target, job.packages)
+    installer = Installer(store, target, report)
+    is_needed = partial(needs_in_place, allow_overcommit=job.allow_overcommit)
+    in_place = job.in_place or retry_until_success(target, is_needed, timeout_s=READY_TIMEOUT_S)
+    if in_place and not job.in_place:
+        report.notify("Updating in place, because not all VMs can migrate")
     rolling = RollingUpdate(
         target,
         job.version,
-        installer.install,
+        partial(installer.install, version=job.version),
         report,
-        in_place=job.in_place,
+        in_place=in_place,
         allow_overcommit=job.allow_overcommit,
         parallel=job.parallel,
         installing=installer.installing,
@@ -73,7 +79,7 @@ def run_update(target: Target, job: UpdateJob, store: PlanStore) -> None:
         installer.withdraw_request()
 
 
-class _UpdateProgress(BackgroundProgress):
+class UpdateProgress(BackgroundProgress):
     """Logs each message of the update, and reports it to the pool as the update's status."""
 
     def __init__(self, target: Target, packages: str) -> None:
@@ -98,25 +104,24 @@ class _UpdateProgress(BackgroundProgress):
             client.call("pool.report_software_update", pool, self.packages, self._status)
 
 
-class _Installer:
+class Installer:
     """Requests installations through the plan, which the masters distribute to all machines."""
 
-    def __init__(
-        self, store: PlanStore, target: Target, report: _UpdateProgress, version: str
-    ) -> None:
+    def __init__(self, store: PlanStore, target: Target, report: UpdateProgress) -> None:
         self._store = store
         self._target = target
         self._report = report
-        self._version = version
         self._finished = Installation()  # The last request to which all machines have responded.
         self._overdue = Installation()  # The last request for which the wait has timed out.
 
-    def install(self, machines: Sequence[Machine]) -> None:
+    def install(self, machines: Sequence[Machine], version: str, timeout_s: float = 0.0) -> None:
         """Request the installation, and wait until each machine runs the new version or has failed.
+
+        If `version` is a `PatchStep`, the machines' responses are awaited, and not examined.
 
         Raises:
             OperationError: a machine is not in the plan, reports a failure, or does not finish
-                within INSTALL_TIMEOUT_S.
+                within `timeout_s`, by default INSTALL_TIMEOUT_S.
             ApiError: this update has been ended.
             Interrupted: a KeyboardInterrupt has stopped the wait.
         """
@@ -124,7 +129,8 @@ class _Installer:
             # A request can arrive late, if the previous leader's machine has failed and returned.
             self._await_plan_request()
             names = {x.address: x.name for x in machines}
-            _raise_problems(self._await_responses(self._request(machines), names))
+            request = self._request(machines, version)
+            _raise_problems(self._await_responses(request, names, timeout_s))
         except KeyboardInterrupt:
             raise Interrupted(f"stopped during the update of {names_of(machines)}") from None
 
@@ -142,7 +148,7 @@ class _Installer:
         """Return the addresses of the machines that may still be installing."""
         plan = self._store.read()
         request = plan.installation
-        if _without_errors(request) == self._finished:
+        if self._is_settled(request):
             return set()
         uuids = {*request.machines} - request.errors.keys()
         return {x.address for x in plan.members if x.uuid in uuids}
@@ -167,10 +173,14 @@ class _Installer:
             elif request.until_s and (is_overdue or not update):
                 self._store.change(lambda plan: with_installation(plan, Installation()))
 
+    def _is_settled(self, request: Installation) -> bool:
+        """Return whether no machine can be restarting anything because of this request."""
+        return request.version in HARMLESS_STEPS or _without_errors(request) == self._finished
+
     def _await_plan_request(self) -> None:
         plan = self._store.read()
         request = plan.installation
-        if not request.machines or _without_errors(request) == self._finished:
+        if not request.machines or self._is_settled(request):
             return
         is_own = request.is_active(time.time()) and request.packages == self._report.packages
         self._report.notify("Waiting for the installation in progress")
@@ -187,7 +197,7 @@ class _Installer:
 
         retry_until_success(self._target, assert_masters_run, timeout_s=READY_TIMEOUT_S)
 
-    def _request(self, machines: Sequence[Machine]) -> Installation:
+    def _request(self, machines: Sequence[Machine], version: str) -> Installation:
         """Put the installation request into the event log and the plan, and return it."""
         self._report.send_status()
         plan = self._store.read()
@@ -200,7 +210,7 @@ class _Installer:
                 )
         wanted = Installation(
             machines=tuple(uuids[machine.address] for machine in machines),
-            version=self._version,
+            version=version,
             packages=self._report.packages,
             until_s=time.time() + INSTALL_TIMEOUT_S,
         )
@@ -210,7 +220,9 @@ class _Installer:
             client.set_other_config_key("pool", pool, INSTALLATION.key, record)
         return self._store.change(lambda plan: with_installation(plan, wanted)).installation
 
-    def _await_responses(self, request: Installation, names: Mapping[str, str]) -> list[str]:
+    def _await_responses(
+        self, request: Installation, names: Mapping[str, str], timeout_s: float = 0.0
+    ) -> list[str]:
         """Wait for the machines of a request, and describe each that has failed or timed out.
 
         `names` has the machines' names, by address.
@@ -218,14 +230,12 @@ class _Installer:
         pending = {x.uuid: x for x in self._store.read().members if x.uuid in request.machines}
         # One failure does not end the wait, because VMs must not return to the other hosts while
         # their agents are about to restart.
-        deadline, errors = time.monotonic() + INSTALL_TIMEOUT_S, dict[str, str]()
+        deadline, errors = time.monotonic() + (timeout_s or INSTALL_TIMEOUT_S), dict[str, str]()
         while True:
             # There may be no leader at the moment.
             with suppress(ClientError), open_client(self._target) as client:
-                done = {
-                    x.address for x in fetch_machines(client) if x.is_at_version(request.version)
-                }
-                pending = {uuid: x for uuid, x in pending.items() if x.address not in done}
+                done = _fetch_finished(client, request)
+                pending = {uuid: x for uuid, x in pending.items() if not {uuid, x.address} & done}
             current = self._store.read().installation
             # The previous leader's withdrawal of the request can arrive late.
             is_withdrawal = current.machines == request.machines and not current.until_s
@@ -241,13 +251,27 @@ class _Installer:
                 break
             time.sleep(POLL_INTERVAL_S)
         failed = {uuid: names.get(x.address, x.name) for uuid, x in pending.items()}
+        action, unit = "install the update", UNIT
+        if request.version in PatchStep and request.version not in INSTALL_STEPS:
+            action, unit = "respond", "vmpool-machine"
         return [
             f"{name}: {errors[uuid]}"
             if uuid in errors
-            else f"{name} did not install the update in time: on that machine, check `systemctl "
-            f"status {UNIT}` and `vmpool doctor`, then resume the update"
+            else f"{name} did not {action} in time: on that machine, check `systemctl status {unit}`"
+            " and `vmpool doctor`, then resume the update"
             for uuid, name in failed.items()
         ]
+
+
+def _fetch_finished(client: PoolClient, request: Installation) -> set[str]:
+    """Return the addresses of the updated machines, or the UUIDs of those that have done a step."""
+    if request.version not in PatchStep:
+        return {x.address for x in fetch_machines(client) if x.is_at_version(request.version)}
+    response, statuses = (
+        (str(request.number), request.packages),
+        client.call("pool.get_patch_status"),
+    )
+    return {uuid for uuid, x in statuses.items() if (x.get("request"), x.get("run")) == response}
 
 
 def _fetch_record(client: PoolClient) -> Installation:

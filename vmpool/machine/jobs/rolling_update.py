@@ -33,13 +33,22 @@ from typing import Final, TypeVar
 
 from pool_master.core.hosts.update_order import (
     LEADER_STATE,
+    SMALL_POOL,
     Machine,
     machines_in_update_order,
     next_batch,
 )
 from shared.settings.definitions import EVACUATED_FOR_UPDATE, RESTARTS_UNTIL
 from shared.settings.ha_timeout import PLANNED_RESTART_S
-from vmpool.client.errors import ApiError, ClientError, Interrupted, NotFound, OperationError
+from shared.xenapi.errors import HostOffline, VmRequiresSr
+from vmpool.client.errors import (
+    ApiError,
+    ClientError,
+    Interrupted,
+    NotFound,
+    OperationError,
+    is_leader_unavailable,
+)
 from vmpool.client.pool_client import NULL, PoolClient, open_client
 from vmpool.client.progress import Notice, Progress
 from vmpool.client.retry import (
@@ -150,7 +159,7 @@ class RollingUpdate:
             (pool,) = client.call("pool.get_all_records").values()
             if pool["ha_enabled"]:
                 size_max = min(size_max, max(1, int(pool["ha_plan_exists_for"])))
-        return next_batch(_fetch_machines_if_replicated(client), self._version, size_max)
+        return next_batch(fetch_machines_if_replicated(client), self._version, size_max)
 
     def _update(self, batch: Sequence[Machine]) -> list[Machine]:
         """Install the version on the machines, wait until they run it, and return their new state.
@@ -161,21 +170,27 @@ class RollingUpdate:
         versions = {version for machine in batch for version in machine.versions} - {self._version}
         installed = " and ".join(sorted(versions)) or "unknown"
         self._progress.notify(f"{names_of(batch)}: {installed} to {self._version}", Notice.RESULT)
-        if hosts := [machine.host for machine in batch if machine.host]:
-            # The restart of an agent would abort its transfers for clients and other hosts.
-            running = partial(self._retry, partial(storage_tasks_on, hosts))
-            step = f"{names_of(batch)} {'is' if len(batch) == 1 else 'are'} updated"
-            await_transfers(running, step, self._progress.notify)
+        self._await_transfers(batch)
         if self._in_place:
             # The agent may be slow to restart, or this may be the only master.
-            extend_grace_period(self._target, int(time.time() + INSTALL_TIMEOUT_S))
-            self._retry(assert_grace_period_extended)
+            self._extend_grace_period()
         if batch[0].state == LEADER_STATE:
             # Transfer the leadership if possible, so that no host misses a lease renewal.
             with open_client(self._target) as client, suppress(ApiError):
                 transfer_leadership(client, self._progress.notify)
         self._install(batch)
         return [self._retry(partial(self._check_updated, machine)) for machine in batch]
+
+    def _await_transfers(self, batch: Sequence[Machine]) -> None:
+        if hosts := [machine.host for machine in batch if machine.host]:
+            # The restart of an agent would abort its transfers for clients and other hosts.
+            running = partial(self._retry, partial(storage_tasks_on, hosts))
+            step = f"{names_of(batch)} {'is' if len(batch) == 1 else 'are'} updated"
+            await_transfers(running, step, self._progress.notify)
+
+    def _extend_grace_period(self) -> None:
+        extend_grace_period(self._target, int(time.time() + INSTALL_TIMEOUT_S))
+        self._retry(assert_grace_period_extended)
 
     def _evacuate(self, batch: list[Machine]) -> None:
         """Evacuate the hosts concurrently, and remove those that must wait from the end of `batch`.
@@ -204,7 +219,7 @@ class RollingUpdate:
         The batch ends before the first host that the failover plan needs.
         """
         for count, machine in enumerate(batch[1:], start=1):
-            _mark_evacuated(client, machine)
+            mark_evacuated(client, machine)
             try:
                 client.call("host.disable", machine.host, True, self._allow_overcommit)
             except ApiError:
@@ -229,12 +244,12 @@ class RollingUpdate:
 
     def _begin_evacuation(self, client: PoolClient, machine: Machine) -> str:
         host = machine.host
-        if running := _evacuations_of(client, host):
+        if running := evacuations_of(client, host):
             return running[0]  # For example, the previous leader's machine has started it.
         # Fail before changing anything. Usually no other host has enough memory, or a disk is local
         # to this host.
         client.call("host.assert_can_evacuate", host, self._allow_overcommit)
-        _mark_evacuated(client, machine)
+        mark_evacuated(client, machine)
         return start_task(client, "host.evacuate", host, NULL, 0, self._allow_overcommit)
 
     def _await_evacuation(self, client: PoolClient, machine: Machine, task: str) -> None:
@@ -254,7 +269,7 @@ class RollingUpdate:
                 no heartbeats, or a replica of the event log is incomplete.
         """
         current = next(
-            (x for x in _fetch_machines_if_replicated(client) if x.address == before.address), None
+            (x for x in fetch_machines_if_replicated(client) if x.address == before.address), None
         )
         if current is None or (before.state and not current.state):
             raise OperationError(f"{before.name} has not resumed its previous roles")
@@ -263,7 +278,7 @@ class RollingUpdate:
                 f"{before.name} still has {' and '.join(sorted(current.versions))}"
             )
         if current.host:
-            _assert_live(current, client)
+            assert_live(current, client)
         return current
 
     def _recover_after_failure(self, batch: Sequence[Machine]) -> None:
@@ -283,9 +298,9 @@ class RollingUpdate:
                 )
                 continue
             try:
-                assert_live = partial(_assert_live, machine)
+                is_back = partial(assert_live, machine)
                 retry_until_success(
-                    self._target, assert_live, timeout_s=ELECTION_TIMEOUT_S, final_code=NOT_LEADER
+                    self._target, is_back, timeout_s=ELECTION_TIMEOUT_S, final_code=NOT_LEADER
                 )
                 self._enable(machine)
                 enabled.append(machine)
@@ -339,6 +354,28 @@ class RollingUpdate:
         return retry_until_success(self._target, operation, timeout_s=READY_TIMEOUT_S)
 
 
+def needs_in_place(client: PoolClient, *, allow_overcommit: bool) -> bool:
+    """Return whether the pool's layout keeps an update from evacuating its hosts.
+
+    That is so if a guest has a local disk, or if a pool of one or two hosts cannot evacuate one. In
+    a larger pool, a lack of memory still stops the update, because the operator can resolve it.
+    """
+    hosts = client.call("host.get_all")
+    for host in hosts:
+        errors = client.call("host.get_vms_which_prevent_evacuation", host).values()
+        if any(code == VmRequiresSr.code for code, *_ in errors):
+            return True
+        if len(hosts) <= SMALL_POOL:
+            try:
+                client.call("host.assert_can_evacuate", host, allow_overcommit)
+            except ApiError as error:
+                if is_leader_unavailable(error):
+                    raise
+                if error.code != HostOffline.code:
+                    return True
+    return False
+
+
 def extend_grace_period(target: Target, until: int) -> None:
     """Request a longer grace period for all hosts until the Unix time `until`; 0 ends it.
 
@@ -357,7 +394,7 @@ def fetch_machines(client: PoolClient) -> list[Machine]:
     )
 
 
-def _fetch_machines_if_replicated(client: PoolClient) -> list[Machine]:
+def fetch_machines_if_replicated(client: PoolClient) -> list[Machine]:
     """Return the pool's machines in update order.
 
     Raises:
@@ -372,7 +409,7 @@ def names_of(machines: Sequence[Machine]) -> str:
     return ", ".join(machine.name for machine in machines)
 
 
-def _mark_evacuated(client: PoolClient, machine: Machine) -> None:
+def mark_evacuated(client: PoolClient, machine: Machine) -> None:
     """Record that the update must enable the host again, unless it was already disabled."""
     if machine.is_enabled:
         client.set_other_config_key("host", machine.host, EVACUATED_FOR_UPDATE.key, "true")
@@ -388,14 +425,15 @@ def _postpone_last(client: PoolClient, batch: list[Machine]) -> None:
     batch.pop()
 
 
-def _evacuations_of(client: PoolClient, host: str) -> list[str]:
+def evacuations_of(client: PoolClient, host: str) -> list[str]:
+    """Return the tasks that evacuate a host."""
     operations = client.call("host.get_current_operations", host)
     return [task for task, kind in operations.items() if kind == "evacuate"]
 
 
 def _stop_evacuations(client: PoolClient, batch: Sequence[Machine]) -> None:
     """Cancel the evacuations of these hosts, and wait for the migrations in progress to end."""
-    tasks = [task for machine in batch for task in _evacuations_of(client, machine.host)]
+    tasks = [task for machine in batch for task in evacuations_of(client, machine.host)]
     for task in tasks:
         with suppress(ApiError):  # It has just ended.
             client.call("task.cancel", task)
@@ -404,7 +442,8 @@ def _stop_evacuations(client: PoolClient, batch: Sequence[Machine]) -> None:
             wait_for_task(client, task, lambda _share, _remark="": None)
 
 
-def _assert_live(machine: Machine, client: PoolClient) -> None:
+def assert_live(machine: Machine, client: PoolClient) -> None:
+    """Raise OperationError unless the machine's host is live."""
     metrics = client.call("host.get_metrics", machine.host)
     if not client.call("host_metrics.get_live", metrics):
         raise OperationError(f"the pool receives no heartbeats from the agent of {machine.name}")

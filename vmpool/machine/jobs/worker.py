@@ -23,6 +23,7 @@ from shared.xenapi.jobs import (
     FailoverJob,
     ForecastJob,
     JobStatus,
+    PatchJob,
     RemovalJob,
     SiteReplicationJob,
     UpdateJob,
@@ -137,6 +138,12 @@ def _run(target: Target, job: AnyJob, *, data: str) -> str | None:
 
             with as_root():
                 run_update(target, job, PlanStore())
+        case PatchJob():
+            from vmpool.machine.jobs.pool_patch import run_patch
+            from vmpool.machine.joining.plan_store import PlanStore
+
+            with as_root():
+                run_patch(target, job, PlanStore())
         case RemovalJob():
             from vmpool.machine.config.machine_files import ROOT, Identity
             from vmpool.machine.jobs.ejection import MachineRemoval

@@ -9,6 +9,7 @@ from typing import Final, Self
 
 from msgspec import Struct
 
+from shared.xenapi.patching import PackageReport
 from vmpool.machine.config.plan import DeployError, Installation, Plan, Revoked
 
 JOIN_PATH: Final = "/v2/join"
@@ -99,6 +100,7 @@ class MemberRequest(Struct, kw_only=True):
         service_keys: the keys to be signed, as in `JoinRequest`.
         needs_proxy: the member is about to install an update, and apt may download dependencies.
         membership: the member's proof, after the master has responded that it does not know it.
+        packages: a report for the pool. Masters of 0.3.0 ignore it.
     """
 
     uuid: str
@@ -107,6 +109,7 @@ class MemberRequest(Struct, kw_only=True):
     service_keys: dict[str, str] = {}
     needs_proxy: bool = False
     membership: str = ""
+    packages: PackageReport | None = None
 
 
 class MemberResponse(Struct, kw_only=True):
@@ -120,3 +123,4 @@ class MemberResponse(Struct, kw_only=True):
     plan: Plan
     service_certificates: dict[str, str] = {}
     proxy: dict[str, str] = {}
+    has_recorded_packages: bool = False

@@ -68,6 +68,7 @@ from vmpool.machine.joining.messages import (
     StorageResponse,
     UnknownMachine,
 )
+from vmpool.machine.joining.package_reports import record_packages
 from vmpool.machine.joining.plan_store import PlanStore
 from vmpool.machine.joining.readmission import read_proof, with_returned_machine
 from vmpool.machine.joining.revocation import Leave, receive_revocations
@@ -293,6 +294,8 @@ def handle_member_request(
     response = _build_response(store, request.uuid, request, view_of if is_master else public_view)
     if request.needs_proxy:
         response.proxy = _proxy_for_update(plan, machine)
+    if request.packages:
+        response.has_recorded_packages = record_packages(plan, machine, request.packages)
     return response
 
 

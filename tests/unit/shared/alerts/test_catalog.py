@@ -105,7 +105,7 @@ from shared.protocol.messages import DomainChange, DomainState, HostNetwork, Sto
 from shared.storage.luns import LunPath
 from shared.storage.space_reserve import Space
 from shared.xenapi.enums import AlertStatus
-from shared.xenapi.jobs import ForecastJob
+from shared.xenapi.jobs import ForecastJob, PatchJob
 from shared.xenapi.refs import VdiRef, VmRef, derive, derive_ref
 from shared.xenapi.vm_keys import RESTORE_POINT_FORMAT
 from tests.support import load
@@ -154,6 +154,7 @@ from tests.support.storage import (
 from tests.support.store_alerts import QueuedAlerts
 from tests.support.vms import vm_record
 from tests.unit.pool_master.core.devices import vifs
+from tests.unit.pool_master.core.maintenance import patches
 from tests.unit.pool_master.core.protection.host_replication.steps import go_on, ordered
 from tests.unit.pool_master.shell.leader.lost_secrets import empty_store
 from tests.unit.pool_master.shell.leader.notifying import Receiver
@@ -446,6 +447,20 @@ def an_outdated_host() -> Steps:
     example = given(*a_pool(1))
     yield example.when_host_reports(with_changes(inventory(1), capabilities=("hvm",))).then_apply()
     example.when_host_reports(inventory(1)).then_apply()
+
+
+@scenario(catalog.HOST_NEEDS_PATCHING)
+def a_host_needs_a_reboot() -> Steps:
+    example = patches.with_machines(given(*a_pool(1)))
+    yield patches.raise_alerts(patches.report(example, 1, reboot_reasons=("a new kernel",)))
+    patches.raise_alerts(patches.report(example, 1))
+
+
+@scenario(catalog.POOL_PATCH_STOPPED)
+def a_patch_run_stops() -> Steps:
+    example = patches.with_machines(given(*a_pool(1))).when_called("pool.patch").then_apply()
+    yield end_first_job(example, PatchJob, "n1 has not returned")
+    example.when_called("pool.patch").then_apply()
 
 
 @scenario(catalog.HOST_WITHOUT_KVM)

@@ -102,6 +102,15 @@ export interface Methods {
     true];
   "pool.set_software_update": [[self: Ref, value: Record<string, string>], void, true];
   "pool.report_software_update": [[self: Ref, packages: string, step: string], void, true];
+  "pool.report_packages": [[machine: string, report: string], void, true];
+  "pool.get_patch_status": [[], Record<string, Record<string, string>>, true];
+  "pool.preview_patch": [[machine: string, security_only?: boolean, guests?: Enums["patch_guests"],
+    allow_overcommit?: boolean], object, true];
+  "pool.check_packages": [[machines?: ReadonlyArray<string>], void, true];
+  "pool.patch": [[machines?: ReadonlyArray<string>, security_only?: boolean, guests?:
+    Enums["patch_guests"], allow_overcommit?: boolean, reboot_timeout?: number], void, true];
+  "pool.report_patch_machine": [[self: Ref, run: string, machine: string, boot_id: string], void,
+    true];
   "pool.set_backup_secrets": [[name: string, value: Record<string, string>, changes?:
     ReadonlyArray<string>, expected?: ReadonlyArray<string>], void, false];
   "pool.get_backup_secrets": [[name: string, target?: string], Record<string, string>, false];
@@ -340,6 +349,7 @@ export interface Methods {
   "host.remove_from_guest_VCPUs_params": [[self: Ref, key: string], void, false];
   "host.get_multipathing": [[self: Ref], boolean, false];
   "host.get_supported_bootloaders": [[self: Ref], string[], false];
+  "host.get_patch_status": [[self: Ref], Record<string, string>, false];
   "host.get_PCIs": [[self: Ref], Ref[], false];
   "host.get_PUSBs": [[self: Ref], Ref[], false];
   "host.get_resident_VMs": [[self: Ref], Ref[], false];

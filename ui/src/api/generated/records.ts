@@ -25,6 +25,7 @@ export interface Enums {
     "preserve" | "rename_restart";
   on_normal_exit: "destroy" | "restart";
   on_softreboot_behavior: "soft_reboot" | "destroy" | "restart" | "preserve";
+  patch_guests: "default" | "migrate" | "move" | "suspend" | "shutdown";
   pci_dom0_access: "enabled" | "disabled" | "disable_on_reboot" | "enable_on_reboot";
   persistence_backend: "xapi";
   placement_policy: "anti_affinity" | "normal" | "affinity" | "strict_anti_affinity" |
@@ -201,6 +202,7 @@ export interface Records {
     "guest_VCPUs_params": Record<string, string>;
     "multipathing": boolean;
     "supported_bootloaders": string[];
+    "patch_status": Record<string, string>;
     "PCIs": Ref[];
     "PUSBs": Ref[];
     "resident_VMs": Ref[];

@@ -47,6 +47,14 @@ def test_a_failure_of_apt_is_reported_with_the_need_for_a_reboot(
     assert status.reboot_reasons == ("the update of dbus requires a reboot",)
 
 
+def test_microcode_that_was_installed_after_the_boot_requires_a_reboot(tmp_path: Path) -> None:
+    create(tmp_path, "var/lib/dpkg/info/intel-microcode.list", "var/lib/dpkg/info/bash.list")
+    assert [*reboot_reasons(tmp_path, "6.1", 1)] == [
+        "intel-microcode was updated after the last boot"
+    ]
+    assert not any(reboot_reasons(tmp_path, "6.1", FUTURE_S))
+
+
 @pytest.mark.parametrize(
     ("running", "others", "booted_s", "is_required"),
     [

@@ -121,6 +121,7 @@ def pool(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ThreeMachines:
     monkeypatch.setattr(rolling_update, "storage_tasks_on", lambda *_: "")
     monkeypatch.setattr(rolling_update, "assert_in_service", lambda *_: None)
     monkeypatch.setattr(rolling_update, "READY_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(pool_update, "needs_in_place", lambda *_, **__: False)
     monkeypatch.setattr(pool_update, "READY_TIMEOUT_S", 0.0)
     monkeypatch.setattr(pool_update, "POLL_INTERVAL_S", 0.0)
     return pool

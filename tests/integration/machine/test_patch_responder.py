@@ -1,0 +1,138 @@
+"""A host's machine service responds to the steps of a patch run through a master's machine."""
+
+import time
+from collections.abc import AsyncIterator
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from host_agent.shell.power import Power
+from pool_master.shell.server.protocol import HttpLimits
+from pool_master.shell.server.server import TcpListener, serve_http
+from shared.xenapi.patching import PackageReport, PatchStep
+from tests.integration.machine.masters import LOOPBACK, a_master
+from vmpool.machine.config.machine_files import Identity
+from vmpool.machine.config.plan import Installation, Machine, admit, public_view, with_installation
+from vmpool.machine.jobs.installation import NOT_INSTALLED, pending_installation
+from vmpool.machine.joining import client, server
+from vmpool.machine.joining.plan_store import PlanStore
+from vmpool.machine.patching import responder
+from vmpool.machine.patching.apt import PatchError
+from vmpool.machine.patching.responder import PatchResponder
+from vmpool.machine.patching.steps import Steps
+
+
+@dataclass
+class Host:
+    """A machine without a master. Its steps are only recorded, and fail with `problem`."""
+
+    root: Path
+    master: PlanStore
+    machine: Machine
+    identity: Identity
+    executed: list[PatchStep] = field(default_factory=list)
+    recorded: list[PackageReport] = field(default_factory=list)
+    has_leader: bool = True
+    problem: str = ""
+
+    def start_service(self) -> PatchResponder:
+        store: Any = self
+        return PatchResponder(store, self.identity, self.root)
+
+    def read(self) -> Any:
+        return public_view(self.master.read(), self.machine)
+
+    def request(self, step: PatchStep | None, *, valid_s: float = 60.0) -> None:
+        """Put a step into the plan, or with None withdraw the last one."""
+        machines = (self.machine.uuid,) if step else ()
+        until_s = time.time() + valid_s
+        wanted = Installation(
+            machines=machines, version=step or "", packages="a=b", until_s=until_s
+        )
+        self.master.change(lambda plan: with_installation(plan, wanted))
+
+
+@pytest.fixture
+async def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Host]:
+    *_, tls = a_master(tmp_path)
+    identity, store = Identity.new(), PlanStore(tmp_path)
+    machine = Machine(name="n2", address="10.0.0.2", host_key=identity.host.public)
+    store.change(lambda plan: admit(plan, machine))
+    host = Host(tmp_path / "host", store, machine, identity)
+
+    async def execute(_steps: Steps, step: PatchStep) -> None:
+        host.executed.append(step)
+        if host.problem:
+            raise PatchError(host.problem)
+
+    def record(_plan: object, sender: Machine, report: PackageReport) -> bool:
+        assert sender.uuid == machine.uuid
+        host.recorded += [report] * host.has_leader
+        return host.has_leader
+
+    monkeypatch.setattr(Steps, "execute", execute)
+    monkeypatch.setattr(server, "record_packages", record)
+    monkeypatch.setattr(responder, "request_proxy", lambda *_: None)
+    listener = TcpListener(host=LOOPBACK, tls=tls)
+    async with serve_http(server.make_app(store, tmp_path), [listener], HttpLimits()) as serving:
+        monkeypatch.setattr(client, "PORT", serving.port)
+        yield host
+
+
+async def test_a_response_survives_a_restart_and_is_sent_until_the_pool_has_it(host: Host) -> None:
+    host.request(PatchStep.INSTALL)
+    assert pending_installation(host.read(), host.machine) is None
+    host.has_leader, host.problem = False, "http://user:secret@mirror/debian has failed"
+    await host.start_service().respond(host.read(), host.machine)
+    restarted = host.start_service()
+    await restarted.respond(host.read(), host.machine)
+    for host.has_leader in (False, True, True):
+        await restarted.poll()
+    assert host.executed == [PatchStep.INSTALL]
+    assert [x.response.problem for x in host.recorded] == ["http://mirror/debian has failed"]
+
+
+async def test_no_response_is_sent_while_an_earlier_process_is_installing(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(responder, "is_installer_running", lambda: True)
+    host.request(PatchStep.INSTALL)
+    await host.start_service().respond(host.read(), host.machine)
+    assert (host.executed, host.recorded) == ([], [])
+
+
+async def test_an_inactive_request_gets_a_response_but_is_not_executed(host: Host) -> None:
+    service = host.start_service()
+    for step, valid_s in ((PatchStep.CHECK, 60), (None, 0), (PatchStep.INSTALL, -1)):
+        host.request(step, valid_s=valid_s)
+        await service.respond(host.read(), host.machine)
+    assert host.executed == [PatchStep.CHECK]
+    responses = [(x.response.request, x.response.problem) for x in host.recorded]
+    assert responses == [(1, ""), (2, ""), (3, NOT_INSTALLED)]
+
+
+@pytest.mark.parametrize(
+    ("is_host", "reasons", "reboots"),
+    [(False, ("kernel",), 1), (False, (), 0), (True, ("kernel",), 0)],
+)
+async def test_only_a_tiebreaker_that_needs_it_reboots_itself(
+    host: Host, monkeypatch: pytest.MonkeyPatch, *, is_host: bool, reasons: tuple[str], reboots: int
+) -> None:
+    ordered = []
+
+    async def stop(request: object) -> None:
+        ordered.append(request)
+
+    async def survey(_steps: Steps, known: PackageReport) -> PackageReport:
+        return replace(known, reboot_reasons=reasons)
+
+    monkeypatch.setattr(responder, "machine_power", lambda _command: Power(stop=stop))
+    monkeypatch.setattr(Steps, "survey", survey)
+    monkeypatch.setattr(Steps, "disabled", lambda _steps: "")
+    host.request(PatchStep.REBOOT)
+    for _boot in range(2):
+        await host.start_service().respond(host.read(), replace(host.machine, is_host=is_host))
+    assert len(ordered) == reboots
