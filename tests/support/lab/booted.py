@@ -99,6 +99,11 @@ class BootedMachine(InstalledMachine):
             )
         until(self._is_up, what=f"{self.name} has booted", timeout_s=COMMAND_TIMEOUT_S)
 
+    @property
+    def is_off(self) -> bool:
+        """Whether the machine has stopped. After a reboot, it stays off until `boot` is called."""
+        return self._container is None or self._container.poll() is not None
+
     def clone_disk_from(self, other: BootedMachine) -> None:
         """Replace this machine's disk by a copy of another's. This machine must be powered off."""
         self.restore_image(other.layers()[0])
