@@ -24,6 +24,10 @@ from vmpool.client.retry import POLL_INTERVAL_S, retry_until_success
 from vmpool.client.settings import Target, resolve_target
 from vmpool.machine.jobs.rolling_update import READY_TIMEOUT_S, fetch_machines
 
+_WARNING: Final = (
+    "The machines are patched one at a time, in this order. A package can also request a reboot "
+    "that is not expected."
+)
 _ACTIONS: Final = {
     "stay": "keeps running",
     "blocked": "cannot leave with these options",
@@ -96,7 +100,7 @@ def patch(
             return
         if not is_stopped:  # A resumed run checks again, and decides for itself.
             _settle_guests(target, terminal, (machines, options), previews, asks=not yes)
-        confirm("The machines are patched one at a time, in this order.", is_confirmed=yes)
+        confirm(_WARNING, is_confirmed=yes)
         with open_client(target) as client:
             client.call("pool.patch", machines, *options, reboot_timeout)
     _follow_run(target, terminal, timeout_s=READY_TIMEOUT_S + reboot_timeout)

@@ -54,6 +54,7 @@ from vmpool.machine.patching.steps import OPT_OUT, Steps
 REPORT_FILE: Final = LOCAL / "packages.json"
 ARCHIVES: Final = CACHE / "patches"
 POLL_INTERVAL_S: Final = 5.0
+DELAY_S_MAX: Final = 60.0
 SURVEY_INTERVAL_S: Final = 3_600.0
 # A change of one of these files causes a survey.
 _WATCHED: Final = ("var/lib/dpkg/status", "run/reboot-required", OPT_OUT)
@@ -75,21 +76,27 @@ class PatchResponder:
             self._report = msgspec.json.decode(
                 (root / REPORT_FILE).read_bytes(), type=PackageReport
             )
-        self._is_sent = False
+        self._is_sent, self._delay_s = False, POLL_INTERVAL_S
         self._surveyed: list[int] = []
         self._next_survey_at = 0.0
 
     @periodic("package report", every_s=POLL_INTERVAL_S, expected=(OSError,))
-    async def poll(self) -> None:
-        """Survey the packages if they may have changed, and send a report that the pool lacks."""
+    async def poll(self) -> float | None:
+        """Survey the packages if they may have changed, and send a report that the pool lacks.
+
+        Returns:
+            A longer delay while the pool does not record the report, as with a leader of 0.3.0.
+        """
         if self._lock.locked() or is_installer_running():
-            return
+            return None
         async with self._lock:
             is_due = time.monotonic() >= self._next_survey_at or self._stamps() != self._surveyed
             if is_due and not lock_holder(self._root):
                 await self._survey()
             if self._next_survey_at and not self._is_sent:
                 await asyncio.to_thread(self._send)
+        self._delay_s = POLL_INTERVAL_S if self._is_sent else min(self._delay_s * 1.2, DELAY_S_MAX)
+        return self._delay_s
 
     async def respond(self, plan: Plan, machine: Machine) -> None:
         """Execute the plan's request if it is a new step for this machine, and send the response."""
