@@ -28,7 +28,7 @@ from pathlib import Path
 from threading import RLock
 from typing import Final
 
-from shared.process.mounts import mount_devices, mount_of
+from shared.process.mounts import mounts_by_path, share_space
 from shared.storage.space_reserve import Space, reserve_bytes
 from shared.xenapi.errors import SrFull
 
@@ -254,13 +254,8 @@ class SpaceClaim:
 
 
 def _is_on_system_disk(directory: Path) -> bool:
-    # Each Btrfs subvolume has its own st_dev, but the mount table shows their common device.
-    devices = mount_devices()
-    own, *system = (
-        devices.get(mount_of(os.path.realpath(path), devices))
-        for path in (str(directory), *_SYSTEM_DIRECTORIES)
-    )
-    return own in system
+    mounts, own = mounts_by_path(), os.path.realpath(directory)
+    return any(share_space(own, os.path.realpath(x), mounts) for x in _SYSTEM_DIRECTORIES)
 
 
 def _claimed_bytes(path: Path) -> int:

@@ -1,11 +1,14 @@
 """Reads a process's mount table, as proc_pid_mountinfo(5) describes it."""
 
 import re
-from collections.abc import Collection
+import shutil
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 _OWN_TABLE: Final = Path("/proc/self/mountinfo")
+# What guests can write between two measurements of free space.
+_MEASUREMENT_GAP_BYTES: Final = 128 << 20
 _ESCAPE: Final = re.compile(r"\\([0-7]{3})")
 
 
@@ -30,9 +33,26 @@ def read_mounts(table: Path = _OWN_TABLE) -> list[Mount]:
     return [_parse(line) for line in lines if line]
 
 
-def mount_devices() -> dict[str, str]:
-    """Return the device number of each mounted file system, by mount point."""
-    return {mount.mount_point: mount.device for mount in read_mounts()}
+def mounts_by_path() -> dict[str, Mount]:
+    """Return the visible mounts, by mount point."""
+    return {mount.mount_point: mount for mount in read_mounts()}
+
+
+def share_space(first: str, second: str, mounts: Mapping[str, Mount]) -> bool:
+    """Return whether a write to one of two resolved paths takes free space from the other.
+
+    Btrfs subvolumes have their own st_dev, but the mount table shows their common device. Datasets
+    of one ZFS pool share its space unless a quota or a reservation separates them, which shows in
+    their free space. Only such datasets are accessed.
+    """
+    one, other = (mounts.get(mount_of(path, mounts)) for path in (first, second))
+    if one is None or other is None or one.device == other.device:
+        return (one is None) == (other is None)
+    pools = {x.source.partition("/")[0] for x in (one, other)}
+    if {one.type, other.type} != {"zfs"} or len(pools) > 1:
+        return False
+    free, other_free = (shutil.disk_usage(x.mount_point).free for x in (one, other))
+    return abs(free - other_free) <= _MEASUREMENT_GAP_BYTES
 
 
 def mount_of(file: str, mounts: Collection[str]) -> str:

@@ -8,8 +8,9 @@ each guest whose images on that file system grow is paused, as if its write had 
 quarter of the reserve, every guest that has a writable image there is paused. None of these guests
 is resumed until the shortage has ended.
 
-Safety: a guest without a writable image on that file system is never paused. No other file system
-is accessed, so stalled storage cannot delay the guard.
+Safety: a guest without a writable image on that file system is never paused. ZFS datasets that share
+its space count as part of it. No other file system is accessed, so stalled storage cannot delay the
+guard.
 
 See docs/design/placement.md#the-system-disk.
 """
@@ -30,7 +31,7 @@ from host_agent.shell.lease.watchdog_guests import GONE_OR_HIDDEN
 from host_agent.shell.qemu.processes import find_guests
 from shared.hardware.host_conditions import Dependency, Failure, HostCondition
 from shared.images.space_claims import measure_space
-from shared.process.mounts import mount_devices, mount_of
+from shared.process.mounts import mounts_by_path, share_space
 from shared.storage.space_reserve import Space
 
 POLL_INTERVAL_S_MIN: Final = 0.25
@@ -188,8 +189,7 @@ def writable_image_blocks(
     Raises:
         OSError: the result would be incomplete, for example for lack of file descriptors.
     """
-    devices = mount_devices()
-    device = devices.get(mount_of(os.path.realpath(directory), devices))
+    mounts, system = mounts_by_path(), os.path.realpath(directory)
     blocks: dict[str, int] = {}
     for vm_uuid, pid in find_guests(uri).items():
         # A source may contain symbolic links, and resolving them could block.
@@ -200,7 +200,7 @@ def writable_image_blocks(
         for descriptor in descriptors:
             with contextlib.suppress(*GONE_OR_HIDDEN):  # The file may have been closed.
                 file = descriptor.readlink()
-                is_here = file.name in names and devices.get(mount_of(str(file), devices)) == device
+                is_here = file.name in names and share_space(str(file), system, mounts)
                 # The link's own mode shows whether the file is open for writing.
                 if is_here and descriptor.lstat().st_mode & stat.S_IWUSR:
                     blocks[vm_uuid] = blocks.get(vm_uuid, 0) + descriptor.stat().st_blocks
