@@ -128,7 +128,7 @@ class PatchedPool:
 
 @contextmanager
 def patched_pool(
-    directory: Path, package: Path, *options: str, count: int = 3
+    directory: Path, package: Path, *options: str, count: int = 3, has_tiebreaker: bool = False
 ) -> Iterator[PatchedPool]:
     """Yield a pool with one writing guest on each host. `options` are for `pool init`."""
     with clean_machines(directory, "patch", count, BootedMachine) as machines:
@@ -141,8 +141,9 @@ def patched_pool(
         for machine in machines:
             sources = pool.repository.sources("/srv/apt")
             (machine.directory / "etc/apt/sources.list").write_text(sources)
-        _create_pool(pool, options)
-        for machine in machines:
+        hosts = machines[:-1] if has_tiebreaker else machines
+        _create_pool(pool, hosts, options)
+        for machine in hosts:
             _create_guest(pool, machine, is_shared=SHARE in options)
         until(
             lambda: all(pool.call("pool.get_patch_status").values()),
@@ -158,18 +159,19 @@ def _install(machine: BootedMachine, package: Path, files: Sequence[str]) -> Non
     machine.command("dpkg", "--install", *(f"/srv/apt/test/{name}" for name in files))
 
 
-def _create_pool(pool: PatchedPool, options: Sequence[str]) -> None:
+def _create_pool(pool: PatchedPool, hosts: Sequence[BootedMachine], options: Sequence[str]) -> None:
     first, *others = machines = pool.machines
     shutil.copytree(first.directory / KERNELS, first.shared / "vms/kernel")
     first.vmpool("pool", "init", *options)
     until(lambda: live([first]) == 1, what="the pool works", timeout_s=START_S_MAX)
     for machine in others:
-        machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1])
-    until(lambda: live([first]) == len(machines), what="all hosts live", timeout_s=START_S_MAX)
+        role = () if machine in hosts else ("--no-guests",)
+        machine.vmpool("pool", "join", first.vmpool("pool", "token").split()[-1], *role)
+    until(lambda: live([first]) == len(hosts), what="all hosts live", timeout_s=START_S_MAX)
     if len(machines) == 3:
         until(lambda: is_replicated(first), what="the log is replicated", timeout_s=START_S_MAX)
     if SHARE in options:
-        until(lambda: hosts_with_storage(first) == len(machines), what="all hosts have the SR")
+        until(lambda: hosts_with_storage(first) == len(hosts), what="all hosts have the SR")
 
 
 def _create_guest(pool: PatchedPool, host: BootedMachine, *, is_shared: bool) -> None:

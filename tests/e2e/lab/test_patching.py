@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Final
 
 import pytest
 
@@ -20,6 +21,16 @@ from tests.support.lab.booted import BOOTED
 from tests.support.pool import until
 
 pytestmark = BOOTED
+
+# The firewall drops everything for longer than any grace period, and systemd is told to stop apt.
+DISTURB_FIRST_MACHINE: Final = """
+mkdir /srv/disturbed 2>/dev/null || exit 0
+nft 'add table inet cut; add chain inet cut in { type filter hook input priority 0; policy drop; }'
+systemctl stop --no-block vmpool-update
+sleep 150
+nft delete table inet cut
+touch /srv/disturbed/ended
+"""
 
 
 @pytest.fixture
@@ -60,9 +71,11 @@ def leader_name(pool: PatchedPool) -> str:
 
 def test_no_guest_on_shared_storage_restarts(pool: PatchedPool) -> None:
     versions, leader = publish_three_updates(pool), leader_name(pool)
-    assert f"{LIBRARY} 1 -> 2 (security)" in pool.start_run()
+    pool.repository.publish(LIBRARY, "3", suite=SECURITY, postinst=DISTURB_FIRST_MACHINE)
+    assert f"{LIBRARY} 1 -> 3 (security)" in pool.start_run()
     assert pool.await_run() == ""
-    assert_patched(pool, versions)
+    assert_patched(pool, versions | {LIBRARY: "3"})
+    assert (pool.machines[0].shared / "disturbed/ended").exists()
     assert pool.reboots[-1] == leader
 
 
@@ -115,6 +128,7 @@ def test_a_failed_package_and_a_lost_machine_stop_the_run_until_it_is_resumed(
     assert pool.versions(BOOT_PART) == versions
     assert "POOL_PATCH_STOPPED" in pool.active_alerts()
 
+    assert failed.is_off
     failed.boot()
     pool.reboots.append(failed.name)
     pool.start_run()
@@ -139,6 +153,15 @@ def test_two_machines_with_one_master_are_patched_with_and_without_reboots(
         pool.start_run()
         assert pool.await_run() == ""
         assert_patched(pool, {LIBRARY: "2", BOOT_PART: "2"})
+
+
+def test_a_tiebreaker_is_patched_and_rebooted_too(package: Path, tmp_path: Path) -> None:
+    with patched_pool(tmp_path, package, "--shared", SHARE, has_tiebreaker=True) as pool:
+        protect(pool)
+        versions = publish_three_updates(pool)
+        pool.start_run()
+        assert pool.await_run() == ""
+        assert_patched(pool, versions)
 
 
 def test_a_single_machine_patches_and_reboots_itself(package: Path, tmp_path: Path) -> None:
