@@ -1,1 +1,1 @@
-import"./chunk-XMEY7SFW.js";
+import"./chunk-B7QGD66N.js";

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-FEUVQJIH.js";import"./chunk-OB67KZQZ.js";import"./chunk-J4WU3D33.js";import"./chunk-QAGQMG3R.js";import"./chunk-AZAOX464.js";import"./chunk-AKLAC4F3.js";import"./chunk-NEEX5XTJ.js";import"./chunk-XMEY7SFW.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{a as o}from"./chunk-J7WVMUFY.js";import"./chunk-B3B7YJB5.js";import"./chunk-AYYNNT6C.js";import"./chunk-GX4N7RJ3.js";import"./chunk-JPVNCPSJ.js";import"./chunk-HGGETEO3.js";import"./chunk-XMEY7SFW.js";export{o as HostTable};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-JSSSRSNN.js";import"./chunk-M5663X5Y.js";import"./chunk-2NK7QDFU.js";import"./chunk-AZAOX464.js";import"./chunk-AKLAC4F3.js";import"./chunk-XMEY7SFW.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};

@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m,d as p,e as t}from"./chunk-3NAR3Q4O.js";import"./chunk-AKLAC4F3.js";import"./chunk-XMEY7SFW.js";export{o as EVACUATION_ACTIONS,r as computePlan,m as confirmDeclareDead,t as fetchEvacuationPlan,p as retryUntilLeaseExpires};
