@@ -529,8 +529,8 @@ def _protect(
     changes = Changes(force)
     for name, value in numbers.items():
         changes.add(f"VM.set_{name}", vm, value)
-    current = client.call("VM.get_ha_restart_priority", vm) if numbers else ""
-    wanted = priority or current or "restart"
+    before = client.call("VM.get_record", vm)
+    wanted = priority or (before["ha_restart_priority"] if numbers else "") or "restart"
     changes.add("VM.set_ha_restart_priority", vm, PRIORITIES[wanted])
     changes.apply(client)
     record = client.call("VM.get_record", vm)
@@ -540,6 +540,7 @@ def _protect(
     is_on = _fetch_pool(client)[1]["ha_enabled"]
     hint = "" if is_on else "; high availability is off: `vmpool ha enable`"
     terminal.print_text(f"{record['name_label']} {outcome}{hint}.")
+    terminal.note_if_unchanged(*([x[name] for name in names] for x in (before, record)))
 
 
 def _host_failures(count: int | str) -> str:

@@ -272,6 +272,9 @@ def _set_link(
             raise NotFound(f"{record['name_label']} has no NIC: add one with `vmpool vm add-nic`")
         for vif in vifs:
             name = f"NIC {vif['device']} of {record['name_label']}"
+            if vif["disconnected"] == is_disconnected:
+                terminal.print_text(f"{name} was already {state}.")
+                continue
             call = ("VIF.set_disconnected", vif["ref"], is_disconnected)
             run_command_task(client, terminal, *call, label=f"Changing {name}")
             terminal.print_text(f"{name} is {state}.")
@@ -301,11 +304,11 @@ def _set_exclusion(
     with pool_session(context) as client:
         record = client.call("VM.get_record", find(client, "VM", vm))
         vbd = _select_disk(client, record, disk)
-        client.call("VBD.set_exclude_from_backups", vbd["ref"], is_excluded)
+        if is_needed := vbd["exclude_from_backups"] != is_excluded:
+            client.call("VBD.set_exclude_from_backups", vbd["ref"], is_excluded)
     terminal, state = Terminal(is_json=as_json), "excluded from" if is_excluded else "included in"
-    terminal.print_text(
-        f"The disk {vbd['userdevice']} of {record['name_label']} is {state} later backups."
-    )
+    state = f"is {state} later" if is_needed else f"was already {state}"
+    terminal.print_text(f"The disk {vbd['userdevice']} of {record['name_label']} {state} backups.")
     terminal.print_json({"ref": vbd["ref"], "exclude_from_backups": is_excluded})
 
 

@@ -199,7 +199,8 @@ def rename(
                 changes.add("VDI.set_name_label", vdi, label)
         changes.apply(client)
     terminal.print_json({"ref": ref, "uuid": record["uuid"], "name_label": name})
-    terminal.print_text(f"{old_name} was renamed to {name}.")
+    outcome = "already had this name" if name == old_name else f"was renamed to {name}"
+    terminal.print_text(f"{old_name} {outcome}.")
     if set(namesakes) - {ref}:
         terminal.print_note(f"Another VM has the same name. Refer to this one as {record['uuid']}.")
 
@@ -232,13 +233,14 @@ def remove_tag(
 def _change_tags(
     client: PoolClient, terminal: Terminal, vm: str, method: str, given: list[str]
 ) -> None:
-    changes = Changes()
+    changes, before = Changes(), client.call("VM.get_tags", vm)
     for tag in given:
         changes.add(method, vm, tag)
     changes.apply(client)
     name, tags = client.call("VM.get_name_label", vm), client.call("VM.get_tags", vm)
     terminal.print_json({"ref": vm, "name_label": name, "tags": tags})
     terminal.print_text(f"Tags of {name}: {', '.join(tags) or 'none'}")
+    terminal.note_if_unchanged(before, tags)
 
 
 def _set_lists(

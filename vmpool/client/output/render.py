@@ -107,6 +107,11 @@ class Terminal:
         if not self.is_json:
             self.out.print(Text(text, style=style))
 
+    def note_if_unchanged(self, before: object, after: object) -> None:
+        """Tell the user if a command has found everything as it was asked to make it."""
+        if before == after:
+            self.print_note("Nothing was changed, because that was already the case.")
+
     def print_note(self, text: str, style: str = "dim") -> None:
         """Print a diagnostic line to standard error, even with --json."""
         self.err.print(Text(text, style=style))
