@@ -20,9 +20,9 @@ from bench.generated_replica import (
     VMS,
     cycle_refs,
 )
-from pool_master.shell.audit.actions import TaskEntry
 from pool_master.shell.audit.index import HOUR_US, INDEX_FILE, AuditIndex
 from pool_master.shell.audit.index_verify import extend_index
+from pool_master.shell.audit.records import TaskEntry
 from pool_master.shell.log.replica import LogReplica
 
 
@@ -66,12 +66,7 @@ def _repeat_keys(database: sqlite3.Connection, shifts: range) -> None:
         "INSERT INTO event_keys SELECT 'action/' || (substr(key, 8) + shift), sequence + shift"
         " FROM shifts CROSS JOIN template WHERE key GLOB 'action/*'"
     )
-    database.execute(  # The only number in the sentences is the incarnation, which is the round.
-        "INSERT INTO event_keys SELECT 'word/' || (1 + shift / ?), sequence + shift"
-        " FROM shifts CROSS JOIN template WHERE key = 'word/1'",
-        (shifts.step,),
-    )
-    database.execute("DELETE FROM template WHERE key GLOB 'action/*' OR key = 'word/1'")
+    database.execute("DELETE FROM template WHERE key GLOB 'action/*'")
     query = "SELECT DISTINCT key FROM template ORDER BY key"
     database.executemany(
         "INSERT INTO event_keys SELECT key, sequence + shift FROM shifts CROSS JOIN template"
@@ -82,7 +77,9 @@ def _repeat_keys(database: sqlite3.Connection, shifts: range) -> None:
 
 def _tasks(database: sqlite3.Connection, shifts: range) -> Iterator[tuple[str, int, bytes, int]]:
     """Yield the catalog's rows for the tasks of the later rounds."""
-    query = "SELECT sequence, value FROM versions WHERE sequence > ? ORDER BY sequence"
+    query = (
+        "SELECT sequence, value FROM versions WHERE sequence > ? AND key GLOB 'task/*' ORDER BY 1"
+    )
     rows = database.execute(query, (FIRST_EVENTS,)).fetchall()
     entries = [(at, msgspec.msgpack.decode(value, type=TaskEntry)) for at, value in rows]
     for cycle, shift in enumerate(shifts, 2):
@@ -91,6 +88,11 @@ def _tasks(database: sqlite3.Connection, shifts: range) -> Iterator[tuple[str, i
             for kind, (sequence, entry) in zip(("start", "stop"), tasks, strict=True):
                 assert entry.action is not None
                 action = replace(entry.action, start=entry.action.start + shift)
-                task = replace(entry, uuid=refs[f"{kind} uuid"], action=action)
-                value = msgspec.msgpack.encode(task)
-                yield f"task/{refs[kind]}", sequence + shift, value, zlib.crc32(value)
+                places = {"sequence": sequence + shift, "created_in": action.start}
+                task = replace(entry, uuid=refs[f"{kind} uuid"], action=action, **places)
+                for key, each in (
+                    (f"request/{action.start}", refs[kind]),
+                    (f"task/{refs[kind]}", task),
+                ):
+                    value = msgspec.msgpack.encode(each)
+                    yield key, sequence + shift, value, zlib.crc32(value)

@@ -1,1 +1,1 @@
-import"./chunk-B7QGD66N.js";
+import"./chunk-T7ENDECU.js";

@@ -10,6 +10,7 @@ separately, in shared/xenapi/vm_keys.py.
 
 import re
 from collections.abc import Callable
+from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from typing import Final
 
@@ -52,6 +53,18 @@ SHARED_ADDRESSES_MAX: Final = 32
 PARALLEL_DISKS_MAX: Final = 255
 # Each concurrent job is a process on the leader's machine.
 PARALLEL_COPIES_MAX: Final = 16
+
+
+def _is_pattern(text: str) -> bool:
+    import re2  # noqa: PLC0415 - the CLI must start quickly
+
+    options = re2.Options()
+    options.log_errors = False
+    try:
+        re2.compile(text.encode(), options)
+    except re2.error:
+        return False
+    return True
 
 
 def _split_list(text: str) -> tuple[str, ...]:
@@ -409,10 +422,9 @@ SITE_HANDOVER: Final = Setting(
 BACKUP_EXPECT: Final = Setting(
     key="backup-expect",
     classes=("VM",),
-    values=_TEXT,
+    values=replace(_TEXT, takes="a regular expression in RE2's syntax", is_settable=_is_pattern),
     default="",
-    doc="a regular expression for the text console output that shows a successful boot in a "
-    "backup check; by default, `login:`",
+    doc="the text console output that shows a successful boot in a backup check; by default, `login:`",
 )
 COUNTERPART: Final = Setting(
     key=STANDS_FOR,

@@ -33,7 +33,50 @@ _NUMBER: Final = re.compile(r"(?<=[ ,])\d+")
 _VBD: Final = re.compile(r"(?<![\w/-])VBD(s\b|\.\w+|_[A-Z_]+|\b)(?![\w/-])")
 # The record or map that contains a field or setting, which may itself be in a record.
 _CONTAINER: Final = re.compile(r"^(?:record\.)?(?:other_config:)?")
-_LABELS: Final = {"name_label": "the name", "name_description": "the description"}
+# The names of fields. Any other field is shown with spaces in place of its underscores.
+_FIELD_LABELS: Final = {
+    "name_label": "name",
+    "name_description": "description",
+    "affinity": "preferred host",
+    "order": "start order",
+    "tags": "tag list",
+    "is_a_template": "template flag",
+    "is_default_template": "default template flag",
+    "default_SR": "default storage",
+    "exclude_from_backups": "exclusion from backups",
+    "quiesce": "quiescing",
+    "disconnected": "disconnection",
+    "bootable": "boot flag",
+    "userdevice": "device number",
+    "ha_restart_priority": "HA restart priority",
+    "ha_always_run": "HA protection",
+    "ha_host_failures_to_tolerate": "number of tolerated host failures",
+    "ha_allow_overcommit": "HA overcommit option",
+    "memory_static_max": "memory size",
+    "memory_static_min": "lowest memory size",
+    "memory_dynamic_max": "dynamic memory maximum",
+    "memory_dynamic_min": "dynamic memory minimum",
+    "VCPUs_at_startup": "number of CPUs",
+    "VCPUs_max": "maximum number of CPUs",
+    "VCPUs_params": "CPU option",
+    "actions_after_crash": "action after a crash",
+    "actions_after_reboot": "action after a reboot",
+    "actions_after_shutdown": "action after a shutdown",
+    "HVM_boot_params": "boot option",
+    "HVM_boot_policy": "boot policy",
+    "PV_args": "kernel command line",
+    "PV_kernel": "kernel",
+    "PV_ramdisk": "initial ramdisk",
+    "qos_algorithm_type": "kind of rate limit",
+    "qos_algorithm_params": "rate limit",
+    "ipv4_allowed": "list of allowed IPv4 addresses",
+    "ipv6_allowed": "list of allowed IPv6 addresses",
+    "blocked_operations": "block on",
+    "platform": "platform option",
+    "other_config": "setting",
+}
+# The names of whole maps, where _FIELD_LABELS has the words before a key.
+_MAP_LABELS: Final = {"blocked_operations": "list of blocks", "other_config": "list of settings"}
 _NEEDS_REWRITE: Final = re.compile(r"OpaqueRef:|VBD|\d{5}| bytes|SR_|_MEMORY|VDI_")
 
 
@@ -54,7 +97,18 @@ def describe_reference(ref: str) -> str:
 def describe_field(path: str) -> str:
     """Return the words for the field that an error names, such as "record.name_label"."""
     name = _CONTAINER.sub("", path)
-    return _LABELS.get(name, name)
+    return describe_setting(name) if name in {"name_label", "name_description"} else name
+
+
+def describe_setting(field: str, key: str = "") -> str:
+    """Return the words for a field, or for a key of a map field, such as "the boot option order"."""
+    label = _FIELD_LABELS.get(field) or field.replace("_", " ")
+    return f"the {label} {key}" if key else f"the {_MAP_LABELS.get(field, label)}"
+
+
+def capitalized(text: str) -> str:
+    """Return the text with its first letter in upper case, and the others unchanged."""
+    return text[:1].upper() + text[1:]
 
 
 def references_in(text: str) -> list[str]:

@@ -801,7 +801,7 @@ def test_a_task_is_cancelled(page: Any, xenapi: Any, make_vm: MakeVm) -> None:
     xenapi.VM.start(vm, False, False)
     task = xenapi.Async.VM.clean_shutdown(vm)
 
-    page.get_by_role("button", name="Cancel deaf: shutting down").click()
+    page.get_by_role("button", name="Cancel: Shut down deaf").click()
 
     until(lambda: xenapi.task.get_status(task) == "cancelled", what="the task is cancelled")
 
@@ -917,7 +917,7 @@ def test_the_web_ui_shows_the_pool_as_it_was(
     panel = page.get_by_role("complementary", name="travelled")
     panel.get_by_role("link", name="History").click()
 
-    row = panel.get_by_role("listitem").filter(has_text="travelled is Running on host1")
+    row = panel.get_by_role("listitem").filter(has_text="Started travelled on host1")
     row.get_by_role("button").click()
 
     region(page, "Host host1").get_by_role("link", name="travelled").wait_for()

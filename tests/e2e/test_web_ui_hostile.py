@@ -178,7 +178,7 @@ def test_an_item_that_cannot_be_displayed_affects_only_itself(
     make_vm("spared")
     task = xenapi.task.create("broken", "")
     with logged_in(browser, pool.server, pool.user, pool.password, tolerated="TypeError") as page:
-        reload_with(page, "task", name_label=None)
+        reload_with(page, "task", allowed_operations=None)
         page.locator(".running-tasks li.render-error").wait_for()
         page.get_by_role("link", name="spared").wait_for()
 

@@ -1,6 +1,7 @@
 """The web UI shows what the pool has, and keeps what the user has typed."""
 
 import json
+import re
 
 from tests.e2e.sdk.transfers import attach, new_disk
 from tests.support.browser import needs_browser, needs_playwright, open_view
@@ -32,6 +33,26 @@ def test_halted_vms_on_shared_storage_have_nothing_to_move(page, hosts, make_vm)
     page.get_by_label("Migrate the selected VMs to host").select_option(hosts["host3"])
     page.get_by_text("Nothing to move").wait_for()
     assert page.get_by_text("1 of 1 done").count() == 0
+
+
+def test_several_running_vms_migrate_only_after_a_confirmation(page, xenapi, hosts, *, make_vm):
+    vms = [make_vm(name) for name in ("pair 1", "pair 2")]
+    open_view(page, "VMs")
+    for number, vm in enumerate(vms, 1):
+        xenapi.VM.start_on(vm, hosts["host1"], False, False)
+        page.get_by_role("row").filter(has_text=f"pair {number}").get_by_text("host1").wait_for()
+        page.get_by_label(f"Select pair {number}").check()
+    page.get_by_label("Migrate the selected VMs to host").select_option(hosts["host3"])
+    page.get_by_role("dialog").get_by_text("Migrate 2 VMs to host3").wait_for()
+    assert {xenapi.VM.get_resident_on(vm) for vm in vms} == {hosts["host1"]}
+
+
+def test_a_resize_names_the_exact_size(page, xenapi):
+    disk = new_disk(xenapi, 61 << 29, name="uneven")
+    open_view(page, "Storage").get_by_role("link", name="Shared storage").click()
+    page.get_by_role("button", name="Resize uneven").click()
+    page.get_by_role("dialog").get_by_text(re.compile(r"size is 30\.5\sGiB")).wait_for()
+    xenapi.VDI.destroy(disk)
 
 
 def test_another_template_replaces_only_the_sizes_that_were_not_typed(page, xenapi, make_vm):
@@ -91,10 +112,35 @@ def test_the_steps_of_a_move_are_listed_beneath_it(page, pool, xenapi, hosts, *,
         assert rows.nth(1).locator(".task-step").count() == 1
         listed = json.loads(vmpool(pool, "task", "list", "--json").stdout)
         assert [x["ref"] for x in listed if not x["is_step"]][-1] == task
+        xenapi.task.destroy(task)  # as the CLI does
+        page.reload()
+        rows.first.get_by_text("Evacuate host1").wait_for()
+        assert rows.nth(1).locator(".task-step").count() == 1
     finally:
         xenapi.VM.hard_shutdown(vm)
         for vbd in xenapi.VM.get_VBDs(vm):
             xenapi.VDI.destroy(xenapi.VBD.get_VDI(vbd))
+
+
+def test_the_history_of_a_host_has_the_outcomes_of_its_requests(page, xenapi, hosts, *, make_vm):
+    xenapi.VM.start_on(make_vm("placed"), hosts["host1"], False, False)
+    open_view(page, "Hosts").get_by_role("link", name="host1", exact=True).first.click()
+    panel = page.get_by_role("complementary", name="host1")
+    panel.get_by_role("link", name="History").click()
+    panel.get_by_text("Started placed on host1").wait_for()
+
+
+def test_a_new_vm_is_not_offered_disconnected_storage(page, xenapi, *, homes):
+    (pbd,) = xenapi.SR.get_PBDs(homes["host2"])
+    xenapi.PBD.unplug(pbd)
+    try:
+        open_view(page, "VMs")
+        page.get_by_role("button", name="New VM").first.click()
+        storage = page.get_by_role("dialog").get_by_label("Storage")
+        storage.locator(f"option[value='{homes['host1']}']").wait_for(state="attached")
+        assert not storage.locator(f"option[value='{homes['host2']}']").count()
+    finally:
+        xenapi.PBD.plug(pbd)
 
 
 def test_the_cli_says_that_a_halted_vm_has_nothing_to_move(pool, make_vm):

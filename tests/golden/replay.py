@@ -24,6 +24,7 @@ from pool_master.core.state.savepoint import SAVEPOINT_SCHEMA, encode_pool
 from pool_master.shell.audit.index import INDEX_VERSION, AuditIndex
 from pool_master.shell.log.follower import index_row
 from shared.protocol.codec import encode
+from shared.xenapi.advice import ADVICE, describe_error
 
 EVENTS: Final = Path(__file__).parent / "events"
 STATE: Final = Path(__file__).parent / "state.json"
@@ -88,7 +89,9 @@ def _indexed_objects(log: Sequence[bytes]) -> Iterator[list[str]]:
 
 def _index_digest(events: Sequence[str]) -> str:
     """Return the digest of the audit index's tables and rows after the named golden events."""
-    digest = hashlib.sha256()
+    # The index has the words of every error's cause, but the golden events have only a few errors.
+    causes = [describe_error([code, *"12345678"], str) for code in sorted(ADVICE)]
+    digest = hashlib.sha256(repr(causes).encode())
     queries = (
         "SELECT sql FROM sqlite_schema ORDER BY name",
         "SELECT * FROM event_keys ORDER BY key, sequence",

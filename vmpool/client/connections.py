@@ -101,7 +101,9 @@ class Session:
         headers = {"Content-Type": "application/json"} | ({"Idempotency-Key": key} if key else {})
         response = self._post_with_retry(orjson.dumps(call), headers)
         if (error := response.get("error")) is not None:
-            raise ApiError([str(word) for word in (error["message"], *error.get("data", ()))])
+            raise ApiError(
+                [str(word) for word in (error["message"], *error.get("data", ()))], method
+            )
         return response["result"]
 
     def _post_with_retry(self, body: bytes, headers: dict[str, str]) -> dict[str, Any]:

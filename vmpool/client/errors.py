@@ -33,11 +33,13 @@ class ApiError(ClientError):
         description: The error code, followed by its parameters.
         names: The object names for the references in `description`. They are looked up while the
             session is still open.
+        method: The API method that has failed, or "" if it is unknown.
     """
 
-    def __init__(self, description: list[str]) -> None:
+    def __init__(self, description: list[str], method: str = "") -> None:
         super().__init__(" ".join(description))
         self.description = description
+        self.method = method.removeprefix("Async.")
         self.names: dict[str, str] = {}
 
     @classmethod

@@ -133,7 +133,7 @@ def wait_for_task(
     with suppress(ClientError):
         client.call("task.destroy", task)
     if record["status"] != "success":
-        raise ApiError(list(record["error_info"]) or ["TASK_CANCELLED", task])
+        raise ApiError(list(record["error_info"]) or ["TASK_CANCELLED", task], record["name_label"])
     return TaskResult(task, record["uuid"], record["result"], time.monotonic() - started_at)
 
 

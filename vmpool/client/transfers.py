@@ -552,6 +552,15 @@ def _receive(response: http.client.HTTPResponse, file: Sink, on_progress: Transf
         file.truncate(received)
 
 
+_TASK_LABELS: Final = {
+    "/import": "Import VMs",
+    "/export": "Export a VM",
+    "/import_file": "Import a file",
+    "/import_raw_vdi": "Import a disk",
+    "/export_raw_vdi": "Export a disk",
+}
+
+
 @contextmanager
 def _request(
     client: PoolClient, path: str, query: dict[str, str]
@@ -562,7 +571,7 @@ def _request(
     destroyed afterwards. Ctrl-C cancels the task, and connection errors are converted to
     `Unreachable`.
     """
-    task = str(client.call("task.create", f"{path.strip('/')} by vmpool", ""))
+    task = str(client.call("task.create", _TASK_LABELS.get(path, "Transfer data"), ""))
     connection, session = client.connection()
     try:
         parameters = {**query, "session_id": session, "task_id": task}

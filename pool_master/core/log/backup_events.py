@@ -44,7 +44,8 @@ class BackupJobAccepted(Event, frozen=True, kw_only=True):
     """A backup job for a schedule's target was accepted; the leader's machine will run it.
 
     `due` is the scheduled time, or EPOCH for a job on demand. The job's parameters are described in
-    `BackupJobRecord`.
+    `BackupJobRecord`. With `is_repeated`, the pool already has the pin or its removal, and the job
+    only ensures that the target has it too.
     """
 
     task: TaskRef
@@ -63,6 +64,7 @@ class BackupJobAccepted(Event, frozen=True, kw_only=True):
     force: bool = False
     is_disconnected: bool = False
     devices: tuple[str, ...] = ()
+    is_repeated: bool = False
 
 
 class VmBackupsReported(Event, frozen=True, kw_only=True):

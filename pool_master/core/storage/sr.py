@@ -1,6 +1,7 @@
 """API methods of the class `SR`, and the sagas that destroy and scan an SR."""
 
 import shlex
+from contextlib import suppress
 from itertools import islice
 from typing import Annotated, Final
 
@@ -13,8 +14,10 @@ from pool_master.core.rules.calls import call
 from pool_master.core.rules.confirmed_losses import Confirmed, assert_confirmed, unconfirmed
 from pool_master.core.rules.formatting import join_truncated
 from pool_master.core.rules.host_conditions import reachable_hosts
+from pool_master.core.rules.lookup import vdi_of
 from pool_master.core.rules.names import has_text, sr_name
 from pool_master.core.rules.sr_contents import contents_of, describe_content
+from pool_master.core.rules.storage.disks import hosts_with_access
 from pool_master.core.rules.storage.luns import assert_lun_unused, lun_access_error
 from pool_master.core.rules.storage.sr_types import assert_holds_vm_disks
 from pool_master.core.rules.storage.unknown_disks import (
@@ -28,6 +31,8 @@ from pool_master.core.schema.datamodel import (
     command,
     operation,
     query,
+    ref_to,
+    set_of,
 )
 from pool_master.core.state import arguments as args
 from pool_master.core.state.alert import new_alert_event
@@ -59,6 +64,7 @@ from shared.xenapi.errors import (
     SrBusy,
     SrHasManyImages,
     SrRolledBack,
+    XenApiError,
 )
 from shared.xenapi.refs import (
     PbdRef,
@@ -82,6 +88,25 @@ def guard_new_disk(pool: Pool, sr: Sr) -> None:
     """Raise a XenAPI error if a VM disk cannot currently be created in the SR."""
     assert_holds_vm_disks(pool, sr.ref)
     guard_sr(pool, sr, StorageOperation.VDI_CREATE)
+
+
+@call(query, returns=set_of(ref_to("SR")))
+def get_for_new_disks(pool: Pool, CDs: tuple[VdiRef, ...] = ()) -> list[SrRef]:
+    """vmpool extension: return the SRs in which the disks of a new VM can be created now.
+
+    A live host must have access to the SR, and to all of the VDIs in `CDs`.
+    """
+    return srs_for_new_disk(pool, [vdi_of(pool, ref).config.SR for ref in CDs])
+
+
+def srs_for_new_disk(pool: Pool, beside: list[SrRef]) -> list[SrRef]:
+    """Return the SRs that pass `guard_new_disk`, and share a live host with the SRs `beside`."""
+    found = []
+    for sr in pool.srs.values():
+        with suppress(XenApiError):
+            guard_new_disk(pool, sr)
+            found += [sr.ref] if hosts_with_access(pool, [*beside, sr.ref]) else []
+    return found
 
 
 def created_sr(context: Context) -> SrRef:

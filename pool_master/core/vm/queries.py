@@ -17,7 +17,6 @@ from pool_master.core.rules.capacity.placement import (
 from pool_master.core.rules.hardware.virtual_hardware import has_uefi
 from pool_master.core.rules.storage.disks import hosts_with_access, srs_of_vm
 from pool_master.core.rules.storage.own_disks import own_disks
-from pool_master.core.rules.storage.sr_types import type_of
 from pool_master.core.schema.datamodel import (
     INT,
     STRING,
@@ -33,6 +32,7 @@ from pool_master.core.state.host import Host
 from pool_master.core.state.pool import Pool
 from pool_master.core.state.vm import Vm, platform_has
 from pool_master.core.state.with_changes import with_changes
+from pool_master.core.storage.sr import srs_for_new_disk
 from shared.xenapi.enums import Role, VmOperation
 from shared.xenapi.refs import HostRef, SrRef, VdiRef
 from shared.xenapi.virtual_hardware import CURRENT_HARDWARE_VERSION, EFI_VARIABLES
@@ -106,12 +106,11 @@ def get_possible_SRs(pool: Pool, vm: Vm) -> list[SrRef]:
     The VM's host must have access to the SR. For a VM without a host, any host that can access its
     other disks suffices.
     """
-    own, found = srs_of_vm(pool, vm.ref, with_media=False), []
-    for sr in pool.srs.values():
-        hosts = hosts_with_access(pool, [*own, sr.ref])
-        is_usable = vm.resident_on in hosts if vm.resident_on in pool.hosts else bool(hosts)
-        found += [sr.ref] if is_usable and not type_of(sr).has_isos else []
-    return found
+    own = srs_of_vm(pool, vm.ref, with_media=False)
+    found = srs_for_new_disk(pool, own)
+    if vm.resident_on not in pool.hosts:
+        return found
+    return [sr for sr in found if vm.resident_on in hosts_with_access(pool, [*own, sr])]
 
 
 @call(query, role=Role.READ_ONLY)

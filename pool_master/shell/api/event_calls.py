@@ -23,6 +23,7 @@ from pool_master.core.api.accounts.session import (
     EventGetProof,
     EventGetReasons,
     EventGetTables,
+    EventGetTaskTitles,
     EventInject,
     EventSearchLog,
     EventVerifyLog,
@@ -65,8 +66,9 @@ from pool_master.shell.api.caller import Caller, LeaderServices, restricted_view
 from pool_master.shell.api.large_reads import Read
 from pool_master.shell.api.redaction import objects_in_scope, redact_in_parts, scoped_log_query
 from pool_master.shell.api.visibility_cache import VisibilityCache
-from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.queries import AuditLog, AuditScope
 from pool_master.shell.audit.search import log_users, search_log
+from pool_master.shell.audit.task_titles import task_titles
 from pool_master.shell.http.calls import LONG_POLL_METHODS, Call, WireInt
 from pool_master.shell.log.changes import ANY
 from pool_master.shell.sessions.sessions import EventRegistration, Sessions
@@ -135,6 +137,10 @@ class EventCalls:
                 return await self._update_registration(caller, request, services)
             case EventGetLog() | EventSearchLog() | EventGetReasons():
                 return await self._query_log(caller, request, services)
+            case EventGetTaskTitles():
+                _, scope = await self._scoped(caller, {}, services)
+                await self._audit.wait_for_replica(services.writer.tail.position)
+                return await task_titles(self._audit, request.tasks, scope)
             case EventGetLogStatus():
                 return self._audit.verification.status() | {"users": await log_users(self._audit)}
             case EventVerifyLog():
@@ -145,6 +151,18 @@ class EventCalls:
                 is_next = caller.api_method.name == "next"
                 pool = services.writer.pool
                 return await self._event_next(caller, services) if is_next else pool.sequence
+
+    async def _scoped(
+        self, caller: Caller, log_filter: dict[str, str], services: LeaderServices
+    ) -> tuple[dict[str, str], AuditScope | None]:
+        """Return the filter of a query of the audit log, and its scope if the caller has one."""
+        pool, read = services.writer.pool, _read_of(caller)
+        if (user := restricted_view_of(caller.session, pool)) is None:
+            return log_filter, None
+        async with read.brief_view(pool) as view:
+            rights, visible = await self._rights_in(view, user, read)
+            own_refs = await read.pacer.run(objects_in_scope(rights, visible))
+        return scoped_log_query(log_filter, user, visible, own_refs=own_refs)
 
     async def _query_log(
         self,
@@ -159,12 +177,7 @@ class EventCalls:
         """
         writer, read = services.writer, _read_of(caller)
         if not isinstance(request, EventGetReasons):
-            log_filter, scope = request.filter, None
-            if user := restricted_view_of(caller.session, writer.pool):
-                async with read.brief_view(writer.pool) as view:
-                    rights, visible = await self._rights_in(view, user, read)
-                    own_refs = await read.pacer.run(objects_in_scope(rights, visible))
-                log_filter, scope = scoped_log_query(log_filter, user, visible, own_refs=own_refs)
+            log_filter, scope = await self._scoped(caller, request.filter, services)
             if isinstance(request, EventGetLog):
                 return await self._audit.find(log_filter, services.changes, writer, scope)
             await self._audit.wait_for_replica(writer.tail.position)

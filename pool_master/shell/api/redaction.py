@@ -15,7 +15,7 @@ from pool_master.core.schema.streaming import (
 )
 from pool_master.core.state.pool import Pool
 from pool_master.shell.api.caller import Caller, restricted_view_of
-from pool_master.shell.audit.queries import AuditScope
+from pool_master.shell.audit.queries import TASK_REFS, AuditScope
 from pool_master.shell.http.streaming import divide
 from shared.xenapi.errors import ReportedError, UuidInvalid, XenApiError
 from shared.xenapi.refs import NULL
@@ -102,7 +102,8 @@ def scoped_log_query(
     """Return the filter and the scope of an audit query by a user who cannot see some objects.
 
     An entry is returned only if it matches `log_filter`, refers to no hidden object, and refers to
-    one of `own_refs` (see `objects_in_scope`). Entries name only objects that the user can see now.
+    one of `own_refs` (see `objects_in_scope`). The events of a task also refer to its objects.
+    Entries name only objects that the user can see now.
     """
     vm = log_filter.get("vm", "")
     if vm and user.pool.uuids.get(("VM", vm), vm) not in visible.classes:
@@ -111,14 +112,14 @@ def scoped_log_query(
 
     def filter_entries(entries: list[dict[str, str]]) -> list[dict[str, str]]:
         rights = Rights(user.pool, user.user, user.grants)
+        concerned = ((x, f"{x['refs']} {x.pop(TASK_REFS)}".split()) for x in entries)
         return [
             rights.redact(entry)
-            for entry in entries
-            if any(ref in own_refs for ref in entry["refs"].split())
-            and not any(map(rights.hides, entry["refs"].split()))
+            for entry, refs in concerned
+            if any(ref in own_refs for ref in refs) and not any(map(rights.hides, refs))
         ]
 
     def is_visible(ref: str) -> bool:
         return ref in visible.classes
 
-    return log_filter, AuditScope(tuple(own_refs), filter_entries, is_visible)
+    return log_filter, AuditScope(tuple(own_refs), filter_entries, is_visible, f"user:{user.user}")

@@ -15,6 +15,7 @@ from pool_master.core.api.accounts.session import (
     EventFrom,
     EventGetReasons,
     EventGetTables,
+    EventGetTaskTitles,
     LoginWithPassword,
     SessionGetByUuid,
     SessionGetter,
@@ -100,6 +101,7 @@ from pool_master.shell.api.requests import parse_request
 from pool_master.shell.api.slow_results import SlowResult
 from pool_master.shell.api.tickets import Tickets
 from pool_master.shell.audit.queries import AuditLog
+from pool_master.shell.audit.task_titles import task_titles
 from pool_master.shell.hosts.console_logs import fetch_console_log
 from pool_master.shell.hosts.queries import HostQueries
 from pool_master.shell.http.join_tokens import JoinTokens
@@ -230,7 +232,7 @@ class ShellCalls:
     async def execute_on_past_state(self, caller: Caller, current: Pool) -> Any:
         """Execute a query against the past pool state that the caller's session shows.
 
-        `event.from`, `event.get_tables` and `event.get_reasons` are also supported.
+        `event.from`, `get_tables`, `get_reasons` and `get_task_titles` are also supported.
 
         Raises:
             OperationNotAllowed: the call is `Async.`, would change the pool, or does not read the
@@ -242,6 +244,8 @@ class ShellCalls:
             async with self._audit.past.state_at(position, current=current) as past:
                 reasons, sequence = reasons_of(past, request.ref), past.sequence
             return await self._audit.explain(reasons, sequence)
+        if isinstance(request, EventGetTaskTitles):
+            return await task_titles(self._audit, request.tasks)
         if isinstance(request, EventFrom):
             subscription = parse_subscription(request.classes)
 

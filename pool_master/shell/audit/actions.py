@@ -11,7 +11,6 @@ command again, at any later time, therefore gives the same answer.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from pool_master.core.apply.operation_task import AcceptanceEvent
@@ -19,13 +18,20 @@ from pool_master.core.log import events as ev
 from pool_master.core.log import storage_events as sev
 from pool_master.core.log.access_events import DataRead
 from pool_master.core.log.network_events import VifCreated
-from pool_master.core.state.arguments import Clone, Outgoing
+from pool_master.core.state.arguments import Outgoing
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.core.state.storage import StorageTask
 from pool_master.core.vm.installation.request import INSTALL
 from pool_master.shell.audit.catalog import Catalog, SettingEvent, shortened
 from pool_master.shell.audit.categories import COPYING_METHODS, Category, Part, category_of
+from pool_master.shell.audit.copies import copy_action, is_backup_result, working_snapshot_of
 from pool_master.shell.audit.headlines import MAIN_EVENTS
+from pool_master.shell.audit.installations import (
+    creates_vm,
+    installation_action,
+    name_installation,
+    record_import,
+)
 from pool_master.shell.audit.phrases import (
     Phrase,
     is_inspection,
@@ -33,14 +39,21 @@ from pool_master.shell.audit.phrases import (
     plain_phrase,
     request_phrase,
 )
-from pool_master.shell.audit.routine import is_routine
-from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS
+from pool_master.shell.audit.records import (
+    CONTINUATION_US,
+    Action,
+    OpenAction,
+    TaskEntry,
+    new_action,
+    request_of,
+    task_entry,
+)
+from pool_master.shell.log.event_descriptions import BOOKKEEPING_EVENTS, actor_name, truncate
 from shared.xenapi.methods import APPLY_CHANGES
 from shared.xenapi.refs import NULL
 
-# The time within which a session's next calls can continue its action. For example, a client
-# creates a VM, its disk and its NIC with separate calls.
-CONTINUATION_US: Final = 60_000_000
+ERROR_PARAMETERS_MAX: Final = 8
+_VM_EXPORT: Final = "http/get_export"
 _COMBINING_METHODS: Final = (APPLY_CHANGES, "subject.create_user")
 _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.PIN,
@@ -52,54 +65,6 @@ _READING_JOBS: Final = frozenset(BackupAction) - {
     BackupAction.TAKE_OVER,
     BackupAction.POOL,
 }
-
-
-class Action(Struct, frozen=True, array_like=True, gc=False):
-    """An action: the sequence number of the event that started it, and that event's actor.
-
-    Attributes:
-        awaits_vm: an installation has begun with a disk. The creation of its VM is its result.
-    """
-
-    start: int
-    initiator: str
-    address: str
-    is_routine: bool = False
-    awaits_vm: bool = False
-
-
-class TaskEntry(Struct, frozen=True, array_like=True, gc=False):
-    """The catalog's entry for a task.
-
-    Attributes:
-        refs: the objects of the request, the main one first.
-        action: the action to which the task belongs; None until an operation is accepted.
-        is_main: the end of the task is a result of the action, and not only a step.
-        is_job_step: a job worker has requested the operation for another actor's job.
-    """
-
-    uuid: str
-    phrase: Phrase
-    category: Category
-    refs: tuple[str, ...]
-    action: Action | None = None
-    is_main: bool = False
-    is_job_step: bool = False
-    has_failed: bool = False
-
-
-class _OpenAction(Struct, frozen=True, array_like=True, gc=False):
-    """A session's last action that its next calls can continue.
-
-    Attributes:
-        event_type: the type of the event that started it.
-        subject: the new VM, the removed key, or the task that sends data to the client.
-    """
-
-    action: Action
-    time_us: int
-    event_type: str
-    subject: str
 
 
 class Classification(NamedTuple):
@@ -126,14 +91,9 @@ def classify(command: Sequence[ev.RecordedEvent], catalog: Catalog) -> list[Clas
     for recorded in command:
         catalog.learn(recorded.event, recorded.sequence)
     main = min(command, key=_rank)
-    continued = _continued_action(main, catalog)
+    continued = copy_action(main, catalog) or _continued_action(main, catalog)
     shared = continued or _shared_action(command, main, catalog)
     return [_classify_event(x, catalog, shared, bool(continued) and x is main) for x in command]
-
-
-def task_entry(catalog: Catalog, ref: str, sequence: int) -> TaskEntry | None:
-    """Return the entry of a task as it was after the event `sequence`, or None."""
-    return None if ref == NULL else catalog.get(f"task/{ref}", sequence, TaskEntry)
 
 
 def _rank(recorded: ev.RecordedEvent) -> int:
@@ -152,12 +112,6 @@ def _rank(recorded: ev.RecordedEvent) -> int:
     return 4 if name in BOOKKEEPING_EVENTS else 3 if category_of(name) is Category.SYSTEM else 2
 
 
-def _new_action(recorded: ev.RecordedEvent) -> Action:
-    return Action(
-        recorded.sequence, recorded.actor.label, recorded.actor.address, is_routine(recorded)
-    )
-
-
 def _shared_action(
     command: Sequence[ev.RecordedEvent], main: ev.RecordedEvent, catalog: Catalog
 ) -> Action | None:
@@ -165,12 +119,11 @@ def _shared_action(
     actor, before = main.actor, command[0].sequence - 1
     if actor.job and (job := catalog.get(f"job/{actor.job}", before, Action)):
         return job
-    if actor.is_client and (installation := _installation_action(command, main, catalog)):
+    if actor.is_client and (installation := installation_action(command, main, catalog)):
         return installation
     if actor.is_client:
-        # Each changed setting gets its own line, so that no value is hidden.
         is_edit = isinstance(main.event, SettingEvent) or main.cause.endswith(_COMBINING_METHODS)
-        return None if is_edit else _new_action(main)
+        return replace(new_action(main), is_edit=is_edit)
     # A host reports on a command for a task, or the leader completes a restore after its shutdown.
     if main.cause.startswith("Command") or isinstance(main.event, ev.VmRestoredInPlace):
         tasks = (task_entry(catalog, getattr(x.event, "task", NULL), before) for x in command)
@@ -178,57 +131,15 @@ def _shared_action(
     return None
 
 
-def _installation_action(
-    command: Sequence[ev.RecordedEvent], main: ev.RecordedEvent, catalog: Catalog
-) -> Action | None:
-    """Return the action of the installation to which a command belongs, if there is one.
-
-    Each command of an installation updates its task, or fills or inspects one of its new disks.
-    """
-    before = command[0].sequence - 1
-    for event in (recorded.event for recorded in command):
-        if isinstance(event, ev.TaskUpdated | ev.TaskSucceeded | ev.TaskFailed):
-            action = catalog.get(key := f"installation/{event.task}", before, Action)
-            if not isinstance(event, ev.TaskUpdated):
-                if action:
-                    catalog.put(key, main.sequence, None)
-                    return action
-            elif action or _creates_vm(main) or catalog.get(f"installs/{event.task}", before, bool):
-                if action is None:
-                    action = replace(_new_action(main), awaits_vm=not _creates_vm(main))
-                    catalog.put(key, main.sequence, action)
-                for ref in event.parameters or ():
-                    catalog.put(f"installation of/{ref}", main.sequence, event.task)
-                return action
-    return _action_of_transfer(main, catalog)
-
-
-def _action_of_transfer(main: ev.RecordedEvent, catalog: Catalog) -> Action | None:
-    """Return the action of the unfinished installation whose disk this command writes or inspects."""
-    event, before = main.event, main.sequence - 1
-    if not isinstance(event, sev.StorageOperationAccepted):
-        return None
-    if event.kind not in {StorageTask.CREATE, StorageTask.IMPORT} and not is_inspection(main):
-        return None
-    vdi = event.new_disks[0].vdi if event.new_disks else event.vdi
-    task = catalog.get(f"installation of/{vdi}", before, str)
-    action = catalog.get(f"installation/{task}", before, Action) if task else None
-    return action if action and action.initiator == main.actor.label else None
-
-
-def _creates_vm(recorded: ev.RecordedEvent) -> bool:
-    is_clone = isinstance(getattr(recorded.event, "arguments", None), Clone)
-    return is_clone or isinstance(recorded.event, ev.VmCreated | ev.MoveAccepted)
-
-
 def _continued_action(main: ev.RecordedEvent, catalog: Catalog) -> Action | None:
     """Return the session's earlier action if this command continues it, or else None."""
     if not main.actor.session or main.actor.job:
         return None
     event, key = main.event, f"session/{main.actor.session}"
-    last = catalog.get(key, main.sequence - 1, _OpenAction)
+    last = catalog.get(key, main.sequence - 1, OpenAction)
     if last is not None and _continues(last, main, catalog):
-        if last.event_type != "VmCreated":  # Other actions are continued only once.
+        # Other actions are continued only once, apart from the disks of an export.
+        if last.event_type != "VmCreated" and not isinstance(event, AcceptanceEvent):
             catalog.put(key, main.sequence, None)
         return last.action
     subject: str
@@ -244,7 +155,7 @@ def _continued_action(main: ev.RecordedEvent, catalog: Catalog) -> Action | None
             subject = event.task
         case _:
             return None
-    opened = _OpenAction(_new_action(main), main.time_us, type(event).__name__, subject)
+    opened = OpenAction(new_action(main), main.time_us, type(event).__name__, subject)
     catalog.put(key, main.sequence, opened)
     return None
 
@@ -253,14 +164,14 @@ def _key_of(event: ev.MapKeySet | ev.MapKeyRemoved) -> str:
     return f"{event.ref}/{event.field}/{shortened(event.key)}"
 
 
-def _continues(last: _OpenAction, main: ev.RecordedEvent, catalog: Catalog) -> bool:
+def _continues(last: OpenAction, main: ev.RecordedEvent, catalog: Catalog) -> bool:  # noqa: PLR0911 - one return per case
     """Return whether a command belongs to the action that its session began before."""
     event, sequence = main.event, main.sequence
+    task = task_entry(catalog, last.subject, sequence)
+    vms = catalog.vms_of(task.refs, sequence) if task else ()
     if isinstance(event, DataRead):
         # A download is recorded when its first byte is ready, which can take minutes.
-        task = task_entry(catalog, last.subject, sequence)
         is_download = task is not None and not task.has_failed and event.method.startswith("http/")
-        vms = catalog.vms_of(task.refs, sequence) if task else ()
         return is_download and (event.vm in vms or (event.vm == NULL and not vms))
     if not 0 <= main.time_us - last.time_us <= CONTINUATION_US:
         return False
@@ -268,7 +179,12 @@ def _continues(last: _OpenAction, main: ev.RecordedEvent, catalog: Catalog) -> b
         case "MapKeyRemoved", ev.MapKeySet():  # XenAPI replaces a key with two calls.
             return last.subject == _key_of(event)
         case "VmCreated", sev.StorageOperationAccepted(kind=StorageTask.CREATE):
-            return True
+            new = (f"installation of/{disk.vdi}" for disk in event.new_disks)
+            is_import = any(catalog.get(key, sequence, str) for key in new)
+            return not (is_import or main.cause.endswith(INSTALL))
+        case "StorageOperationAccepted", sev.StorageOperationAccepted(kind=StorageTask.EXPORT):
+            is_same_vm = bool(vms) and vms[0] in catalog.vms_of([event.vdi], sequence)
+            return main.cause == _VM_EXPORT and is_same_vm
         case "VmCreated", sev.VbdCreated() | VifCreated():
             is_access = _category(main, catalog) is Category.DATA_ACCESS
             return last.subject == event.config.VM and not is_access
@@ -284,7 +200,7 @@ def _classify_event(
     ref = getattr(event, "task", NULL)
     task = task_entry(catalog, ref, sequence - 1)
     refs = tuple(catalog.refs_in(event, sequence))
-    category, action = _category(recorded, catalog), shared or _new_action(recorded)
+    category, action = _category(recorded, catalog), shared or new_action(recorded)
     if isinstance(event, AcceptanceEvent | ev.TaskCreated):
         task = _record_task(recorded, catalog, action, category, refs)
         action = task.action or action
@@ -295,18 +211,37 @@ def _classify_event(
         if isinstance(event, ev.TaskSucceeded | ev.TaskFailed):
             category = task.category
         if isinstance(event, ev.TaskFailed):
-            catalog.put(f"task/{ref}", sequence, replace(task, has_failed=True))
-    part, previous = Part.START if action.start == sequence else Part.STEP, sequence - 1
+            error_info = tuple(shortened(event.error_info[:ERROR_PARAMETERS_MAX]))
+            catalog.put(
+                f"task/{ref}", sequence, replace(task, has_failed=True, error_info=error_info)
+            )
+    record_import(recorded, catalog)
+    if isinstance(event, ev.VmCreated):
+        name_installation(event.vm, action, catalog, sequence)
+    is_change = action.is_edit and action is shared and _is_change(recorded, category, action)
+    part, previous = (
+        Part.START if action.start == sequence or is_change else Part.STEP,
+        sequence - 1,
+    )
     if isinstance(event, ev.TaskSucceeded | ev.TaskFailed) and part is Part.STEP and task:
         # A client's own calls fail visibly, even if they are steps. A job reports its own failure.
         is_own_failure = isinstance(event, ev.TaskFailed) and not task.is_job_step
         part = Part.RESULT if task.is_main or is_own_failure else Part.STEP
-    elif isinstance(event, ev.VmCreated) and action.awaits_vm and recorded.actor.is_client:
+    elif (isinstance(event, ev.VmCreated) and action.awaits_vm and recorded.actor.is_client) or (
+        action.copy and is_backup_result(event)
+    ):
         part = Part.RESULT
     elif isinstance(event, ev.MapKeySet) and continues:  # It replaces the key that was removed.
         part, previous = Part.RESULT, action.start - 1
     vms = catalog.vms_of(refs, sequence)
     return Classification(action, part, category, refs, vms, task, previous)
+
+
+def _is_change(recorded: ev.RecordedEvent, category: Category, action: Action) -> bool:
+    """Return whether an event of an edit is one of the changes that its user has asked for."""
+    is_task = isinstance(recorded.event, ev.TaskSucceeded | ev.TaskFailed | ev.TaskCreated)
+    is_own = recorded.actor.label == action.initiator and not recorded.actor.job
+    return is_own and not is_task and category is not Category.SYSTEM
 
 
 def _record_task(
@@ -320,16 +255,22 @@ def _record_task(
     event, sequence = recorded.event, recorded.sequence
     assert isinstance(event, AcceptanceEvent | ev.TaskCreated)
     vms = catalog.vms_of(refs, sequence)
-    uuid = event.uuid if isinstance(event, ev.TaskCreated) else event.task_uuid
-    known = ((catalog.find(ref, sequence), ref) for ref in reversed((*refs, *vms)))
-    objects = {found.object_class: ref for found, ref in known if found}
-    phrase = catalog.defects.attempt(
-        event, lambda: request_phrase(recorded, objects) or phrase_of(recorded, refs, vms)
+    if action.copy and vms and recorded.cause == _VM_EXPORT:
+        vms = (catalog.owner_of(vms[0], sequence),)  # The working snapshot stands for its VM.
+        refs = (*vms, *refs)
+    entry = TaskEntry(
+        event.uuid if isinstance(event, ev.TaskCreated) else event.task_uuid,
+        _task_phrase(recorded, catalog, refs, vms),
+        category,
+        refs,
+        sequence=sequence,
+        created_in=action.start,
+        is_private=isinstance(event, ev.TaskCreated | ev.BackupJobAccepted),
     )
-    entry = TaskEntry(uuid, phrase or plain_phrase(recorded, refs), category, refs)
     if isinstance(event, ev.TaskCreated):
         is_access = event.method in COPYING_METHODS
         entry = replace(entry, category=Category.DATA_ACCESS if is_access else Category.CHANGE)
+        entry = replace(entry, label="" if event.method else truncate(event.name_label))
         if event.method and event.name_label.endswith(INSTALL):
             catalog.put(f"installs/{event.task}", sequence, True)
     else:
@@ -337,12 +278,49 @@ def _record_task(
         action = parent.action if parent and parent.action else action
         is_own = action.initiator == recorded.actor.label and parent is None
         is_job_step = bool(recorded.actor.job) and action.start != sequence and not is_own
-        is_main = _creates_vm(recorded) if action.awaits_vm else action.start == sequence
+        is_main = _is_main(recorded, action, is_own=is_own)
         entry = replace(entry, action=action, is_main=is_main, is_job_step=is_job_step)
         if isinstance(event, ev.BackupJobAccepted | ev.EjectionAccepted | ev.ValidationAccepted):
             catalog.put(f"job/{event.task_uuid}", sequence, action)
+    # The task of an `Async.` call is created just before the event that starts its action.
+    is_first = (
+        action.start >= sequence if isinstance(event, ev.TaskCreated) else action.start == sequence
+    )
+    if is_first and not (
+        action.copy or action.awaits_vm or request_of(catalog, action.start, sequence)
+    ):
+        catalog.put(f"request/{action.start}", sequence, event.task)
+    entry = replace(entry, requester=_requester(action, recorded, catalog))
     catalog.put(f"task/{event.task}", sequence, entry)
     return entry
+
+
+def _task_phrase(
+    recorded: ev.RecordedEvent, catalog: Catalog, refs: Sequence[str], vms: Sequence[str]
+) -> Phrase:
+    known = ((catalog.find(ref, recorded.sequence), ref) for ref in reversed((*refs, *vms)))
+    objects = {found.object_class: ref for found, ref in known if found}
+    phrase = catalog.defects.attempt(
+        recorded.event, lambda: request_phrase(recorded, objects) or phrase_of(recorded, refs, vms)
+    )
+    return phrase or plain_phrase(recorded, refs)
+
+
+def _is_main(recorded: ev.RecordedEvent, action: Action, *, is_own: bool) -> bool:
+    """Return whether the end of the operation that an event accepts is a result of its action."""
+    if action.awaits_vm:
+        return creates_vm(recorded)
+    if is_own and recorded.cause == _VM_EXPORT:
+        return True
+    return not action.copy and (action.start == recorded.sequence or (action.is_edit and is_own))
+
+
+def _requester(action: Action, recorded: ev.RecordedEvent, catalog: Catalog) -> str:
+    def host_name(uuid: str) -> str:
+        known = catalog.find(catalog.ref_of(uuid, recorded.sequence, "host"), recorded.sequence)
+        return known.name if known else uuid
+
+    return actor_name(action.initiator, host_name)
 
 
 def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
@@ -351,9 +329,8 @@ def _category(recorded: ev.RecordedEvent, catalog: Catalog) -> Category:
     match event:
         case sev.StorageOperationAccepted():
             is_copy = recorded.cause.removeprefix("Async.") in COPYING_METHODS
-            is_access = is_copy or (
-                event.kind is StorageTask.EXPORT and not is_inspection(recorded)
-            )
+            is_export = event.kind is StorageTask.EXPORT and not is_inspection(recorded)
+            is_access = is_copy or is_export or working_snapshot_of(recorded) is not None
         case ev.MoveAccepted():
             is_access = recorded.cause.removeprefix("Async.") in COPYING_METHODS
         case ev.BackupJobAccepted():

@@ -126,6 +126,11 @@ class Catalog:
                 vms += (ref, *known.vms) if known.object_class == "VM" else known.vms
         return tuple(dict.fromkeys(vms))
 
+    def owner_of(self, vm: str, sequence: int) -> str:
+        """Return the VM, or its origin if it is a snapshot."""
+        known = self.find(vm, sequence)
+        return known.vms[0] if known and known.vms else vm
+
     def refs_in(self, event: ev.Event, sequence: int) -> list[str]:
         """Return the objects that an event concerns, the main one first. Tasks are left out.
 

@@ -10,6 +10,7 @@ never on the pool's state, so it is the same whenever and wherever it is built
 """
 
 import re
+import sys
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -19,18 +20,27 @@ import msgspec
 from pool_master.core.apply.operation_task import AcceptanceEvent
 from pool_master.core.log import events as ev
 from pool_master.core.log.codec import refs_of, without_secrets
-from pool_master.shell.audit.actions import Classification, task_entry
+from pool_master.core.state.alert import AlertRaised
+from pool_master.shell.audit.actions import Classification
 from pool_master.shell.audit.catalog import Catalog, KnownObject, SettingEvent, shortened
 from pool_master.shell.audit.categories import Part, category_of, outcome_of
+from pool_master.shell.audit.copies import BACKED_UP_ALERT
 from pool_master.shell.audit.defects import Defects
-from pool_master.shell.audit.headlines import INTRODUCTIONS
-from pool_master.shell.log.event_descriptions import NameResolver, actor_name, describe, truncate
+from pool_master.shell.audit.headlines import COPY_INTRODUCTIONS, INTRODUCTIONS
+from pool_master.shell.audit.records import task_entry
+from pool_master.shell.log.event_descriptions import (
+    ERROR_CHARACTERS_MAX,
+    NameResolver,
+    actor_name,
+    describe,
+    truncate,
+)
 from shared.protocol.codec import datetime_from_us
+from shared.xenapi.advice import describe_error
 from shared.xenapi.refs import NULL
-from shared.xenapi.wording import describe_reference, readable
+from shared.xenapi.wording import describe_reference
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
-ERROR_CHARACTERS_MAX: Final = 200
 # Names contain the references of other objects to this depth: a task's disk's snapshot's VM.
 NAME_DEPTH_MAX: Final = 4
 HIDDEN_NAME: Final = "a hidden or deleted object"
@@ -92,18 +102,7 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
     """Look up everything that the entry of a classified event shows."""
     event, sequence = recorded.event, recorded.sequence
     objects: dict[str, KnownObject] = {}
-
-    def collect(ref: str, depth: int = 0) -> str:
-        if (
-            ref not in objects
-            and depth < NAME_DEPTH_MAX
-            and (known := _find(catalog, ref, sequence))
-        ):
-            objects[ref] = known = catalog.with_host(ref, known, sequence)
-            for other in (*_REFERENCE.findall(known.name), *known.vms[:1]):
-                collect(other, depth + 1)
-        return ref
-
+    collect = partial(_collect, catalog, objects, sequence)
     facts: dict[str, Any] = {}
     if isinstance(event, SettingEvent):
         facts["old"] = catalog.setting(event, found.previous)
@@ -116,13 +115,29 @@ def annotate(recorded: ev.RecordedEvent, found: Classification, catalog: Catalog
     if isinstance(event, SettingEvent | ev.ObjectTouched) and collect(event.ref) not in objects:
         # The object has no creation event, because it is part of another one: a console, say.
         objects[event.ref] = KnownObject(event.object_class, "", event.ref)
-    candidates = (*found.refs, getattr(event, "task", NULL), catalog.pool(sequence))
+    # The sentence of a request or its result is about the task's objects, and not about the task.
+    is_phrased = found.task and isinstance(
+        event, AcceptanceEvent | ev.TaskSucceeded | ev.TaskFailed
+    )
+    task = NULL if is_phrased else getattr(event, "task", NULL)
+    candidates = (*found.refs, task, catalog.pool(sequence))
     main = next((ref for ref in candidates if collect(ref) in objects), NULL)
     for ref in found.vms[:1]:
         collect(ref)
     annotation = Annotation(found, main, objects, facts)
     catalog.defects.attempt(event, partial(_sentence, recorded, annotation, collect))
     return annotation
+
+
+def _collect(
+    catalog: Catalog, objects: dict[str, KnownObject], sequence: int, ref: str, *, depth: int = 0
+) -> str:
+    """Add an object and those in its name to `objects`, and return its reference."""
+    if ref not in objects and depth < NAME_DEPTH_MAX and (known := _find(catalog, ref, sequence)):
+        objects[ref] = known = catalog.with_host(ref, known, sequence)
+        for other in (*_REFERENCE.findall(known.name), *known.vms[:1]):
+            _collect(catalog, objects, sequence, other, depth=depth + 1)
+    return ref
 
 
 def _find(catalog: Catalog, ref: str, sequence: int) -> KnownObject | None:
@@ -217,27 +232,49 @@ def _display_name(
     return _REFERENCE.sub(lambda x: _display_name(objects, is_visible, x[0], depth + 1), known.name)
 
 
+def with_names(text: str, name_of: NameResolver) -> str:
+    """Return a phrase on one line, with names in place of its references."""
+    named = " ".join(_REFERENCE.sub(lambda found: name_of(found[0]), text).split())
+    return _REPEATED_HOST.sub(r"\1", named)
+
+
+def current_name(catalog: Catalog, is_visible: Callable[[str], bool], ref: str) -> str:
+    """Return the display name that an object has now, or had when it was deleted."""
+    objects: dict[str, KnownObject] = {}
+    _collect(catalog, objects, sys.maxsize, ref)
+    return _display_name(objects, is_visible, ref)
+
+
+def _task_sentence(event: ev.Event, found: Classification, name_of: NameResolver) -> str:
+    """Return the sentence for a request or for the end of its task; "" for any other event."""
+    phrase = found.task.phrase if found.task else None
+    if found.part is Part.START and (copy := found.action.copy):
+        return COPY_INTRODUCTIONS[copy].format(VM=name_of(_first(found.vms)))
+    if phrase and isinstance(event, AcceptanceEvent):
+        return with_names(f"asked to {phrase.verb} {phrase.rest}", name_of)
+    if phrase and isinstance(event, ev.TaskSucceeded):
+        return with_names(f"{phrase.past} {phrase.rest}", name_of)
+    if phrase and isinstance(event, ev.TaskFailed):
+        error = truncate(describe_error(event.error_info, name_of), ERROR_CHARACTERS_MAX)
+        return " ".join(
+            f"failed to {phrase.verb} {with_names(phrase.rest, name_of)}: {error}".split()
+        )
+    return ""
+
+
 def _sentence(recorded: ev.RecordedEvent, annotation: Annotation, name_of: NameResolver) -> str:
     """Return the sentence for an event, with the names that `name_of` returns for references."""
-
-    def with_names(text: str) -> str:
-        return " ".join(_REFERENCE.sub(lambda found: name_of(found[0]), text).split())
-
     event, found = recorded.event, annotation.classification
-    phrase = found.task.phrase if found.task else None
-    if phrase and isinstance(event, AcceptanceEvent):
-        return with_names(f"asked to {phrase.verb} {phrase.rest}")
-    if phrase and isinstance(event, ev.TaskSucceeded):
-        return with_names(f"{phrase.past} {phrase.rest}")
-    if phrase and isinstance(event, ev.TaskFailed):
-        error = truncate(readable(" ".join(event.error_info), name_of), ERROR_CHARACTERS_MAX)
-        return " ".join(f"failed to {phrase.verb} {with_names(phrase.rest)}: {error}".split())
+    if text := _task_sentence(event, found, name_of):
+        return text
     detail = msgspec.to_builtins(without_secrets(event))
     if isinstance(event, SettingEvent):
         detail = shortened(detail) | annotation.facts
         if f"{event.ref}/old" in annotation.objects:
             detail["ref"] = f"{event.ref}/old"
     text = describe(type(event).__name__, msgspec.json.decode(msgspec.json.encode(detail)), name_of)
+    if isinstance(event, AlertRaised) and event.name == BACKED_UP_ALERT:
+        return text.removeprefix("alert: ").removesuffix(".")
     introduction = INTRODUCTIONS.get(recorded.cause.removeprefix("Async."))
     if introduction and found.part is Part.START and found.vms:
         return f"{introduction.format(VM=name_of(_owner(found.vms, annotation.objects)))}: {text}"

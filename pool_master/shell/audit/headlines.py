@@ -17,6 +17,11 @@ MAIN_EVENTS: Final = {
 }
 # The words before the sentence of such an event, if that alone does not name the request.
 INTRODUCTIONS: Final = {"VM.fail_over": "failed over {VM} to its replica"}
+# The first sentence of a backup or an export that a user's own program copies, by purpose.
+COPY_INTRODUCTIONS: Final = {
+    "backup": "began a backup of {VM}",
+    "export": "began an export of {VM}",
+}
 _FILTER: Final = "change|changed|the {} of {{VIF}} of {{VM}}"
 _MEMORY: Final = "change|changed|the memory of {VM}"
 # The infinitive, the past tense and the object. A class in braces is the request's first object of

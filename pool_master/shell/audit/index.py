@@ -16,7 +16,7 @@ import json
 import sqlite3
 import weakref
 import zlib
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import groupby
 from operator import attrgetter
@@ -187,6 +187,19 @@ class AuditIndex:
                 for recorded, found in zip(command, classify(command, catalog), strict=True)
                 if recorded.sequence in sequences
             ]
+
+    def look_up[T](self, function: Callable[[Catalog], T]) -> T:
+        """Return the result of a function that reads the catalog."""
+        with self._transaction() as connection:
+            return function(Catalog(_StoredVersions(connection, is_writable=False)))
+
+    def scope_keys(self, refs: Collection[str]) -> list[str]:
+        """Return search keys that find all events of these objects. A VM's key covers its parts."""
+        with self._transaction() as connection:
+            catalog = Catalog(_StoredVersions(connection, is_writable=False))
+            known = ((ref, catalog.find(ref, SEQUENCE_MAX)) for ref in refs)
+            own = (ref for ref, x in known if x and not any(vm in refs for vm in x.vms))
+            return [*dict.fromkeys(_object_key(catalog, ref, SEQUENCE_MAX) for ref in own)]
 
     def vm_key(self, vm: str) -> str:
         """Return the search key for a VM's UUID or reference."""

@@ -19,6 +19,8 @@ from pool_master.core.state import arguments as args
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.core.state.storage import StorageTask
 from pool_master.shell.audit.headlines import METHOD_PHRASES
+from pool_master.shell.audit.method_phrases import VERBS, indefinite, template_of
+from pool_master.shell.audit.routine import SEED_READING
 from pool_master.shell.log.event_descriptions import describe_load_move, truncate
 from shared.xenapi.refs import NULL
 from shared.xenapi.wording import readable
@@ -28,48 +30,6 @@ VMS_LISTED_MAX: Final = 3
 PATH_CHARACTERS_MAX: Final = 300
 _PLACEHOLDER: Final = re.compile(r"\{(\w+)\}")
 
-# The infinitive and the past tense, for VM operations, storage methods and kinds of storage task.
-_VERBS: Final = {
-    "start": ("start", "started"),
-    "start_on": ("start", "started"),
-    "clean_shutdown": ("shut down", "shut down"),
-    "shutdown": ("shut down", "shut down"),
-    "hard_shutdown": ("power off", "powered off"),
-    "clean_reboot": ("reboot", "rebooted"),
-    "hard_reboot": ("reset", "reset"),
-    "pause": ("pause", "paused"),
-    "unpause": ("unpause", "unpaused"),
-    "suspend": ("suspend", "suspended"),
-    "resume": ("resume", "resumed"),
-    "resume_on": ("resume", "resumed"),
-    "pool_migrate": ("migrate", "migrated"),
-    "migrate_send": ("migrate", "migrated"),
-    "snapshot": ("take a snapshot of", "took a snapshot of"),
-    "checkpoint": ("take a checkpoint of", "took a checkpoint of"),
-    "clone": ("clone", "cloned"),
-    "copy": ("copy", "copied"),
-    "restore": ("restore", "restored"),
-    "revert": ("revert", "reverted"),
-    "provision": ("create the disks of", "created the disks of"),
-    "create": ("create", "created"),
-    "introduce": ("introduce", "introduced"),
-    "destroy": ("delete", "deleted"),
-    "forget": ("remove", "removed"),
-    "resize": ("resize", "resized"),
-    "move": ("move", "moved"),
-    "merge": ("merge", "merged"),
-    "merge_at_rest": ("merge", "merged"),
-    "export": ("export", "exported"),
-    "import": ("import data into", "imported data into"),
-    "attach": ("attach", "attached"),
-    "detach": ("detach", "detached"),
-    "scan": ("rescan", "rescanned"),
-    "plug": ("connect", "connected"),
-    "unplug": ("disconnect", "disconnected"),
-    "limit": ("apply the rate limits of", "applied the rate limits of"),
-    "insert": ("insert a medium into", "inserted a medium into"),
-    "eject": ("eject the medium from", "ejected the medium from"),
-}
 _BACKUP_PHRASES: Final = {
     BackupAction.RUN: ("back up", "backed up", "{vms}"),
     BackupAction.RESTORE: ("restore", "restored", "{vms} from {backup}{name}"),
@@ -100,14 +60,16 @@ def request_phrase(recorded: ev.RecordedEvent, objects: Mapping[str, str]) -> Ph
     """Return the phrase of the requested method, if it has one. `objects` are references by class."""
     event = recorded.event
     method = getattr(event, "name_label", "").removeprefix("Async.")
-    if isinstance(event, ev.TaskCreated) and not event.method:  # A client has chosen this name.
+    template = METHOD_PHRASES.get(method, "")
+    if isinstance(event, ev.TaskCreated):
+        if not event.method:  # A client has chosen this name.
+            return None
+        template = template or template_of(method, has_object=method.partition(".")[0] in objects)
+    elif not objects.keys() >= {*_PLACEHOLDER.findall(template)}:  # A step has other objects.
         return None
-    if method not in METHOD_PHRASES:
-        return None
-    verb, past, template = METHOD_PHRASES[method].split("|")
-    # A refused request may name no existing object, and a step may concern other objects.
-    has_objects = objects.keys() >= {*_PLACEHOLDER.findall(template)}
-    return Phrase(verb, past, template.format_map(objects)) if has_objects else None
+    # A refused request may name no existing object.
+    text = _PLACEHOLDER.sub(lambda x: objects.get(x[1]) or indefinite(x[1]), template)
+    return Phrase(*text.split("|")) if text else None
 
 
 def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str]) -> Phrase:  # noqa: PLR0911 - one return per case
@@ -144,23 +106,20 @@ def phrase_of(recorded: ev.RecordedEvent, refs: Sequence[str], vms: Sequence[str
 
 
 def is_inspection(recorded: ev.RecordedEvent) -> bool:
-    """Return whether the leader reads the start of a disk during an upload, for its own use."""
+    """Return whether the leader reads an uploaded disk or a seed disk, for its own use."""
     event = recorded.event
     is_export = isinstance(event, StorageOperationAccepted) and event.kind is StorageTask.EXPORT
-    return is_export and recorded.cause.startswith("http/put_")
+    return is_export and recorded.cause.startswith(("http/put_", SEED_READING))
 
 
 def plain_phrase(recorded: ev.RecordedEvent, refs: Sequence[str]) -> Phrase:
     """Return a phrase with only the name of the event's task, and its main object."""
     label = truncate(readable(getattr(recorded.event, "name_label", "").removeprefix("Async.")))
-    is_method = getattr(recorded.event, "method", "") and label.startswith("VM.")
-    if is_method and refs and (verbs := _VERBS.get(label.removeprefix("VM."))):
-        return Phrase(*verbs, refs[0])
     return Phrase("run", "ran", f"{label} on {refs[0]}" if refs else label)
 
 
 def _phrase(operation: str, rest: str) -> Phrase:
-    return Phrase(*_VERBS.get(operation, (f"run {operation} on", f"ran {operation} on")), rest)
+    return Phrase(*VERBS.get(operation, (f"run {operation} on", f"ran {operation} on")), rest)
 
 
 def _place(event: ev.OperationAccepted) -> str:
@@ -203,6 +162,8 @@ def _backup_phrase(event: ev.BackupJobAccepted, vms: Sequence[str]) -> Phrase:
         # The job selects the schedule's VMs later, and there may be none.
         return Phrase("run", "ran", f"the backup schedule {event.schedule}".rstrip())
     verb, past, template = _BACKUP_PHRASES[event.action]
+    if event.is_repeated:
+        verb, past, template = "confirm", "confirmed", f"that {template} was already {past}"
     is_listed = 0 < len(vms) == len(event.vms) <= VMS_LISTED_MAX
     rest = template.format(
         vms=", ".join(vms) if is_listed else f"{len(event.vms) or 'all'} VMs",

@@ -70,6 +70,9 @@ _SCOPE_HAS_GAPS: Final = (
     "use a token with the role read-only for the whole pool"
 )
 
+# The key for the objects of an event's task. The end of a task refers to none of them itself.
+TASK_REFS: Final = "task_refs"
+
 Entry = Mapping[str, str]
 
 
@@ -78,13 +81,16 @@ class AuditScope(NamedTuple):
 
     Attributes:
         refs: only events that are indexed under one of these objects are read.
-        filter_visible: takes those events, and returns the visible ones.
+        filter_visible: takes those events, and returns the visible ones. Each has the further key
+            TASK_REFS, which it removes.
         is_visible: tells whether the caller may learn the name of an object, given its reference.
+        user: the caller, as an actor.
     """
 
     refs: tuple[str, ...]
     filter_visible: Callable[[list[dict[str, str]]], list[dict[str, str]]]
     is_visible: Callable[[str], bool]
+    user: str
 
 
 class _Search(NamedTuple):
@@ -228,9 +234,8 @@ class AuditLog:
         self, rows: Sequence[AuditRow], scope: AuditScope | None
     ) -> list[dict[str, str]]:
         """Return the entries of these events, as far as they are visible in `scope`."""
-        is_visible = scope.is_visible if scope else lambda _ref: True
         async with self._searches:
-            entries = await self._read_entries(rows, is_visible, is_complete=False)
+            entries = await self._read_entries(rows, scope, is_complete=False)
         return await self._in_scope(entries, scope) if scope else entries
 
     async def _in_scope(
@@ -250,9 +255,15 @@ class AuditLog:
         At most SCOPED_READ_MAX events are examined, so the result may be incomplete.
         """
         found: list[dict[str, str]] = []
-        page = replace(query, among=scope.refs, limit=max(query.limit, SETTINGS_READ_MAX))
+        # Only the audit index finds the ends of tasks, and those keys are selective enough.
+        is_narrow = any(key.startswith(("vm/", "action/")) for keys in search.keys for key in keys)
+        page = replace(
+            query,
+            among=None if is_narrow else scope.refs,
+            limit=max(query.limit, SETTINGS_READ_MAX),
+        )
         for _ in range(SCOPED_READ_MAX // page.limit if query.limit else 0):
-            read = await self._find(page, search, scope.is_visible)
+            read = await self._find(page, search, scope)
             visible = await self._in_scope(read, scope)
             found = visible + found if query.before_sequence else found + visible
             is_last = not read if search.is_complete else len(read) < page.limit
@@ -275,7 +286,7 @@ class AuditLog:
         rows = await self._replica.find_events(AuditQuery(after_sequence=sequence, limit=limit))
         if remaining := await self.feed.catch_up():
             raise AuditIndexError(f"the audit index is being built, and {remaining} records remain")
-        return await self._read_entries(rows, lambda _ref: True, is_complete=True)
+        return await self._read_entries(rows, None, is_complete=True)
 
     async def prove(self, sequence: int, writer: Writer) -> str:
         """Return the inclusion proof of an event, as the text of a c2sp.org/tlog-proof file.
@@ -448,7 +459,7 @@ class AuditLog:
         self,
         query: AuditQuery,
         search: _Search = _PLAIN_SEARCH,
-        is_visible: Callable[[str], bool] = lambda _ref: True,
+        scope: AuditScope | None = None,
     ) -> list[dict[str, str]]:
         """Return the matching events as string maps.
 
@@ -461,11 +472,12 @@ class AuditLog:
             with suppress(OSError):  # The periodic job reports the error.
                 await self.feed.catch_up()
         async with self._searches:
-            return await self._read_entries(rows, is_visible, is_complete=search.is_complete)
+            return await self._read_entries(rows, scope, is_complete=search.is_complete)
 
     async def _read_entries(
-        self, rows: Sequence[AuditRow], is_visible: Callable[[str], bool], *, is_complete: bool
+        self, rows: Sequence[AuditRow], scope: AuditScope | None, *, is_complete: bool
     ) -> list[dict[str, str]]:
+        is_visible = scope.is_visible if scope else lambda _ref: True
         bytes_left = DETAILS_BYTES_MAX
         entries: list[dict[str, str]] = []
         unread = {
@@ -477,6 +489,8 @@ class AuditLog:
                 if len(entries) % ENTRIES_PER_SLICE == ENTRIES_PER_SLICE - 1:
                     await self._pacer.wait()
                 entry = full_entry(recorded, annotation, is_visible)
+                if scope:
+                    entry[TASK_REFS] = " ".join(_task_refs(annotation, scope.user))
                 bytes_left -= len(entry["detail"])
                 if bytes_left <= 0 and entries:
                     if is_complete:
@@ -515,6 +529,15 @@ class AuditLog:
             annotations = []
         found = [events[x - events[0].sequence] for events, wanted in batch for x in wanted]
         return list(zip_longest(found, annotations))
+
+
+def _task_refs(annotation: Annotation | None, user: str) -> tuple[str, ...]:
+    """Return the objects of the task that an event starts or ends, unless it is not for `user`."""
+    found = annotation.classification if annotation else None
+    if found is None or found.task is None:
+        return ()
+    is_own = found.action.initiator == user and not found.task.is_job_step
+    return found.task.refs if is_own or not found.task.is_private else ()
 
 
 def index_unavailable(error: OSError) -> OperationNotAllowed:

@@ -4,8 +4,10 @@ from typing import Final
 
 from pool_master.core.log import events as ev
 
+SEED_READING: Final = "reading of a seed disk"
 # The controllers and periodic jobs whose actions recur without a change that users care about.
 _LEADER_CAUSES: Final = (
+    SEED_READING,
     *("replica", "disk chain merges", "working snapshots", "scheduled snapshots", "storage"),
     *("memory ballooning", "resolution of alerts", "old replicas of other pools' VMs"),
 )
@@ -37,7 +39,10 @@ def is_routine(start: ev.RecordedEvent) -> bool:
         return True
     if start.actor.label.startswith("machine:"):
         return any(part in start.cause for part in _WORKER_METHODS)
-    is_replication = start.cause.startswith("replica")
-    return start.actor.kind is ev.ActorKind.MASTER and (
-        is_replication or start.cause in _LEADER_CAUSES
-    )
+    is_periodic = start.actor.kind is ev.ActorKind.MASTER and start.cause in _LEADER_CAUSES
+    return is_periodic or is_replication(start)
+
+
+def is_replication(start: ev.RecordedEvent) -> bool:
+    """Return whether the leader begins a step of a replication to another host with this event."""
+    return start.actor.kind is ev.ActorKind.MASTER and start.cause.startswith("replica")

@@ -8,6 +8,7 @@ A scoped user's search does not use the indexed words, which include the names o
 compares the text that this user sees.
 """
 
+import json
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -18,7 +19,8 @@ from typing import Final
 import structlog
 
 from pool_master.shell.audit import words
-from pool_master.shell.audit.categories import Part
+from pool_master.shell.audit.categories import Outcome, Part
+from pool_master.shell.audit.copies import RESULT_ALERTS
 from pool_master.shell.audit.filters import LIST_VALUES_MAX, Keys, parse_filters, parse_keys
 from pool_master.shell.audit.index import (
     MAIN_KEY,
@@ -28,7 +30,7 @@ from pool_master.shell.audit.index import (
     AuditIndexError,
 )
 from pool_master.shell.audit.queries import AuditLog, AuditScope, index_unavailable
-from pool_master.shell.log.event_descriptions import truncate
+from pool_master.shell.log.event_descriptions import requester_of, truncate
 from pool_master.shell.log.replica import AUDIT_ROWS_MAX, AuditQuery
 from shared.xenapi.errors import InvalidValue, OperationNotAllowed
 from shared.xenapi.log_rows import Row
@@ -42,6 +44,7 @@ INDEX_PAGES_MAX: Final = 30
 ROUTINE_COUNTED_MAX: Final = 2_000
 WORDS_MAX: Final = 8
 USERS_MAX: Final = 1_000
+CHANGES_LISTED_MAX: Final = 6
 _BY_USER: Final = "by/user:"
 # The filters that this method shares with `event.get_log`, and its own.
 _SHARED_KEYS: Final = (
@@ -67,6 +70,8 @@ async def search_log(
         raise InvalidValue("show", f"{truncate(show)} (must be one of {', '.join(_SHOWN)})")
     if len(wanted := words.words_of(filters.get("search", ""))) > WORDS_MAX:
         raise InvalidValue("search", f"{len(wanted)} words (at most {WORDS_MAX} are allowed)")
+    if filters.get("search", "").strip() and not wanted:
+        raise InvalidValue("search", f"{truncate(filters['search'])} (it has no letter or digit)")
     shared = {key: filters[key] for key in _SHARED_KEYS if filters.get(key)}
     query, _ = parse_filters(shared | {"bookkeeping": str(show == "events").lower()})
     query = replace(query, before_sequence=query.before_sequence or SEQUENCE_MAX)
@@ -76,6 +81,14 @@ async def search_log(
         return await search.rows()
     except AuditIndexError as error:
         raise index_unavailable(error) from error
+
+
+async def headlines_of(
+    audit: AuditLog, actions: list[str], scope: AuditScope | None
+) -> dict[str, Entry]:
+    """Return the headline of each action whose start is visible. A failure takes precedence."""
+    main = await _read_actions(audit, actions, [MAIN_KEY], scope)
+    return {key: _headlines(x)[0][-1] for key, x in main.items() if _has_start(x)}
 
 
 async def log_users(audit: AuditLog) -> str:
@@ -95,6 +108,7 @@ class _Search:
 
     Attributes:
         keys: the groups of index keys that the filters require.
+        scope_keys: the group that finds the events in a scoped user's scope.
         index_problem: why the audit index cannot be used, or "".
         before: the sequence number below which the log has not been examined, or 0 at its start.
     """
@@ -105,6 +119,7 @@ class _Search:
     wanted: list[str]
     show: str
     keys: list[Sequence[str]] = field(default_factory=list)
+    scope_keys: Sequence[str] = ()
     index_problem: str = ""
     collapses: bool = False
     is_cut_short: bool = False
@@ -121,6 +136,11 @@ class _Search:
                 raise
             self.index_problem = error.description[1]
             return
+        if self.scope:  # Unlike the log replica, the index relates the end of a task to its VM.
+            own = await feed.read(partial(index.scope_keys, frozenset(self.scope.refs)))
+            self.scope_keys = [*sorted(own), f"by/{self.scope.user}"]
+            self.keys.append(self.scope_keys)
+            self.query = replace(self.query, among=None)
         if user := filters.get("user"):
             self.keys.append([_BY_USER + user])
         if name := filters.get("object", "").strip():
@@ -192,32 +212,43 @@ class _Search:
         return entries, stopped_at, bool(stopped_at)
 
     async def _main_events(self, actions: list[str]) -> dict[str, list[Entry]]:
-        """Return the start and the results of each action, oldest first."""
-        main = dict[str, list[Entry]]()
-        for batch in () if self.index_problem else batched(actions, LIST_VALUES_MAX, strict=False):
-            query = AuditQuery(after_sequence=min(map(int, batch)) - 1, limit=AUDIT_ROWS_MAX)
-            keys = [[f"action/{action}" for action in batch], [MAIN_KEY]]
-            rows = await self.audit.feed.search(query, keys)
-            for entry in await self.audit.visible_entries(rows, self.scope):
-                main.setdefault(entry["action"], []).append(entry)
+        """Return the start and the results of each action, oldest first.
+
+        If the start is hidden from a scoped user, the results are the visible backups or tasks.
+        """
+        if self.index_problem:
+            return {}
+        main = await _read_actions(self.audit, actions, [MAIN_KEY], self.scope)
+        hidden = [x for x in actions if self.scope and not _has_start(main.get(x, []))]
+        for key, steps in (
+            await _read_actions(self.audit, hidden, self.scope_keys, self.scope)
+        ).items():
+            results = main.get(key, [])
+            if all(x["outcome"] == Outcome.FAILURE for x in results):
+                ends = [x for x in steps if x["type"] in {"TaskSucceeded", "TaskFailed"}]
+                results = [*filter(_is_backup_result, steps)] or ends
+            main[key] = [steps[0], *(x | {"part": Part.RESULT} for x in results)]
         return main
 
     def _rows_of(self, main: list[Entry], found: list[Entry]) -> list[Entry]:
-        """Return an action's headline for each distinct result, and then its matching steps.
+        """Return an action's headlines, and then its matching steps.
 
         The steps are left out unless they were requested, or only they match.
         """
-        start, last = (main or found[::-1])[0], max(int(x["sequence"]) for x in (*main, *found))
-        results = {x["message"]: x for x in main if x["part"] == Part.RESULT}.values()
-        headline = start | {"row": Row.ACTION, "detail": "", "last": str(last)}
-        fields = ("type", "message", "text", "outcome")
-        rows = [headline | {key: x[key] for key in fields} for x in results or [start]]
-        shown = {x["sequence"] for x in (start, *results)}
-        if self.show == "steps" or shown.isdisjoint(x["sequence"] for x in found):
-            steps = (x for x in reversed(found) if results or x["sequence"] != start["sequence"])
-            rows += (x | {"row": Row.STEP, "detail": ""} for x in steps)
         sequences = sorted({int(x["sequence"]) for x in (*main, *found)})
-        return [x | {"sequences": " ".join(map(str, sequences))} for x in rows[:1]] + rows[1:]
+        rows, stated = _headlines(main or found[-1:])
+        shown = {rows[0]["sequence"], *stated}
+        if self.wanted:
+            is_explained = any(words.matches(row, self.wanted) for row in rows)
+        else:
+            is_explained = not shown.isdisjoint(x["sequence"] for x in found)
+        rows = [x | {"last": str(sequences[-1])} for x in rows]
+        if self.show == "steps" or not is_explained:
+            steps = (
+                x for x in reversed(found) if stated != {x["sequence"]} or x["part"] == Part.RESULT
+            )
+            rows += (x | {"row": Row.STEP, "detail": ""} for x in steps)
+        return [rows[0] | {"sequences": " ".join(map(str, sequences))}, *rows[1:]]
 
     async def _with_routine(self, rows: list[Entry]) -> list[Entry]:
         """Insert one row for the routine actions in each gap between the other actions."""
@@ -243,3 +274,54 @@ class _Search:
                 high = int(row["action"])
             merged.append(row)
         return merged + gap(after, high)
+
+
+async def _read_actions(
+    audit: AuditLog, actions: list[str], keys: Sequence[str], scope: AuditScope | None
+) -> dict[str, list[Entry]]:
+    """Return the visible events of each action that have one of `keys`, oldest first."""
+    found = dict[str, list[Entry]]()
+    for batch in batched(actions, LIST_VALUES_MAX, strict=False):
+        query = AuditQuery(after_sequence=min(map(int, batch)) - 1, limit=AUDIT_ROWS_MAX)
+        rows = await audit.feed.search(query, [[f"action/{action}" for action in batch], keys])
+        for entry in await audit.visible_entries(rows, scope):
+            found.setdefault(entry["action"], []).append(entry)
+    return found
+
+
+def _is_backup_result(entry: Entry) -> bool:
+    return (
+        entry["type"] == "AlertRaised" and json.loads(entry["detail"]).get("name") in RESULT_ALERTS
+    )
+
+
+def _has_start(main: list[Entry]) -> bool:
+    return any(x["part"] == Part.START for x in main)
+
+
+def _headlines(main: list[Entry]) -> tuple[list[Entry], set[str]]:
+    """Return an action's headlines, and the sequence numbers of the events that they state.
+
+    One headline lists what was done, and each distinct failure has another one.
+    """
+    start = main[0]
+    results = [x for x in main if x["part"] == Part.RESULT]
+    starts = [x for x in main if x["part"] == Part.START] or [start]
+    # A result replaces a single start, and the requests among the changes of an edit.
+    changes = [x for x in starts if len(starts) > 1 and x["outcome"] != Outcome.REQUESTED]
+    distinct = {x["message"]: x for x in ([*changes, *results] if results else starts)}.values()
+    stated = [x for x in distinct if x["outcome"] == Outcome.FAILURE]
+    texts = [{key: x[key] for key in ("type", "message", "text", "outcome")} for x in stated]
+    if done := [x for x in distinct if x["outcome"] != Outcome.FAILURE]:
+        listed, rest = done[:CHANGES_LISTED_MAX], len(done) - CHANGES_LISTED_MAX
+        message = "; ".join(x["message"] for x in listed) + f"; and {rest} more" * (rest > 0)
+        texts.insert(
+            0, {key: done[0][key] for key in ("type", "text", "outcome")} | {"message": message}
+        )
+        stated += listed
+    headline = start | {"row": Row.ACTION, "detail": "", "requester": requester_of(start)}
+    # An object that the action creates is unknown to its start.
+    for result in results[:1]:
+        if result["type"] == "VmCreated" or start["object_class"] in {"", "pool"}:
+            headline |= {key: x for key, x in result.items() if key.startswith(("object_", "vm_"))}
+    return [headline | text for text in texts], {x["sequence"] for x in stated}

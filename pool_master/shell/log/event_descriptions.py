@@ -17,8 +17,9 @@ from pool_master.core.schema.units import describe_offset, format_size
 from pool_master.shell.log.schedule_descriptions import describe_schedule
 from shared.protocol.codec import datetime_from_us
 from shared.schedules.time_zones import format_clock
+from shared.xenapi.advice import describe_error
 from shared.xenapi.validation import Report
-from shared.xenapi.wording import readable
+from shared.xenapi.wording import describe_setting, readable
 
 NameResolver = Callable[[str], str]
 # Event types that are shown only on request.
@@ -71,6 +72,7 @@ _PROSE_FIELDS: Final = frozenset(
 KEYS_LISTED_MAX: Final = 5
 NULL: Final = "OpaqueRef:NULL"
 VALUE_CHARACTERS_MAX: Final = 80
+ERROR_CHARACTERS_MAX: Final = 200
 # Created once, because json.dumps would create an encoder for each value.
 _as_json: Final = json.JSONEncoder(ensure_ascii=False).encode
 
@@ -115,15 +117,12 @@ _SENTENCES: Final[dict[str, str]] = {
     "HostDisabled": "{host} was disabled, and accepts no new VMs",
     "HostFreeMemoryReported": "{host} has {memory_free:size} of free memory",
     "HostReportsRecorded": "the reports of {host} up to number {sequence} were processed",
-    "StaleDomainFound": "{host} has a stale domain of {vm_uuid} (incarnation {incarnation}), which must be removed",
-    "StaleDomainRemoved": "{host} removed the stale domain of {vm_uuid} (incarnation {incarnation})",
-    "StaleDomainRemovalFailed": (
-        "{host} failed to remove the stale domain of {vm_uuid} (incarnation {incarnation}): "
-        "{error_info}"
-    ),
+    "StaleDomainFound": "{host} has a stale domain of {vm_uuid}, which must be removed",
+    "StaleDomainRemoved": "{host} removed the stale domain of {vm_uuid}",
+    "StaleDomainRemovalFailed": "{host} failed to remove the stale domain of {vm_uuid}: {error_info}",
     "VmCreated": "{kind} {vm} was created",
     "VmDestroyed": "{vm} was deleted",
-    "VmStarted": "{vm} is {power_state} on {host} (incarnation {incarnation})",
+    "VmStarted": "{vm} is {power_state} on {host}",
     "VmHalted": "{vm} is Halted: {reason}",
     "VmPaused": "{vm} is Paused",
     "VmUnpaused": "{vm} is Running again",
@@ -178,7 +177,7 @@ _SENTENCES: Final[dict[str, str]] = {
     "ObjectTouched": "a client injected an event on {ref}",
     "TaskCreated": "{name_label} was requested",
     "TaskUpdated": "{task} was updated",
-    "TaskDestroyed": "the task {task} was removed",
+    "TaskDestroyed": "{task} was removed",
     "OperationAccepted": "{what} of {vm} was requested{place}",
     "OperationAdvanced": "{task} advanced to step {step} on {host}",
     "OperationProgressed": "{task} is at {progress:share}",
@@ -365,6 +364,7 @@ _SIMPLE_WORDS: Final[dict[str, Callable[[dict[str, Any]], dict[str, str]]]] = {
     "PciPassthroughSet": lambda x: {
         "status": "released" if x.get("is_enabled") else "no longer released"
     },
+    "VmHalted": lambda x: {"reason": x["reason"].replace("_", " ")} if "reason" in x else {},
     "TotpPolicySet": lambda x: {"policy": "required" if x.get("is_required") else "optional"},
     "DirectoryConfigured": lambda x: {"urls": ", ".join(x["config"]["urls"])},
 }
@@ -483,7 +483,7 @@ def sentence_of(event: Mapping[str, str]) -> EventSentence:
     return EventSentence(
         sequence=int(event["sequence"]),
         moment=datetime.fromisoformat(event["time"]),
-        actor=event.get("actor_name") or actor_name(event["actor"], str),
+        actor=event.get("requester") or event.get("actor_name") or actor_name(event["actor"], str),
         address=event.get("address", ""),
         text=event.get("message") or event["text"],
         cause=describe_cause(event["cause"]),
@@ -510,6 +510,12 @@ def actor_name(actor: str, name_of: NameResolver) -> str:
             return f"master {name}" if name not in {"", "master"} else "the master"
         case _:
             return name_of(name)
+
+
+def requester_of(entry: Mapping[str, str]) -> str:
+    """Return the user who started an entry's action, or else the name of the entry's own actor."""
+    kind, name = split_actor(entry["initiator"])
+    return name if kind == "user" else entry["actor_name"]
 
 
 def describe_cause(cause: str) -> str:
@@ -650,7 +656,7 @@ def _access_words(detail: dict[str, Any], name_of: NameResolver) -> dict[str, st
     return {
         "of": subject and f" of {subject}",
         "on": subject and f" on {subject}",
-        "why": error and f": {_DENIAL_REASONS.get(error, error)}",
+        "why": error and f": {_DENIAL_REASONS.get(error) or describe_error([error], name_of)}",
     }
 
 
@@ -663,31 +669,40 @@ def _describe_setting(detail: dict[str, Any], name_of: NameResolver) -> str:
     new = detail.get("value")
     if field.startswith("memory_") and isinstance(new, int):
         old, new = (format_size(x) if isinstance(x, int) else x for x in (old, new))
+
+    def change(key: str, before: Any, after: Any) -> str:
+        setting = f"{describe_setting(field, truncate(key))} of {owner}"
+        if field == "blocked_operations" and key:  # The value is the reason for the block.
+            before, after = (x if x is None else f'"{truncate(x)}"' for x in (before, after))
+        return _describe_change(setting, before, after, name_of)
+
     if "key" in detail:
-        key, old_map = detail["key"], old if isinstance(old, dict) else {}
-        return _describe_change(
-            f"{field}:{truncate(key)} of {owner}", old_map.get(key), new, name_of
-        )
-    if not (isinstance(old, dict) and isinstance(new, dict)):
-        return _describe_change(f"{field} of {owner}", old, new, name_of)
+        return change(detail["key"], old.get(detail["key"]) if isinstance(old, dict) else None, new)
+    if not (isinstance(old, dict) and isinstance(new, dict)) or old == new:
+        return change("", old, new)
     changed = [key for key in old | new if old.get(key) != new.get(key)]
-    changes = [
-        _describe_change(f"{field}:{truncate(key)} of {owner}", old.get(key), new.get(key), name_of)
-        for key in changed[:KEYS_LISTED_MAX]
-    ]
+    changes = [change(key, old.get(key), new.get(key)) for key in changed[:KEYS_LISTED_MAX]]
     if len(changed) > KEYS_LISTED_MAX:
         changes.append(f"{len(changed) - KEYS_LISTED_MAX} more keys were changed")
-    return "; ".join(changes) or f"{field} of {owner} was set, without a change"
+    return "; ".join(changes)
 
 
 def _describe_change(setting: str, old: Any, new: Any, name_of: NameResolver) -> str:
     """Describe one change. `old` is None if it is absent or unknown, and `new` if it was removed."""
-    old_text, new_text = (_as_text(value, name_of) or '""' for value in (old, new))
+    old_text, new_text = (_setting_text(value, name_of) for value in (old, new))
     if new is None:
         return f"{setting} was removed" + ("" if old is None else f" (it was {old_text})")
-    if old is None or old == new:
+    if old == new:
+        return f"{setting} was already {new_text}"
+    if old in (None, "", []):
         return f"{setting} was set to {new_text}"
     return f"{setting} was changed from {old_text} to {new_text}"
+
+
+def _setting_text(value: Any, name_of: NameResolver) -> str:
+    if isinstance(value, bool):
+        return "on" if value else "off"
+    return (value != {} and _as_text(value, name_of)) or "empty"
 
 
 def _host_phrase(detail: dict[str, Any], name_of: NameResolver) -> str:
@@ -723,7 +738,7 @@ def describe_load_move(overload: Mapping[str, Any], destination: str, name_of: N
 def _field_text(key: str, value: Any, name_of: NameResolver) -> str:
     """Format a field of an event. Its errors and reasons are reworded, but names are not."""
     if key == "error_info" and isinstance(value, list):
-        return truncate(readable(" ".join(value), name_of))
+        return truncate(describe_error(value, name_of), ERROR_CHARACTERS_MAX)
     if key in _PROSE_FIELDS and isinstance(value, str):
         return truncate(readable(value, name_of))
     return _as_text(value, name_of)

@@ -28,11 +28,9 @@ FILE: Final = {
 # The upload rate, in bytes per second. It is so low that the leader dies during the upload, however
 # slow the machine is.
 TRICKLE: Final = 10_000
-# The web UI omits these events, unless they are the result of an action.
-NOT_TOLD = {"TaskSucceeded", "VmGuestInfoReported", "VmLoadReported"}
 
 
-def test_the_web_ui_continues_with_the_next_leader_and_shows_every_event_once(
+def test_the_web_ui_continues_with_the_next_leader_and_shows_every_action_once(
     cluster: RunningCluster,
 ) -> None:
     vm, _ = running_vm(cluster, "watched")
@@ -56,16 +54,8 @@ def test_the_web_ui_continues_with_the_next_leader_and_shows_every_event_once(
         panel.get_by_text("Unpaused watched").wait_for()
         assert page.get_by_role("searchbox").input_value() == "watch"
         assert page.url.startswith(server)
-        rows = panel.locator("[data-sequences]").all()
-        shown = [each for row in rows for each in row.get_attribute("data-sequences").split()]
-    wanted = {"ref": vm, "bookkeeping": "false", "limit": "1000"}
-    log = cluster.call_with_retry(lambda xenapi: xenapi.event.get_log(wanted))
-    told = [
-        event["sequence"]
-        for event in log
-        if event["type"] not in NOT_TOLD or event.get("part") == "result"
-    ]
-    assert sorted(shown, key=int) == told
+        shown = panel.locator(".event-list > li").all_inner_texts()
+    assert [sum(text in row for row in shown) for text in ("Paused", "Unpaused")] == [1, 1]
 
 
 def wait_for_master_list(page: Page) -> None:

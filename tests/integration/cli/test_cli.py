@@ -544,7 +544,7 @@ def test_refusals_are_one_line_with_names_and_code_1(pool: RunningPool) -> None:
     create_vm(pool, "twin")
     create_vm(pool, "twin")
     line = refusal(pool, "vm", "stop", "idle")
-    assert line == "vmpool: VM_BAD_POWER_STATE: idle is halted, but must be running."
+    assert line == "vmpool: VM_BAD_POWER_STATE: idle is already halted, so nothing was done."
     assert "2 VMs match 'twin'" in refusal(pool, "vm", "start", "twin")
     assert "did you mean idle" in refusal(pool, "vm", "start", "idles")
     create_vm(pool, "huge", "--memory", "900GiB")

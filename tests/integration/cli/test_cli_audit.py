@@ -74,6 +74,47 @@ def test_each_action_is_one_line_with_its_steps_beneath(pool: RunningPool) -> No
     assert "vmpool-machine" not in {line.split()[0] for line in lines}
 
 
+def test_a_new_user_and_a_backup_to_another_store_are_one_line_each(
+    pool: RunningPool, tmp_path: Path
+) -> None:
+    (line,) = audit(pool, "--object", "anna", "--category", "authorization", "--actor", "root")
+    assert line.startswith("root the user or group anna was created; ")
+    assert line.endswith("are now: read-only")
+    create_vm(pool, "shop", "--disk", "1MiB")
+    vmpool(pool, "vm", "add-disk", "shop", "1MiB")
+    before = audit(pool, "--vm", "shop")
+    vmpool(pool, "backup", "run", "--vm", "shop", "--to", str(tmp_path), "--new")
+    vmpool(pool, "vm", "export", "shop", str(tmp_path / "shop.xva"))
+    backup, export = audit(pool, "--vm", "shop")[len(before) :]
+    assert backup.startswith("root shop was backed up to ")
+    assert export.count("exported shop (disk ") == 2
+    vmpool(pool, "vm", "rename", "shop", "old shop")
+    vmpool(pool, "vm", "import", str(tmp_path / "shop.xva"))
+    assert audit(pool, "--vm", "shop") == ["root shop was created"]
+    assert audit(pool, "--actor", "root", "--category", "change")[-2].startswith(
+        "root the name of shop was changed"
+    )
+    listed = vmpool(pool, "task", "list").stdout.splitlines()
+    start = next(n for n, line in enumerate(listed) if line.startswith("Import shop "))
+    assert listed[start + 1].startswith("  Create the disk shop disk")
+
+
+def test_a_refusal_is_logged_and_a_repetition_is_no_change(pool: RunningPool) -> None:
+    create_vm(pool, "ledger", "--disk", "1MiB")
+    vmpool(pool, "backup", "run", "--vm", "ledger")
+    made = json_output(pool, "backup", "pin", "ledger")["restore_point"]
+    assert "was already pinned" in vmpool(pool, "backup", "pin", "ledger").stdout
+    refused = vmpool(pool, "backup", "destroy", "ledger", "--restore-point", made, code=1)
+    assert "is pinned" in refused.stderr
+    (line,) = audit(pool, "--vm", "ledger", "--outcome", "failure")
+    assert line.startswith("root failed to delete a backup of ledger: ")
+    assert "already" not in vmpool(pool, "vm", "exclude-disk", "ledger", "0").stdout
+    assert "already" in vmpool(pool, "vm", "exclude-disk", "ledger", "0").stdout
+    assert len(audit(pool, "--vm", "ledger", "--search", "exclusion")) == 1
+    vmpool(pool, "vm", "start", "ledger")
+    assert "ledger is already running" in refusal(pool, "vm", "start", "ledger")
+
+
 def test_an_unknown_filter_is_refused(pool: RunningPool) -> None:
     assert "did you mean VmDestroyed" in refusal(pool, "audit", "--type", "VmDeleted")
     assert "data-access" in refusal(pool, "audit", "--category", "reads", code=2)

@@ -73,11 +73,11 @@ async def test_a_setting_shows_its_old_and_new_value_and_the_name_of_that_time(
     async with searching(tmp_path, example, tmp_path / "index") as search:
         found = await search(vm=VM)
     assert [entry["message"] for entry in found[2:]] == [
-        "name_label of web was changed from web to shop",
-        "other_config:a of shop was changed from 1 to 2",
-        "order of shop was changed from 0 to 5",
-        "other_config:a of shop was removed (it was 2)",
-        "other_config:a of shop was changed from 2 to 3",
+        "the name of web was changed from web to shop",
+        "the setting a of shop was changed from 1 to 2",
+        "the start order of shop was changed from 0 to 5",
+        "the setting a of shop was removed (it was 2)",
+        "the setting a of shop was changed from 2 to 3",
         "shop was deleted",
     ]
     assert found[-3]["action"] == found[-2]["action"] != found[-1]["action"]
@@ -99,8 +99,8 @@ async def test_the_change_of_one_key_does_not_store_the_whole_map_again(tmp_path
     async with searching(tmp_path, example, tmp_path / "index") as search:
         found = await search(vm=VM)
     assert [entry["message"] for entry in found[-2:]] == [
-        "other_config:a/b of web was removed (it was 19); other_config:1 of web was set to back",
-        "other_config:a/b of web was set to new",
+        "the setting a/b of web was removed (it was 19); the setting 1 of web was set to back",
+        "the setting a/b of web was set to new",
     ]
     assert (tmp_path / "index").stat().st_size < 500_000
 

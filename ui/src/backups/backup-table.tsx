@@ -10,7 +10,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { EmptyState } from "../card";
 import { showDialog } from "../dialog";
 import { optionsOf, Select } from "../form";
-import { diskSrs, srOptions } from "../storage/sr-options";
+import { fetchNewDiskSrs, srOptions } from "../storage/sr-options";
 import { useBackupStatuses } from "./coverage";
 import { ExplainLink } from "../history/explanation";
 import { shownTime } from "../history/moment";
@@ -485,7 +485,7 @@ async function askAndRestore(row: Row, point: RestorePoint): Promise<void> {
   const { made, record } = point;
   const excluded = excludedDisks(point);
   const [name, last] = [nameOf(row), lastInputs.get(row.uuid)];
-  const storage = srOptions(diskSrs());
+  const storage = srOptions(await fetchNewDiskSrs());
   let { sr, network } = last ?? { sr: storage[0]?.[0] ?? NULL_REF, network: NULL_REF };
   const input = await showDialog({
     title: `Restore ${name}`,

@@ -8,7 +8,7 @@ import { call, NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Select } from "../form";
 import { Notice } from "../severity";
-import { diskSrs, srOptions } from "../storage/sr-options";
+import { fetchNewDiskSrs, srOptions } from "../storage/sr-options";
 import { formatMoment } from "../time";
 import { lookUp } from "../untrusted";
 import { confirmAndDelete } from "../vm/deletion";
@@ -41,7 +41,7 @@ export async function restoreInPlace(vm: Vm, { made, record }: RestorePoint): Pr
   const name = vm.name_label;
   const preview = (devices: string[]) =>
     call("VM_backup.preview_restore_in_place", record.ref, made, devices);
-  const entries = await preview([]);
+  const [entries, storage] = await Promise.all([preview([]), fetchNewDiskSrs()]);
   const disks = entries.filter((entry) => entry.userdevice && entry.kind !== "skipped");
   let [device, sr] = ["", NULL_REF];
   const input = await showDialog({
@@ -70,7 +70,7 @@ export async function restoreInPlace(vm: Vm, { made, record }: RestorePoint): Pr
         {Object.keys(vm.lost_disks).length > 0 && (
           <Select
             label="Storage for lost disks"
-            options={[[NULL_REF, "Automatic"], ...srOptions(diskSrs())]}
+            options={[[NULL_REF, "Automatic"], ...srOptions(storage)]}
             initial={sr}
             onPick={(ref) => (sr = ref)}
           />

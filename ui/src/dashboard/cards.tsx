@@ -2,13 +2,12 @@
 
 import type { FaultTolerance } from "../api/records";
 import { pastRecords, records } from "../api/live";
-import { isInProgress } from "../api/tasks";
 import { Card, EmptyState } from "../card";
 import { Icon } from "../icon";
 import { HostTable } from "../host/host-table";
 import { hasVmLoads, loadOf, loadOfVm } from "../model/load";
 import { useNextRuns } from "../backups/next-run";
-import { TaskRow } from "../tasks/running-tasks";
+import { TaskRow, useRunningTasks } from "../tasks/running-tasks";
 import {
   formatBytes,
   guests,
@@ -137,7 +136,7 @@ function scheduledJobs(nextRuns: Map<string, Date>): { name: string; time: Date 
 }
 
 function Tasks() {
-  const running = [...records.task.value.values()].filter(isInProgress);
+  const running = useRunningTasks();
   const nextRuns = useNextRuns();
   const scheduled = pastRecords.value
     ? []

@@ -1,125 +1,16 @@
-// The audit log of one object or of the whole pool. New events appear automatically, also after a leader change.
+// A compact list of events, for the explanation of an object's state.
 
-import { useSignal } from "@preact/signals";
-import { useEffect } from "preact/hooks";
 import { TextWithCode } from "../text-with-code";
 import { formatClockSeconds, formatDay, formatDayHeading } from "../time";
-import {
-  fetchEventsAfter,
-  fetchEventsBefore,
-  fetchMainEventsBefore,
-  LATEST_SEQUENCE,
-  significantEvents,
-  type Filter,
-  type LogEvent,
-} from "./log";
+import type { LogEvent } from "./log";
 import { isPermitted, permissionError } from "../api/role";
-import { reportFailure } from "../api/tasks";
 import { actorName, describeEvent, isSetting } from "./sentences";
 import { showMoment } from "./moment";
 import { formatCount } from "../model/view";
 import { Badge } from "../severity";
 
-const PAGE_SIZE = 50;
-/** Many events are hidden or merged. Further pages are loaded until there are ENTRIES_MIN entries, up to a limit. */
-const ENTRIES_MIN = 25;
-const EARLIER_PAGE_SIZE = 250;
-const EARLIER_PAGES_MAX = 8;
 const STEPS_MAX = 200;
-const RETRY_DELAY_MS = 1_000;
 const GROUPING_WINDOW_MS = 30_000;
-
-interface Options {
-  /** Whether earlier pages omit the steps of actions. An entry then loads its steps when it is expanded. */
-  omitsSteps?: boolean;
-  /** Returns whether the loaded events, oldest first, are sufficient. */
-  isEnough?: (events: LogEvent[]) => boolean;
-}
-
-const hasEntries = (count: number) => (events: LogEvent[]) =>
-  groupEvents(events.toReversed()).length >= count;
-
-/**
- * Watch the events that match the initial `filter`. Returns them newest first, or undefined until they are loaded, and a
- * function that loads earlier events if there are any. Without permission, there are no events.
- */
-export function useAuditLog(
-  filter: Filter,
-  { omitsSteps, isEnough = hasEntries(ENTRIES_MIN) }: Options = {},
-) {
-  const events = useSignal<LogEvent[] | null>(null);
-  /** The sequence number of the oldest loaded event, or "" if there are no earlier events. */
-  const oldest = useSignal("");
-  const isLoading = useSignal(false);
-  const { value: controller } = useSignal(new AbortController());
-
-  useEffect(() => {
-    if (!isPermitted("event.get_log")) {
-      events.value = [];
-      return;
-    }
-    void watchEvents(filter, controller.signal, (page) => {
-      const isFirst = !events.peek();
-      events.value = [...(events.peek() ?? []), ...significantEvents(page)];
-      if (!isFirst) return;
-      oldest.value = page.length < PAGE_SIZE ? "" : page[0]!.sequence;
-      loadEarlier(isEnough).catch(() => undefined); // the button for more events remains
-    });
-    return () => controller.abort();
-  }, []);
-
-  async function loadEarlier(isDone: (events: LogEvent[]) => boolean) {
-    if (isLoading.peek()) return;
-    isLoading.value = true;
-    try {
-      for (
-        let count = 0;
-        count < EARLIER_PAGES_MAX &&
-        oldest.peek() &&
-        !controller.signal.aborted &&
-        !isDone(events.peek()!);
-        count++
-      ) {
-        const page = await (omitsSteps ? fetchMainEventsBefore : fetchEventsBefore)(
-          oldest.peek(),
-          EARLIER_PAGE_SIZE,
-          filter,
-        );
-        oldest.value = page.length < EARLIER_PAGE_SIZE ? "" : page[0]!.sequence;
-        events.value = [...significantEvents(page), ...events.peek()!];
-      }
-    } finally {
-      isLoading.value = false;
-    }
-  }
-
-  const loadMore = () =>
-    void reportFailure(
-      "Load events",
-      loadEarlier(hasEntries(groupEvents(events.peek()!.toReversed()).length + ENTRIES_MIN)),
-    );
-  const isPending = isLoading.value && events.value?.length === 0;
-  return {
-    events: isPending ? undefined : events.value?.toReversed(),
-    onLoadMore: oldest.value ? loadMore : undefined,
-  };
-}
-
-/** The audit log of one object, as a compact list for its panel. */
-export function AuditLog({ filter }: { filter: Filter }) {
-  const { events, onLoadMore } = useAuditLog(filter);
-  if (!events) return <p class="detail">Loading events…</p>;
-  return (
-    <>
-      <EventList events={events} />
-      {onLoadMore && (
-        <button type="button" onClick={onLoadMore}>
-          Load more
-        </button>
-      )}
-    </>
-  );
-}
 
 /** One entry of the audit log: related events, and the event that gives the entry its time and actor. */
 type Entry = {
@@ -181,7 +72,7 @@ export function EventList({ events }: { events: LogEvent[] }) {
         const isNewDay = formatDay(time) !== day;
         day = formatDay(time);
         return (
-          <li key={event.sequence} data-sequences={events.map((event) => event.sequence).join(" ")}>
+          <li key={event.sequence}>
             {isNewDay && <h4>{formatDayHeading(time)}</h4>}
             <MomentButton
               event={event}
@@ -238,28 +129,15 @@ function describeMainEvents(main: LogEvent[]): string[] {
 
 /** The text of one audit log entry: one sentence, with the other events collapsed beneath it. */
 function EventSummary({ events }: { events: LogEvent[] }) {
-  const loaded = useSignal<LogEvent[]>();
   const all = events.toReversed();
   const main = mainEvents(all);
   const [summary, ...others] = describeMainEvents(main);
-  const incomplete = all.find(
-    ({ lacksSteps, outcome, type }) =>
-      lacksSteps && (outcome === "requested" || type === "VmCreated"),
-  );
   // A result or an effect repeats the request.
-  const steps = describeEvents((loaded.value ?? all).filter((event) => !isRequest(event)));
+  const steps = describeEvents(all.filter((event) => !isRequest(event)));
   const collapsed = [...new Set([...others, ...steps])].filter((text) => text !== summary);
-  if (collapsed.length === 0 && !incomplete) return <TextWithCode text={summary!} />;
-
-  const loadSteps = async () =>
-    (loaded.value ??= significantEvents(
-      await fetchEventsBefore(LATEST_SEQUENCE, STEPS_MAX, { action: incomplete!.action! }),
-    ));
+  if (collapsed.length === 0) return <TextWithCode text={summary!} />;
   return (
-    <details
-      class="steps"
-      onToggle={incomplete && (() => void reportFailure("Load events", loadSteps()))}
-    >
+    <details class="steps">
       <summary>
         <TextWithCode text={summary!} />{" "}
         <span class="detail">
@@ -272,14 +150,6 @@ function EventSummary({ events }: { events: LogEvent[] }) {
             <TextWithCode text={text} />
           </li>
         ))}
-        {collapsed.length === 0 && (
-          <li>{loaded.value ? "No further events." : "Loading events…"}</li>
-        )}
-        {collapsed.length > STEPS_MAX / 2 && (
-          <li>
-            Run <code>vmpool log</code> for the complete list.
-          </li>
-        )}
       </ul>
     </details>
   );
@@ -319,29 +189,4 @@ function isSameSeries(a: LogEvent, b: LogEvent): boolean {
     a.actor === b.actor &&
     distance < GROUPING_WINDOW_MS
   );
-}
-
-/**
- * Pass the latest page of events to `onEvents`, and then each new event exactly once, until
- * `abortSignal` fires or the filter's time range has ended. Failed requests are retried silently.
- */
-async function watchEvents(
-  filter: Filter,
-  abortSignal: AbortSignal,
-  onEvents: (page: LogEvent[]) => void,
-): Promise<void> {
-  let after = "";
-  while (!abortSignal.aborted) {
-    try {
-      const page = after
-        ? await fetchEventsAfter(after, PAGE_SIZE, filter, abortSignal)
-        : await fetchEventsBefore(LATEST_SEQUENCE, PAGE_SIZE, filter);
-      if (abortSignal.aborted) return;
-      after = page.at(-1)?.sequence ?? (after || "0");
-      onEvents(page);
-      if (filter.until && Date.parse(filter.until) < Date.now()) return; // the time range has ended
-    } catch {
-      await new Promise((resolve) => setTimeout(resolve, RETRY_DELAY_MS)); // the header reports the lost connection
-    }
-  }
 }

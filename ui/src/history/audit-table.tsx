@@ -92,14 +92,18 @@ export function AuditTable({ filter }: { filter: Filter }) {
   );
 }
 
-function Headline({ action }: { action: Action }) {
+export function Headline({ action }: { action: Action }) {
   const text = describeEvent(action);
   const matching = action.steps.map(describeEvent);
   const hasSteps =
     action.last !== action.action || /Accepted$|^Vm(Created|Destroyed)$/.test(action.type);
   const loadSteps = async () => {
     const events = await fetchEventsBefore(LATEST_SEQUENCE, LINES_MAX, { action: action.action });
-    const steps = significantEvents(events).filter(({ part }) => part === "step");
+    // A long headline omits some of a request's changes or results.
+    const steps = significantEvents(events).filter(
+      ({ part, sequence, message }) =>
+        part === "step" || (sequence !== action.action && !action.message.includes(message)),
+    );
     return steps.map(describeEvent);
   };
   return (
@@ -116,7 +120,7 @@ function Headline({ action }: { action: Action }) {
   );
 }
 
-function RoutineWork({ row, filter }: { row: Routine; filter: Filter }) {
+export function RoutineWork({ row, filter }: { row: Routine; filter: Filter }) {
   const load = async () => {
     const range = { after: row.after, before: row.before, routine: "only" };
     const actions = (await search({ ...filter, ...range }, LINES_MAX)).rows as Action[];

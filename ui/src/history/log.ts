@@ -32,8 +32,6 @@ export type LogEvent = {
   part: "start" | "step" | "result";
   /** The event's fields, as JSON. */
   detail: string;
-  /** Set by `fetchMainEventsBefore`: the steps of the event's action have not been loaded. */
-  lacksSteps?: "true";
 };
 
 /** Return an event's fields, or none if they are not valid JSON. */
@@ -74,16 +72,6 @@ export async function fetchEventsBefore(
   const filter = { bookkeeping: "false", ...criteria, before: sequence, limit: String(limit) };
   return call("event.get_log", filter) as Promise<LogEvent[]>;
 }
-
-/**
- * Like `fetchEventsBefore`, but without the steps of actions, of which one action can have thousands. This requires the
- * leader's audit index. While that is unavailable, the steps are included.
- */
-export const fetchMainEventsBefore: typeof fetchEventsBefore = (sequence, limit, criteria) =>
-  fetchEventsBefore(sequence, limit, { ...criteria, steps: "false" }).then(
-    (events) => events.map((event) => ({ ...event, lacksSteps: "true" as const })),
-    () => fetchEventsBefore(sequence, limit, criteria),
-  );
 
 /** Return the last `limit` events of one type since a time, oldest first. */
 export const fetchEventsOfType = (type: string, since: Date, limit: number) =>

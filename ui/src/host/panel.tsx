@@ -6,7 +6,7 @@ import { isPermitted, permissionError } from "../api/role";
 import { reportFailure, callAndReport, runTaskOn } from "../api/tasks";
 import { silenceAction } from "../alerts/silence";
 import { Charts } from "../charts/charts";
-import { AuditLog } from "../history/audit-log";
+import { ObjectHistory } from "../history/object-history";
 import { Explanation } from "../history/explanation";
 import { PropertyList, Panel, type Tab } from "../panel";
 import {
@@ -50,7 +50,7 @@ export const TABS: Record<string, Tab<{ host: HostView }>> = {
   logs: { label: "Logs", Content: LogsTab },
   pci: { label: "PCI", Content: PciTab },
   console: { label: "Console", Content: HostConsole },
-  history: { label: "History", Content: ({ host }) => <AuditLog filter={{ ref: host.ref }} /> },
+  history: { label: "History", Content: ({ host }) => <ObjectHistory object={host.ref} /> },
 };
 
 export function HostPanel({ host }: { host: HostView }) {

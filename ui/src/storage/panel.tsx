@@ -7,7 +7,7 @@ import { reportFailure, reportError, runAndReport, callAndReport, runTask } from
 import { call, callAt } from "../api/xenapi";
 import { useQuery } from "../use-query";
 import { showDialog } from "../dialog";
-import { AuditLog } from "../history/audit-log";
+import { ObjectHistory } from "../history/object-history";
 import { Panel, type Tab } from "../panel";
 import {
   byName,
@@ -38,7 +38,7 @@ const LISTED_NAMES_MAX = 20;
 export const TABS: Record<string, Tab<{ sr: Sr }>> = {
   "": { label: "Disks", Content: Disks },
   usage: { label: "Storage usage", Content: Usage },
-  history: { label: "History", Content: ({ sr }) => <AuditLog filter={{ ref: sr.ref }} /> },
+  history: { label: "History", Content: ({ sr }) => <ObjectHistory object={sr.ref} /> },
 };
 
 const LUN_TABS: typeof TABS = { ...TABS, paths: { label: "Paths", Content: Paths } };

@@ -2,8 +2,12 @@
 
 import { records } from "../api/live";
 import type { Pbd, Ref, Sr } from "../api/records";
+import { call } from "../api/xenapi";
 import type { Option } from "../form";
 import { byName, nameOf, pool } from "../model/view";
+import { useQuery } from "../use-query";
+
+const POLL_INTERVAL_MS = 5_000;
 
 export const isIsoLibrary = (sr: Sr): boolean => sr.content_type === "iso";
 
@@ -19,6 +23,17 @@ export function diskSrs(): Sr[] {
 
 /** Return the SRs that the pool has listed as possible, in the order of `diskSrs`. */
 export const diskSrsAmong = (refs: Ref[]): Sr[] => diskSrs().filter((sr) => refs.includes(sr.ref));
+
+/** Return the SRs in which the pool would create the disks of a new VM with these CDs. */
+export const fetchNewDiskSrs = async (cds: Ref[] = []): Promise<Sr[]> =>
+  diskSrsAmong(await call("SR.get_for_new_disks", cds));
+
+/** Like `fetchNewDiskSrs`, and follows changes of the storage. Until the pool has answered, the default SR stands in. */
+export function useNewDiskSrs(cds: Ref[] = []): Sr[] {
+  const inputs = [cds.join(), records.sr.value.size, records.pbd.value];
+  const query = () => call("SR.get_for_new_disks", cds);
+  return diskSrsAmong(useQuery(query, inputs, POLL_INTERVAL_MS) ?? [pool.value?.default_SR ?? ""]);
+}
 
 export const pbdsOf = (sr: Ref): Pbd[] =>
   [...records.pbd.value.values()].filter((pbd) => pbd.SR === sr);

@@ -8,8 +8,8 @@ import { reportError, guardUnload, showNotice } from "../api/tasks";
 import { upload } from "../api/transfers";
 import { call } from "../api/xenapi";
 import { Checkbox, Field, Form, Select, FormValues } from "../form";
-import { navigate, isCreating, pool } from "../model/view";
-import { diskSrs, isIsoLibrary, srOptions, srs } from "./sr-options";
+import { navigate, isCreating } from "../model/view";
+import { isIsoLibrary, srOptions, srs, useNewDiskSrs } from "./sr-options";
 import type { FormControls } from "../form-dialog";
 import { FileField } from "../pickers";
 import { Notice } from "../severity";
@@ -84,6 +84,7 @@ const fileNameOf = (url: string) =>
 
 export function ImportForm({ close, cancel }: FormControls) {
   const isDragOver = useSignal(false);
+  const storage = useNewDiskSrs();
 
   async function submit(values: FormValues) {
     const files = (values.getAll("files") as File[]).filter((file) => file.name !== "");
@@ -127,8 +128,8 @@ export function ImportForm({ close, cancel }: FormControls) {
       <Select
         label="Destination"
         name="sr"
-        key={pool.value?.default_SR}
-        options={srOptions([...diskSrs(), ...srs().filter(isIsoLibrary)])}
+        key={storage[0]?.ref}
+        options={srOptions([...storage, ...srs().filter(isIsoLibrary)])}
       />
       <Checkbox isWide name="keep_macs">
         Keep the MAC addresses in an OVA

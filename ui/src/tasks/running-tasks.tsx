@@ -1,67 +1,33 @@
 // The list of running tasks.
 
-import { computed } from "@preact/signals";
 import { pastRecords, records } from "../api/live";
 import type { Task } from "../api/records";
-import { isInProgress, labelOf, callAndReport } from "../api/tasks";
-import {
-  activityOf,
-  guests,
-  nameOf,
-  formatBytes,
-  linkTo,
-  formatCount,
-  formatDuration,
-} from "../model/view";
+import { isInProgress, callAndReport } from "../api/tasks";
+import { formatBytes, linkTo, formatCount, formatDuration } from "../model/view";
 import { Icon } from "../icon";
-import { lookUp } from "../untrusted";
 import { Boundary } from "../boundary";
+import { parentOf, titleOf, useTitles } from "./titles";
 
 const ROWS_MAX = 20;
+const TITLED_MAX = 200;
 
-/** Labels for backup tasks, keyed by the API method that starts them. */
-const BACKUP_TASK_LABELS: Record<string, string> = {
-  "VM_backup.run": "Backing up VMs",
-  "VM_backup.restore": "Restoring a VM",
-  "VM_backup.restore_in_place": "Restoring a VM in place",
-  "VM.complete_restore": "Swapping in restored disks",
-  "VM_backup.read_files": "Reading files from a backup",
-  "VM_backup.verify": "Running a boot test",
-  "VM_backup.pin": "Pinning a backup",
-  "VM_backup.unpin": "Unpinning a backup",
-  "VM_backup.delete": "Deleting backups",
-  "VM_backup.scrub": "Scrubbing backups",
-  "VM_backup.scan": "Reading a backup store",
-  "VM_backup.back_up_pool": "Backing up the pool's state",
-  "VM_backup.take_over": "Taking over a backup store",
-  "Scheduled backup": "Scheduled backup",
-  "Scheduled scrub": "Scheduled scrub",
-};
+/** Return the unfinished tasks, each followed by its steps, and load the titles of the first ones. */
+export function useRunningTasks(): Task[] {
+  const running = [...records.task.value.values()].filter(isInProgress);
+  useTitles(running.slice(0, TITLED_MAX));
+  const rootOf = (task: Task) => (isStep(task) ? parentOf(task) : task.ref);
+  return [...Map.groupBy(running, rootOf).values()].flatMap((family) =>
+    family.toSorted((a, b) => Number(isStep(a)) - Number(isStep(b))),
+  );
+}
 
-const CLASS_LABELS: Record<string, string> = {
-  VDI: "Disk",
-  VBD: "Disk attachment",
-  VIF: "Network interface",
-  SR: "Storage",
-  PBD: "Storage connection",
-  PIF: "NIC",
-  VMSS: "Snapshot schedule",
-  subject: "User",
-};
-
-/**
- * Convert an API method such as "VDI.pool_migrate" to "Disk: pool migrate", and "VM.start_on" to
- * "VM: start". Other task names are returned unchanged.
- */
-function describeMethod(method: string): string {
-  const [, kind, operation] = /^(\w+)\.(\w+)$/.exec(method) ?? [];
-  if (!kind) return method;
-  const subject = lookUp(CLASS_LABELS, kind) ?? kind[0]!.toUpperCase() + kind.slice(1);
-  return `${subject}: ${operation!.replace(/_on$/, "")}`.replaceAll("_", " ");
+function isStep(task: Task): boolean {
+  const parent = records.task.value.get(parentOf(task));
+  return !!parent && isInProgress(parent);
 }
 
 export function RunningTasks() {
-  const running = [...records.task.value.values()].filter(isInProgress);
+  const running = useRunningTasks();
   if (running.length === 0) return null;
   return (
     <section class="running-tasks" aria-label="Running tasks">
@@ -79,24 +45,6 @@ export function RunningTasks() {
   );
 }
 
-const vmsByTask = computed(
-  () =>
-    new Map(
-      guests.value.flatMap((vm) => Object.keys(vm.current_operations).map((task) => [task, vm])),
-    ),
-);
-
-/** Return a task's name for users, with the name of its VM while it is running. */
-export function describeTask(task: Task): string {
-  const vm = isInProgress(task) && vmsByTask.value.get(task.ref);
-  const method = labelOf(task);
-  const removal =
-    method.startsWith("pool.eject") && `Removing ${nameOf(task.resident_on) || "a machine"}`;
-  return vm
-    ? `${vm.name_label}: ${activityOf(vm)}`
-    : removal || (lookUp(BACKUP_TASK_LABELS, method) ?? describeMethod(method));
-}
-
 /** Describe a running task's rate and remaining time, and a migration's remaining data and throttling. */
 function describeTransfer(task: Task): string {
   const { remaining_bytes: bytes, throttle_percent: percent } = task;
@@ -110,9 +58,9 @@ function describeTransfer(task: Task): string {
 }
 
 export function TaskRow({ task }: { task: Task }) {
-  const name = describeTask(task);
+  const name = titleOf(task);
   return (
-    <li class="task">
+    <li class={isStep(task) ? "task task-step" : "task"}>
       <Icon name="spinner" />
       <span>
         {name} <span class="detail">{describeTransfer(task)}</span>
@@ -120,9 +68,9 @@ export function TaskRow({ task }: { task: Task }) {
       <progress aria-label={name} value={task.progress || undefined} />
       <button
         type="button"
-        aria-label={`Cancel ${name}`}
+        aria-label={`Cancel: ${name}`}
         disabled={!!pastRecords.value || !task.allowed_operations.includes("cancel")}
-        onClick={() => void callAndReport(`Cancel ${name}`, "task.cancel", task.ref)}
+        onClick={() => void callAndReport(`Cancel: ${name}`, "task.cancel", task.ref)}
       >
         Cancel
       </button>

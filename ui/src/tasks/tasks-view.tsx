@@ -1,6 +1,6 @@
 // The Tasks view: running and recent tasks, and the job queue of the leader's machine.
 
-import { useEffect, useMemo } from "preact/hooks";
+import { useEffect } from "preact/hooks";
 import { errorMessageForCode, readable } from "../api/errors";
 import { pastRecords, records, watchDetails } from "../api/live";
 import type { Task } from "../api/records";
@@ -8,17 +8,14 @@ import { isPermitted, permissionError } from "../api/role";
 import { callAndReport, isInProgress, reportFailure } from "../api/tasks";
 import { call } from "../api/xenapi";
 import { EmptyState } from "../card";
-import { useAuditLog } from "../history/audit-log";
-import { detailOf, type LogEvent } from "../history/log";
 import { shownTime } from "../history/moment";
-import { actorName, capitalize } from "../history/sentences";
 import { Badge, Meter, type Tone } from "../severity";
 import { forEachRow, Table, type Column } from "../table";
 import { currentSection, SectionTabs } from "../tabs";
 import { TextWithCode } from "../text-with-code";
 import { formatInstant } from "../time";
 import { useQuery } from "../use-query";
-import { describeTask } from "./running-tasks";
+import { parentOf, titleOf, titles, useTitles, type Title } from "./titles";
 import { formatDuration, parseTime } from "../model/view";
 
 const SECTIONS = { "": "Recent tasks", jobs: "Job queue" };
@@ -37,7 +34,8 @@ export function TasksView() {
   );
 }
 
-const STATUSES: Record<Task["status"], [label: string, tone?: Tone]> = {
+const STATUSES: Record<TaskRow["status"], [label: string, tone?: Tone]> = {
+  "": ["no result"],
   pending: ["running", "info"],
   success: ["succeeded", "good"],
   failure: ["failed", "critical"],
@@ -45,28 +43,53 @@ const STATUSES: Record<Task["status"], [label: string, tone?: Tone]> = {
   cancelled: ["cancelled"],
 };
 
-const messageOf = ({ error_info: [code, ...parameters], name_description }: Task) =>
-  code ? errorMessageForCode(code, parameters) : readable(name_description);
-const durationOf = (task: Task) =>
-  isInProgress(task)
-    ? 0
-    : Math.max(1, parseTime(task.finished).getTime() - parseTime(task.created).getTime());
 const canCancel = (task: Task) => task.allowed_operations.includes("cancel");
 
-/** A task, with its description and user from the audit log. The task's own record names neither its object nor its user. */
-type TaskRow = Task & { title: string; user: string; isStep: boolean };
+/** A task, or a request whose steps have outlived its task. `durationMs` is 0 if it is unknown. */
+type TaskRow = {
+  ref: string;
+  title: string;
+  message: string;
+  user: string;
+  status: Task["status"] | "";
+  progress: number;
+  started: Date;
+  durationMs: number;
+  isCancellable: boolean;
+  isStep: boolean;
+};
 
-/** Return the description of a task from its latest request: an accepted operation, or else the creation of the task. */
-function titleOf(task: Task, request?: LogEvent): string {
-  const phrase = /^asked to (.*)/.exec(request?.message ?? "")?.[1];
-  if (phrase) return capitalize(phrase);
-  const title = describeTask(task);
-  return request?.object_name &&
-    request.object_ref !== task.ref &&
-    !title.includes(request.object_name)
-    ? `${title} ${request.object_name}`
-    : title;
+function rowOfTask(task: Task, isStep: boolean): TaskRow {
+  const [code, ...parameters] = task.error_info;
+  const started = parseTime(task.created);
+  return {
+    ref: task.ref,
+    title: titleOf(task),
+    message: code ? errorMessageForCode(code, parameters) : readable(task.name_description),
+    user: titles.value.get(task.ref)?.requester ?? "",
+    status: task.status,
+    progress: task.progress,
+    started,
+    durationMs: isInProgress(task)
+      ? 0
+      : Math.max(1, parseTime(task.finished).getTime() - started.getTime()),
+    isCancellable: canCancel(task),
+    isStep,
+  };
 }
+
+const rowOfRequest = ({ task, title, error, requester, status, time }: Title): TaskRow => ({
+  ref: task,
+  title,
+  message: error,
+  user: requester,
+  status: status ?? "",
+  progress: 0,
+  started: new Date(time!),
+  durationMs: 0,
+  isCancellable: false,
+  isStep: false,
+});
 
 const TASK_COLUMNS: Column<TaskRow>[] = [
   {
@@ -76,7 +99,7 @@ const TASK_COLUMNS: Column<TaskRow>[] = [
       <div class={task.isStep ? "task-step" : undefined}>
         {task.title}
         <div class="detail">
-          <TextWithCode text={messageOf(task)} />
+          <TextWithCode text={task.message} />
         </div>
       </div>
     ),
@@ -97,66 +120,41 @@ const TASK_COLUMNS: Column<TaskRow>[] = [
     kind: "numeric",
     needs: "medium",
     isEssential: true,
-    value: (task) => parseTime(task.created).getTime(),
-    cell: (task) => formatInstant(parseTime(task.created)),
+    value: (task) => task.started.getTime(),
+    cell: (task) => formatInstant(task.started),
   },
   {
     label: "Duration",
     kind: "numeric",
     needs: "medium",
-    value: durationOf,
-    cell: (task) =>
-      isInProgress(task)
-        ? ""
-        : durationOf(task) < 1_000
-          ? "< 1 s"
-          : formatDuration(durationOf(task)),
+    value: (task) => task.durationMs,
+    cell: ({ durationMs }) =>
+      durationMs === 0 ? "" : durationMs < 1_000 ? "< 1 s" : formatDuration(durationMs),
   },
 ];
 
-/** Return the tasks, the running ones first. Beyond the limit of `useAuditLog`, a task is described by its method alone. */
+/** Return the requests, the running ones first, each followed by its steps, oldest first. */
 function useTasks(): TaskRow[] {
   const tasks = [...records.task.value.values()]
     .reverse()
     .sort((a, b) => Number(isInProgress(b)) - Number(isInProgress(a)));
-  const since = tasks.reduce(
-    (min, task) => Math.min(min, parseTime(task.created).getTime()),
-    Infinity,
-  );
-  const until = shownTime.value && new Date(shownTime.value.getTime() + 1_000).toISOString();
-  const { events = [] } = useAuditLog(
-    { outcome: "requested", bookkeeping: "true", ...(until && { until }) },
-    { isEnough: ([first]) => !first || Date.parse(first.time) < since },
-  );
-  const requests = useMemo(
-    () =>
-      new Map(
-        events
-          .toReversed()
-          .filter(({ type }) => type !== "CancelRequested")
-          .map((event) => [detailOf<{ task: string }>(event).task, event]),
-      ),
-    [events.length],
-  );
-  return withStepsBeneath(tasks).map((task) => {
-    const request = requests.get(task.ref);
-    const user = request ? actorName(request) : "";
-    return { ...task, title: titleOf(task, request), user, isStep: rootOf(task) !== task };
+  useTitles(tasks);
+  return [...Map.groupBy(tasks, (task) => rootOf(task))].flatMap(([ref, family]) => {
+    const root = records.task.value.get(ref);
+    const steps = family.filter((task) => task !== root).reverse();
+    return [
+      root ? rowOfTask(root, false) : rowOfRequest(titles.value.get(ref)!),
+      ...steps.map((task) => rowOfTask(task, true)),
+    ];
   });
 }
 
-/** Return the task that a user has started, of which `task` may be a step. */
-function rootOf(task: Task, depth = 0): Task {
-  const parent = records.task.value.get(task.subtask_of);
-  return parent && depth < STEP_DEPTH_MAX ? rootOf(parent, depth + 1) : task;
-}
-
-/** Move each task's steps directly beneath it, oldest first. */
-function withStepsBeneath(tasks: Task[]): Task[] {
-  const families = Map.groupBy(tasks.toReversed(), (task) => rootOf(task));
-  return tasks.flatMap((task) =>
-    families.has(task) ? [task, ...families.get(task)!.filter((step) => step !== task)] : [],
-  );
+/** Return the key of what a user has asked for, of which `task` may be a step. */
+function rootOf(task: Task, depth = 0): string {
+  const ref = parentOf(task);
+  const parent = records.task.value.get(ref);
+  if (parent) return depth < STEP_DEPTH_MAX ? rootOf(parent, depth + 1) : ref;
+  return titles.value.get(ref)?.time ? ref : task.ref;
 }
 
 function TaskTable() {
@@ -169,27 +167,27 @@ function TaskTable() {
       keyOf={(task) => task.ref}
       nameOf={(task) => task.title}
       searchText={(task) =>
-        `${task.title} ${task.user} ${STATUSES[task.status][0]} ${messageOf(task)}`
+        `${task.title} ${task.user} ${STATUSES[task.status][0]} ${task.message}`
       }
       actions={(task) =>
-        canCancel(task) &&
+        task.isCancellable &&
         !pastRecords.value && (
           <button
             type="button"
-            aria-label={`Cancel ${task.title}`}
-            onClick={() => void callAndReport(`Cancel ${task.title}`, "task.cancel", task.ref)}
+            aria-label={`Cancel: ${task.title}`}
+            onClick={() => void callAndReport(`Cancel: ${task.title}`, "task.cancel", task.ref)}
           >
             Cancel
           </button>
         )
       }
       bulkActions={
-        tasks.some(canCancel)
+        tasks.some((task) => task.isCancellable)
           ? [
               {
                 label: "Cancel tasks",
                 method: "task.cancel",
-                appliesTo: canCancel,
+                appliesTo: (task) => task.isCancellable,
                 run: forEachRow((task) => call("task.cancel", task.ref)),
               },
             ]

@@ -6,7 +6,7 @@ import { runTask, showNotice } from "../api/tasks";
 import { NULL_REF } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { Select, type Option } from "../form";
-import { diskSrs, srOptions } from "../storage/sr-options";
+import { fetchNewDiskSrs, srOptions } from "../storage/sr-options";
 import { installVm } from "./changes";
 
 /** The storage option of a linked clone. The other options are the SRs of a full copy. */
@@ -19,7 +19,9 @@ export async function clone(source: Vm, name = `${source.name_label} clone`): Pr
   const options: Option[] = [
     [LINKED, "Linked clone (shares unchanged blocks)"],
     [NULL_REF, "Full copy on the same storage"],
-    ...srOptions(diskSrs()).map(([sr, label]): Option => [sr, `Full copy on ${label}`]),
+    ...srOptions(await fetchNewDiskSrs()).map(
+      ([sr, label]): Option => [sr, `Full copy on ${label}`],
+    ),
   ];
   let storage = LINKED;
 

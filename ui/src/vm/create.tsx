@@ -22,7 +22,7 @@ import {
 import { NumberField } from "../number-field";
 import { formatNames, navigate, isCreating, linkTo, memoryOf, templates } from "../model/view";
 import { Notice } from "../severity";
-import { diskSrs, shareHost, srOptions } from "../storage/sr-options";
+import { shareHost, srOptions, useNewDiskSrs } from "../storage/sr-options";
 import { createVm, downloadImage, templateDiskSize, getsNewDisk } from "./changes";
 import { CloudInitFields, cloudInitOf } from "./cloud-init";
 import { spelled } from "../spellings";
@@ -47,6 +47,7 @@ export function CreateVm() {
   const dialog = useDialog(() => (isCreating.value = false));
   const selected = useSignal("");
   const source = useSignal("");
+  const drivers = useSignal("");
   const task = useSignal("");
   const activity = useSignal("");
   const name = useSignal("");
@@ -209,7 +210,7 @@ export function CreateVm() {
         {image?.template && !isScoped.value && (
           <Checkbox name="refresh">Check for a newer image first</Checkbox>
         )}
-        {!image && <Source selected={source} />}
+        {!image && <Source selected={source} drivers={drivers} />}
         {(image || isDiskImage) && <CloudInitFields user={image?.user ?? ""} />}
         {!image && !isDiskImage && isCloned && diskGib > 0 && (
           <details>
@@ -243,6 +244,11 @@ export function CreateVm() {
         </div>
         <StorageSelect
           source={image ? "" : source.value}
+          cds={
+            image || isDiskImage || !source.value
+              ? []
+              : [source.value, drivers.value].filter(Boolean)
+          }
           inherited={image ? "Automatic" : isCloned ? "Same as the template" : ""}
         />
         <NetworkSelect template={template} isImage={!!image} />
@@ -334,7 +340,7 @@ function Progress({ task }: { task: Ref }) {
  * The selector for the installation source: an ISO in the CD drive, or a copy of a disk such as a
  * cloud image. It includes a button that rescans the ISO libraries, and a selector for a second CD.
  */
-function Source({ selected }: { selected: Signal<string> }) {
+function Source({ selected, drivers }: Record<"selected" | "drivers", Signal<string>>) {
   const libraries = [...records.sr.value.values()].filter((sr) => sr.content_type === "iso");
   const sourceSr = records.vdi.value.get(selected.value)?.SR ?? "";
   const otherIsos = isos().filter(
@@ -348,7 +354,9 @@ function Source({ selected }: { selected: Signal<string> }) {
           <select
             name="source"
             value={selected.value}
-            onChange={(event) => (selected.value = event.currentTarget.value)}
+            onChange={(event) => {
+              [selected.value, drivers.value] = [event.currentTarget.value, ""];
+            }}
           >
             <option value="">No media</option>
             <optgroup label="ISO files">
@@ -383,6 +391,8 @@ function Source({ selected }: { selected: Signal<string> }) {
         <Select
           label="Second CD (for example, virtio drivers)"
           name="drivers"
+          key={selected.value}
+          onPick={(picked) => (drivers.value = picked)}
           options={[["", "None"], ...optionsOf(otherIsos)]}
         />
       )}
@@ -418,17 +428,15 @@ function NetworkSelect({ template, isImage }: { template: Vm | undefined; isImag
 }
 
 /**
- * The storage selector. It offers the disk SRs that share a host with the installation source, or
- * all disk SRs if there is no source. An image's own SR comes first, because copying within an SR
- * is fast. For a template with disks, `inherited` is the text of the default, which leaves the choice to the pool.
+ * The storage selector. It offers the SRs that the pool accepts with the CDs. An image's own SR comes first, because
+ * copying within an SR is fast. For a template with disks, `inherited` is the text of the default, which leaves the
+ * choice to the pool.
  */
-function StorageSelect({ source, inherited }: { source: Ref; inherited: string }) {
+function StorageSelect({ source, cds, inherited }: { source: Ref; cds: Ref[]; inherited: string }) {
   const sourceSr = records.vdi.value.get(source)?.SR;
   const isImageSr = (sr: Sr) =>
     Number(sr.ref === sourceSr && images().some((vdi) => vdi.ref === source));
-  const candidates = diskSrs()
-    .filter((sr) => !sourceSr || shareHost(sr.ref, sourceSr))
-    .sort((a, b) => isImageSr(b) - isImageSr(a));
+  const candidates = useNewDiskSrs(cds).sort((a, b) => isImageSr(b) - isImageSr(a));
   return (
     <Select
       label="Storage"

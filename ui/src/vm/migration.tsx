@@ -12,7 +12,7 @@ import { Checkbox, Select } from "../form";
 import { formatBytes, formatNames, nameOf, pluralize, type HostView } from "../model/view";
 import { PropertyList } from "../panel";
 import { Notice } from "../severity";
-import { diskSrs, hostsOf, srOptions } from "../storage/sr-options";
+import { hostsOf, srOptions, useNewDiskSrs } from "../storage/sr-options";
 import { useQuery } from "../use-query";
 import { AffectedVms } from "../vm-list/affected-vms";
 import { HostSelect, proposeHost } from "./host-select";
@@ -126,7 +126,7 @@ function Destination({ vm, choice }: { vm: Vm; choice: Signal<Choice> }) {
   );
   const plan = response?.host === host && response.sr === sr ? response.plan : undefined;
   const isos = Array.isArray(plan) ? stepsOf(plan, "eject") : [];
-  const srs = diskSrs().filter((each) => hostsOf(each.ref).includes(host));
+  const srs = useNewDiskSrs().filter((each) => hostsOf(each.ref).includes(host));
   return (
     <div class="stack">
       <div class="fields">

@@ -11,7 +11,7 @@ import { call } from "../api/xenapi";
 import { showDialog } from "../dialog";
 import { EditForm, type FormValues } from "../form";
 import { Modal } from "../form-dialog";
-import { AuditLog } from "../history/audit-log";
+import { ObjectHistory } from "../history/object-history";
 import { Panel, type Tab } from "../panel";
 import { activityOf, navigate, hostProblemOf, hosts, nameOf, type HostView } from "../model/view";
 import { lastBackupTime } from "../backups/restore-points";
@@ -53,7 +53,7 @@ export const TABS: Record<string, Tab<{ vm: Vm }>> = {
   output: { label: "Serial log", Content: ConsoleLogTab },
   devices: { label: "Devices", Content: Devices },
   snapshots: { label: "Snapshots", Content: Snapshots },
-  history: { label: "History", Content: ({ vm }) => <AuditLog filter={{ ref: vm.ref }} /> },
+  history: { label: "History", Content: ({ vm }) => <ObjectHistory object={vm.ref} /> },
 };
 
 const POLL_INTERVAL_MS = 5_000;

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from shared.backup.deletion import ChangeRefused, select_deletions
-from shared.backup.restore_points import RestorePoint
+from shared.backup.restore_points import RestorePoint, restore_points_of
 from shared.backup.retention import Retention
 from shared.backup.selection import holders_of_lost_disks
 from shared.schedules.time_zones import format_time
@@ -236,6 +236,8 @@ def _set_pin(
     if source is None:
         with pool_session(context) as client:
             ref, chosen = select_in_pool(client, vm, schedule_name, restore_point)
+            points = restore_points_of(client.call("VM_backup.get_record", ref))
+            was_pinned = any(x.pinned for x in points if x.made == chosen)
             label = f"Updating the backup {chosen}"
             run_command_task(client, terminal, f"VM_backup.{verb}", ref, chosen, label=label)
     else:
@@ -248,10 +250,13 @@ def _set_pin(
             source.pin(item, is_pinned=verb == "pin")
             if client_or_none and verb == "unpin":
                 _unpin_in_pool(client_or_none, terminal, view, item)
-        chosen = item.made
+        chosen, was_pinned = item.made, item.is_pinned or view.is_pinned_by_pool(item)
     terminal.print_json({"restore_point": chosen, "pinned": verb == "pin"})
-    state = "pinned" if verb == "pin" else "not pinned"
-    terminal.print_text(f"The backup {chosen} of {vm} is {state}.")
+    if was_pinned == (verb == "pin"):
+        state = "was already pinned" if was_pinned else "was not pinned"
+    else:
+        state = "is pinned" if verb == "pin" else "is no longer pinned"
+    terminal.print_text(f"The backup {chosen} of {vm} {state}.")
 
 
 def _unpin_in_pool(client: PoolClient, terminal: Terminal, view: StoreView, item: Item) -> None:
@@ -275,11 +280,7 @@ def select_for_deletion(points: Sequence[RestorePoint], restore_point: str) -> l
 
 
 def _describe_deletion(vm: str, points: Sequence[RestorePoint], names: list[str]) -> str:
-    """Return the warning before a deletion, or raise OperationError if it would be refused."""
-    try:
-        select_deletions(points, names, datetime.now(UTC))
-    except ChangeRefused as error:
-        raise OperationError(f"nothing was deleted, because {error}") from None
+    """Return the warning before a deletion."""
     text = f"This will delete {len(names)} of {len(points)} backups of {vm}: {abbreviate(names)}."
     if last := [x.made for x in holders_of_lost_disks(points) if x.made in names]:
         text += f" {abbreviate(last)} is the last backup of a disk that the VM has lost."
@@ -310,6 +311,12 @@ def destroy(
 
     def choose(points: Sequence[RestorePoint]) -> list[str]:
         if names := select_for_deletion(points, restore_point):
+            try:
+                select_deletions(points, names, datetime.now(UTC))
+            except ChangeRefused as error:
+                if source is None:  # The pool refuses it by the same rule, and records the attempt.
+                    return names
+                raise OperationError(f"nothing was deleted, because {error}") from None
             confirm(_describe_deletion(vm, points, names), is_confirmed=yes)
         return names
 

@@ -34,6 +34,7 @@ from vmpool.client.output.sizes import format_size
 from vmpool.client.pool_client import PoolClient, leader_url, read_sr_names
 from vmpool.client.restarts import restart_lines
 from vmpool.client.tables import read_tables
+from vmpool.client.task_titles import read_task_titles
 
 VMS_SHOWN_MAX = 20
 ALERTS_SHOWN_MAX = 3
@@ -91,9 +92,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
     pool = next(iter(client.call("pool.get_all_records").values()))
     hosts = client.call("host.get_all_records")
     lost = view.lost_hosts(hosts, client.call("host_metrics.get_all_records"))
-    records = read_tables(client, {"vm": view.VM_FIELDS})["vm"]
-    vms = view.vm_rows(records, hosts, lost)
-    tasks = view.task_rows(client.call("task.get_all_records"), records)
+    vms = view.vm_rows(read_tables(client, {"vm": view.VM_FIELDS})["vm"], hosts, lost)
     # XenAPI always reports one host as the master, even if the leader is on a machine that runs no
     # guests.
     master = hosts.get(pool["master"], {})
@@ -109,7 +108,7 @@ def read_pool(client: PoolClient) -> view.PoolView:
         master=master["name_label"] if is_leader_host else "",
         hosts=read_hosts(client),
         vms=vms,
-        tasks=tuple(task for task in tasks if task.is_running),
+        tasks=_running_tasks(client),
         vms_by_state=view.count_states(vms),
         rejected_hosts=read_rejected_hosts(client),
         awaited=view.awaited_hosts(pool, hosts),
@@ -129,6 +128,12 @@ def read_pool(client: PoolClient) -> view.PoolView:
         fault_tolerance=read_fault_tolerance(client),
         active_alerts=dict(Counter(x["name"] for x in alerts)),
     )
+
+
+def _running_tasks(client: PoolClient) -> tuple[view.TaskRow, ...]:
+    tasks = client.call("task.get_all_records")
+    running = {ref: task for ref, task in tasks.items() if task["status"] in view.UNFINISHED}
+    return tuple(x for x in view.task_rows(running, read_task_titles(client, running)) if x.uuid)
 
 
 def read_failing_masters(

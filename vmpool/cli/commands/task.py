@@ -12,7 +12,7 @@ from vmpool.client.output import views as view
 from vmpool.client.output.dates import format_api_time
 from vmpool.client.output.render import Terminal, format_uuid, table, usage_bar
 from vmpool.client.output.tasks import print_task
-from vmpool.client.tables import read_tables
+from vmpool.client.task_titles import read_task_titles
 
 app = typer.Typer(no_args_is_help=True, help="List and cancel tasks, and show the job queue.")
 
@@ -30,23 +30,29 @@ def list_tasks(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """List the unfinished tasks and the last 20 finished ones, oldest first. --json lists all."""
+    """List the unfinished tasks and the last 20 finished ones, oldest first. --json lists all.
+
+    The steps of a task are indented beneath it.
+    """
     terminal = Terminal(is_json=as_json)
     with pool_session(context) as client:
         tasks = client.call("task.get_all_records")
-        # A leader with release 0.3.0 does not name a task's VM.
-        refs = {x["VM"] for x in tasks.values()} if all("VM" in x for x in tasks.values()) else None
-        vms = read_tables(client, {"vm": ["name_label", "current_operations"]}, refs)["vm"]
-        rows = view.task_rows(tasks, vms)
-    rows = tuple(row for row in rows if row.is_running or not running)
+        if running:
+            tasks = {ref: x for ref, x in tasks.items() if x["status"] in view.UNFINISHED}
+        rows = view.task_rows(tasks, read_task_titles(client, tasks))
     if terminal.is_json:
-        terminal.print_json(rows)
+        terminal.print_json(tuple(row for row in rows if row.uuid))
     elif not rows:
         terminal.print_text("No tasks.", "dim")
     else:
-        finished = [row.ref for row in rows if not row.is_running]
+        requests: list[list[view.TaskRow]] = []
+        for row in rows:
+            requests += [] if row.is_step else [[]]
+            requests[-1].append(row)
+        finished = [x[0].ref for x in requests if not any(row.is_running for row in x)]
         older = set() if is_all else set(finished[:-FINISHED_SHOWN_MAX])
-        terminal.out.print(task_table(tuple(x for x in rows if x.ref not in older), terminal))
+        shown = (row for x in requests if x[0].ref not in older for row in x)
+        terminal.out.print(task_table(tuple(shown), terminal))
         if older:
             terminal.print_note(f"{len(older)} older tasks are not shown. Use --all.")
 
@@ -54,14 +60,13 @@ def list_tasks(
 def task_table(rows: tuple[view.TaskRow, ...], terminal: Terminal) -> object:
     """Return a rich table of the tasks, with their VM, start, status, progress, message and UUID.
 
-    The message is the error code of a failed task, and otherwise the description.
+    The message is the error of a failed task, and otherwise the description.
     """
     listing = table("NAME", "VM", "STARTED", "STATUS", "PROGRESS", "MESSAGE", "UUID")
     for row in rows:
-        text = readable(row.error_info[0] if row.error_info else row.description)
-        message = Text(text, style="red" if row.error_info else "")
+        message = Text(row.error or readable(row.description), style="red" if row.error else "")
         listing.add_row(
-            Text(("  " if row.is_step else "") + readable(row.name)),
+            Text(("  " if row.is_step else "") + row.title),
             Text(row.about),
             format_api_time(row.created),
             Text(row.status, style=_STYLES.get(row.status, "cyan")),
@@ -110,7 +115,8 @@ def cancel(
         if terminal.is_json:
             print_task(client, terminal, ref)
         else:
-            name = client.call("task.get_name_label", ref)
+            title = read_task_titles(client, [ref]).get(ref, {}).get("title")
+            name = f'"{title}"' if title else client.call("task.get_name_label", ref)
             terminal.print_text(
                 f"Requested the cancellation of {name}. See `vmpool task list` for the result."
             )

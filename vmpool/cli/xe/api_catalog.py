@@ -115,6 +115,7 @@ get_tables shell - RECORD/event+tables fields:MAP/STRING/SET/STRING refs:SET/STR
 inject shell - STRING cls:STRING ref:STRING
 get_log shell - SET/MAP/STRING/STRING filter:MAP/STRING/STRING
 search_log shell - SET/MAP/STRING/STRING filter:MAP/STRING/STRING
+get_task_titles shell - SET/MAP/STRING/STRING tasks:SET/STRING
 get_log_status shell - MAP/STRING/STRING
 verify_log shell - VOID
 get_proof shell - STRING sequence:INT
@@ -1949,6 +1950,7 @@ introduced_by REF/ RUNTIME
 clustered BOOL RUNTIME
 is_tools_sr BOOL RUNTIME
 """, r"""
+get_for_new_disks query async SET/REF/SR CDs:SET/REF/VDI=()
 create operation async REF/SR host:REF/host device_config:MAP/STRING/STRING physical_size:INT name_label:STRING name_description:STRING type:STRING content_type:STRING shared:BOOL sm_config:MAP/STRING/STRING prefer:BOOL=False
 forget command async VOID sr:REF/SR confirmed:SET/STRING=None
 preview_forget query async SET/MAP/STRING/STRING sr:REF/SR confirmed:SET/STRING=()

@@ -5,13 +5,14 @@ shown as healthy.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from typing import Any, Final
 
 from shared.schedules.time_zones import format_time
 from shared.settings.ha_timeout import timeout_of
 from shared.xenapi.host_status import HostState, host_state
+from shared.xenapi.wording import readable
 from vmpool.client.progress import describe_task
 
 NULL: Final = "OpaqueRef:NULL"
@@ -128,7 +129,14 @@ class HostRow:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TaskRow:
-    """One row of the task list. `about` is the name of the VM that the task operates on."""
+    """One row of the task list. A request whose task no longer exists has no `uuid`.
+
+    Attributes:
+        name: the task's `name_label`.
+        about: the name of the VM that the task operates on.
+        title: what the task does, in words.
+        error: the cause of its failure, in words.
+    """
 
     ref: str
     uuid: str
@@ -140,6 +148,8 @@ class TaskRow:
     error_info: tuple[str, ...] = ()
     description: str = ""
     is_step: bool = False
+    title: str = ""
+    error: str = ""
 
     @property
     def is_running(self) -> bool:
@@ -368,34 +378,43 @@ def _condition_texts(host: Mapping[str, Any], *, is_warning: bool) -> tuple[str,
     return tuple(x["text"] for x in conditions if (x["effect"] == "warning") == is_warning)
 
 
-def task_rows(tasks: Records, vms: Records) -> tuple[TaskRow, ...]:
-    """Return a row for each task, oldest first, with the name of its VM if it has one.
+def task_rows(tasks: Records, titles: Records) -> tuple[TaskRow, ...]:
+    """Return a row for each task and each request, oldest first. Steps follow their request.
 
-    The steps of a task follow it directly.
+    `titles` is the result of `read_task_titles`.
     """
-    about = {task: vm["name_label"] for vm in vms.values() for task in vm["current_operations"]}
-    rows = [
-        TaskRow(
-            ref=ref,
-            uuid=task["uuid"],
-            name=task["name_label"],
-            status=task["status"],
-            progress=float(task["progress"]),
-            created=str(getattr(task["created"], "value", task["created"])),
-            about=about.get(ref) or vms.get(task.get("VM", ""), {}).get("name_label", ""),
-            error_info=tuple(task["error_info"]),
-            description=describe_task(task),
-            is_step=task.get("subtask_of") in tasks,
-        )
-        for ref, task in tasks.items()
-    ]
-    by_ref = {row.ref: row for row in rows}
+    rows = {ref: _task_row(ref, task, titles.get(ref, {})) for ref, task in tasks.items()}
+    parents = {
+        ref: titles.get(ref, {}).get("parent") or x.get("subtask_of") for ref, x in tasks.items()
+    }
+    for ref in (titles.keys() & parents.values()) - tasks.keys():
+        created = datetime.fromisoformat(titles[ref]["time"]).strftime("%Y%m%dT%H:%M:%SZ")
+        gone = {"uuid": "", "name_label": "", "progress": 0, "error_info": (), "created": created}
+        rows[ref] = _task_row(ref, gone | {"status": titles[ref]["status"]}, titles[ref])
 
-    def path(row: TaskRow) -> tuple[str, ...]:
-        parent = path(by_ref[tasks[row.ref]["subtask_of"]]) if row.is_step else ()
-        return (*parent, row.created, row.uuid)
+    def path(ref: str) -> tuple[tuple[str, int, str], ...]:
+        parent = parents.get(ref)
+        order = int(titles.get(ref, {}).get("sequence", 0))
+        return (*(path(parent) if parent in rows else ()), (rows[ref].created, order, ref))
 
-    return tuple(sorted(rows, key=path))
+    ordered = sorted(rows, key=path)
+    return tuple(replace(rows[ref], is_step=parents.get(ref) in rows) for ref in ordered)
+
+
+def _task_row(ref: str, task: Mapping[str, Any], title: Mapping[str, str]) -> TaskRow:
+    return TaskRow(
+        ref=ref,
+        uuid=task["uuid"],
+        name=task["name_label"],
+        status=task["status"],
+        progress=float(task["progress"]),
+        created=str(getattr(task["created"], "value", task["created"])),
+        about=title.get("vm_name", ""),
+        error_info=tuple(task["error_info"]),
+        description=describe_task(task),
+        title=title.get("title") or readable(task["name_label"]),
+        error=title.get("error") or readable(" ".join(task["error_info"][:1])),
+    )
 
 
 def count_states(rows: tuple[VmRow, ...]) -> dict[str, int]:

@@ -277,6 +277,21 @@ class EventGetLog:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EventGetTaskTitles:
+    """vmpool extension: describe up to 200 tasks with the words of the audit log.
+
+    Each row has the keys `task`, `title`, `vm_name`, `requester`, `error` (the cause of a failure),
+    `sequence` and `action` (see event.get_log), and `parent`. A step's `parent` is the `task` of the
+    row for what the user has asked for. That row also has a `time`, and a `status` once the request
+    has ended, because its task may have been destroyed, or may never have existed.
+
+    A task has no row if it is unknown, or while the audit index is unavailable.
+    """
+
+    tasks: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class EventSearchLog:
     """vmpool extension: search the whole audit log, and return its rows, newest first.
 
@@ -294,8 +309,8 @@ class EventSearchLog:
 
     The key `row` of each row is one of these:
 
-    - `action`: the entry that started an action, with the `message`, `type` and `outcome` of a
-      result. `last` is the sequence number of its end.
+    - `action`: the entry that started an action, with the `message`, `type` and `outcome` of
+      its results. `last` is the sequence number of its end, and `requester` the user who asked.
     - `step`: an entry that belongs to the preceding action.
     - `event`: an entry of event.get_log.
     - `routine`: the `count` of routine actions between the sequence numbers `after` and `before`. It
@@ -457,6 +472,12 @@ EVENT_MODEL: Final = ClassModel(
             set_of(map_of(STRING, STRING)),
             audit=Audit.AUDIT_LOG,
             errors=("INVALID_VALUE", "OPERATION_NOT_ALLOWED"),
+        ),
+        _shell_method(
+            EventGetTaskTitles,
+            "get_task_titles",
+            set_of(map_of(STRING, STRING)),
+            errors=("INVALID_VALUE",),
         ),
         _shell_method(
             EventGetLogStatus, "get_log_status", map_of(STRING, STRING), audit=Audit.AUDIT_LOG

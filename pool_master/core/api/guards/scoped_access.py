@@ -38,13 +38,14 @@ from shared.xenapi.vm_keys import IN_GROUP
 _SCOPED_METHODS: Final = {
     "session": """login_with_password logout change_password begin_totp_enrolment confirm_totp_enrolment
         disable_totp""",
-    "event": "from get_tables get_log search_log inject register unregister next get_current_id",
+    "event": """from get_tables get_log search_log get_task_titles inject register unregister next
+        get_current_id""",
     "pool": """ha_get_forecast get_masters get_fault_tolerance has_extension get_license_state
         get_guest_secureboot_readiness get_free_memory apply_changes get_next_runs""",
     "host": """compute_free_memory compute_memory_overhead get_management_interface
         get_server_certificate get_data_sources query_data_source get_servertime
         get_server_localtime has_extension get_rejected_hosts get_unresponsive_hosts""",
-    "SR": "get_supported_types",
+    "SR": "get_supported_types get_for_new_disks",
     "role": "get_permissions get_permissions_name_label get_by_permission get_by_permission_name_label",
     "subject": "get_permissions_name_label",
     "message": "get get_since",

@@ -284,15 +284,25 @@ def _accept_backup_change(
     for name in names or ("",):
         if name not in self.backups:
             raise InvalidValue("restore_point", name)
+    is_repeated = False
     try:
         if action is BackupAction.DELETE:
             select_deletions(self.points, names, context.now)
         else:
-            assert_owned(select_restore_point(self.points, names[0]))
+            assert_owned(point := select_restore_point(self.points, names[0]))
+            is_repeated = bool(point.pinned) == (action is BackupAction.PIN)
     except ChangeRefused as error:
         raise OperationNotAllowed(f"{self.name_label}: {error}") from None
     joined = ",".join(dict.fromkeys(names))
-    return _accept_job(pool, context, action, self.schedule, (self.VM_uuid,), restore_point=joined)
+    return _accept_job(
+        pool,
+        context,
+        action,
+        self.schedule,
+        (self.VM_uuid,),
+        restore_point=joined,
+        is_repeated=is_repeated,
+    )
 
 
 @call(operation, role=Role.POOL_OPERATOR)

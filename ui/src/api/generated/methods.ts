@@ -40,6 +40,7 @@ export interface Methods {
   "event.inject": [[cls: string, ref: string], string, false];
   "event.get_log": [[filter: Record<string, string>], Record<string, string>[], false];
   "event.search_log": [[filter: Record<string, string>], Record<string, string>[], false];
+  "event.get_task_titles": [[tasks: ReadonlyArray<string>], Record<string, string>[], false];
   "event.get_log_status": [[], Record<string, string>, false];
   "event.verify_log": [[], void, false];
   "event.get_proof": [[sequence: number], string, false];
@@ -1318,6 +1319,7 @@ export interface Methods {
   "console.add_to_other_config": [[self: Ref, key: string, value: string], void, false];
   "console.remove_from_other_config": [[self: Ref, key: string], void, false];
   "console.get_location": [[self: Ref], string, false];
+  "SR.get_for_new_disks": [[CDs?: ReadonlyArray<Ref>], Ref[], true];
   "SR.create": [[host: Ref, device_config: Record<string, string>, physical_size: number,
     name_label: string, name_description: string, type: string, content_type: string, shared:
     boolean, sm_config: Record<string, string>, prefer?: boolean], Ref, true];

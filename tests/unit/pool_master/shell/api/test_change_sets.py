@@ -98,8 +98,8 @@ def test_the_audit_log_has_a_line_for_each_change_even_if_a_host_completes_the_l
         x for x in admin.call("event.get_log", {"limit": "1000"}) if x["cause"] == APPLY_CHANGES
     ]
     lines = [x["message"] for x in entries if x["part"] == "start"]
-    assert "other_config:folder of web was changed from /old to /new" in lines
-    assert any("name_description of web" in line and "noted" in line for line in lines)
+    assert "the setting folder of web was changed from /old to /new" in lines
+    assert any("the description of web" in line and "noted" in line for line in lines)
 
 
 @pytest.mark.parametrize(

@@ -77,6 +77,39 @@ def test_a_running_restore_is_found_by_its_vm(teams: Teams) -> None:
     assert call("VM_backup.get_restore_tasks", call("VM.get_uuid", teams.web)) == []
 
 
+def test_a_new_vm_is_offered_only_the_srs_that_would_take_its_disks(teams: Teams) -> None:
+    call, (here, there, *_) = teams.pool.call, teams.pool.records("host")
+    near, far, off = (local_sr(teams, *x) for x in ((here, "near"), (there, "far"), (here, "off")))
+    call("PBD.unplug", *call("SR.get_PBDs", off))
+    offered = teams.user("anna", Role.VM_ADMIN, WEB).call("SR.get_for_new_disks")
+    assert sorted(offered) == sorted((teams.pool.sr, near, far))
+    with pytest.raises(Refused, match="SR_HAS_NO_PBDS"):
+        call("VDI.create", {**NEW_DISK, "SR": off})
+    cd = call("VDI.create", {**NEW_DISK, "SR": near})
+    assert sorted(call("SR.get_for_new_disks", [cd])) == sorted((teams.pool.sr, near))
+
+
+def test_a_repeated_pin_and_a_refused_deletion_are_logged_as_such(teams: Teams) -> None:
+    call, uuid = teams.pool.call, teams.pool.call("VM.get_uuid", teams.web)
+    schedule(teams)
+    (made,) = MADE
+    call("VM_backup.introduce", uuid, "web", MADE, "", {made: {"pinned": "true"}})
+    (backup,) = call("VM_backup.get_by_VM_uuid", uuid)
+    call("Async.VM_backup.pin", backup, made)
+    call("Async.VM_backup.delete", backup, [made])
+    refusal, pin, *_ = (x for x in call("event.search_log", {"user": "root"}) if "message" in x)
+    assert pin["message"].endswith(f"{made} of web was already pinned")
+    assert refusal["message"].startswith("failed to delete a backup of web: ")
+
+
+def test_an_invalid_boot_pattern_is_refused_when_it_is_set(teams: Teams) -> None:
+    with pytest.raises(Refused, match="it takes a regular expression"):
+        teams.pool.call("VM.add_to_other_config", teams.web, "backup-expect", "(")
+    teams.pool.call("VM.add_to_other_config", teams.web, "backup-expect", r"ready \d+")
+    # A backup of an earlier version may have such a value.
+    teams.new_vm("restored", other_config={"backup-expect": "("})
+
+
 def test_a_running_vm_is_offered_only_the_srs_that_its_host_can_access(teams: Teams) -> None:
     call, (here, there, *_) = teams.pool.call, teams.pool.records("host")
     near, far = local_sr(teams, here, "near"), local_sr(teams, there, "far")

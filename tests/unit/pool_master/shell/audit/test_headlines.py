@@ -1,37 +1,35 @@
 """The headline of an action names what the user has asked for, and not the pool's first step."""
 
+import re
+
 import pytest
 
 from pool_master.core.api.classes import method_table
-from pool_master.core.schema.datamodel import MethodKind
 from pool_master.core.state.protection.backup import BackupAction
 from pool_master.shell.audit.headlines import INTRODUCTIONS, MAIN_EVENTS, METHOD_PHRASES
-from pool_master.shell.audit.phrases import _BACKUP_PHRASES, _VERBS
+from pool_master.shell.audit.method_phrases import template_of
+from pool_master.shell.audit.phrases import _BACKUP_PHRASES
 from pool_master.shell.log.event_descriptions import describe
-from tests.support.scopes import two_teams
-
-# These methods accept an operation that has its own phrase, under another name.
-SAME_AS = {
-    "clone": "clone_live clone_replica clone_for_conversion",
-    "snapshot": "create_working_snapshot",
-    "create": "create_for_job create_for_restore",
-    "restore": "complete_restore",
-    "resize": "resize_online",
-    "scan": "update",
-    "unplug": "unplug_force",
-    "pool_migrate": "apply_balance_recommendation",
-}
-OWN_EVENTS = ("VM_backup.", "VMSS.snapshot_now", "pool.eject", "host.evacuate")
+from shared.xenapi.advice import ADVICE, describe_error
+from shared.xenapi.refs import NULL
+from tests.support.scopes import SECRET, two_teams
+from vmpool.client.changes import Changes
 
 
-def test_every_operation_has_a_phrase():
-    verbs = {*_VERBS, *" ".join(SAME_AS[x] for x in SAME_AS if x in _VERBS).split()}
+def test_every_method_with_a_task_has_a_phrase():
     methods = {name: x for name, (_, x) in method_table().items()}
-    operations = [name for name, x in methods.items() if x.kind is MethodKind.OPERATION]
-    others = [x for x in operations if x not in METHOD_PHRASES and not x.startswith(OWN_EVENTS)]
-    assert [name for name in others if methods[name].name not in verbs] == []
+    for name in (name for name, x in methods.items() if x.has_async):
+        for has_object in (True, False):
+            template = METHOD_PHRASES.get(name) or template_of(name, has_object=has_object)
+            assert template.count("|") == 2, name
     assert {*METHOD_PHRASES, *MAIN_EVENTS, *INTRODUCTIONS} <= methods.keys()
     assert _BACKUP_PHRASES.keys() == {*BackupAction}
+
+
+@pytest.mark.parametrize("code", ADVICE)
+def test_the_cause_of_an_error_has_neither_its_code_nor_advice(code):
+    cause = describe_error([code, *"abcdefgh"], str)
+    assert not re.search(r"`|vmpool |[A-Z]+_[A-Z]+|\byour?\b", cause)
 
 
 @pytest.fixture
@@ -59,7 +57,69 @@ def test_a_change_of_a_running_guest_is_named_after_the_request(teams):
 
 def test_a_refused_operation_has_its_verb(teams):
     (headline,) = headlines(teams, "Async.VM.unpause", teams.web)
-    assert headline.startswith("failed to unpause web: ")
+    assert headline == "failed to unpause web: web is running, but must be paused"
+    (headline,) = headlines(teams, "Async.VDI.destroy", teams.disk_of(teams.web))
+    assert headline == "failed to delete the disk web: web is in use"
+
+
+def test_a_setting_is_named_by_its_label(teams):
+    assert headlines(teams, "VM.set_name_description", teams.web, "shop") == [
+        "the description of web was set to shop"
+    ]
+    assert headlines(teams, "VM.set_name_description", teams.web, "shop") == [
+        "the description of web was already shop"
+    ]
+
+
+def test_one_request_with_several_changes_is_one_row_with_all_values(teams):
+    changes = Changes()
+    changes.add("VM.set_order", teams.web, 3)
+    changes.set_key("VM", teams.web, "other_config:folder", "/shop")
+    assert headlines(teams, *changes.call) == [
+        "the start order of web was changed from 0 to 3; the setting folder of web was set to /shop"
+    ]
+
+
+def test_a_change_that_a_long_headline_omits_is_a_step_of_its_search(teams):
+    changes = Changes()
+    for number in range(9):
+        changes.set_key("VM", teams.web, f"other_config:k{number}", "x")
+    (headline,) = headlines(teams, *changes.call)
+    assert headline.endswith("; and 3 more")
+    *rows, _ = teams.pool.call("event.search_log", {"search": "k8"})
+    assert [x["message"] for x in rows] == [headline, "the setting k8 of web was set to x"]
+
+
+def test_a_users_own_backup_run_is_one_row(teams):
+    def back_up(*vms):
+        call, store = teams.pool.call, "034d141b-43e0-42e2-9051-ab95db19e2f6"
+        for vm in vms:
+            snapshot = call("VM.create_working_snapshot", vm, "backup", store, False)
+            name, uuid = call("VM.get_name_label", vm), call("VM.get_uuid", vm)
+            call("message.create", "VM_BACKED_UP", 5, "VM", uuid, f"{name} was backed up.")
+            call("VM.destroy", snapshot)
+
+    after = str(teams.pool.call("event.get_current_id"))
+    back_up(teams.web, teams.db)
+    back_up(teams.web)
+    teams.pool.call("VM.destroy", teams.pool.call("VM.snapshot", teams.web, "own"))
+    *rows, _ = teams.pool.call("event.search_log", {"after": after, "user": "root"})
+    assert [x["message"] for x in rows if x["row"] == "action"] == [
+        "own (snapshot of web) was deleted",
+        "took a snapshot of web as own",
+        "web was backed up",
+        f"web was backed up; {SECRET} was backed up",
+    ]
+
+
+def test_a_row_has_the_object_that_its_headline_names(teams):
+    call, record = teams.pool.call, {"name_label": "new", "memory_static_max": str(256 << 20)}
+    call("VM.install", NULL, record, [{"virtual_size": str(8 << 20)}], [], [], {}, {})
+    host = call("host.get_all")[0]
+    call("SR.create", host, {"location": "/spare"}, 0, "spare", "", "file", "user", False, {})
+    *rows, _ = call("event.search_log", {"user": "root", "limit": "2"})
+    objects = [(x["object_class"], x["object_name"]) for x in rows if x["row"] == "action"]
+    assert objects == [("SR", "spare"), ("VM", "new")]
 
 
 def test_a_network_is_named_instead_of_one_hosts_interface(teams):

@@ -7,7 +7,7 @@ import pytest
 from pool_master.shell.audit import index, search
 from shared.xenapi.enums import Role
 from shared.xenapi.refs import NULL, role_ref
-from tests.support.scopes import WEB, two_teams
+from tests.support.scopes import SECRET, WEB, two_teams
 from vmpool.simulator.clients.client import Refused
 
 
@@ -111,12 +111,55 @@ def test_a_scoped_user_finds_only_visible_text(teams):
     assert anna.refusal("event.get_log_status")
 
 
+def test_a_scoped_user_sees_the_outcomes_of_visible_requests():
+    with two_teams() as teams:
+        call, anna = teams.pool.call, teams.user("anna", Role.VM_POWER_ADMIN, WEB)
+        tasks = [call("Async.VM.start", vm, False, False) for vm in (teams.web, teams.db)]
+        teams.pool.wait(10.0)
+        tasks += [anna.call("Async.VM.unpause", teams.web), call("Async.VM.unpause", teams.db)]
+        for task in tasks:  # As clients do.
+            call("task.destroy", task)
+        assert headlines(anna, search="start")[0].startswith("started web on ")
+        assert headlines(anna, outcome="failure") == [
+            "failed to unpause web: web is running, but must be paused"
+        ]
+        logged = anna.call("event.get_log", {"vm": teams.web, "type": "TaskSucceeded"})
+        assert logged[-1]["message"].startswith("started web on ")
+        everything = str([rows(anna, show=x, limit="500") for x in ("events", "steps")])
+        assert SECRET not in everything
+        assert teams.db not in everything
+
+
+def test_a_scoped_user_sees_the_own_steps_of_a_hidden_action():
+    with two_teams() as teams:
+        call, anna = teams.pool.call, teams.user("anna", Role.VM_ADMIN, WEB)
+        host = call("host.get_all")[0]
+        for vm in (teams.web, teams.db, teams.new_vm("web2", tags=["web"])):
+            call("VM.start_on", vm, host, False, False)
+        call("host.evacuate", host)
+        (headline,) = headlines(anna, search="migrate")
+        assert sorted(x.split(" from ")[0] for x in headline.split("; ")) == [
+            "migrated web",
+            "migrated web2",
+        ]
+        found = [x["message"] for x in rows(anna, search="now runs")[0]]
+        assert sorted(x.split()[0] for x in found if "now runs" in x) == ["web", "web2"]
+        assert SECRET not in str(rows(anna, show="steps"))
+
+
 def test_all_users_are_listed(teams):
     assert {"bob", "root"} <= {*teams.pool.call("event.get_log_status")["users"].split("\n")}
 
 
 @pytest.mark.parametrize(
-    "filters", [{"words": "x"}, {"show": "all"}, {"search": "a b c d e f g h i"}, {"limit": "-1"}]
+    "filters",
+    [
+        {"words": "x"},
+        {"show": "all"},
+        {"search": "a b c d e f g h i"},
+        {"search": "***"},
+        {"limit": "-1"},
+    ],
 )
 def test_an_invalid_filter_is_refused(teams, filters):
     with pytest.raises(Refused, match="INVALID_VALUE"):

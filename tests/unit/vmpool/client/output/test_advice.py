@@ -13,6 +13,7 @@ from pool_master.core.log.generation_events import SrRollbackDetected
 from pool_master.core.log.restore_events import SrCompared, VdisVerified
 from pool_master.core.reconciler.host_death import decide_declare_dead
 from pool_master.core.state.sr_generation import SrRollback
+from shared.xenapi.advice import ADVICE
 from shared.xenapi.enums import VbdMode, VbdType
 from shared.xenapi.refs import NULL, SrRef, derive_ref
 from tests.support.facts import (
@@ -48,7 +49,7 @@ from tests.unit.pool_master.core.networks.interfaces import NEW_VIF, network_on
 from tests.unit.pool_master.core.protection.snapshot_schedules.runs import VMSS, scheduled
 from vmpool.cli import app as cli
 from vmpool.client.errors import ApiError
-from vmpool.client.output.advice import ADVICE, explain
+from vmpool.client.output.advice import explain
 
 LIBRARY = SrRef(derive_ref("library", "SR"))
 CD: dict[str, Any] = {"userdevice": "3", "type": VbdType.CD, "mode": VbdMode.RO}

@@ -26,12 +26,13 @@ from pool_master.shell.log.event_descriptions import (
 )
 from shared.process.control_characters import REPLACEMENT, sanitize_line
 from shared.xenapi import errors
+from shared.xenapi.advice import ADVICE
 from tests.unit.vmpool.client.output.records import HOSTS, MIB, host_of, printed, vm_of
 from vmpool.cli.vm import command as vm
 from vmpool.cli.vm.listing import ListedVm
 from vmpool.client.errors import ApiError, UsageError
 from vmpool.client.output import views as view
-from vmpool.client.output.advice import ADVICE, explain
+from vmpool.client.output.advice import explain
 from vmpool.client.output.records import plain_record
 from vmpool.client.output.render import Terminal, as_json, print_raw, state_text, table, usage_bar
 from vmpool.client.output.sizes import (
@@ -251,9 +252,9 @@ def test_a_task_is_shown_with_the_vm_that_it_holds() -> None:
         "created": "20240501T12:00:00Z",
         "error_info": [],
     }
-    vms = {"1": vm_of("web", current_operations={"t": "start"})}
-    (row,) = view.task_rows({"t": task}, vms)
-    assert (row.about, row.progress, row.is_running) == ("web", 0.5, True)
+    (row,) = view.task_rows({"t": task}, {"t": {"title": "Start web", "vm_name": "web"}})
+    assert (row.title, row.about, row.progress, row.is_running) == ("Start web", "web", 0.5, True)
+    assert view.task_rows({"t": task}, {})[0].title == "Async.VM.start"
 
 
 def test_a_name_is_never_read_as_markup() -> None:
@@ -331,6 +332,21 @@ def test_advice_replaces_references_with_names() -> None:
         "VM_BAD_POWER_STATE: web is running, but must be halted. Shut it down with "
         "`vmpool vm stop web`."
     )
+
+
+@pytest.mark.parametrize(
+    ("method", "states", "ending"),
+    [
+        ("Async.VM.start", ("halted", "running"), "web is already running, so nothing was done."),
+        ("VM.start_on", ("halted", "suspended"), "Continue it with `vmpool vm resume web`."),
+        ("VM.clean_shutdown", ("running", "halted"), "is already halted, so nothing was done."),
+        ("VM.destroy", ("halted", "running"), "Shut it down with `vmpool vm stop web`."),
+    ],
+)
+def test_the_advice_on_a_power_state_leads_to_the_aim_of_the_call(
+    method: str, states: tuple[str, str], ending: str
+) -> None:
+    assert explain(ApiError(["VM_BAD_POWER_STATE", "web", *states], method)).endswith(ending)
 
 
 def test_a_name_in_a_suggested_command_is_one_shell_word() -> None:
@@ -419,7 +435,7 @@ def test_an_event_description_uses_names_and_gives_the_host() -> None:
     )
     assert moved.text == "migration of web was requested, from host1 to host2"
     assert (moved.actor, moved.cause) == ("root", "VM.start")
-    assert started.text == "web is Running on host1 (incarnation 3)"
+    assert started.text == "web is Running on host1"
     assert (started.actor, started.cause) == ("host1", "the host completed a command")
 
 

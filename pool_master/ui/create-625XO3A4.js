@@ -1,1 +1,0 @@
-import{a as o,b as r,c as m}from"./chunk-PDRARKVE.js";import"./chunk-4H55MJGR.js";import"./chunk-KTE4FXVF.js";import"./chunk-AVVCHTBZ.js";import"./chunk-S5S4TUGQ.js";import"./chunk-PSWQHPDM.js";import"./chunk-YVNWC6KW.js";import"./chunk-B7QGD66N.js";export{o as CreateVm,m as images,r as isos};

@@ -1,1 +1,0 @@
-import{c as o,d as r,e as m,f as p}from"./chunk-RRRB7QX5.js";import"./chunk-L3SQIN22.js";import"./chunk-DZBELORX.js";import"./chunk-S5S4TUGQ.js";import"./chunk-PSWQHPDM.js";import"./chunk-B7QGD66N.js";export{m as chooseAndMigrate,p as confirmMigrations,r as migrateTo,o as runMigration};
