@@ -158,7 +158,7 @@ HOST_OVERLOADED: Final = _HOSTS.condition(
     "HOST_OVERLOADED",
     WARNING,
     "A host's guests have used most of its CPUs for 15 minutes.",
-    remedy="[Load balancing](../how-to/load-balancing.md) recommends a migration in the text, or "
+    remedy="[Load balancing](../how-to/configure-hosts.md#load-balancing) recommends a migration in the text, or "
     "says why none helps.",
     resolved_by=(HOST_OVERLOAD_ENDED,),
 )
@@ -415,7 +415,7 @@ POOL_CA_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
     "POOL_CA_CERTIFICATE_EXPIRING",
     CRITICAL,
     "The pool's CA certificate expires within a year, which means that its "
-    "[renewal](../how-to/deploy.md#certificate-renewal) has failed.",
+    "[renewal](../how-to/connect-clients.md#certificate-renewal) has failed.",
     remedy="Check `journalctl -u vmpool-machine` on the masters.",
     until="the hourly check finds a renewed certificate",
 )
@@ -424,7 +424,7 @@ HOST_SERVER_CERTIFICATE_EXPIRING: Final = _SYSTEM.condition(
     CRITICAL,
     "A master's API certificate expires within 30 days, is in the last sixth of its lifetime, "
     "and has not been "
-    "[renewed](../how-to/deploy.md#certificate-renewal). The alert also reports a master that "
+    "[renewed](../how-to/connect-clients.md#certificate-renewal). The alert also reports a master that "
     "cannot load your certificate.",
     remedy="Run `vmpool doctor` on that master.",
     until="the hourly check finds a renewed certificate",
@@ -867,7 +867,7 @@ VM_FAILED_OVER: Final = _REPLICATION.notice(
     "VM_FAILED_OVER",
     WARNING,
     "A VM has failed over to its [replica on another host](../how-to/replicate-vms.md), or "
-    "[from a lost pool](../how-to/second-site.md). The text gives the time of the replica. After "
+    "[from a lost pool](../how-to/replicate-vms.md#replicate-to-a-second-site). The text gives the time of the replica. After "
     "a planned failover from another pool, the priority is 5.",
     remedy="Check which data the VM has lost.",
     link=Link.VM_SNAPSHOTS,
@@ -883,7 +883,7 @@ VM_FAILOVER_NEEDS_APPROVAL: Final = _REPLICATION.condition(
 VM_REPLICATION_OVERDUE: Final = _REPLICATION.condition(
     "VM_REPLICATION_OVERDUE",
     WARNING,
-    "A VM's replica on another host or [in another pool](../how-to/second-site.md) is too old to "
+    "A VM's replica on another host or [in another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) is too old to "
     "protect the VM, or is lost.",
     remedy="Fix the cause that the text gives, or choose a longer interval.",
     until="a new replica is complete, or the replication is stopped",
@@ -893,7 +893,7 @@ SITE_REPLICAS_REFUSED: Final = _REPLICATION.condition(
     CRITICAL,
     "An SR's free space is below a tenth of its size, or below its "
     "[reserve](storage.md#free-space). The pool accepts no more replicas from "
-    "[other pools](../how-to/second-site.md#protection-against-a-compromised-primary-site), and "
+    "[other pools](../how-to/replicate-vms.md#protection-against-a-compromised-primary-site), and "
     "does not delete any replica early. The alert is sent at most once a day.",
     remedy="Free or add space.",
     until="the SR has enough space, or the pool holds no replicas of other pools",
@@ -901,14 +901,14 @@ SITE_REPLICAS_REFUSED: Final = _REPLICATION.condition(
 VM_SWITCHED_OVER: Final = _REPLICATION.notice(
     "VM_SWITCHED_OVER",
     WARNING,
-    "The recovery site has [requested a switchover](../how-to/second-site.md#fail-over). The VM "
+    "The recovery site has [requested a switchover](../how-to/replicate-vms.md#fail-over-to-the-second-site). The VM "
     "is shut down in this pool, and fails over to that site.",
     remedy="Check that the switchover was intended.",
 )
 SITE_CLOCK_SKEW: Final = _REPLICATION.condition(
     "SITE_CLOCK_SKEW",
     WARNING,
-    "The clock of [another pool](../how-to/second-site.md) differs from this pool's clock by more "
+    "The clock of [another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) differs from this pool's clock by more "
     "than a minute.",
     remedy="Check the time synchronization of both pools with `vmpool doctor`.",
     until="a replication finds that the clocks agree, or no VM is replicated to that pool",

@@ -37,7 +37,7 @@ class SetHttpProxy:
     The keys are url (http://HOST:PORT), user, password and exceptions (comma-separated domains, IP
     addresses and networks). Omitted keys keep their values, and an empty url removes the proxy.
     Another url or user needs the password again. The masters store it outside the event log.
-    Webhooks use the proxy too. See docs/how-to/http-proxy.md.
+    Webhooks use the proxy too. See docs/how-to/configure-hosts.md#http-proxy.
     """
 
     self: PoolRef

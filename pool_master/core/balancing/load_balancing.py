@@ -217,7 +217,7 @@ def apply_balance_recommendation(
 
     All rules and limits of load balancing apply. Unlike VM.pool_migrate, the call does not tie the
     VM to the destination. An outdated recommendation is OPERATION_NOT_ALLOWED. See
-    docs/how-to/load-balancing.md.
+    docs/how-to/configure-hosts.md#load-balancing.
     """
     source = pool.hosts.get(vm.resident_on)
     if source is None or not is_overloaded(source, datetime_to_us(context.now)):

@@ -85,7 +85,7 @@ def pool_migrate(
        (VM_INCOMPATIBLE_WITH_THIS_HOST).
     4. Both hosts need an address on the migration network, if there is one
        (HOST_CANNOT_ATTACH_NETWORK). By default, that is the pool's
-       `other_config:xo:migrationNetwork` (docs/how-to/migration-network.md).
+       `other_config:xo:migrationNetwork` (docs/how-to/configure-hosts.md#migration-network).
     5. The migration must not break the failover plan.
 
     If the VM is already on the host, nothing moves, but the host counts as the user's choice

@@ -262,8 +262,8 @@ def test_the_acme_guide_gets_and_renews_a_certificate(
     config = cluster.config(standby)
     issue(PUBLIC, tmp_path / "pebble", "localhost")
     (tmp_path / "ca.pem").write_text(PUBLIC.certificate)
-    headings = ("Request the certificate", "Configure the master", "Renew the certificate")
-    script = "\n".join([ACME_SETUP, *(commands_under("acme.md", x)[0] for x in headings)])
+    heading = "Get a certificate from Let's Encrypt (ACME)"
+    script = "\n".join([ACME_SETUP, *commands_under("connect-clients.md", heading)])
     isolated = ["unshare", "--net", "--mount", "--pid", "--kill-child", "timeout", "300"]
     with subprocess.Popen(
         [*isolated, "bash", "-ec", script, "-", config.parent],

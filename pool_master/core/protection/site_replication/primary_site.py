@@ -81,7 +81,7 @@ def replicate_to_pool(
     Stopping the replication deletes its working snapshot, but no replica. The field
     `site_replication` reports the status with the keys in VM.replicate. It also has `pool` and
     `keep`, and `progress` for a replica that takes long. `size` is the amount of data that was sent
-    for the last replica. See docs/how-to/second-site.md.
+    for the last replica. See docs/how-to/replicate-vms.md#replicate-to-a-second-site.
     """
     old = self.site_replication
     if not site and old and (source := source_of(self)):
