@@ -699,7 +699,7 @@ VM_CRASHED: Final = _VMS.notice(
     "VM_CRASHED",
     CRITICAL,
     "A guest has crashed.",
-    remedy="See [crashes and hangs](../how-to/crashes-and-hangs.md).",
+    remedy="See [crashes and hangs](../how-to/runbook/crashes-and-hangs.md).",
     link=Link.VM_OUTPUT,
 )
 VM_OOM_KILLED: Final = _VMS.notice(
@@ -711,7 +711,7 @@ VM_OOM_KILLED: Final = _VMS.notice(
 VM_WATCHDOG_RESET: Final = _VMS.notice(
     "VM_WATCHDOG_RESET",
     CRITICAL,
-    "A guest stopped feeding its [watchdog](../how-to/crashes-and-hangs.md#watchdog), which has "
+    "A guest stopped feeding its [watchdog](../how-to/configure-vms.md#watchdog), which has "
     "reset it.",
     remedy="Run `vmpool vm console VM --log` for its last output.",
     link=Link.VM_OUTPUT,
@@ -731,7 +731,7 @@ VM_GUEST_AGENT_UNRESPONSIVE: Final = _VMS.condition(
 VM_NOT_RESPONDING: Final = _VMS.condition(
     "VM_NOT_RESPONDING",
     CRITICAL,
-    "A VM's [QEMU process has not responded](../how-to/crashes-and-hangs.md#vm-is-not-responding) "
+    "A VM's [QEMU process has not responded](../how-to/runbook/crashes-and-hangs.md#vm-is-not-responding) "
     "for 30 s. The pool does not stop it, because stalled storage looks the same.",
     remedy="Repair the VM's storage if it is stalled. Otherwise run `vmpool vm stop VM --force`, "
     "and start the VM again.",
@@ -740,7 +740,7 @@ VM_NOT_RESPONDING: Final = _VMS.condition(
 VM_ASLEEP: Final = _VMS.condition(
     "VM_ASLEEP",
     WARNING,
-    "A guest has [suspended itself to RAM](../how-to/crashes-and-hangs.md#sleeping-guests), so its "
+    "A guest has [suspended itself to RAM](../how-to/runbook/crashes-and-hangs.md#sleeping-guests), so its "
     "services do not respond.",
     remedy="Open its console to wake it, and disable sleep in the guest.",
     until="the guest wakes or stops",
@@ -809,14 +809,14 @@ VM_READINESS_TIMEOUT: Final = _VMS.condition(
 VM_RESIZE_POSTPONED: Final = _VMS.condition(
     "VM_RESIZE_POSTPONED",
     WARNING,
-    "A VM was started without its [pending size](../how-to/resize-a-vm.md#pending-changes).",
+    "A VM was started without its [pending size](../how-to/configure-vms.md#pending-changes).",
     remedy="Free capacity and reboot the VM.",
     until="the VM has no pending size",
 )
 VM_LIMITS_NOT_APPLIED: Final = _VMS.condition(
     "VM_LIMITS_NOT_APPLIED",
     WARNING,
-    "A host could not change the [rate limits](../how-to/limit-disks-and-nics.md) of a running "
+    "A host could not change the [rate limits](../how-to/configure-vms.md#limit-the-bandwidth-and-iops) of a running "
     "guest. The text gives the reason. The pool retries, at least once per hour.",
     remedy="Remove the cause, or remove the limit.",
     until="the limits are applied, or the VM is stopped",
@@ -825,7 +825,7 @@ VM_LIMITS_NOT_APPLIED: Final = _VMS.condition(
 TIME_ZONE_UNKNOWN: Final = _VMS.condition(
     "TIME_ZONE_UNKNOWN",
     WARNING,
-    "A schedule uses a [time zone](../how-to/schedules.md#time-zones) that the leader does not "
+    "A schedule uses a [time zone](../how-to/configure-vms.md#time-zones) that the leader does not "
     "know. The alert is repeated daily.",
     remedy="Update the `tzdata` package on the leader's machine.",
     until="the leader knows the zone, or no schedule uses it",
@@ -833,14 +833,14 @@ TIME_ZONE_UNKNOWN: Final = _VMS.condition(
 VM_SCHEDULE_FAILED: Final = _VMS.notice(
     "VM_SCHEDULE_FAILED",
     WARNING,
-    "A [scheduled start or shutdown](../how-to/schedules.md) has failed. The text gives the "
+    "A [scheduled start or shutdown](../how-to/configure-vms.md#schedules) has failed. The text gives the "
     "reason.",
     remedy="Start the VM or shut it down yourself.",
 )
 VMSS_SNAPSHOT_FAILED: Final = _VMS.condition(
     "VMSS_SNAPSHOT_FAILED",
     WARNING,
-    "A [snapshot schedule](../how-to/schedules.md) could not take a snapshot of a VM, or could "
+    "A [snapshot schedule](../how-to/configure-vms.md#schedules) could not take a snapshot of a VM, or could "
     "not delete an old one.",
     remedy="Fix the error that the text gives.",
     until="the schedule takes another snapshot of the VM, is disabled, or no longer includes the "
@@ -849,7 +849,7 @@ VMSS_SNAPSHOT_FAILED: Final = _VMS.condition(
 VMSS_WITHOUT_VMS: Final = _VMS.condition(
     "VMSS_WITHOUT_VMS",
     WARNING,
-    "A [snapshot schedule](../how-to/schedules.md) was due, but has no VMs.",
+    "A [snapshot schedule](../how-to/configure-vms.md#schedules) was due, but has no VMs.",
     remedy="Add VMs to the schedule, or disable it.",
     until="the schedule has a VM, or is disabled",
 )

@@ -275,7 +275,7 @@ STORAGE_CLASSES: Final[tuple[ClassModel, ...]] = (
         same VM.
 
         The `qos_algorithm_type` `ratelimit` limits a VBD to `kbps` and `iops`
-        (docs/how-to/limit-disks-and-nics.md). A new limit of a VBD or VIF also applies to a running
+        (docs/how-to/configure-vms.md#limit-the-bandwidth-and-iops). A new limit of a VBD or VIF also applies to a running
         guest, and only a pool-operator can change a limit that such a user has set.
         """,
         VBD_FIELDS,

@@ -240,7 +240,7 @@ def set_actions_after_crash(self: Vm, value: OnCrashBehaviour) -> list[ev.Event]
 
     A guest that crashes within 120 s of booting is not restarted, because it would probably crash
     again. With `platform:crash-backoff=true`, it is restarted with backoff instead
-    (docs/how-to/crashes-and-hangs.md#restart-after-a-crash).
+    (docs/how-to/configure-vms.md#restart-after-a-crash).
     """
     return [_set(self.ref, "actions_after_crash", value)]
 

@@ -125,7 +125,7 @@ def assert_can_boot_here(pool: Pool, self: Vm, host: Host) -> None:
        the 2 MiB that QEMU's firmware needs: MEMORY_CONSTRAINT_VIOLATION.
     4. `actions_after_crash` is `rename_restart`: VALUE_NOT_SUPPORTED.
     5. `HVM_boot_params:firmware`, or the `platform` key `device-model`, `nic_type`, `disk_type`,
-       `vga`, `videoram` or `secureboot`, has an unsupported value (docs/how-to/uefi.md):
+       `vga`, `videoram` or `secureboot`, has an unsupported value (docs/reference/virtual-hardware.md#device-types):
        `INVALID_VALUE [field:key, value]`. `VCPUs_max` is not a multiple of `cores-per-socket`:
        VCPU_MAX_NOT_CORES_PER_SOCKET_MULTIPLE.
     6. The host is lost or unreachable: HOST_NOT_LIVE.

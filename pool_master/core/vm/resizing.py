@@ -94,7 +94,7 @@ def resize(
     Halted is stored in `pending_changes`, and takes effect at the next start or reboot. Changing
     the memory requires the role vm-power-admin. The result says why a change is pending, or that
     the guest does not use its new size. It is empty otherwise. The call works in any power state.
-    See docs/how-to/resize-a-vm.md.
+    See docs/how-to/configure-vms.md#change-the-memory-and-cpus.
     """
     size = VmSize(memory=memory, vcpus=vcpus)
     _assert_may_resize(self, size, context)

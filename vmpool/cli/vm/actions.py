@@ -86,7 +86,7 @@ def warn_of_pending_restarts(client: PoolClient, refs: Sequence[str], terminal: 
         if ref in reasons:
             terminal.print_note(
                 f"{name_of(client, ref)} is halted, but will be started again: {reasons[ref]}. "
-                "To keep a VM halted after a crash, see docs/how-to/crashes-and-hangs.md.",
+                "To keep a VM halted after a crash, see docs/how-to/runbook/crashes-and-hangs.md.",
                 "yellow",
             )
 
