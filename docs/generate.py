@@ -288,7 +288,7 @@ def _vm_operations_section() -> list[str]:
         "The table shows the power states in which each operation is allowed, and whether it is "
         "allowed on templates and snapshots. A snapshot can also be cloned and copied while it is "
         "Suspended. `export` and `metadata_export` are performed "
-        "[over HTTP](../how-to/import-and-export.md). The table includes operations that vmpool "
+        "[over HTTP](../reference/http-transfers.md). The table includes operations that vmpool "
         "does not implement, because `assert_operation_valid` accepts their names.",
         "`allowed_operations` lists the advertised operations that currently pass "
         "[`VM.assert_operation_valid`](VM.md#assert_operation_valid), in XenAPI's order. It depends "

@@ -14,7 +14,7 @@ from tests.support.cli import vmpool
 from tests.support.guides import read_guide, runnable_commands
 from tests.support.pool import RunningPool
 
-GUIDE = "import-from-proxmox.md"
+GUIDE, HEADING = "import-and-export.md", "Move a VM from Proxmox VE"
 pytestmark = pytest.mark.skipif(shutil.which("qemu-nbd") is None, reason="there is no qemu-nbd")
 
 
@@ -29,7 +29,7 @@ def test_the_vm_arrives_as_its_configuration_describes_it(
         Path(name).write_bytes(content)
     network = xenapi.network.create({"name_label": "proxmox", "other_config": {}})
 
-    for command in runnable_commands(GUIDE):
+    for command in (x for x in runnable_commands(GUIDE) if x.heading == HEADING):
         text = re.sub(r"(?<!\S)web", "moved", command.text).replace("br0", "proxmox")
         if text.startswith("vmpool"):
             vmpool(pool, *shlex.split(text.replace("\\\n", ""))[1:])

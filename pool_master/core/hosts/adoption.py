@@ -155,7 +155,7 @@ def adopt(pool: Pool, context: Context, host: Host, domain: str) -> list[ev.Even
     The VM also gets the domain's name, disks, MAC addresses, firmware, memory and VCPUs. A CD drive
     becomes an empty VBD, and an emulated TPM 2.0 becomes a VTPM with its state. The UEFI variables
     are stored in `NVRAM`. Until the next start, `VBD.device` is the domain's own name, such as
-    `sda`. See docs/how-to/adopt-guests.md.
+    `sda`. See docs/how-to/import-and-export.md#adopt-existing-libvirt-guests.
 
     The checks are, in order: `INVALID_VALUE ["domain", text]`, HOST_OFFLINE, OPERATION_NOT_ALLOWED
     with the obstacles, firmware and memory as in VM.assert_can_boot_here, and OPERATION_NOT_ALLOWED

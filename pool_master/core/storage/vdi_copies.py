@@ -171,7 +171,7 @@ def copy(
 def get_delta_format(vdi: Vdi) -> str:
     """vmpool extension: return qcow2-delta, the best `format` for a transfer of the disk's changes.
 
-    See docs/how-to/import-and-export.md#qcow2-deltas.
+    See docs/reference/http-transfers.md#qcow2-deltas.
     """
     return QCOW2_DELTA
 
