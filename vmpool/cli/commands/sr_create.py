@@ -217,7 +217,7 @@ def _create(client: PoolClient, terminal: Terminal, request: _Request, found: Re
     if lun.get("persistent_reservations") == "false":
         terminal.print_note(
             "The LUN has no persistent reservations, so only a fence agent or an operator can "
-            "fence a failed host from it. See docs/how-to/san.md.",
+            "fence a failed host from it. See docs/how-to/storage.md#san-iscsi-or-fibre-channel.",
             "yellow",
         )
     return result.value
