@@ -1,7 +1,7 @@
 """The facts that a failover forecast needs, and that the pool's state does not provide.
 
 The daily forecast stores its assumptions in the event log, so they are data, and `Assumption.text`
-derives the sentence. docs/how-to/forecast-failover.md lists all of them.
+derives the sentence. docs/how-to/test-failover.md lists all of them.
 """
 
 from collections.abc import Sequence

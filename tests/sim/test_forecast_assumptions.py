@@ -28,7 +28,7 @@ from vmpool.simulator.runs.incident import Incident, IncidentError
 from vmpool.simulator.runs.incident_world import WARM_UP_S
 from vmpool.simulator.scenarios.downtimes import NO_QUORUM, NO_STORAGE
 
-HOW_TO: Final = Path(__file__).parents[2] / "docs/how-to/forecast-failover.md"
+HOW_TO: Final = Path(__file__).parents[2] / "docs/how-to/test-failover.md"
 TIMEOUT_S: Final = 10
 DB: Final[VmPlan] = ("db", "c", {})
 

@@ -33,7 +33,7 @@ FULL: Final = tuple(
     (name, host, memory_fields(5 * GIB // 2))
     for name, host in zip(("mail", "web.example", "db"), HOSTS, strict=True)
 )
-HOW_TO: Final = (ROOT / "docs/how-to/test-your-pool.md").read_text()
+HOW_TO: Final = (ROOT / "docs/how-to/test-failover.md").read_text()
 DOCUMENTED: Final = {
     "how-to": "\n\n".join(re.findall(r"```python\n(.*?)```", HOW_TO, re.DOTALL)),
     "example": (ROOT / "examples/failover_property.py").read_text(),

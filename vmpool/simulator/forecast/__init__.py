@@ -1,4 +1,4 @@
 """The failover forecast, which runs generated scenarios on a real pool's state.
 
-See docs/how-to/forecast-failover.md.
+See docs/how-to/test-failover.md.
 """
