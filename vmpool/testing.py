@@ -1,4 +1,4 @@
-"""Failover tests for your own pool, with pytest and Hypothesis (docs/how-to/test-failover.md#test-with-pytest-and-hypothesis).
+"""Failover tests for your own pool, with pytest and Hypothesis (docs/how-to/test-failover.md).
 
     pool = pool_fixture("pool.savepoint")
 

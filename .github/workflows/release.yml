@@ -1,6 +1,6 @@
 # Publishes the documentation, the signed apt repository and the wheel on GitHub Pages. A tag adds its
 # packages to the repository. Other runs build no package: they only renew the signatures, which expire
-# after 120 days. docs/how-to/publish-releases.md describes the setup.
+# after 120 days. docs/development/releases.md#publish-an-apt-repository describes the setup.
 name: release
 
 on:
@@ -110,5 +110,5 @@ jobs:
               cmp --silent - apt/SHA256SUMS.gpg && exit
             sleep 30
           done
-          echo "::error::The site still serves the old signatures. See docs/how-to/publish-releases.md."
+          echo "::error::The site still serves the old signatures. See docs/development/releases.md#publish-an-apt-repository."
           exit 1

@@ -1,1 +1,1 @@
-"""Fault injection with real processes (docs/how-to/inject-faults.md)."""
+"""Fault injection with real processes (docs/development/tests.md#inject-faults-into-real-processes)."""

@@ -3,7 +3,7 @@
 Run it with `python -m bench.faults`. The pool has three machines, each with a nats-server, a master
 and an agent, in its own network namespace and with its own small disk. Clients call the API
 continuously, and protected VMs are restarted when their host fails. The checks are in
-docs/how-to/inject-faults.md.
+docs/development/tests.md#inject-faults-into-real-processes.
 
 Exit codes: 0 no errors; 1 errors found; 2 this machine cannot run the sandbox; 130 interrupted.
 """

@@ -1,4 +1,4 @@
 """Downloads Debian's nats-server.
 
-See docs/how-to/update-dependencies.md.
+See docs/development/releases.md#update-dependencies.
 """

@@ -143,7 +143,7 @@ def update_pin() -> None:
             if not is_supported(parse_version(pin.version)):
                 raise FetchError(
                     f"Debian {SUITE} has nats-server {pin.version}, but vmpool supports only"
-                    f" {SUPPORTED_VERSIONS}. See docs/how-to/update-dependencies.md."
+                    f" {SUPPORTED_VERSIONS}. See docs/development/releases.md#update-dependencies."
                 )
             previous = pins[architecture].version if architecture in pins else ""
             compare = ["dpkg", "--compare-versions", pin.version, "ge", previous]

@@ -1,4 +1,4 @@
 """The steps, the runner and the committed results of the release check.
 
-See docs/how-to/run-the-release-check.md.
+See docs/development/releases.md#run-the-release-check.
 """

@@ -1,7 +1,7 @@
 """Runs every test that CI does not, and resumes at the test file where the last run stopped.
 
 Exit codes: 0 if all selected steps have passed, 1 if one has failed, and otherwise 3.
-See docs/how-to/run-the-release-check.md.
+See docs/development/releases.md#run-the-release-check.
 """
 
 import argparse

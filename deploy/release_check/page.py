@@ -16,10 +16,10 @@ INTRODUCTION: Final = f"""\
 
 # Release check results
 
-The [release check](../how-to/run-the-release-check.md) runs every test that CI does not.
+The [release check](../development/releases.md#run-the-release-check) runs every test that CI does not.
 [Its record](../../{RECORD}) has the result of each test file.
 Minutes are the sum over a step's files, some of which run concurrently.
-Tests that repeat many rounds are [shortened](../how-to/run-the-release-check.md#longer-campaigns).
+Tests that repeat many rounds are [shortened](../development/releases.md#longer-campaigns).
 """
 
 

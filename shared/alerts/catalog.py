@@ -867,8 +867,8 @@ VM_FAILED_OVER: Final = _REPLICATION.notice(
     "VM_FAILED_OVER",
     WARNING,
     "A VM has failed over to its [replica on another host](../how-to/replicate-vms.md), or "
-    "[from a lost pool](../how-to/replicate-vms.md#replicate-to-a-second-site). The text gives the time of the replica. After "
-    "a planned failover from another pool, the priority is 5.",
+    "[from a lost pool](../how-to/replicate-vms.md#replicate-to-a-second-site). The text gives "
+    "the time of the replica. After a planned failover from another pool, the priority is 5.",
     remedy="Check which data the VM has lost.",
     link=Link.VM_SNAPSHOTS,
 )
@@ -883,8 +883,8 @@ VM_FAILOVER_NEEDS_APPROVAL: Final = _REPLICATION.condition(
 VM_REPLICATION_OVERDUE: Final = _REPLICATION.condition(
     "VM_REPLICATION_OVERDUE",
     WARNING,
-    "A VM's replica on another host or [in another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) is too old to "
-    "protect the VM, or is lost.",
+    "A VM's replica on another host or [in another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) "
+    "is too old to protect the VM, or is lost.",
     remedy="Fix the cause that the text gives, or choose a longer interval.",
     until="a new replica is complete, or the replication is stopped",
 )
@@ -908,8 +908,8 @@ VM_SWITCHED_OVER: Final = _REPLICATION.notice(
 SITE_CLOCK_SKEW: Final = _REPLICATION.condition(
     "SITE_CLOCK_SKEW",
     WARNING,
-    "The clock of [another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) differs from this pool's clock by more "
-    "than a minute.",
+    "The clock of [another pool](../how-to/replicate-vms.md#replicate-to-a-second-site) differs "
+    "from this pool's clock by more than a minute.",
     remedy="Check the time synchronization of both pools with `vmpool doctor`.",
     until="a replication finds that the clocks agree, or no VM is replicated to that pool",
 )

@@ -162,7 +162,7 @@ def disable(
 def compute_free_memory(pool: Pool, host: Host) -> int:
     """Return the host's memory that is reserved neither for a VM nor for the host, in bytes.
 
-    This is the host's total memory minus its `memory_overhead` (docs/how-to/configure-hosts.md) and the
+    This is the host's total memory minus its `memory_overhead` (docs/how-to/configure-hosts.md#memory) and the
     needs of the VMs that are resident or scheduled on it. Momentary free memory is not used. A
     migrating VM counts on both hosts.
 

@@ -16,7 +16,7 @@ from shared.process.own_python import PYTHON_COMMAND
 from shared.process.programs import run_program
 
 # The supported release series, as (major, minor), without gaps. Store repair parses the private
-# files of nats-server, so a series needs the checks in docs/how-to/update-dependencies.md first.
+# files of nats-server, so a series needs the checks in docs/development/releases.md#update-dependencies first.
 SUPPORTED_SERIES: Final = ((2, 15),)
 SUPPORTED_VERSIONS: Final = ", ".join(f"{major}.{minor}.x" for major, minor in SUPPORTED_SERIES)
 MANUAL_INSTALLATION: Final = (

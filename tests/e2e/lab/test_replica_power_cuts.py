@@ -202,7 +202,7 @@ def test_a_guest_on_local_disks_fails_over_to_its_replica_whenever_its_host_lose
 
 @contextmanager
 def copied_guest(package: Path, folder: Path) -> Iterator[Trial]:
-    """Set up the pool of docs/how-to/replicate-vms.md#two-hosts-without-shared-storage, with a guest that is copied, and one without disks."""
+    """Set up two hosts as in docs/how-to/replicate-vms.md, with a guest that is copied, and one without disks."""
     with clean_machines(folder, "cut", 3, MachineWithDisk) as machines, ExitStack() as listening:
         first, second, third = machines
         for machine in machines:

@@ -61,7 +61,7 @@ def machines(
 
 def how_to_serve(folder: str) -> list[str]:
     """Return the command of the how-to that serves a repository."""
-    text = (HOW_TO / "publish-releases.md").read_text()
+    text = Path("docs/development/releases.md").read_text()
     (command,) = re.findall(r"^python3 -m http.*", text, re.MULTILINE)
     return str(command).replace("dist/repository", folder).split()
 

@@ -42,7 +42,7 @@ from vmpool.machine.jobs.repository import (
 pytestmark = pytest.mark.skipif(
     not all(map(shutil.which, ("gpg", "apt-get", "apt-ftparchive"))), reason="needs apt and GnuPG"
 )
-HOW_TO = Path("docs/how-to/publish-releases.md")
+HOW_TO = Path("docs/development/releases.md")
 SYSTEMS = [SystemName(f"debian{each}") for each in ("12_amd64", "13_amd64", "13_arm64")]
 
 

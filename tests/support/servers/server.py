@@ -1,7 +1,7 @@
 """A virtual server: a stock Debian in an emulated machine whose CPU supports KVM.
 
 The server has two NICs, a spare disk, a hardware watchdog and a BMC. Its QEMU and the BMC's network
-interface run on the native machine. docs/how-to/test-on-virtual-servers.md explains the settings.
+interface run on the native machine. docs/development/tests.md#test-on-virtual-servers explains the settings.
 """
 
 import json
